@@ -72,12 +72,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock whose `Tick::ZERO` is this moment. Make one per process and copy it.
+    /// A clock whose `Tick::ZERO` is now. Create one per process and copy it.
     pub fn start() -> Clock {
         Clock { zero: Instant::now(), zero_uptime: uptime() }
     }
 
-    /// Now. Never earlier than an answer given before, on any core.
+    /// The current time. Never earlier than a previous reading, on any core.
     pub fn now(&self) -> Tick {
         Tick(saturating_nanos(uptime().saturating_sub(self.zero_uptime)))
     }
@@ -92,8 +92,8 @@ impl Clock {
         self.zero
     }
 
-    /// Microseconds since 1970 by the wall clock. May step in both directions: for timestamps shown to
-    /// people and for expiry times that another process made, never for deadlines.
+    /// Microseconds since 1970 by the wall clock. May step in both directions: for timestamps shown to people and for
+    /// expiry times set by another process, never for deadlines.
     pub fn unix_micros(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let micros = u64::try_from(since.as_micros()).unwrap_or(u64::MAX);

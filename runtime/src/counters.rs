@@ -1,8 +1,8 @@
-//! Numbers a core counts and another thread reads.
+//! Counters that one core writes and other threads read.
 //! Scope: one block per core; the writer stays on the core, readers may be anywhere.
-//! Owns: the cells. Invariants: one writer, so adding is a plain load and store; blocks of two cores never share a cache
-//! line; a reader sees each number at some recent moment, not all at the same one.
-//! Not here: names and labels (whoever exports them), histograms.
+//! Owns: the cells. Invariants: there is one writer, so an add is a plain load and store; the blocks of two cores never
+//! share a cache line; a reader sees a recent value of each counter, not a consistent snapshot.
+//! Not here: names and labels (the exporter), histograms.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -27,14 +27,14 @@ impl Block {
     }
 }
 
-/// Makes a block of `len` numbers, all zero, with the handle of its one writer and a first reader.
+/// Creates a block of `len` zeroed counters. Returns its only writer and a reader.
 pub fn counters(len: usize) -> (CounterWriter, CounterReader) {
     let lines = (0..len.div_ceil(PER_LINE)).map(|_| Line::default()).collect();
     let block = Arc::new(Block { lines, len });
     (CounterWriter { block: block.clone(), one_thread: PhantomData }, CounterReader { block })
 }
 
-/// The writing side. Not `Sync` and not `Clone`: one thread at a time. An id of `len` or more is a mistake and panics.
+/// The writing side. Neither `Sync` nor `Clone`, so one thread uses it at a time. Panics on an id of `len` or more.
 #[derive(Debug)]
 pub struct CounterWriter {
     block: Arc<Block>,
@@ -42,13 +42,13 @@ pub struct CounterWriter {
 }
 
 impl CounterWriter {
-    /// Adds to a number that only grows; wraps at 2^64.
+    /// Adds to a counter; wraps at 2^64.
     pub fn add(&self, id: usize, by: u64) {
         let cell = self.block.cell(id);
         cell.store(cell.load(Ordering::Relaxed).wrapping_add(by), Ordering::Relaxed);
     }
 
-    /// Sets a number that goes up and down.
+    /// Sets a gauge.
     pub fn set(&self, id: usize, to: u64) {
         self.block.cell(id).store(to, Ordering::Relaxed);
     }
@@ -65,7 +65,7 @@ pub struct CounterReader {
 }
 
 impl CounterReader {
-    /// How many numbers the block has.
+    /// The number of counters in the block.
     pub fn len(&self) -> usize {
         self.block.len
     }
@@ -74,7 +74,7 @@ impl CounterReader {
         self.block.len == 0
     }
 
-    /// An id of `len` or more is a mistake and panics.
+    /// Panics on an id of `len` or more.
     pub fn get(&self, id: usize) -> u64 {
         self.block.cell(id).load(Ordering::Relaxed)
     }

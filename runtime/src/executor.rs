@@ -1,9 +1,9 @@
-//! A thread for each core, and what the core's one task is given.
+//! Runs each core on its own thread, and provides the I/O handle for the core's single task.
 //! Scope: one [`CoreIo`] per core, used only on its own thread.
-//! Owns: the glommio executor of the core, its socket, its one wait.
-//! Invariants: a core that could not start is an error of [`spawn_core`], not of its later life; while anything is
-//! ready the wait returns at once; a ring of the core's waker is never lost; a panic ends the core and is reported by
-//! [`CoreJoin::join`] (release builds abort the process instead).
+//! Owns: the core's glommio executor, its socket and its wait.
+//! Invariants: a startup failure is returned by [`spawn_core`], never later; the wait returns at once while anything is
+//! ready; no wakeup is lost; a panic ends the core and is reported by [`CoreJoin::join`] (release builds abort the
+//! process instead).
 //! Not here: what a turn does, and in which order cores are stopped.
 
 mod poller;
@@ -29,29 +29,29 @@ pub use poller::{Interest, WatchKey};
 use wait::Wait;
 pub use wait::Wake;
 
-/// The executor's own preemption is as good as off: a core has one task, which waits in the kernel by itself.
+/// Effectively disables the executor's preemption: a core has one task, which blocks in the kernel itself.
 const PREEMPT: Duration = Duration::from_secs(60);
-/// Registered memory of an executor, which does no disk operations: the least it takes.
+/// The minimum registered memory for an executor, which does no disk I/O.
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 /// How long a core may take to start before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How one core is to be run.
+/// The settings of one core.
 #[derive(Debug, Clone)]
 pub struct CoreSpec {
     /// Which core of the process this is, from 0.
     pub index: u16,
-    /// The processor to stay on; `None` leaves it to the kernel (tests, more cores than processors).
+    /// The CPU to pin to. `None` leaves it to the kernel, for tests or when there are more cores than CPUs.
     pub cpu: Option<usize>,
     /// How long to look for work before parking. Zero parks at once.
     pub spin: Duration,
-    /// Start of the thread's name.
+    /// The prefix of the thread's name.
     pub name: String,
-    /// Receive memory that datagrams kept by others may hold, see [`UdpIo::new`].
+    /// The limit on receive memory pinned by retained datagrams; see [`UdpIo::new`].
     pub pinned_bytes: usize,
     /// The process's clock: the same for every core.
     pub clock: Clock,
-    /// The bell that mailboxes and other threads ring for this core.
+    /// The waker through which mailboxes and other threads wake this core.
     pub waker: CoreWaker,
 }
 
@@ -60,7 +60,7 @@ pub enum ExecutorError {
     /// `RLIMIT_MEMLOCK` is below what an executor needs.
     #[error("core {core}: memlock limit is {limit_bytes} bytes, an executor needs {needed_bytes}")]
     MemLock { core: u16, limit_bytes: u64, needed_bytes: u64 },
-    /// No ring, no such processor, no thread.
+    /// The ring or the thread could not be created, or the CPU does not exist.
     #[error("core {core} could not start: {reason}")]
     Start { core: u16, reason: String },
     #[error("core {core} did not start within {waited:?}")]
@@ -70,7 +70,7 @@ pub enum ExecutorError {
     Panicked { core: u16, message: String },
 }
 
-/// What a core's task gets.
+/// The I/O handle passed to a core's task.
 pub struct CoreIo {
     /// Which core this is.
     pub index: u16,
@@ -81,7 +81,7 @@ pub struct CoreIo {
 }
 
 impl CoreIo {
-    /// Now.
+    /// The current time.
     pub fn now(&self) -> Tick {
         self.clock.now()
     }
@@ -90,7 +90,7 @@ impl CoreIo {
         self.clock
     }
 
-    /// The bell of this core, to give to others.
+    /// This core's waker, for other threads to clone.
     pub fn waker(&self) -> &CoreWaker {
         &self.waker
     }
@@ -126,8 +126,8 @@ impl<T: Send + 'static> CoreJoin<T> {
         self.core
     }
 
-    /// Waits for the core's task to return. Other tasks of the core are dropped then, so the task must have stopped
-    /// them in order before.
+    /// Waits for the core's task to return. The core's other tasks are then dropped, so the task must have shut them
+    /// down first.
     ///
     /// # Errors
     /// `Panicked` when a task of the core panicked.
@@ -141,12 +141,12 @@ impl<T: Send + 'static> CoreJoin<T> {
     }
 }
 
-/// Starts a core: a thread (on its processor if one is named) whose executor runs `task` until it returns. Returns once
-/// the core is up.
+/// Starts a core: a thread, pinned if a CPU is given, whose executor runs `task` to completion. Returns once the core
+/// is up.
 ///
 /// # Errors
-/// When the thread, the processor or a ring is not to be had. Nothing is left running then, except after `StartTimeout`:
-/// the thread then still hangs in the kernel.
+/// The thread, the CPU or a ring is unavailable. Nothing is left running, except after `StartTimeout`, when the thread
+/// is still stuck in the kernel.
 pub fn spawn_core<F, Fut, T>(
     spec: CoreSpec,
     socket: PortSocket,

@@ -1,12 +1,11 @@
-//! Places where a test ends this process as a power switch would. Scope: per process; builds with debug assertions only,
-//! everywhere else nothing of it is there.
-//! Owns: the one place that is armed, what the process is busy with, and how often the place was reached.
-//! Invariants: without `FELIX_FAILPOINT` nothing happens; with `FELIX_FAILPOINT=NAME:N` the N-th time a thread reaches
-//! NAME ends the process with SIGKILL, which no code of it sees. With `FELIX_FAILPOINT=list` each name is said on standard
-//! error when it is first reached.
+//! Named points at which a test can kill this process. Scope: per process; compiled only with debug assertions.
+//! Owns: the armed failpoint, its hit count and the current phase.
+//! Invariants: without `FELIX_FAILPOINT` nothing happens; with `FELIX_FAILPOINT=NAME:N` the process dies of SIGKILL,
+//! running no further code, the N-th time a thread reaches NAME. With `FELIX_FAILPOINT=list` each name is printed to
+//! standard error when it is first reached.
 //! Not here: the names of disk operations (`file::watch`).
 
-/// What the process is busy with: the first part of every name.
+/// What the process is doing. It is the first part of every failpoint name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Recovery,
@@ -17,7 +16,7 @@ pub enum Phase {
 #[cfg(debug_assertions)]
 pub use armed::{enter, hit, is_armed};
 
-/// The process is busy with `phase` from now on.
+/// Sets the current phase.
 #[cfg(not(debug_assertions))]
 #[inline]
 pub fn enter(_phase: Phase) {}
@@ -50,16 +49,17 @@ mod armed {
 
     enum Armed {
         Never,
-        /// Names are said, nothing ends. Behind a lock, because any thread may be the first at a place; never in a shipped build.
+        /// Prints names and kills nothing. Locked because any thread may reach a failpoint first; release builds do not
+        /// include it.
         List(Mutex<BTreeSet<String>>),
         At {
             name: String,
-            /// Times it is still to be reached.
+            /// Hits left until the process is killed.
             left: AtomicU64,
         },
     }
 
-    // Process-wide, because what is armed is a process.
+    // Global, because a failpoint applies to the whole process.
     static ARMED: OnceLock<Armed> = OnceLock::new();
     static PHASE: AtomicU8 = AtomicU8::new(0);
 
@@ -79,12 +79,12 @@ mod armed {
         }
     }
 
-    /// The process is busy with `phase` from now on.
+    /// Sets the current phase.
     pub fn enter(phase: Phase) {
         PHASE.store(phase as u8, Ordering::Relaxed);
     }
 
-    /// Whether any place is.
+    /// Whether any failpoint is armed.
     pub fn is_armed() -> bool {
         !matches!(armed(), Armed::Never)
     }
@@ -118,7 +118,7 @@ mod armed {
     fn die() -> ! {
         // SAFETY: no memory is involved; the signal cannot be handled.
         unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
-        // The signal may reach another thread first; this one does nothing any more.
+        // The signal may reach another thread first, so stop this thread here.
         loop {
             std::hint::spin_loop();
         }

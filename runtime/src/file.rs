@@ -1,11 +1,11 @@
-//! What a core asks of its disks: operations as values, answered later under a token.
-//! Scope: one disk per core; files, buffers and answers stay on the core's thread.
-//! Owns: the vocabulary ([`Op`], [`Done`], [`DiskError`]), aligned memory with a bound ([`BufPool`]), and the real maker
-//! [`Files`]. The simulated makers are in `sim`.
-//! Invariants: every operation that was taken is answered exactly once; operations in flight have no order among
-//! themselves, so whoever needs one waits for the answer before it asks for the next; places and lengths of reads and
+//! Asynchronous disk I/O for a core: operations are values, and each completion carries its operation's token.
+//! Scope: one disk per core; files, buffers and completions stay on the core's thread.
+//! Owns: the types ([`Op`], [`Done`], [`DiskError`]), bounded aligned memory ([`BufPool`]), and the real
+//! implementation, [`Files`]. The simulated implementations are in `sim`.
+//! Invariants: every accepted operation completes exactly once; operations in flight are unordered, so a caller that
+//! needs an order waits for one completion before it submits the next operation; offsets and lengths of reads and
 //! writes are whole blocks.
-//! Not here: what is in a file, when to sync it, what a failure means for what was promised to a client.
+//! Not here: file contents, when to sync, what a failure means for the guarantees given to clients.
 
 mod buffer;
 mod carry;
@@ -29,21 +29,23 @@ pub use op::{Done, Entry, EntryKind, FileId, LockKind, Op, OpenFlags, OpenMode, 
 pub use path::{BadPath, DiskPath, VolumeId};
 pub use volume::VolumeError;
 
-/// Takes operations and answers them later.
+/// Accepts operations and completes them asynchronously.
 ///
-/// Its makers: [`Files`] on the machine's disks, `sim::SimDisk` in memory with faults, `sim::TraceDisk` around either.
+/// Implemented by [`Files`] for real disks, `sim::SimDisk` in memory with faults, and `sim::TraceDisk`, which wraps
+/// either.
 pub trait Disk {
-    /// Starts an operation; its answer comes out of [`Disk::poll_done`] under `token`. Tokens are the caller's to choose
-    /// and to tell apart.
+    /// Starts an operation. [`Disk::poll_done`] returns its completion with the same `token`. The caller chooses tokens
+    /// and keeps them distinct.
     ///
     /// # Errors
-    /// `Full` gives the operation back untouched when as many as allowed are in flight: ask again after an answer.
+    /// `Full` returns the operation untouched when the limit on operations in flight is reached. Retry after a
+    /// completion.
     fn submit(&mut self, token: Token, op: Op) -> Result<(), Full>;
 
-    /// The next answer that is there, in the order in which operations finished.
+    /// The next available completion, in the order in which operations finished.
     fn poll_done(&mut self) -> Option<Done>;
 
-    /// Operations without an answer, those included whose answer nobody has taken yet.
+    /// The number of operations in flight, including those whose completion has not been polled yet.
     fn in_flight(&self) -> usize;
 }
 

@@ -1,5 +1,5 @@
-//! What a core gets from the machine: a thread that is its own, time, datagrams, QUIC over them, and rings to the
-//! other cores. Scope: everything here belongs to one core unless its header says otherwise.
+//! The runtime of a core: a dedicated thread, time, datagrams, QUIC, and mailboxes to the other cores. Scope:
+//! everything here belongs to one core unless its header says otherwise.
 //! Invariants: this is the only crate with `glommio` and with our `unsafe`; nothing here knows a frame, a shard or a log.
 //! Not here: the client protocol (`felix-wire`), what a core does in a turn (`felix-shardcore`).
 

@@ -3,7 +3,7 @@
 //! Owns: one ring per ordered pair of cores (also from a core to itself).
 //! Invariants: nothing waits and nothing is lost: a full ring hands the message back; messages of one pair arrive in
 //! order; receiving takes one message from each sender in turn; a batch costs the receiver one wake-up.
-//! Not here: what a message means; who may still send (credits are counted by the sender with [`Credit`]).
+//! Not here: what a message means; flow control (the sender counts credits with [`Credit`]).
 
 mod credit;
 mod lane;
@@ -18,13 +18,13 @@ use crate::waker::CoreWaker;
 pub use credit::Credit;
 pub use lane::{AsyncReceiver, CoreReceiver, LaneError, LaneSender, lane_from_core, lane_to_core};
 
-/// Requests one core may have unanswered at one other core.
+/// The limit on one core's outstanding requests to another core.
 pub const CREDITS_PER_PAIR: u32 = 1_024;
 /// Ring slots per direction where memory allows: our requests plus the replies we owe.
 pub const MAILBOX_SLOTS: u32 = 2_048;
 const _: () = assert!(MAILBOX_SLOTS >= 2 * CREDITS_PER_PAIR, "a reply must always find a slot");
 
-/// The ring had no slot; here is the message back.
+/// The ring was full. Holds the unsent message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Full<T>(pub T);
 
@@ -35,14 +35,14 @@ pub struct Mailboxes<T> {
     to: Vec<Arc<ArrayQueue<T>>>,
     from: Vec<Arc<ArrayQueue<T>>>,
     bells: Vec<CoreWaker>,
-    /// Destinations with messages they were not woken for.
+    /// Destinations that have new messages and have not been woken yet.
     unrung: Vec<bool>,
     any_unrung: bool,
     turn_of: usize,
 }
 
-/// Makes the rings between all cores whose wakers are given, `slots` per ordered pair. Entry `k` of the answer belongs
-/// to core `k`, which waits on `wakers[k]`.
+/// Creates a ring of `slots` for each ordered pair of cores. Entry `k` of the result belongs to core `k`, which waits
+/// on `wakers[k]`.
 ///
 /// # Panics
 /// With no slots, or more than 65,535 cores.
@@ -111,7 +111,7 @@ impl<T> Mailboxes<T> {
         }
     }
 
-    /// The next message and the core it came from; a different sender each time while several have some.
+    /// The next message and its sending core. Senders are served round-robin.
     pub fn recv(&mut self) -> Option<(u16, T)> {
         for _ in 0..self.from.len() {
             let sender = self.turn_of;

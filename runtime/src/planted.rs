@@ -1,48 +1,48 @@
-//! Defects that tests of the simulator plant, to see that it finds them. Scope: per thread; builds with the feature `sim`
-//! only, everywhere else nothing of it is there.
+//! Defects that tests plant to check that the simulator finds them. Scope: per thread; compiled only with the `sim`
+//! feature.
 //! Owns: which defect is planted on this thread. Invariants: without `plant` none is; at most one is.
 //! Not here: what finds them (`felix-sim`).
 
-/// A mistake that somebody could make.
+/// A plausible bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defect {
     /// Commit rounds are acked when they are written, not when they are synced.
     AckBeforeSync,
     /// A segment counts as durable after a spill without a sync.
     SpillNotSynced,
-    /// A write that failed, of a round or straight to a segment, counts as written.
+    /// A failed write, of a round or directly to a segment, counts as successful.
     FailedWriteIgnored,
     /// Recovery does not look at the last round.
     LastRoundDropped,
-    /// After a power loss offsets go on where the records end, whatever was seen above.
+    /// After a power loss, offsets continue where the records end, even if higher offsets had been seen.
     CeilingIgnored,
-    /// What producers have sent is not read from the log after a start.
+    /// Producer state is not rebuilt from the log after a restart.
     ProducersForgotten,
     /// Claimed records are served and acked before they are settled.
     UnsettledServed,
-    /// A stream that comes back is given the log of its namesake.
+    /// A recreated stream gets the log of the earlier stream with the same name.
     NamesakeLog,
-    /// Offsets without records are passed over in silence.
+    /// Gaps in the offsets are skipped without a notice.
     GapUntold,
-    /// Requests about caches, counters and groups are answered when their change is on its way to the log.
+    /// Cache, counter and group requests get their response while the change is still being written to the log.
     AnswerBeforeSettled,
-    /// A log of a cache is read without its deletes.
+    /// Replay of a cache's log ignores deletes.
     DeleteForgotten,
-    /// Values of a cache that were read from its log do not end.
+    /// Cache values replayed from the log never expire.
     LifeForgotten,
-    /// A numbered add that comes again is added again.
+    /// A retried idempotent add is applied twice.
     AddCountedTwice,
-    /// A log of groups is read without what was acknowledged.
+    /// Replay of a group log ignores acks.
     AckForgotten,
-    /// A record that is handed out is not held.
+    /// A delivered record is not claimed.
     ClaimNotHeld,
-    /// A watch that falls behind goes on one change later.
+    /// A watch that falls behind resumes one change too late.
     WatchGap,
     /// A watch begins without some of the current values.
     ValueNotListed,
-    /// A log of groups is read without what moved them.
+    /// Replay of a group log ignores seeks.
     SeekForgotten,
-    /// Of a commit only the first change is taken.
+    /// Only the first change of a commit is applied.
     CommitHalf,
     /// A step of the wall clock counts as elapsed time.
     ClockStepTrusted,
@@ -61,7 +61,7 @@ pub enum Defect {
 }
 
 impl Defect {
-    /// Those that a single broker shows.
+    /// The defects that show on a single broker.
     pub const ALL: [Defect; 20] = [
         Defect::AckBeforeSync,
         Defect::SpillNotSynced,
@@ -85,7 +85,7 @@ impl Defect {
         Defect::ClockStepTrusted,
     ];
 
-    /// Those that only a cluster shows.
+    /// The defects that show only in a cluster.
     pub const CLUSTER: [Defect; 6] = [
         Defect::UnassignedDeleted,
         Defect::LeaderCommitsAlone,

@@ -1,7 +1,7 @@
-//! Start-up checks: does this machine give a core what it needs, and if not, what is to be done about it.
+//! Startup checks of whether this machine provides what a core needs, with a remedy for each problem.
 //! Scope: called once per process, before anything else. Owns nothing.
-//! Invariants: judging is a pure function of [`Facts`] and [`Needs`]; every finding is one line that says what is wrong
-//! and one that says how to mend it.
+//! Invariants: evaluation is a pure function of [`Facts`] and [`Needs`]; every finding has one line for the problem and
+//! one for the fix.
 //! Not here: reading the machine (`facts`), limits of the protocol.
 
 mod cgroup;
@@ -31,14 +31,14 @@ const RING_MAPPING_BYTES: u64 = 16 * 1024;
 const RAISE_MEMLOCK: &str = "raise the memlock limit, which all processes of this user share \
                              (`ulimit -l unlimited`, or LimitMEMLOCK=infinity in the unit)";
 
-/// What the process is going to ask of the machine.
+/// What the process needs from the machine.
 #[derive(Debug, Clone)]
 pub struct Needs {
     /// How many executors will run.
     pub cores: u16,
     /// The processors they are to be pinned to; empty when they are not.
     pub cpus: Vec<usize>,
-    /// Descriptors for files, sockets and HTTP beside the executors' own.
+    /// Descriptors for files, sockets and HTTP in addition to the executors' own.
     pub open_files: u64,
     pub udp_buffers: BufferSizes,
     /// Whether IPv6 clients are to be served.
@@ -49,15 +49,15 @@ pub struct Needs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// It works, with less than could be had.
+    /// The process works, but could perform better.
     Note,
-    /// It works, but badly or not for everybody.
+    /// The process works badly, or not for every client.
     Warning,
-    /// It will not start.
+    /// The process will not start.
     Fatal,
 }
 
-/// One thing that is not as it should be.
+/// A problem with the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub severity: Severity,
@@ -100,12 +100,12 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Reads the machine and judges it; the worst findings first. Empty when all is well.
+/// Reads and evaluates the machine. Returns the findings, worst first; none if all is well.
 pub fn probe(needs: &Needs) -> Vec<Finding> {
     evaluate(&Facts::read(needs.udp_buffers), needs)
 }
 
-/// Judges what was read; the worst findings first.
+/// Evaluates `facts`. Returns the findings, worst first.
 pub fn evaluate(facts: &Facts, needs: &Needs) -> Vec<Finding> {
     let mut findings: Vec<Finding> = CHECKS.iter().filter_map(|(_, check)| check(facts, needs)).collect();
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -232,7 +232,7 @@ fn udp_send(facts: &Facts, needs: &Needs) -> Option<Finding> {
 }
 
 fn short_buffer(which: &str, sysctl: &'static str, granted: usize, wanted: usize) -> Finding {
-    // A quarter of what was asked for starts to lose datagrams in bursts.
+    // Below a quarter of the requested size, bursts start to lose datagrams.
     let severity = if granted < wanted / 4 { Severity::Warning } else { Severity::Note };
     Finding {
         severity,

@@ -70,7 +70,7 @@ pub trait Streams {
     fn close(&mut self, key: TcpKey);
 }
 
-/// See the module.
+/// A core's TCP listener and its connections.
 pub struct Tcp {
     listener: TcpListener,
     /// The listener's backlog may hold connections.

@@ -1,10 +1,10 @@
 //! Datagrams of one core: receive a batch, send a batch, nothing else.
 //! Scope: one [`UdpIo`] per core over one [`PortSocket`]; the sockets of all cores are bound together by
 //! [`ReusePortGroup`].
-//! Owns: the socket, the receive chunks, the knowledge whether this host takes segmented sends.
+//! Owns: the socket, the receive chunks, whether this host supports segmented sends.
 //! Invariants: a datagram handed to a sink is a slice of a receive chunk (no copy) unless the chunks held by others
 //! exceed the budget; a send never waits; an error that concerns one datagram never stops the others.
-//! Not here: QUIC, waiting for readability (executor), forwarding of strays (they are only told apart in `quic`).
+//! Not here: QUIC, waiting for readability (executor), forwarding of strays (they are only identified in `quic`).
 
 mod bind;
 mod chunk;
@@ -37,7 +37,7 @@ use send::Trains;
 pub struct RecvDatagram {
     /// Who sent it. IPv4 peers of a dual-stack socket appear as IPv4.
     pub remote: SocketAddr,
-    /// Our address it was sent to, where the kernel told it.
+    /// The local address it was sent to, if the kernel reported it.
     pub local_ip: Option<IpAddr>,
     /// The two ECN bits, when they are not zero.
     pub ecn: Option<u8>,
@@ -45,14 +45,14 @@ pub struct RecvDatagram {
     pub data: BytesMut,
 }
 
-/// What a core counts about its socket. Plain numbers; they only grow.
+/// A core's socket counters. They only grow.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct UdpCounts {
     /// `recvmsg` calls that returned data.
     pub recv_calls: u64,
     pub recv_datagrams: u64,
     pub recv_bytes: u64,
-    /// Datagrams thrown away on receipt: truncated, or from a port nobody can answer.
+    /// Datagrams dropped on receipt, because they were truncated or came from a port that cannot be replied to.
     pub recv_dropped: u64,
     /// Errors the socket reported on receive that concern some earlier datagram.
     pub recv_errors: u64,
@@ -63,9 +63,9 @@ pub struct UdpCounts {
     pub send_bytes: u64,
     /// Datagrams the kernel refused for a reason of their own (unreachable, too big, bad address).
     pub send_failed: u64,
-    /// Sends put off because the socket buffer was full.
+    /// Sends deferred because the socket buffer was full.
     pub send_blocked: u64,
-    /// Trains of datagrams the kernel refused as such; they were then tried one by one.
+    /// Segmented sends that the kernel rejected. Their datagrams were retried one by one.
     pub trains_refused: u64,
 }
 
@@ -86,8 +86,8 @@ pub struct UdpIo {
 }
 
 impl UdpIo {
-    /// Takes the socket over. `pinned_bytes` bounds the receive memory that may be held by datagrams others keep;
-    /// beyond it datagrams are copied into memory of their own size.
+    /// Takes ownership of the socket. `pinned_bytes` limits the receive memory pinned by retained datagrams; beyond it,
+    /// each datagram is copied into its own allocation.
     pub fn new(socket: PortSocket, pinned_bytes: usize) -> UdpIo {
         let (socket, local, group) = socket.into_parts();
         UdpIo {

@@ -1,10 +1,10 @@
-//! The bell of a core: other threads ring it, the core's one wait hears it.
-//! Scope: one per core (or per waiting task), cloned to everybody who may have something for it.
-//! Owns: one flag, and the two ways to wake whoever waits for it: an event descriptor for a thread that sleeps in the
-//! kernel, a registered waker for a task of an executor.
-//! Invariants: a ring is never lost: it ends the wait in progress or the next one. Many rings before a wait are one.
-//! Nobody pays for a system call unless the woken thread sleeps.
-//! Not here: what the ring is about; the woken side looks at its mailboxes.
+//! Wakes a core from other threads.
+//! Scope: one per core (or per waiting task), cloned to every sender.
+//! Owns: one flag, and two ways to wake its waiter: an eventfd for a thread that sleeps in the kernel, and a registered
+//! waker for an async task.
+//! Invariants: a wakeup is never lost: it ends the current wait or the next one. Wakeups before a wait coalesce. Waking
+//! makes a system call only if the thread is asleep.
+//! Not here: the reason for a wakeup; the woken side checks its mailboxes.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -16,7 +16,7 @@ use std::task::Context;
 use crossbeam::utils::CachePadded;
 use futures::task::AtomicWaker;
 
-/// Cheap to clone; all clones ring the same bell.
+/// Wakes one core or task. Cheap to clone; all clones wake the same waiter.
 #[derive(Debug, Clone, Default)]
 pub struct CoreWaker {
     bell: Arc<CachePadded<Bell>>,
@@ -36,28 +36,29 @@ impl CoreWaker {
         CoreWaker::default()
     }
 
-    /// Ends the wait in progress, or the next one. From any thread; put the message where it belongs first.
+    /// Ends the current wait, or the next one. Callable from any thread; enqueue the message first.
     pub fn wake(&self) {
-        // Whoever set the flag wakes the sleeper; until the woken side takes the flag there is nothing to add.
+        // The caller that set the flag wakes the sleeper, so later callers have nothing to do until the flag is
+        // cleared.
         if self.bell.rung.swap(true, Ordering::SeqCst) {
             return;
         }
         if self.bell.asleep.load(Ordering::SeqCst)
             && let Some(mut event) = self.bell.event.get()
         {
-            // Fails only when the counter is full: then the sleeper has enough to wake up for.
+            // Fails only if the counter is full, and then the sleeper wakes anyway.
             let _ = event.write(&1u64.to_ne_bytes());
         }
         self.bell.task.wake();
     }
 
-    /// Whether it was rung since the last time this was asked. Look at the mailboxes after, not before.
+    /// Clears the flag and returns whether it was set. Check the mailboxes after this call, not before.
     pub(crate) fn take(&self) -> bool {
         self.bell.rung.load(Ordering::Relaxed) && self.bell.rung.swap(false, Ordering::SeqCst)
     }
 
-    /// Registers the task that the next ring wakes, in place of the one before. Ask [`CoreWaker::take`] afterwards: a
-    /// ring may have come just before.
+    /// Registers the task to wake next, replacing the previous task. Call [`CoreWaker::take`] afterwards, because a
+    /// wakeup may have just arrived.
     pub(crate) fn register(&self, context: &Context<'_>) {
         self.bell.task.register(context.waker());
     }
@@ -74,18 +75,19 @@ impl CoreWaker {
         }
         // SAFETY: the kernel just gave us this descriptor; nobody else has it.
         let event = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
-        // A bell that has one keeps it.
+        // Keep the existing eventfd, if any.
         Ok(self.bell.event.get_or_init(|| event).as_fd())
     }
 
-    /// Calls `block` unless the waker has already been rung. `block` must return once the event is readable, and
+    /// Calls `block` unless the waker has already been signaled. `block` must return once the event is readable, and
     /// returns whether it is.
     ///
     /// # Panics
-    /// Without [`CoreWaker::open_event`] before.
+    /// If [`CoreWaker::open_event`] has not been called.
     pub(crate) fn sleep(&self, block: impl FnOnce() -> bool) {
         let mut event = self.bell.event.get().expect("a core opens its event before it sleeps");
-        // Either the ringing side sees `asleep` and writes the event, or we see its flag: both are sequentially consistent.
+        // Either the waking side sees `asleep` and writes the event, or we see its flag: both are sequentially
+        // consistent.
         self.bell.asleep.store(true, Ordering::SeqCst);
         if !self.bell.rung.load(Ordering::SeqCst) && block() {
             // Resets the counter.
@@ -114,7 +116,7 @@ mod tests {
         .await;
     }
 
-    /// Sleeps until rung; false after a minute.
+    /// Sleeps until woken; false after a minute.
     fn sleep_until_rung(waker: &CoreWaker) -> bool {
         for _ in 0..60 {
             if waker.take() {
@@ -133,7 +135,7 @@ mod tests {
         waker.take()
     }
 
-    /// Rings `PER_THREAD` times from each of three threads while `wait` waits as often as it needs to see all.
+    /// Wakes `PER_THREAD` times from each of three threads, and calls `wait` until it has seen every wakeup.
     fn ring_from_three_threads(waker: &CoreWaker, mut wait: impl FnMut(&CoreWaker)) {
         const PER_THREAD: u64 = 30_000;
         let made = Arc::new(AtomicU64::new(0));
@@ -148,7 +150,7 @@ mod tests {
                 })
             })
             .collect();
-        // Each wait ends only because a ring arrived: one that was lost at the end would show.
+        // Only a wakeup ends a wait, so the test would detect a lost final wakeup.
         while made.load(Ordering::Acquire) < 3 * PER_THREAD {
             wait(waker);
         }

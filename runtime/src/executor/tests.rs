@@ -21,7 +21,7 @@ fn core(spin: Duration) -> (CoreSpec, PortSocket) {
     (spec, group.sockets.into_iter().next().expect("one socket"))
 }
 
-/// Disks that always have work, and an answer when somebody has sent a byte.
+/// Fake disks that are always busy, and have a completion whenever the socket has received a byte.
 struct Busy(std::net::UdpSocket);
 
 impl Busy {

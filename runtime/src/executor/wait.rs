@@ -15,18 +15,18 @@ use crate::clock::Tick;
 use crate::file::ring::Answering;
 use crate::udp::UdpIo;
 
-/// What ended a wait. Only a hint: look at everything, several may have come.
+/// What ended a wait. Only a hint: several sources may be ready, so check them all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
     /// The socket has something to read.
     Datagram,
     /// The socket has room again after a blocked send.
     Writable,
-    /// A disk has answered.
+    /// A disk operation has completed.
     Answer,
-    /// The moment asked for has come.
+    /// The deadline has passed.
     Deadline,
-    /// Somebody rang the core's waker.
+    /// The core's waker was signaled.
     Rung,
     /// A watched descriptor is ready; see [`CoreIo::ready`].
     Watched,
@@ -81,11 +81,11 @@ impl Wait {
 }
 
 impl CoreIo {
-    /// Waits for the first of: something to read, room to send after a blocked send, an answer of a disk, `until`, a ring
-    /// of the core's waker, a watched descriptor. Returns at once when one of them is already there.
+    /// Waits until the socket is readable, a blocked send can continue, a disk operation completes, `until` passes, the
+    /// core's waker is signaled or a watched descriptor is ready. Returns at once if any of these already holds.
     ///
-    /// Looks for work up to the configured spin time before it sleeps, unless a disk has work: the kernel's threads may
-    /// need this processor for it.
+    /// Spins for up to the configured time before it sleeps, unless a disk is busy: the kernel's I/O threads may need
+    /// this CPU.
     pub fn wait(&mut self, until: Option<Tick>) -> Wake {
         self.look_around(until).unwrap_or_else(|| self.sleep(until))
     }
@@ -125,7 +125,7 @@ impl CoreIo {
         ready.iter().copied().filter(|key| others.contains_key(key))
     }
 
-    /// Waits end from now on also when these disks have answered. They take the place of those heard before.
+    /// Makes completions from `disks` end a wait. Replaces the disks registered earlier.
     pub(crate) fn hear(&mut self, disks: Rc<dyn Answering>) {
         let key = self.wait.poller.add(disks.fd().as_raw_fd(), Interest::Read);
         if let Some(old) = self.wait.disks.replace(Disks { ring: disks, key }) {
@@ -133,7 +133,7 @@ impl CoreIo {
         }
     }
 
-    /// Looks once, then again and again for the spin time.
+    /// Polls once, then repeatedly for the spin time.
     fn look_around(&mut self, until: Option<Tick>) -> Option<Wake> {
         let spin = if self.wait.disks_are_busy() { Duration::ZERO } else { self.wait.spin };
         let started = self.now();

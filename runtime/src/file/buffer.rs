@@ -1,8 +1,8 @@
-//! Memory for direct I/O: aligned, whole blocks, and never more than a bound. Scope: one pool per core.
-//! Owns: the count of bytes that buffers and reads hold, and memory that was given back, to be used again.
-//! Invariants: bytes held, as they were asked for, never exceed the bound (their memory is in powers of two: at most twice
-//! that), and memory kept for later is at most the bound again; a buffer shows only bytes that were put into it; what is
-//! shared with an operation in flight cannot be changed any more.
+//! A bounded pool of aligned, whole-block buffers for direct I/O. Scope: one pool per core.
+//! Owns: the count of bytes held by buffers and reads, and freed memory kept for reuse.
+//! Invariants: the requested sizes of live buffers never exceed the bound in total (allocations are powers of two, so
+//! they use at most twice that), and memory kept for reuse has the same bound; a buffer exposes only bytes that were
+//! written to it; a buffer shared with an operation in flight is immutable.
 //! Not here: who waits when the pool is empty.
 
 use std::alloc::{self, Layout};
@@ -14,12 +14,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-/// Places and lengths of reads and writes are multiples of this many bytes, and so is the alignment of buffers.
+/// The alignment of buffers, and of the offsets and lengths of reads and writes.
 pub const BLOCK_BYTES: usize = 4096;
-/// Pieces of memory have `BLOCK_BYTES << class` bytes; larger ones are not kept.
+/// Allocations have `BLOCK_BYTES << class` bytes; larger ones are not kept for reuse.
 const CLASSES: usize = 14;
 
-/// The pool has not enough left. Nothing was taken; ask again after buffers were dropped.
+/// The pool has too few bytes left. Nothing was allocated; retry after buffers have been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{wanted_bytes} bytes of disk buffers wanted, {left_bytes} of {bound_bytes} left")]
 pub struct PoolEmpty {
@@ -28,23 +28,23 @@ pub struct PoolEmpty {
     pub bound_bytes: usize,
 }
 
-/// Where buffers come from, and the count of what they hold. Clones share the count.
+/// Allocates buffers and counts the bytes they hold. Clones share the count.
 ///
-/// Shared by reference count and not passed by `&mut`, because buffers give their bytes back when the last user drops
-/// them, which may be an operation that ends much later.
+/// Reference-counted rather than passed by `&mut`, because a buffer returns its bytes when its last user drops it, and
+/// that user may be an operation that completes much later.
 #[derive(Clone)]
 pub struct BufPool {
     shared: Rc<Shared>,
 }
 
-/// Changed through shared references, because every buffer gives back to it; all of them are on the core's thread.
+/// Uses interior mutability, because every buffer returns its memory here. All buffers stay on the core's thread.
 struct Shared {
     bound_bytes: usize,
     used_bytes: Cell<usize>,
     kept: RefCell<Kept>,
 }
 
-/// Memory that was given back, by class.
+/// Freed memory, by size class.
 #[derive(Default)]
 struct Kept {
     pieces: [Vec<NonNull<u8>>; CLASSES],
@@ -55,14 +55,14 @@ impl Drop for Kept {
     fn drop(&mut self) {
         for (class, pieces) in self.pieces.iter().enumerate() {
             for piece in pieces {
-                // SAFETY: what is kept was allocated with the layout of its class, and nobody else has it.
+                // SAFETY: each kept piece was allocated with the layout of its class and has no other owner.
                 unsafe { alloc::dealloc(piece.as_ptr(), layout_of(BLOCK_BYTES << class)) };
             }
         }
     }
 }
 
-/// Bytes of a pool, given back on drop.
+/// Bytes reserved from a pool and returned on drop.
 struct Lease {
     shared: Rc<Shared>,
     bytes: usize,
@@ -76,13 +76,13 @@ impl Drop for Lease {
     }
 }
 
-/// The memory of a lease: at least as many bytes, aligned.
+/// The aligned allocation for a lease; at least as large as the lease.
 struct Piece {
     memory: NonNull<u8>,
     lease: Lease,
 }
 
-/// The class of pieces of at least `bytes`, if it has one, and how large its pieces are.
+/// The size class that fits `bytes`, if any, and the size to allocate.
 fn class_of(bytes: usize) -> (Option<usize>, usize) {
     let blocks = bytes.div_ceil(BLOCK_BYTES).max(1);
     let class = blocks.next_power_of_two().trailing_zeros() as usize;
@@ -110,9 +110,9 @@ impl Piece {
     /// The first `len` bytes.
     ///
     /// # Safety
-    /// They were written.
+    /// The first `len` bytes must be initialised.
     unsafe fn first(&self, len: usize) -> &[u8] {
-        // SAFETY: the caller says that they were written, and the lease is at least that long.
+        // SAFETY: the caller guarantees that the bytes are initialised, and the lease is at least that long.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), len) }
     }
 }
@@ -129,7 +129,7 @@ impl Drop for Piece {
             kept.pieces[class].push(self.memory);
             return;
         }
-        // SAFETY: it was allocated with this layout, and nobody else has it.
+        // SAFETY: the memory was allocated with this layout and has no other owner.
         unsafe { alloc::dealloc(self.memory.as_ptr(), layout_of(bytes)) };
     }
 }
@@ -161,7 +161,7 @@ impl BufPool {
     /// An empty buffer for up to `capacity_bytes`, rounded up to whole blocks (at least one).
     ///
     /// # Errors
-    /// `PoolEmpty`, for ever when the bound is below that.
+    /// `PoolEmpty`, which is permanent if the rounded size exceeds the pool's bound.
     pub fn take(&self, capacity_bytes: usize) -> Result<AlignedBuf, PoolEmpty> {
         let capacity = capacity_bytes.max(1).checked_next_multiple_of(BLOCK_BYTES).unwrap_or(usize::MAX);
         Ok(AlignedBuf { piece: Piece::new(self.lease(capacity)?), len: 0 })
@@ -186,12 +186,12 @@ impl fmt::Debug for BufPool {
 /// A buffer that is being filled. It has one owner.
 pub struct AlignedBuf {
     piece: Piece,
-    /// Bytes put into it so far; the memory behind them is not initialised.
+    /// Bytes written so far; the memory after them is uninitialised.
     len: usize,
 }
 
 impl AlignedBuf {
-    /// Bytes it can hold, a multiple of the block.
+    /// The capacity in bytes, a multiple of the block size.
     pub fn capacity(&self) -> usize {
         self.piece.lease.bytes
     }
@@ -205,7 +205,7 @@ impl AlignedBuf {
         self.len == 0
     }
 
-    /// Bytes it can still take.
+    /// The remaining capacity in bytes.
     pub fn left(&self) -> usize {
         self.capacity() - self.len
     }
@@ -213,10 +213,10 @@ impl AlignedBuf {
     /// Appends `bytes`.
     ///
     /// # Panics
-    /// When they are more than [`AlignedBuf::left`].
+    /// If `bytes` is longer than [`AlignedBuf::left`].
     pub fn push(&mut self, bytes: &[u8]) {
         assert!(bytes.len() <= self.left(), "{} bytes into {} left", bytes.len(), self.left());
-        // SAFETY: the memory has room for them behind `len`, and nobody else can see it.
+        // SAFETY: the allocation has room for `bytes` after `len`, and there is no other reference to it.
         unsafe {
             let to = self.piece.memory.as_ptr().add(self.len);
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len());
@@ -224,10 +224,10 @@ impl AlignedBuf {
         self.len += bytes.len();
     }
 
-    /// Appends `count` zeros and shows them, to be filled in.
+    /// Appends `count` zeros and returns them for the caller to fill in.
     ///
     /// # Panics
-    /// When they are more than [`AlignedBuf::left`].
+    /// If `count` exceeds [`AlignedBuf::left`].
     pub fn push_zeros(&mut self, count: usize) -> &mut [u8] {
         assert!(count <= self.left(), "{count} bytes into {} left", self.left());
         let from = self.len;
@@ -237,13 +237,13 @@ impl AlignedBuf {
         &mut self.as_mut_slice()[from..]
     }
 
-    /// Appends zeros up to the end of the block. Nothing when it holds whole blocks already.
+    /// Appends zeros up to the next block boundary, if the buffer does not end on one.
     pub fn pad_to_block(&mut self) {
         let padded = self.len.next_multiple_of(BLOCK_BYTES);
         self.push_zeros(padded - self.len);
     }
 
-    /// Forgets everything behind the first `len` bytes; nothing when it does not hold more.
+    /// Keeps only the first `len` bytes. Does nothing if the buffer is no longer than that.
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
@@ -253,14 +253,14 @@ impl AlignedBuf {
         unsafe { self.piece.first(self.len) }
     }
 
-    /// What it holds, to be changed.
+    /// The contents, mutably.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         // SAFETY: the first `len` bytes were written, and the borrow is the only one.
         unsafe { std::slice::from_raw_parts_mut(self.piece.memory.as_ptr(), self.len) }
     }
 
-    /// Pads it to whole blocks and makes it ready to be written and read at the same time. The pool keeps counting all of
-    /// its capacity until the last clone is gone.
+    /// Pads the buffer to whole blocks and makes it immutable, so that it can be read while it is written to disk. The
+    /// pool counts its whole capacity until the last clone is dropped.
     pub fn freeze(mut self) -> SharedBuf {
         self.pad_to_block();
         SharedBuf(Filled::Pooled { piece: Rc::new(self.piece), len: self.len })
@@ -273,7 +273,7 @@ impl fmt::Debug for AlignedBuf {
     }
 }
 
-/// A filled buffer: whole blocks that do not change any more. Clones are the same memory.
+/// An immutable buffer of whole blocks. Clones share the memory.
 #[derive(Clone)]
 pub struct SharedBuf(Filled);
 
@@ -309,7 +309,7 @@ impl fmt::Debug for SharedBuf {
     }
 }
 
-/// Bytes of the pool set aside for a read: whole blocks, at least one. The memory itself comes when the read begins.
+/// Pool bytes reserved for a read: one or more whole blocks. The memory is allocated when the read begins.
 pub struct ReadRoom {
     lease: Lease,
 }
@@ -324,12 +324,12 @@ impl ReadRoom {
         Filling { piece: Piece::new(self.lease) }
     }
 
-    /// Joins it with `bytes`, at most [`ReadRoom::bytes`].
+    /// Completes the read with a copy of `bytes`, whose length is at most [`ReadRoom::bytes`].
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn filled_by(self, bytes: &[u8]) -> ReadBuf {
         assert!(bytes.len() <= self.bytes(), "a read stays within its room");
         let filling = self.into_memory();
-        // SAFETY: the memory has room for them, and nobody else has it.
+        // SAFETY: the allocation has room for `bytes` and has no other owner.
         unsafe {
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), filling.as_mut_ptr(), bytes.len());
             filling.filled(bytes.len())
@@ -343,7 +343,7 @@ impl fmt::Debug for ReadRoom {
     }
 }
 
-/// Memory that the kernel reads into; nobody looks at it meanwhile.
+/// Memory that the kernel is reading into. Nothing else accesses it meanwhile.
 pub(super) struct Filling {
     piece: Piece,
 }
@@ -357,10 +357,10 @@ impl Filling {
         self.piece.memory.as_ptr()
     }
 
-    /// What is there now.
+    /// Converts the memory into the result of the read.
     ///
     /// # Safety
-    /// The first `len` bytes were written, and nobody writes to them any more.
+    /// The first `len` bytes must be initialised, and nothing may write to them any more.
     pub unsafe fn filled(self, len: usize) -> ReadBuf {
         ReadBuf { len: len.min(self.len()), piece: Rc::new(self.piece) }
     }
@@ -372,7 +372,7 @@ impl fmt::Debug for Filling {
     }
 }
 
-/// What a read brought. Clones are the same memory, which the pool counts until the last is gone.
+/// The bytes returned by a read. Clones share the memory, which the pool counts until the last clone is dropped.
 #[derive(Clone)]
 pub struct ReadBuf {
     piece: Rc<Piece>,

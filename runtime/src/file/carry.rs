@@ -1,6 +1,6 @@
-//! Carries out what the ring does not do. Scope: one job at a time, on one of the `threads`.
-//! Invariants: only what is asked is done: no name leads out of the volume, no link is followed.
-//! Not here: writes, reads and syncs (`ring`), who is told.
+//! The blocking file operations that do not use the ring. Scope: one job at a time, on one of the `threads`.
+//! Invariants: a job touches only the path it was given: no path leaves the volume, and no symlink is followed.
+//! Not here: writes, reads and syncs (`ring`), delivering completions.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,10 +14,10 @@ use std::time::Duration;
 use super::volume::{open_by_name, open_direct};
 use super::{DiskError, DiskPath, Entry, EntryKind, LockKind, Op, OpenFlags, OpenMode, Space};
 
-/// How often a lock that somebody else holds is tried.
+/// The interval between attempts to take a contended lock.
 const LOCK_EVERY: Duration = Duration::from_millis(2);
 
-/// What a job gave.
+/// The result of a job.
 #[derive(Debug)]
 pub(super) enum Answer {
     Done,
@@ -32,15 +32,15 @@ pub(super) enum Answer {
     Space(Space),
 }
 
-/// Something to do on a thread.
+/// Work for a helper thread.
 pub(super) type Job = Box<dyn FnOnce() -> Result<Answer, DiskError> + Send>;
 
-/// A job that gives nothing but that it was done.
+/// A job that returns no value.
 fn done(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Job {
     Box::new(|| work().map(|()| Answer::Done).map_err(|error| DiskError::from_io(&error)))
 }
 
-/// Takes the space for the first `len` bytes.
+/// Allocates space for the first `len` bytes.
 pub(super) fn presize(file: &File, len: u64) -> Result<Answer, DiskError> {
     let len = libc::off_t::try_from(len).map_err(|_| DiskError::Io { errno: libc::EFBIG })?;
     loop {
@@ -55,7 +55,7 @@ pub(super) fn presize(file: &File, len: u64) -> Result<Answer, DiskError> {
     }
 }
 
-/// Cuts or lengthens the file.
+/// Truncates or extends the file.
 pub(super) fn set_len(file: &File, len: u64) -> Result<Answer, DiskError> {
     file.set_len(len).map(|()| Answer::Done).map_err(|error| DiskError::from_io(&error))
 }
@@ -72,10 +72,11 @@ pub(super) fn len_of(file: &File) -> Result<u64, DiskError> {
     Ok(u64::try_from(stat.st_size).unwrap_or_default())
 }
 
-/// Tries once to lock by open file description: such a lock ends when the last operation on it has, even after its process.
+/// Tries once to lock the open file description. Such a lock lasts until the last operation on the description has
+/// finished, even if the process has died.
 ///
 /// # Errors
-/// `Locked` when somebody else holds it; a moment has passed then, and it is worth another try.
+/// `Locked` if another handle holds the lock. The call pauses briefly first, so the caller can retry at once.
 pub(super) fn lock(file: &File, kind: LockKind) -> Result<Answer, DiskError> {
     let kind = match kind {
         LockKind::Shared => libc::LOCK_SH,
@@ -86,7 +87,7 @@ pub(super) fn lock(file: &File, kind: LockKind) -> Result<Answer, DiskError> {
         return Ok(Answer::Done);
     }
     let error = io::Error::last_os_error();
-    // The same number elsewhere says that there was not enough of something just then, a thread for instance.
+    // Elsewhere this errno means a temporary shortage, such as of threads.
     if error.kind() == io::ErrorKind::WouldBlock {
         thread::sleep(LOCK_EVERY);
         return Err(DiskError::Locked);
@@ -94,7 +95,7 @@ pub(super) fn lock(file: &File, kind: LockKind) -> Result<Answer, DiskError> {
     Err(DiskError::from_io(&error))
 }
 
-/// What an operation by name, below `root`, has done. None when it is not one.
+/// The job for a path-based operation below `root`. None for any other operation.
 pub(super) fn by_name(root: &Path, op: Op) -> Option<Job> {
     // A `DiskPath` cannot lead out of the root.
     let below = |path: &DiskPath| root.join(path.as_str());
@@ -173,7 +174,7 @@ fn list(dir: &Path) -> io::Result<Vec<Entry>> {
 fn space(root: &Path) -> io::Result<Space> {
     let path = std::ffi::CString::new(root.as_os_str().as_bytes())?;
     let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the pointers are to a string with its end and to a statvfs, which live through the call.
+    // SAFETY: the pointers are to a NUL-terminated string and a statvfs, which both outlive the call.
     if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }

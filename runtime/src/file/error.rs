@@ -1,6 +1,6 @@
-//! What can be wrong with an operation. Scope: values.
-//! Invariants: everything a caller must tell apart has its own name; the rest keeps the number the kernel gave.
-//! Not here: what to do about it.
+//! The errors of disk operations. Scope: values.
+//! Invariants: every error that a caller must distinguish has its own variant; the others keep the kernel's errno.
+//! Not here: error handling.
 
 use std::io;
 
@@ -15,7 +15,7 @@ pub enum DiskError {
     Exists,
     #[error("the directory is not empty")]
     NotEmpty,
-    /// Somebody else still held a lock on it when the wait was over.
+    /// Another handle still held a lock on the file when the wait expired.
     #[error("locked by another process")]
     Locked,
     /// The process or the machine has no descriptor left.
@@ -26,10 +26,10 @@ pub enum DiskError {
     /// The file system does not do direct I/O.
     #[error("the file system does not support direct I/O")]
     DirectRefused,
-    /// Place or length is not a whole number of blocks, or the length is nothing.
+    /// The offset or length is not a whole number of blocks, or the length is zero.
     #[error("the I/O is not aligned to blocks")]
     Misaligned,
-    /// The file was opened for something else.
+    /// The file's open mode does not allow the operation.
     #[error("the file is not open for this operation")]
     WrongMode,
     /// The file is closed, closing, or was never opened.
@@ -37,7 +37,7 @@ pub enum DiskError {
     StaleFile,
     #[error("no such volume")]
     NoVolume,
-    /// Fewer bytes were stored than given, again and again, without a reason.
+    /// The write came up short repeatedly, without an error.
     #[error("only {written} bytes of a write were stored")]
     ShortWrite { written: u64 },
     /// Anything else. What a failed write or sync left behind is unknown.
@@ -46,7 +46,7 @@ pub enum DiskError {
 }
 
 impl DiskError {
-    /// The name for what the kernel said. An error without a number counts as EIO.
+    /// Classifies an I/O error. An error without an errno counts as EIO.
     pub(super) fn from_io(error: &io::Error) -> DiskError {
         DiskError::from_errno(error.raw_os_error().unwrap_or(libc::EIO))
     }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_shortage_is_not_taken_for_a_lock_of_somebody_else() {
-        // What the kernel says when no thread can be started, and a ring when it cannot take a write just then.
+        // The kernel returns this when it cannot start a thread, and a ring when it cannot accept a write right now.
         let shortage = io::Error::from_raw_os_error(libc::EAGAIN);
         assert_eq!(DiskError::from_io(&shortage), DiskError::Io { errno: libc::EAGAIN });
     }

@@ -1,8 +1,9 @@
 //! The real disk of one core. Scope: one per core.
-//! Owns: the core's volumes and open files, how many operations each file has in flight, the answers not yet taken.
-//! Invariants: at most `ops_max` operations are without an answer; a file is closed only when nothing is in flight on it;
-//! nothing here blocks the core but opening volumes and [`Files::close`].
-//! Not here: writes, reads and syncs under way (`ring`), what threads do for it (`threads`, `carry`).
+//! Owns: the core's volumes and open files, how many operations each file has in flight, the completions not yet
+//! polled.
+//! Invariants: at most `ops_max` operations are in flight; a file is closed only when nothing is in flight on it; only
+//! opening a volume and [`Files::close`] block the core.
+//! Not here: writes, reads and syncs in flight (`ring`), work done on helper threads (`threads`, `carry`).
 
 mod parking;
 
@@ -30,17 +31,17 @@ use crate::executor::CoreIo;
 use crate::waker::CoreWaker;
 use parking::{Opened, Waiter};
 
-/// How often an operation is tried that was done in part, or not at all for no reason of its own.
+/// Attempts for an operation that completes only in part or fails transiently.
 const TRIES: u32 = 3;
-/// Operations that a ring takes at most.
+/// The maximum number of operations in a ring.
 const RING_MAX: usize = 16_384;
 
-/// How much one core may ask of its disks at once.
+/// Limits on one core's concurrent disk I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FilesSettings {
-    /// Operations without an answer, at most 16,384.
+    /// The limit on operations in flight, at most 16,384.
     pub ops_max: usize,
-    /// Bound of the buffers of writes and reads.
+    /// The limit on memory for read and write buffers.
     pub pool_bytes: usize,
 }
 
@@ -66,7 +67,7 @@ struct Handle {
     closing: Option<Token>,
 }
 
-/// Whose work the ring has.
+/// Identifies an operation in the ring.
 #[derive(Debug, Clone, Copy)]
 struct Note {
     token: Token,
@@ -74,17 +75,17 @@ struct Note {
     tries: u32,
 }
 
-/// What a thread says.
+/// A helper thread's result.
 struct Reply {
     token: Token,
-    /// The open file it was about.
+    /// The open file that the job used.
     file: Option<FileId>,
     says: Says,
 }
 
 enum Says {
     Answer(Result<Answer, DiskError>),
-    /// Somebody else holds the lock.
+    /// Another handle holds the lock.
     Held(LockTry),
     Locked(LockKind),
     Opened(Opened),
@@ -104,7 +105,7 @@ pub struct Files {
     ring: Rc<Ring<Note>>,
     threads: Threads<Reply>,
     bell: CoreWaker,
-    /// Answers that were there at once.
+    /// Completions that are ready to be polled.
     ready: VecDeque<Done>,
     volumes: Vec<Volume>,
     handles: HashMap<FileId, Handle, FixedState>,
@@ -117,11 +118,11 @@ pub struct Files {
 }
 
 impl Files {
-    /// No volumes yet. To be made by the core's task, on its thread; the core's waits end from now on also when one of
-    /// these disks has answered. One per core.
+    /// Creates a disk with no volumes, and makes its completions end the core's waits. Call it once per core, from the
+    /// core's task.
     ///
     /// # Errors
-    /// When there is no ring to be had.
+    /// The io_uring cannot be created.
     pub fn new(io: &mut CoreIo, settings: FilesSettings) -> io::Result<Files> {
         let settings = FilesSettings { ops_max: settings.ops_max.clamp(1, RING_MAX), ..settings };
         let ring = Rc::new(Ring::open(settings.ops_max)?);
@@ -145,7 +146,7 @@ impl Files {
         })
     }
 
-    /// Adds the directory `root` as the next volume. It must be there; a file `.felix-probe` is put into it. Blocks.
+    /// Adds the directory `root` as the next volume. It must exist; a file `.felix-probe` is created in it. Blocks.
     ///
     /// # Errors
     /// When it cannot be used for direct I/O.
@@ -155,23 +156,23 @@ impl Files {
         Ok(VolumeId(number))
     }
 
-    /// Where buffers for these disks come from.
+    /// The buffer pool for these disks.
     pub fn pool(&self) -> &BufPool {
         &self.pool
     }
 
-    /// Hands what was asked to the kernel. Call it after operations were asked, before the core waits: the kernel knows of
-    /// none before. The wait ends at once when an answer is there already.
+    /// Submits the queued operations to the kernel, which sees none of them until then. Call it before the core waits.
+    /// The wait ends at once if a completion is already available.
     pub fn hand_over(&mut self) {
         self.ring.hand_over();
         if !self.ready.is_empty() {
-            // What was answered when it was asked: neither the kernel nor a thread tells the core of it.
+            // Neither the kernel nor a helper thread wakes the core for an operation that completed immediately.
             self.bell.wake();
         }
     }
 
-    /// Waits for everything in flight, then closes every file. Answers nobody took are dropped. Blocks for as long as the
-    /// slowest operation takes.
+    /// Waits for everything in flight, then closes every file. Unpolled completions are dropped. Blocks for as long as
+    /// the slowest operation takes.
     pub fn close(mut self) {
         loop {
             while self.poll_done().is_some() {}
@@ -187,7 +188,7 @@ impl Files {
         }
     }
 
-    /// An answer that is there at once.
+    /// Completes an operation immediately.
     fn answer_now(&mut self, token: Token, result: Result<Outcome, DiskError>) {
         if matches!(result, Err(DiskError::TooManyFiles)) {
             self.relieve_shortage();
@@ -195,7 +196,7 @@ impl Files {
         self.ready.push_back(Done { token, result });
     }
 
-    /// Has a thread do `job`.
+    /// Runs `job` on a helper thread.
     fn help(&mut self, token: Token, file: Option<FileId>, job: impl FnOnce() -> Says + Send + 'static) {
         let job = move || Reply { token, file, says: job() };
         if let Err(error) = self.threads.start(job) {
@@ -294,7 +295,7 @@ impl Files {
         }
         if let Some(Handle { file, closing: Some(token), .. }) = self.handles.remove(&id) {
             self.descriptors.resident.remove(&id);
-            // The last use of a file that has no name any more gives back its space, which takes a while.
+            // The last close of an unlinked file frees its space, which can be slow.
             self.help(token, None, move || {
                 drop(file);
                 Says::Answer(Ok(Answer::Done))
@@ -302,7 +303,7 @@ impl Files {
         }
     }
 
-    /// One operation less is in flight on a file.
+    /// Records that an operation on the file has completed.
     fn finished_on(&mut self, file: Option<FileId>) {
         let Some(id) = file else { return };
         if let Some(handle) = self.handles.get_mut(&id) {
@@ -311,7 +312,7 @@ impl Files {
         self.close_if_idle(id);
     }
 
-    /// Takes what the kernel has finished; it asks again for what was done in part.
+    /// Handles a completion from the ring, and resubmits an operation that completed only in part.
     fn take_finished(&mut self, finished: Finished<Note>) {
         let Finished { note, work, result } = finished;
         let again = match (&work, result) {
@@ -329,7 +330,7 @@ impl Files {
             (Work::Write { .. }, Ok(written)) if again => {
                 Err(DiskError::ShortWrite { written: written.into() })
             }
-            // SAFETY: the kernel says that it wrote so many bytes, and has done with the memory.
+            // SAFETY: the kernel reports that it wrote this many bytes, and it no longer uses the memory.
             (Work::Read { into, .. }, Ok(read)) => Ok(Outcome::Read(unsafe { into.filled(read as usize) })),
             _ => Ok(Outcome::Done),
         };
@@ -374,7 +375,7 @@ impl Files {
         id
     }
 
-    /// Makes the next answer ready, if one is there.
+    /// Moves the next completion, if any, into `ready`.
     fn look(&mut self) {
         while self.ready.is_empty() {
             if let Some(finished) = self.ring.next() {
@@ -451,7 +452,7 @@ impl fmt::Debug for Files {
     }
 }
 
-/// Whether a file opened for `mode` takes `op`.
+/// Checks that a file opened with `mode` allows `op`.
 fn allowed(op: &Op, mode: OpenMode) -> Result<(), DiskError> {
     let takes = match op {
         Op::Close { .. } | Op::Lock { .. } => true,

@@ -1,7 +1,7 @@
-//! Operations and their answers. Scope: values; an operation owns the memory it needs.
-//! Invariants: an operation can be handed on, delayed or recorded without looking into it; its answer says which
-//! operation it is by the token alone.
-//! Not here: carrying them out.
+//! Operations and their completions. Scope: values; an operation owns the memory it needs.
+//! Invariants: an operation can be forwarded, delayed or recorded without inspecting it; only the token links a
+//! completion to its operation.
+//! Not here: executing operations.
 
 use std::time::Duration;
 
@@ -9,34 +9,34 @@ use bytes::Bytes;
 
 use super::{DiskError, DiskPath, ReadBuf, ReadRoom, SharedBuf, VolumeId};
 
-/// The caller's name for one operation.
+/// The caller's identifier for one operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// An open file. Never given twice by one disk.
+/// An open file. A disk never reuses an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
-/// What is to be opened, and for what.
+/// What to open, and with which access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// A file that is there, for reading.
+    /// An existing file, for reading.
     Read,
-    /// A file that is there, for reading and writing.
+    /// An existing file, for reading and writing.
     Write,
-    /// For reading and writing; made if it is missing.
+    /// For reading and writing; created if it is missing.
     Create,
-    /// For reading and writing; it must be missing.
+    /// For reading and writing; the file must not exist yet.
     CreateNew,
-    /// A directory that is there, to lock it.
+    /// An existing directory, for locking.
     Directory,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenFlags {
     pub mode: OpenMode,
-    /// Each write is durable when it is answered, as if a sync came with it. The property of this [`FileId`], not of the
-    /// file: open it twice to have both kinds of writes.
+    /// Each write is durable when it completes, as if followed by a sync. This applies to the [`FileId`], not the file:
+    /// open the file twice to use both kinds of write.
     pub dsync: bool,
     /// Goes through the page cache instead of using direct I/O. A completed write still survives the process, and the
     /// core never waits for writeback: io_uring hands a write that could block to a worker thread. All handles that write
@@ -50,7 +50,7 @@ impl OpenFlags {
         OpenFlags { mode, dsync: false, buffered: false }
     }
 
-    /// Writes are durable when they are answered.
+    /// Writes are durable when they complete.
     pub const fn dsync(mode: OpenMode) -> OpenFlags {
         OpenFlags { mode, dsync: true, buffered: false }
     }
@@ -60,59 +60,62 @@ impl OpenFlags {
 /// other [`FileId`]s, of this process or another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
-    /// Beside other shared ones: what both handles of a writer hold.
+    /// Compatible with other shared locks. Both handles of a writer hold one.
     Shared,
-    /// Alone: what recovery takes, to know that every earlier writer is gone.
+    /// Excludes all other locks. Recovery takes it to make sure that every earlier writer is gone.
     Exclusive,
 }
 
-/// One thing to do.
+/// A disk operation.
 #[derive(Debug)]
 pub enum Op {
-    /// Answers `Opened`. A new name is durable after [`Op::SyncDir`] of its directory.
+    /// Returns `Opened`. A new name is durable after [`Op::SyncDir`] of its directory.
     Open { path: DiskPath, flags: OpenFlags },
-    /// Answers `Done` when every other operation on the file has been answered. No operation on it may follow. Gives up
-    /// its locks; makes nothing durable.
+    /// Returns `Done` once every other operation on the file has completed. No operation on the file may follow.
+    /// Releases its locks, and makes nothing durable.
     Close { file: FileId },
-    /// Locks the file or directory, or changes the kind of the lock that is held. Tried again for up to `wait`, then
-    /// refused as `Locked`. Answers `Done`.
+    /// Locks the file or directory, or converts the lock already held. Retries for up to `wait`, then fails with
+    /// `Locked`. Returns `Done`.
     Lock { file: FileId, kind: LockKind, wait: Duration },
-    /// Stores `data`, whole blocks, from byte `at`. Answers `Done` when all of it is stored: durable with
-    /// [`OpenFlags::dsync`], otherwise after a later [`Op::Sync`]. After an error any part of it may be stored.
+    /// Writes `data`, a whole number of blocks, at byte `at`. Returns `Done` when all of it is written. The data is
+    /// then durable with [`OpenFlags::dsync`], and otherwise after a later [`Op::Sync`]. After an error, any part of it
+    /// may have been written.
     Write { file: FileId, at: u64, data: SharedBuf },
-    /// Answers `Read` with at most as many bytes as there is room for. Fewer mean nothing but "ask again from there";
-    /// none at all mean that `at` is at or behind the end of the file.
+    /// Returns `Read` with at most as many bytes as fit in `room`. After a short read, read again from where it ended;
+    /// an empty read means that `at` is at or past the end of the file.
     Read { file: FileId, at: u64, room: ReadRoom },
-    /// Makes durable what was answered before this was asked: data, and the length needed to read it. Answers `Done`.
+    /// Makes durable the operations that completed before this one was submitted: their data, and the length needed to
+    /// read it. Returns `Done`.
     Sync { file: FileId },
-    /// Takes the space for bytes up to `len` and makes the file at least that long; new bytes read as zero. Answers `Done`.
+    /// Allocates space for bytes up to `len` and makes the file at least that long; new bytes read as zero. Returns
+    /// `Done`.
     Presize { file: FileId, len: u64 },
-    /// Cuts the file, or lengthens it with zeros without taking space. Answers `Done`.
+    /// Truncates the file, or extends it with zeros without allocating space. Returns `Done`.
     SetLen { file: FileId, len: u64 },
-    /// Answers `Len`, in bytes.
+    /// Returns `Len`, in bytes.
     Len { file: FileId },
-    /// Makes the names in a directory durable: made, removed, renamed to or from it. Answers `Done`.
+    /// Makes a directory's entries durable: creations, removals, and renames into or out of it. Returns `Done`.
     SyncDir { dir: DiskPath },
-    /// Answers `Done`; `Exists` if it is there.
+    /// Returns `Done`, or fails with `Exists`.
     MakeDir { path: DiskPath },
-    /// Removes an empty directory. Answers `Done`.
+    /// Removes an empty directory. Returns `Done`.
     RemoveDir { path: DiskPath },
-    /// Puts a file under another name on its volume, in place of one that had it. Open files stay open. Answers `Done`.
-    /// Durable after the sync of both directories; until then the file may be found under either name, or both.
+    /// Renames a file within its volume, replacing any file at `to`. Open files stay open. Returns `Done`. Durable once
+    /// both directories are synced; a crash before then may leave the file under either name, or both.
     Rename { from: DiskPath, to: DiskPath },
-    /// Removes a name; the bytes stay while the file is open. Answers `Done`.
+    /// Removes a name; the bytes stay while the file is open. Returns `Done`.
     Unlink { path: DiskPath },
-    /// Answers `Listed`; hidden names (with a dot first) are left out.
+    /// Returns `Listed`, without names that start with a dot.
     List { dir: DiskPath },
-    /// Answers `Mapped` with up to `bytes_max` bytes of a file, resident in memory. The file may be unlinked or replaced
-    /// by a rename afterwards, but never written or truncated.
+    /// Returns `Mapped` with up to `bytes_max` bytes of a file, resident in memory. The file may be unlinked or
+    /// replaced by a rename afterwards, but never written or truncated.
     Map { path: DiskPath, bytes_max: usize },
-    /// Answers `Space`.
+    /// Returns `Space`.
     Space { volume: VolumeId },
 }
 
 impl Op {
-    /// What it does, in a word for people.
+    /// A short name for the operation, for messages.
     #[must_use]
     pub fn what(&self) -> &'static str {
         match self {
@@ -137,10 +140,10 @@ impl Op {
     }
 }
 
-/// What an operation gave.
+/// The result of a successful operation.
 #[derive(Debug, Clone)]
 pub enum Outcome {
-    /// It happened, and there is nothing more to say.
+    /// The operation returns no value.
     Done,
     /// `len` is the length of the file in bytes.
     Opened {
@@ -150,15 +153,15 @@ pub enum Outcome {
     Read(ReadBuf),
     Mapped(Bytes),
     Len(u64),
-    /// By name.
+    /// Sorted by name.
     Listed(Vec<Entry>),
     Space(Space),
 }
 
-/// Something in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// Whatever is there, also what no [`DiskPath`] could name.
+    /// The name as found, which may not be valid in a [`DiskPath`].
     pub name: String,
     pub kind: EntryKind,
 }
@@ -167,19 +170,19 @@ pub struct Entry {
 pub enum EntryKind {
     File,
     Directory,
-    /// A link, a socket or the like: nothing of ours.
+    /// A symlink, a socket or similar, which Felix never creates.
     Other,
 }
 
-/// Bytes of a volume.
+/// The size and free space of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// What this process may still take.
+    /// The space still available to this process.
     pub free_bytes: u64,
     pub total_bytes: u64,
 }
 
-/// An answer.
+/// The completion of an operation.
 #[derive(Debug, Clone)]
 pub struct Done {
     pub token: Token,

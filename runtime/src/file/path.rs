@@ -1,13 +1,13 @@
 //! Names of files: a volume and a path below its root. Scope: values.
-//! Invariants: a [`DiskPath`] never leads out of its volume, has no empty, hidden or dotted-away part, and every part is
-//! plain ASCII, so it can be logged and compared byte by byte.
+//! Invariants: a [`DiskPath`] never leaves its volume and has no empty, hidden, `.` or `..` component. Every component
+//! is plain ASCII, so a path can be logged and compared byte by byte.
 //! Not here: where a volume is mounted.
 
 use std::fmt;
 
-/// Bytes one part of a path may have.
+/// The maximum length of a path component.
 const PART_BYTES_MAX: usize = 200;
-/// Parts a path may have.
+/// The maximum number of components.
 const PARTS_MAX: usize = 8;
 
 /// One root directory on one file system. Numbered in the order in which volumes were opened, from 0.
@@ -18,11 +18,11 @@ pub struct VolumeId(pub u16);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskPath {
     volume: VolumeId,
-    /// Parts joined by `/`; nothing for the root.
+    /// Parts joined by `/`; empty for the root.
     path: Box<str>,
 }
 
-/// The text is no path: a part is empty, too long, begins with a dot or has a byte other than ASCII letters, digits,
+/// The path is invalid: a part is empty, too long, begins with a dot or has a byte other than ASCII letters, digits,
 /// `.`, `-`, `_`; or there are too many parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a path on a volume")]
@@ -45,7 +45,7 @@ impl DiskPath {
         Ok(DiskPath { volume, path: Box::from(path) })
     }
 
-    /// What is called `name` (one or more parts) in this directory.
+    /// The path of `name` (one or more components) in this directory.
     ///
     /// # Errors
     /// As [`DiskPath::new`].
@@ -57,13 +57,13 @@ impl DiskPath {
         }
     }
 
-    /// The directory it is in; the root is in itself.
+    /// The parent directory. The root is its own parent.
     pub fn parent(&self) -> DiskPath {
         let end = self.path.rfind('/').unwrap_or(0);
         DiskPath { volume: self.volume, path: Box::from(self.path.get(..end).unwrap_or_default()) }
     }
 
-    /// Its last part; nothing for the root.
+    /// The last component; empty for the root.
     pub fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or_default()
     }
@@ -76,7 +76,7 @@ impl DiskPath {
         self.path.is_empty()
     }
 
-    /// Its parts joined by `/`; nothing for the root.
+    /// The components joined by `/`; empty for the root.
     pub fn as_str(&self) -> &str {
         &self.path
     }

@@ -1,14 +1,14 @@
-//! The ring of one core: where the kernel takes writes, reads and syncs from, and where it leaves what became of them.
+//! A core's io_uring for writes, reads and syncs.
 //! Scope: one per core, used on its thread only.
-//! Owns: the ring, the memory of every operation that the kernel has, the numbers under which it has them.
-//! Invariants: memory that was given to the kernel stays where it is until the kernel has answered, also when the ring is
-//! dropped before; entries never outnumber the ring's, so no answer is ever put aside; nothing is handed over but by
-//! [`Ring::hand_over`].
-//! Not here: what an operation means, when to look.
+//! Owns: the ring, and the memory and id of every operation in flight.
+//! Invariants: memory given to the kernel stays in place until the operation completes, even if the ring is dropped
+//! first; operations never outnumber the ring's entries, so the completion queue never overflows; only
+//! [`Ring::hand_over`] submits operations.
+//! Not here: what an operation means, when to poll.
 //!
-//! The kernel finishes an operation when the core is in the kernel anyway, or asks; it does not interrupt the core for it.
-//! An interrupt from another processor costs more than all the rest of a completion. It does wake a core that sleeps, on
-//! the ring's descriptor. (Leaving everything to a call of ours, "deferred", does not wake it there.)
+//! The kernel posts a completion when the core next enters the kernel, and does not interrupt a running core, because
+//! an inter-processor interrupt costs more than all the rest of a completion. It does wake a core that sleeps on the
+//! ring's descriptor. (With deferred task running it would not.)
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -23,7 +23,7 @@ use slab::Slab;
 use super::SharedBuf;
 use super::buffer::Filling;
 
-/// What the kernel is to do.
+/// An operation for the kernel.
 #[derive(Debug)]
 pub(super) enum Work {
     /// `in_worker` keeps the kernel from starting the write on the core's thread.
@@ -43,7 +43,7 @@ pub(super) enum Work {
     },
 }
 
-/// Work that the kernel has finished, and what it said: bytes, or the negative number of an error.
+/// A completed operation and its result: a byte count or a negated errno.
 #[derive(Debug)]
 pub(super) struct Finished<T> {
     pub note: T,
@@ -51,26 +51,26 @@ pub(super) struct Finished<T> {
     pub result: i32,
 }
 
-/// What a wait has to know of a ring.
+/// The view of a ring that the core's wait needs.
 pub(crate) trait Answering {
-    /// Whether something can be taken, or the kernel is still to be told something. No system call.
+    /// Whether a completion is available or an entry still needs submitting. Makes no system call.
     fn has_answers(&self) -> bool;
-    /// Readable when something can be taken.
+    /// Readable when a completion is available.
     fn fd(&self) -> BorrowedFd<'_>;
     /// Whether the kernel has work.
     fn is_busy(&self) -> bool;
 }
 
-/// See the module. `T` is what the caller wants back with the answer.
+/// An io_uring that owns the memory of its operations. `T` is the caller's tag, returned with each completion.
 ///
-/// Changed through shared references: the core's wait looks at the ring that its files ask, both on one thread and never at
-/// the same time.
+/// Uses interior mutability, because the core's wait polls the ring that its files submit to. Both run on one thread,
+/// never at the same time.
 pub(super) struct Ring<T> {
     ring: RefCell<IoUring>,
     entries: usize,
-    /// Work that was asked and not answered, under the number the kernel gives back.
+    /// Operations in flight, indexed by their `user_data`.
     asked: RefCell<Slab<(T, Work)>>,
-    /// Entries the kernel does not know yet.
+    /// Entries queued but not yet submitted.
     unseen: Cell<usize>,
 }
 
@@ -78,7 +78,7 @@ impl<T> Ring<T> {
     /// A ring for up to `entries` operations at once.
     ///
     /// # Errors
-    /// What the kernel says: no rings at all, no descriptor, no memory.
+    /// The kernel's error, if io_uring is unavailable or the process is out of descriptors or memory.
     pub fn open(entries: usize) -> io::Result<Ring<T>> {
         let wanted = u32::try_from(entries.max(1)).unwrap_or(u32::MAX);
         Ok(Ring::over(open_cooperative(wanted)?, wanted as usize))
@@ -93,25 +93,25 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Puts `work` in line. The kernel learns of it by [`Ring::hand_over`].
+    /// Queues `work`. [`Ring::hand_over`] submits it to the kernel.
     ///
     /// # Panics
-    /// When there are as many in the ring as it was made for.
+    /// If the ring is full.
     pub fn ask(&self, note: T, work: Work) {
         let mut asked = self.asked.borrow_mut();
         assert!(asked.len() < self.entries, "a ring of {} entries takes no more", self.entries);
         let entry = entry(&work);
         let number = asked.insert((note, work));
         let mut ring = self.ring.borrow_mut();
-        // SAFETY: what the entry points to is held in `asked` until the kernel has answered, and never moves: it is
-        // heap memory and an open descriptor.
+        // SAFETY: the entry points to heap memory and an open descriptor. `asked` holds both until the operation
+        // completes, and the memory never moves.
         let pushed = unsafe { ring.submission().push(&entry.user_data(number as u64)) };
         assert!(pushed.is_ok(), "the ring has an entry for everything that is asked");
         self.unseen.set(self.unseen.get() + 1);
     }
 
-    /// Tells the kernel what was asked, and lets it finish what is as good as done. Nothing when there is nothing to tell
-    /// or to take. What the kernel does not take now it is told the next time.
+    /// Submits the queued entries and lets the kernel post pending completions. Does nothing if there are neither.
+    /// Entries that the kernel does not accept now are submitted by the next call.
     pub fn hand_over(&self) {
         let mut ring = self.ring.borrow_mut();
         if self.unseen.get() == 0 && !ring.submission().taskrun() {
@@ -119,12 +119,12 @@ impl<T> Ring<T> {
         }
         match ring.submit_and_wait(0) {
             Ok(taken) => self.unseen.set(self.unseen.get().saturating_sub(taken)),
-            // Interrupted, or short of memory: the entries stay in line.
+            // Interrupted, or short of memory: the entries stay queued.
             Err(error) => tracing::debug!(%error, "io_uring submission failed"),
         }
     }
 
-    /// Tells the kernel what was asked and waits until it has finished something. Not when it has nothing to do.
+    /// Submits the queued entries and waits for a completion. Do not call it with nothing in flight.
     pub fn wait(&self) {
         let ring = self.ring.borrow();
         match ring.submit_and_wait(1) {
@@ -133,7 +133,7 @@ impl<T> Ring<T> {
         }
     }
 
-    /// The next answer that is there.
+    /// The next available completion.
     pub fn next(&self) -> Option<Finished<T>> {
         let mut ring = self.ring.borrow_mut();
         let found = ring.completion().next();
@@ -172,7 +172,7 @@ impl<T> Answering for Ring<T> {
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
-        // Nobody waits for the kernel here, and it may still read and write this memory.
+        // Leak the buffers: drop does not wait for the kernel, which may still read or write them.
         std::mem::take(self.asked.get_mut()).into_iter().for_each(std::mem::forget);
     }
 }
@@ -212,7 +212,7 @@ mod tests {
 
     const ENTRIES: usize = 8;
 
-    /// A file without a name.
+    /// An anonymous file.
     fn file() -> Arc<File> {
         let name = format!("felix-ring-{}-{:?}", std::process::id(), std::thread::current().id());
         let path = std::env::temp_dir().join(name);
@@ -227,7 +227,7 @@ mod tests {
         buf.freeze()
     }
 
-    /// Sleeps as a core does until everything asked is answered; gives it by note.
+    /// Sleeps as a core does until every operation has completed. Returns the completions, sorted by note.
     fn answers(ring: &Ring<usize>) -> Vec<Finished<usize>> {
         let mut all = Vec::new();
         while ring.is_busy() {
@@ -265,7 +265,7 @@ mod tests {
             for Finished { note, work, result } in answers(ring) {
                 let Work::Read { into, .. } = work else { panic!("{work:?}") };
                 assert_eq!(result, 4096);
-                // SAFETY: the kernel has written so many bytes.
+                // SAFETY: the kernel has written this many bytes.
                 let read = unsafe { into.filled(result as usize) };
                 assert_eq!(&read[..], [(round + note) as u8; BLOCK_BYTES]);
             }

@@ -1,10 +1,12 @@
-//! Threads for what the ring does not do: names, directories, lengths, locks. Scope: a few per core that has files.
-//! Owns: the threads, the jobs that wait for one, the answers nobody has taken.
-//! Invariants: a job is answered once; an answer rings the core's bell; threads are started when there is work for
-//! them and never more than [`THREADS_MAX`]; they run on the processors of the process and not on that of the core.
+//! Helper threads for operations that do not use the ring: names, directories, lengths, locks. Scope: a few per core
+//! that has files.
+//! Owns: the threads, the queued jobs and the unpolled results.
+//! Invariants: each job yields one result, which wakes the core; threads start on demand, up to [`THREADS_MAX`]; they
+//! use the process's CPU affinity, not the core's.
 //! Not here: what a job does (`carry`).
 //!
-//! Several, because a directory that is made durable waits for the file system, which makes all that wait durable at once.
+//! There are several threads because a directory sync waits for the file system, which commits all waiting syncs
+//! together.
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -18,7 +20,7 @@ const THREADS_MAX: usize = 4;
 
 type Job<A> = Box<dyn FnOnce() -> A + Send>;
 
-/// See the module. `A` is an answer.
+/// A pool of threads for blocking jobs. `A` is a job's result.
 pub(super) struct Threads<A> {
     jobs: Sender<Job<A>>,
     waiting: Receiver<Job<A>>,
@@ -26,20 +28,20 @@ pub(super) struct Threads<A> {
     answers: Receiver<thread::Result<A>>,
     bell: CoreWaker,
     started: usize,
-    /// Jobs whose answer nobody has taken.
+    /// Jobs whose result has not been polled.
     busy: usize,
 }
 
 impl<A: Send + 'static> Threads<A> {
-    /// No threads yet. Answers ring `bell`.
+    /// Creates an empty pool. Each result signals `bell`.
     pub fn new(bell: CoreWaker) -> Threads<A> {
-        // Both hold what the caller has in flight at most, which it bounds (`FilesSettings::ops_max`).
+        // Neither channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
         let (jobs, waiting) = channel::unbounded();
         let (answer, answers) = channel::unbounded();
         Threads { jobs, waiting, answer, answers, bell, started: 0, busy: 0 }
     }
 
-    /// Has `job` done. The caller bounds how many it has done at once.
+    /// Runs `job` on a thread. The caller bounds the number of concurrent jobs.
     ///
     /// # Errors
     /// When there is no thread and none can be started.
@@ -72,13 +74,13 @@ impl<A: Send + 'static> Threads<A> {
         Ok(())
     }
 
-    /// The next answer that is there. A job that panicked does so here.
+    /// The next available result. If the job panicked, the panic resumes here.
     pub fn next(&mut self) -> Option<A> {
         let answer = self.answers.try_recv().ok()?;
         Some(self.taken(answer))
     }
 
-    /// Waits for the next answer. None when there is nothing to wait for.
+    /// Waits for the next result. None if no job is outstanding.
     pub fn wait(&mut self) -> Option<A> {
         if self.busy == 0 {
             return None;
@@ -93,15 +95,15 @@ impl<A: Send + 'static> Threads<A> {
     }
 }
 
-/// A thread begins where the one that started it may run, which for a pinned core is one processor.
+/// Resets the thread's affinity, which it inherits from the core and is a single CPU if the core is pinned.
 fn leave_the_cores_processor() {
     let size = size_of::<libc::cpu_set_t>();
     // SAFETY: all bits zero is an empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer is to a set of that size. The first thread of a process has the number of the process.
+    // SAFETY: the pointer is to a set of that size. The main thread's id equals the process id.
     let read = unsafe { libc::sched_getaffinity(libc::getpid(), size, &raw mut set) };
     if read == 0 {
-        // SAFETY: as before. Staying where it is does no harm.
+        // SAFETY: as above. A failure only leaves the affinity unchanged.
         unsafe { libc::sched_setaffinity(0, size, &raw const set) };
     }
 }

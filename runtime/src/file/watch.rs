@@ -1,7 +1,8 @@
 //! Names the disk operations of a process as failpoints. Scope: one per disk; builds with debug assertions only.
-//! Owns: where the open files are, and the names of the operations in flight; nothing unless a failpoint is armed.
-//! Invariants: `before` a name the operation has not begun, `after` it nobody has been told that it ended well.
-//! Not here: what happens at a name (`failpoint`).
+//! Owns: the locations of open files and the names of the operations in flight; nothing unless a failpoint is armed.
+//! Invariants: at a `before` failpoint the operation has not begun; at an `after` failpoint its success has not been
+//! reported yet.
+//! Not here: what happens at a failpoint (`failpoint`).
 
 use std::collections::HashMap;
 
@@ -10,7 +11,7 @@ use foldhash::fast::FixedState;
 use super::{BLOCK_BYTES, DiskPath, Done, FileId, Op, OpenMode, Outcome, Token};
 use crate::failpoint;
 
-/// See the module.
+/// Hits a failpoint before and after each disk operation that changes a volume.
 #[derive(Default)]
 pub(super) struct Watch {
     files: HashMap<FileId, Open, FixedState>,
@@ -46,7 +47,7 @@ impl Watch {
         self.in_flight.insert(token, Asked { name, opens });
     }
 
-    /// The operation has ended; whoever asked is told next.
+    /// The operation has completed, and the caller is about to receive the completion.
     pub fn after(&mut self, done: &Done) {
         let Some(asked) = self.in_flight.remove(&done.token) else { return };
         let Ok(outcome) = &done.result else { return };
@@ -58,7 +59,7 @@ impl Watch {
         }
     }
 
-    /// What changes a volume has a name: the kind of operation, and the top directory it is in.
+    /// The failpoint name of an operation that changes a volume: its kind and its top-level directory.
     fn name(&mut self, op: &Op) -> Option<String> {
         match op {
             Op::Open { path, flags } if matches!(flags.mode, OpenMode::Create | OpenMode::CreateNew) => {

@@ -1,10 +1,10 @@
-//! How much one core may have unanswered at another.
+//! Limits one core's outstanding requests to another core.
 //! Scope: one per ordered pair of cores, on the sending core. Owns: two counts.
-//! Invariants: never more than the limit of requests is out; never more than the limit of bytes, except that one
-//! request of any size passes when nothing is out; what is given back was taken.
+//! Invariants: outstanding requests and bytes never exceed their limits, except that one request of any size is
+//! admitted when none is outstanding; only credit that was taken is returned.
 //! Not here: the ring.
 
-/// Counts the requests and bytes that are out.
+/// Counts outstanding requests and bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credit {
     requests_max: u32,
@@ -17,13 +17,13 @@ impl Credit {
     /// `requests_max` is at least 1.
     ///
     /// # Panics
-    /// When no request could ever pass.
+    /// If `requests_max` is zero.
     pub fn new(requests_max: u32, bytes_max: u64) -> Credit {
         assert!(requests_max > 0, "a pair without credit could never say anything");
         Credit { requests_max, bytes_max, requests: 0, bytes: 0 }
     }
 
-    /// Takes credit for one request of `bytes`. False when there is none; nothing is taken then.
+    /// Takes credit for one request of `bytes`. Returns false, and takes nothing, if there is not enough.
     #[must_use = "without credit the request must not be sent"]
     pub fn take(&mut self, bytes: u64) -> bool {
         let fits = self.requests == 0
@@ -36,22 +36,22 @@ impl Credit {
         fits
     }
 
-    /// Gives back what one request of `bytes` took.
+    /// Returns the credit taken for one request of `bytes`.
     ///
     /// # Panics
-    /// When nothing like it is out.
+    /// If no such request is outstanding.
     pub fn give(&mut self, bytes: u64) {
         assert!(self.requests > 0 && self.bytes >= bytes, "credit came back that was never taken");
         self.requests -= 1;
         self.bytes -= bytes;
     }
 
-    /// Requests that are out.
+    /// The number of outstanding requests.
     pub fn outstanding(&self) -> u32 {
         self.requests
     }
 
-    /// Bytes that are out.
+    /// The number of outstanding bytes.
     pub fn outstanding_bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,7 +1,7 @@
 //! One bounded queue between an ordinary thread and a core.
 //! Scope: one per direction and purpose. Owns: the queue and whether its ends are still there.
 //! Invariants: nothing waits on the core's side; a full queue hands the message back; messages arrive in order (per
-//! sender); the receiver hears of the last sender's end after the last message.
+//! sender); the receiver sees the lane close only after the last message.
 //! Not here: rings between cores (`Mailboxes`).
 
 use std::future::poll_fn;
@@ -13,12 +13,12 @@ use crossbeam::queue::ArrayQueue;
 
 use crate::waker::CoreWaker;
 
-/// Why a message came back.
+/// Why a send failed. Holds the unsent message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LaneError<T> {
-    /// No slot at the moment.
+    /// The queue is full.
     Full(T),
-    /// Nobody will ever receive it.
+    /// The receiver is gone.
     Closed(T),
 }
 
@@ -108,7 +108,7 @@ impl<T> ReceiverEnd<T> {
             return Poll::Ready(Some(message));
         }
         if self.lane.senders.load(Ordering::Acquire) == 0 {
-            // The last sender's message may have come between the two looks.
+            // The last sender may have sent a message between the two checks.
             return Poll::Ready(self.lane.queue.pop());
         }
         Poll::Pending
@@ -122,7 +122,7 @@ impl<T> Drop for ReceiverEnd<T> {
     }
 }
 
-/// The receiving end on a core: it asks once per turn, its one wait is woken for it.
+/// The receiving end on a core. The core polls it once per turn, and a send ends the core's wait.
 #[derive(Debug)]
 pub struct CoreReceiver<T> {
     end: ReceiverEnd<T>,
@@ -156,7 +156,7 @@ impl<T> AsyncReceiver<T> {
             }
             let bell = &self.end.lane.bell;
             bell.register(context);
-            // A ring from before is about messages that the look below finds.
+            // Clear any earlier wakeup: the poll below finds its messages.
             let _ = bell.take();
             self.end.next()
         })

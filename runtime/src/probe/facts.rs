@@ -1,4 +1,4 @@
-//! What this machine says about itself.
+//! Reads facts about this machine.
 //! Scope: read once at start. Owns nothing afterwards.
 //! Invariants: whatever cannot be read is unknown (`None` or empty), never a guess.
 //! Not here: whether it is enough (`probe`).
@@ -28,11 +28,11 @@ pub struct Facts {
     /// `None` is unlimited or unknown.
     pub open_files_soft: Option<u64>,
     pub open_files_hard: Option<u64>,
-    /// What a socket that asked for the wanted sizes was granted.
+    /// The buffer sizes granted to a socket that requested the wanted sizes.
     pub udp_granted: Result<BufferSizes, i32>,
     /// Ascending; empty when unknown.
     pub cpus_allowed: Vec<usize>,
-    /// Processors' worth of time the control group grants, when it is bounded.
+    /// The cgroup's CPU quota, in CPUs, if it has one.
     pub cpu_quota: Option<f64>,
     /// The smaller of physical memory and the cgroup's limit.
     pub memory_bytes: Option<u64>,
@@ -43,7 +43,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Asks the kernel. `udp_buffers` are the sizes tried on a throw-away socket.
+    /// Queries the kernel. `udp_buffers` are the sizes to try on a temporary socket.
     pub fn read(udp_buffers: BufferSizes) -> Facts {
         let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -106,7 +106,7 @@ pub(super) fn page_bytes() -> u64 {
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4_096)
 }
 
-/// Makes a small ring and closes it again.
+/// Creates a small ring and closes it.
 pub(super) fn try_io_uring() -> Result<(), i32> {
     const ENTRIES: libc::c_long = 4;
     // struct io_uring_params: 120 bytes, all zero for a plain ring.

@@ -1,7 +1,7 @@
-//! Who becomes a connection and how one ends. Scope: one core's machine.
+//! Admits, starts and closes connections. Scope: one core's machine.
 //! Owns: the counts behind the limits, the reasons for refusals, the wall clock that validation tokens carry.
-//! Invariants: `held` counts slots, `handshaking` and `open` the phases of those; an accepted connection is heard
-//! of only when it is `Connected`; each one that was heard of is `Closed` exactly once.
+//! Invariants: `held` counts slots, and `handshaking` and `open` count the slots in each phase; an accepted connection
+//! produces no event before `Connected`; every connection that the caller knows of gets exactly one `Closed`.
 //! Not here: TLS (tls, alpn), what a session does with a connection.
 
 use std::collections::{HashMap, VecDeque};
@@ -29,7 +29,7 @@ use super::machine::{Conn, Phase, Quic};
 use super::settings::{QuicSettings, SettingsError};
 use crate::clock::Tick;
 
-/// Why a machine could not be made or given new TLS settings.
+/// Why a machine could not be created or given new TLS settings.
 #[derive(Debug, Error)]
 pub enum QuicError {
     #[error(transparent)]
@@ -54,7 +54,7 @@ pub enum ConnectError {
     /// `max_connections` are held.
     #[error("too many connections")]
     Full,
-    /// The core's number does not fit the one byte that names it.
+    /// The core index does not fit in one byte.
     #[error("core {0} cannot be named in a connection id")]
     NoSuchCore(u16),
     #[error("the TLS configuration lacks TLS13_AES_128_GCM_SHA256")]
@@ -64,7 +64,7 @@ pub enum ConnectError {
     Refused(#[from] quinn_proto::ConnectError),
 }
 
-/// Unix time for validation tokens, moved by the ticks the machine is given.
+/// Unix time for validation tokens, advanced by the ticks the machine is given.
 #[derive(Debug)]
 pub(super) struct Wall {
     unix_micros_at_zero: u64,
@@ -85,7 +85,7 @@ impl TimeSource for Wall {
     }
 }
 
-/// Counts of one machine.
+/// The connection counts of one machine.
 #[derive(Default)]
 pub(super) struct Admission {
     refusing: bool,
@@ -123,7 +123,8 @@ impl Admission {
         }
     }
 
-    /// The connection ended for `reason`; said once, and only of a connection that somebody heard of.
+    /// Records that the connection ended for `reason`. Emits `Closed` once, and only if the caller knows of the
+    /// connection.
     pub(super) fn closed(
         &mut self,
         conn: &mut Conn,
@@ -193,8 +194,8 @@ impl Quic {
         Ok(quic)
     }
 
-    /// Accepts from here on with `tls`, whose `alpn_protocols` a client that offers ALPN must match; a client that
-    /// offers none is accepted without. Connections that exist, also those in their handshake, are not touched.
+    /// Uses `tls` for new connections. A client that offers ALPN must match its `alpn_protocols`; a client that offers
+    /// none is accepted without ALPN. Existing connections, including those still handshaking, are unaffected.
     pub fn set_server_tls(&mut self, tls: &Arc<rustls::ServerConfig>) -> Result<(), QuicError> {
         let crypto = Arc::new(OptionalAlpn::new(tls)?);
         let token_key = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&self.settings.token_key);
@@ -206,7 +207,8 @@ impl Quic {
         Ok(())
     }
 
-    /// Refuses (true) or accepts newcomers. Existing connections, also those in their handshake, are not touched.
+    /// Sets whether new connections are refused. Existing connections, including those still handshaking, are
+    /// unaffected.
     pub fn refuse_new(&mut self, refuse: bool) {
         self.admission.refusing = refuse;
     }
@@ -221,7 +223,7 @@ impl Quic {
         self.admission.last_failure.take()
     }
 
-    /// Decides on a newcomer at once.
+    /// Decides immediately whether to accept an incoming connection.
     pub(super) fn admit(&mut self, at: Instant, incoming: Incoming) {
         let counts = &self.admission;
         let remote = incoming.remote_address();
@@ -278,7 +280,7 @@ impl Quic {
     }
 
     /// Starts a connection to `remote`, whose certificate must be valid for `server_name` (a DNS name or an IP
-    /// address). `core` asks for a core of a server that shares its port between cores; `None` leaves it to chance.
+    /// address). `core` selects a core of a server that shares its port between cores; `None` picks one at random.
     ///
     /// `Connected` or `Closed` follows.
     pub fn connect(
@@ -309,8 +311,8 @@ impl Quic {
         Ok(self.insert(handle, inner, backlog))
     }
 
-    /// Ends a connection: `Closed` (reason `Local`) follows, the peer is told `code` and `reason` (cut to fit one
-    /// packet). What was written and not acknowledged may be lost.
+    /// Closes a connection and sends the peer `code` and `reason`, truncated to fit one packet. `Closed` with reason
+    /// `Local` follows. Unacknowledged data may be lost.
     pub fn close(&mut self, now: Tick, key: ConnKey, code: VarInt, reason: Bytes) {
         let at = self.instant(now);
         if let Some(conn) = self.open_conn_mut(key) {
@@ -321,8 +323,8 @@ impl Quic {
         }
     }
 
-    /// Ends every connection as `close` does, those in their handshake included. For the end of a machine: it looks
-    /// at every connection.
+    /// Closes every connection as `close` does, including those still handshaking. Meant for shutdown, because it scans
+    /// all connections.
     pub fn close_all(&mut self, now: Tick, code: VarInt, reason: &Bytes) {
         let keys: Vec<ConnKey> = self.slots.iter().flatten().map(|conn| conn.key).collect();
         for key in keys {
@@ -330,24 +332,23 @@ impl Quic {
         }
     }
 
-    /// Connections that still hold a slot: open ones, those in their handshake, and those that are over and wait
-    /// a few round trips for late datagrams.
+    /// Connections that still hold a slot: open, handshaking, or closed and draining for a few round trips.
     pub fn held_count(&self) -> usize {
         self.admission.held
     }
 
-    /// Where the peer is now; clients may move.
+    /// The peer's current address, which changes if a client migrates.
     pub fn remote_address(&self, key: ConnKey) -> Option<SocketAddr> {
         Some(self.conn(key)?.inner.remote_address())
     }
 
-    /// The certificates the peer showed, leaf first; `None` when it showed none.
+    /// The certificates that the peer presented, leaf first; `None` if it presented none.
     pub fn peer_certificates(&self, key: ConnKey) -> Option<Vec<CertificateDer<'static>>> {
         let identity = self.conn(key)?.inner.crypto_session().peer_identity()?;
         identity.downcast().ok().map(|certificates| *certificates)
     }
 
-    /// How the path of a connection does.
+    /// The path statistics of a connection.
     pub fn stats(&self, key: ConnKey) -> Option<PathReport> {
         let stats = self.conn(key)?.inner.stats();
         Some(PathReport {

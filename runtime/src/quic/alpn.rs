@@ -1,9 +1,8 @@
-//! ALPN that a client may leave out (client-protocol 1.2). Scope: one config per server TLS config, one session
-//! per handshake.
+//! Optional ALPN: a client may omit the extension. Scope: one config per server TLS config, one session per handshake.
 //! Owns: the handshake bytes until the ClientHello is whole, then the choice between two TLS configs that differ
 //! in ALPN only.
-//! Invariants: a hello that offers ALPN gets our list required (alert 120 when nothing fits); a hello that offers
-//! none is served without; the chosen TLS session sees every handshake byte exactly once.
+//! Invariants: a hello that offers ALPN must match our list, or it gets alert 120; a hello that offers none is served
+//! without ALPN; the chosen TLS session sees every handshake byte exactly once.
 //! Not here: reading the hello (hello), certificates (tls).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -68,7 +67,7 @@ struct Waiting {
     hello: Vec<u8>,
 }
 
-/// A session that exists before its TLS config is chosen. Exactly one of the two is set.
+/// A session that exists before its TLS config is chosen. Exactly one of its two fields is set.
 struct LazySession {
     waiting: Option<Box<Waiting>>,
     chosen: Option<Box<dyn Session>>,
@@ -116,7 +115,7 @@ impl Session for LazySession {
     }
 
     fn early_crypto(&self) -> Option<(Box<dyn HeaderKey>, Box<dyn PacketKey>)> {
-        // 0-RTT is off (client-protocol 1.1).
+        // The protocol does not use 0-RTT.
         None
     }
 

@@ -1,8 +1,7 @@
 //! Connection ids that carry the core. Scope: one generator per core.
-//! Owns: how an id is made and how a core is read from a datagram.
-//! Invariants: byte 0 of every id we issue is congruent to our core modulo the number of cores, so the socket
-//! filter, the stray forwarding and the endpoint agree on who owns a datagram; ids are unpredictable to those
-//! who do not know the key.
+//! Owns: generating ids, and reading the core from a datagram.
+//! Invariants: byte 0 of every id we issue is congruent to our core modulo the number of cores, so the socket filter,
+//! the stray forwarding and the endpoint agree on who owns a datagram; ids are unpredictable without the key.
 //! Not here: the socket filter itself (udp).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -14,24 +13,24 @@ use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
 
 /// Length of the ids we issue.
 pub(super) const CID_LEN: usize = 8;
-/// Length of the first destination id a client of ours makes up. RFC 9000 7.2 asks for at least 8.
+/// Length of the first destination id that our clients generate. RFC 9000 7.2 requires at least 8.
 const FIRST_CID_LEN: usize = 16;
 
 /// The core that owns a datagram: its destination id's first byte, modulo `cores`.
 ///
-/// A long header (first bit set) has the id at byte 6, a short one at byte 1; the same rule as the socket
-/// filter's. `None` when the datagram is too short to say or `cores` is zero.
+/// A long header (first bit set) has the id at byte 6, a short one at byte 1; the same rule as the socket filter's.
+/// `None` when the datagram is too short or `cores` is zero.
 pub fn core_of_datagram(data: &[u8], cores: u16) -> Option<u16> {
     let long = data.first()? & 0x80 != 0;
     let byte = data.get(if long { 6 } else { 1 })?;
     u16::from(*byte).checked_rem(cores)
 }
 
-/// Makes ids by a keyed hash of a counter: as hard to guess as the key, and repeatable from a seed.
+/// Generates ids as a keyed hash of a counter: as hard to guess as the key, and repeatable from a seed.
 #[derive(Clone)]
 pub(super) struct CidSource {
     key: hmac::Key,
-    /// Keeps sources of one key apart.
+    /// Separates sources that share a key.
     purpose: u8,
     made: u64,
     core: u16,
@@ -55,8 +54,8 @@ impl CidSource {
         out
     }
 
-    /// A first destination id for a connection we start. `core` picks the server's core by its number,
-    /// `None` leaves it to chance.
+    /// A first destination id for a connection we start. `core` picks the server's core by its number, `None` picks one
+    /// at random.
     pub(super) fn first_destination(&mut self, core: Option<u8>) -> ConnectionId {
         let mut bytes = self.next_random();
         if let (Some(core), Some(first)) = (core, bytes.first_mut()) {
@@ -70,7 +69,7 @@ impl ConnectionIdGenerator for CidSource {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = self.next_random();
         if let Some(first) = bytes.first_mut() {
-            // Of the 256 values, those that are `core` modulo `cores`.
+            // The number of byte values that are congruent to `core` modulo `cores`.
             let choices = (255 - self.core) / self.cores + 1;
             let byte = self.core + self.cores * (u16::from(*first) % choices);
             *first = u8::try_from(byte).unwrap_or(u8::MAX);

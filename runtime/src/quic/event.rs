@@ -1,6 +1,6 @@
-//! What a QUIC machine says. Scope: plain values.
+//! The events and results of a QUIC machine. Scope: plain values.
 //! Invariants: a `ConnKey` names one connection for ever: a reused slot has another epoch.
-//! Not here: how events come about (machine), what reads and writes do (streams).
+//! Not here: how events are generated (machine), what reads and writes do (streams).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,7 +17,8 @@ pub struct ConnKey {
 }
 
 impl ConnKey {
-    /// The slot: dense, below the number of connections held at once, reused. For indexing; compare keys, not slots.
+    /// The slot index: dense, reused, and below the peak number of connections. Use it for indexing; compare keys, not
+    /// slots.
     pub fn slot(self) -> usize {
         self.slot as usize
     }
@@ -37,18 +38,18 @@ pub enum QuicEvent {
     Connected,
     /// The peer opened a stream. `Readable` for it follows at once.
     StreamOpened { stream: StreamId, dir: Dir },
-    /// There may be something to read. Not repeated until a read of the stream answered `Blocked`, so keep
-    /// reading until then, also when the end of the stream is near: the end is something to read too.
+    /// The stream may have data. Not repeated until a read of the stream returns `Blocked`, so keep reading until then;
+    /// the end of the stream must be read too.
     Readable { stream: StreamId },
-    /// A write that was blocked may go on.
+    /// A blocked write can continue.
     Writable { stream: StreamId },
     /// Everything we wrote to this stream, its end included, arrived.
     Finished { stream: StreamId },
-    /// The peer wants no more of this stream; it was reset with the peer's code. No `Finished` follows.
+    /// The peer sent STOP_SENDING, and the stream was reset with the peer's code. No `Finished` follows.
     Stopped { stream: StreamId, code: VarInt },
     /// The peer allows more streams than before.
     StreamsAvailable { dir: Dir },
-    /// The connection is over; its key is gone from here on.
+    /// The connection has ended, and its key is now stale.
     Closed { reason: CloseReason },
 }
 
@@ -61,7 +62,7 @@ pub enum CloseReason {
     Peer { code: VarInt, reason: Bytes },
     /// The peer's transport closed it: a protocol error, a refused connection, a failed handshake.
     PeerTransport { code: u64, reason: Bytes },
-    /// We gave it up because of what the peer sent. Codes 0x100 + n are TLS alert n.
+    /// We closed it because the peer violated the protocol. Code 0x100 + n is TLS alert n.
     Transport { code: u64, reason: String },
     /// Silence for longer than the idle timeout.
     TimedOut,
@@ -131,37 +132,37 @@ impl From<ConnectionError> for CloseReason {
     }
 }
 
-/// What a read of one chunk gave.
+/// The result of reading one chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadOutcome {
-    /// The next bytes, in order, at least one. Their credit is on its way back to the peer.
+    /// The next bytes, in order; never empty. Their flow-control credit is returned to the peer.
     Data(Bytes),
-    /// Nothing now; `Readable` will say when.
+    /// No data yet; `Readable` follows when there is some.
     Blocked,
-    /// The peer ended the stream and everything was read. Said once; `Gone` after that.
+    /// The peer finished the stream and all of it has been read. Returned once, then `Gone`.
     Finished,
-    /// The peer abandoned the stream; what was unread is lost. Said once; `Gone` after that.
+    /// The peer reset the stream, and unread data is lost. Returned once, then `Gone`.
     Reset(VarInt),
     /// No such connection or no such stream to read.
     Gone,
 }
 
-/// How a write went. Bytes taken are split off the front of what was given.
+/// The result of a write. The accepted bytes are split off the front of the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOutcome {
-    /// Bytes taken.
+    /// Bytes accepted.
     pub written: usize,
     pub state: WriteState,
 }
 
-/// Why a write took what it took.
+/// Why a write ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteState {
-    /// Everything was taken.
+    /// Everything was accepted.
     All,
-    /// A window is full: the stream's, the connection's or our send window. `Writable` will say when.
+    /// A window is full: the stream's, the connection's or our send window. `Writable` follows when there is room.
     Blocked,
-    /// The peer wants no more of it.
+    /// The peer sent STOP_SENDING.
     Stopped(VarInt),
     /// No such connection, or the stream was finished, reset or never ours to write.
     Gone,
@@ -182,7 +183,7 @@ pub struct PathReport {
     pub received_datagrams: u64,
 }
 
-/// Connections that did not come to be, by reason, since the start.
+/// Connection attempts that were not accepted since startup, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RefusedCounts {
     /// `refuse_new(true)` was in force.
@@ -193,6 +194,6 @@ pub struct RefusedCounts {
     pub per_ip: u64,
     /// The first packets were bad or the handshake failed.
     pub failed: u64,
-    /// Asked to prove their address first. Those that come back are not counted again.
+    /// Attempts that were sent a Retry to validate their address. A client that comes back is not counted again.
     pub retried: u64,
 }

@@ -1,6 +1,6 @@
 //! Finding ALPN in a TLS ClientHello. Scope: pure functions over bytes from the network.
-//! Invariants: never panics, never reads past the hello, answers `NeedMore` only while bytes are missing.
-//! Not here: what follows from the answer (alpn), every other part of the hello (rustls).
+//! Invariants: never panics, never reads past the hello, returns `NeedMore` only while bytes are missing.
+//! Not here: acting on the result (alpn), every other part of the hello (rustls).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -43,7 +43,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Hello {
     }
 }
 
-/// `None` when the body breaks its own lengths. A hello without extensions has no ALPN.
+/// `None` when the body has inconsistent lengths. A hello without extensions has no ALPN.
 fn carries_alpn(body: &[u8]) -> Option<bool> {
     let mut cursor = Cursor(body);
     cursor.take(2 + 32)?; // version, random

@@ -1,8 +1,8 @@
 //! The QUIC machine of one core. Scope: one per core, on that core.
-//! Owns: the endpoint, all its connections, their timers, which of them have something to say or to send.
-//! Invariants: a connection that was touched is settled (endpoint and connection exchange their events) before its
-//! next event or transmit is given out; a connection with something to send stays marked until it says it has
-//! nothing left, and only then its next deadline is read; nothing scans all connections.
+//! Owns: the endpoint, all its connections, their timers, which of them have events or data to send.
+//! Invariants: a touched connection is settled (it exchanges events with the endpoint) before its next event or
+//! transmit is returned; a connection with data to send stays marked until it reports that none is left, and only then
+//! is its next deadline read; nothing scans all connections.
 //! Not here: streams (streams), accepting and closing (admission), sockets (udp).
 
 use std::collections::VecDeque;
@@ -28,22 +28,22 @@ use crate::clock::Tick;
 
 type Set<T> = std::collections::HashSet<T, RandomState>;
 
-/// Answers that belong to no connection (refusals, retries, version negotiation, stateless resets) held until the
-/// next `poll_transmit`. More are dropped: they are best effort and a flood causes most of them.
+/// The limit on responses that belong to no connection (refusals, retries, version negotiation, stateless resets) and
+/// wait for the next `poll_transmit`. The excess is dropped: they are best effort, and mostly caused by floods.
 const ANSWERS_MAX: usize = 256;
 
 /// One connection.
 pub(super) struct Conn {
     pub(super) inner: Connection,
     pub(super) key: ConnKey,
-    /// Who it counts for in the limit per address.
+    /// The address it counts against in the per-address limit.
     pub(super) ip: IpAddr,
-    /// In the queue of those to settle.
+    /// Whether it is queued for settling.
     touched: bool,
-    /// In the queue of those to send.
+    /// Whether it is queued for sending.
     dirty: bool,
     pub(super) phase: Phase,
-    /// Nothing of it is left in the transport; the slot goes as soon as `Closed` was given out.
+    /// The transport is done with it. The slot is freed as soon as `Closed` has been returned.
     drained: bool,
     /// Streams announced as readable and not read to their end since.
     pub(super) readable: Set<StreamId>,
@@ -61,7 +61,7 @@ impl Conn {
     }
 }
 
-/// How far a connection is.
+/// The lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Not `Connected` yet.
@@ -69,15 +69,15 @@ pub(super) enum Phase {
     Open,
     /// `Closed` is queued; events before it may still be read.
     Closing,
-    /// `Closed` was given out, or nobody ever heard of it. Only the transport still cares.
+    /// `Closed` was returned, or the caller never knew of the connection. Only the transport still uses it.
     Gone,
 }
 
 /// The QUIC machine of one core: datagrams and time in, events and datagrams out.
 ///
-/// One pass: `handle_datagram` for everything received, `handle_timeouts`, `poll_event` until `None` with the
-/// reads and writes that follow from it, `poll_transmit` until it reports nothing; then wait for a datagram or
-/// `next_timeout`. Waiting while `has_work` loses nothing but time.
+/// One pass: `handle_datagram` for everything received, `handle_timeouts`, `poll_event` until `None` with the reads and
+/// writes that follow from it, `poll_transmit` until it reports nothing; then wait for a datagram or `next_timeout`.
+/// Waiting while `has_work` only adds latency.
 pub struct Quic {
     pub(super) endpoint: Endpoint,
     pub(super) settings: QuicSettings,
@@ -96,7 +96,7 @@ pub struct Quic {
     touched: VecDeque<u32>,
     dirty: VecDeque<u32>,
     answers: VecDeque<(quinn_proto::Transmit, Vec<u8>)>,
-    /// The endpoint writes its answers here.
+    /// The endpoint writes its responses here.
     pub(super) scratch: Vec<u8>,
 }
 
@@ -129,14 +129,14 @@ impl Quic {
         }
     }
 
-    /// The core that owns a datagram, of `cores` that share the port: byte 6 of a long header, byte 1 of a short
-    /// one, modulo `cores`. `None` for a datagram too short to tell. Ask before any endpoint sees the datagram.
+    /// The core that owns a datagram, of `cores` that share the port: byte 6 of a long header, byte 1 of a short one,
+    /// modulo `cores`. `None` for a datagram that is too short. Call it before any endpoint sees the datagram.
     pub fn core_of_datagram(data: &[u8], cores: u16) -> Option<u16> {
         cid::core_of_datagram(data, cores)
     }
 
-    /// Takes one received datagram, already split from a GRO train. `ecn` are the two ECN bits. Never fails:
-    /// whatever makes no sense is dropped or answered as QUIC says.
+    /// Takes one received datagram, already split from a GRO train. `ecn` are the two ECN bits. Never fails: invalid
+    /// datagrams are dropped or answered as QUIC specifies.
     pub fn handle_datagram(
         &mut self,
         now: Tick,
@@ -163,7 +163,7 @@ impl Quic {
     }
 
     /// The next moment at which `handle_timeouts` has something to do; may be early, never late. Valid after
-    /// `poll_transmit` has given everything.
+    /// `poll_transmit` has been drained.
     pub fn next_timeout(&mut self) -> Option<Tick> {
         self.timers.next()
     }
@@ -246,7 +246,7 @@ impl Quic {
         batch.len() - before
     }
 
-    /// Whether `poll_event` or `poll_transmit` may have something to give.
+    /// Whether `poll_event` or `poll_transmit` may have something to return.
     pub fn has_work(&self) -> bool {
         !(self.events.is_empty()
             && self.touched.is_empty()
@@ -259,7 +259,7 @@ impl Quic {
         self.admission.refused
     }
 
-    /// The connection said it has nothing to send: its deadline is now final.
+    /// The connection has nothing to send, so its deadline is now final.
     fn nothing_to_send(&mut self, slot: u32) {
         let Some(conn) = self.slots[slot as usize].as_mut() else { return };
         conn.dirty = false;
@@ -302,8 +302,8 @@ impl Quic {
         }
     }
 
-    /// Lets endpoint and connection exchange their events, and turns the connection's into ours. A no-op for a
-    /// connection that was settled since it was touched.
+    /// Exchanges events between the endpoint and the connection, and converts the connection's events into ours. A
+    /// no-op if the connection has been settled since it was last touched.
     fn settle(&mut self, slot: u32) {
         let Some(conn) = self.slots[slot as usize].as_mut() else { return };
         if !std::mem::replace(&mut conn.touched, false) {
@@ -311,7 +311,8 @@ impl Quic {
         }
         while let Some(event) = conn.inner.poll_endpoint_events() {
             if event.is_drained() {
-                // The endpoint hears of it when the slot goes: until then its handle must not be reused.
+                // The endpoint is notified only when the slot is freed, because it must not reuse the handle before
+                // then.
                 conn.drained = true;
             } else if let Some(reply) = self.endpoint.handle_event(ConnectionHandle(slot as usize), event) {
                 conn.inner.handle_event(reply);
@@ -335,7 +336,7 @@ impl Quic {
         }
     }
 
-    /// `Closed` was given out.
+    /// Called once `Closed` has been returned.
     fn forget(&mut self, key: ConnKey) {
         let Some(conn) = self.slots[key.slot()].as_mut().filter(|conn| conn.key == key) else { return };
         conn.phase = Phase::Gone;
@@ -354,7 +355,7 @@ impl Quic {
             .endpoint
             .handle_event(ConnectionHandle(slot as usize), quinn_proto::EndpointEvent::drained());
         debug_assert!(reply.is_none(), "a drained connection gets no reply");
-        // Entries left in the queues are harmless: whoever takes one looks at the flags of the slot's tenant.
+        // Stale queue entries are harmless: their consumer checks the flags of the slot's current connection.
     }
 
     /// Puts a new connection into the slot of its handle.
@@ -388,7 +389,7 @@ impl Quic {
         key
     }
 
-    /// The queue of what is to be told; `Closed` goes through `admission`.
+    /// Queues `Closed` with reason `Local`, through `admission`.
     pub(super) fn close_locally(&mut self, key: ConnKey) {
         if let Some(conn) = self.slots[key.slot()].as_mut().filter(|conn| conn.key == key) {
             self.admission.closed(conn, CloseReason::Local, &mut self.events);
@@ -401,7 +402,7 @@ impl Quic {
         }
     }
 
-    /// A connection whose `Closed` was not given out yet.
+    /// A connection whose `Closed` has not been returned yet.
     pub(super) fn conn(&self, key: ConnKey) -> Option<&Conn> {
         let conn = self.slots.get(key.slot())?.as_deref()?;
         (conn.key == key && conn.phase != Phase::Gone).then_some(conn)
@@ -412,7 +413,7 @@ impl Quic {
         (conn.key == key && conn.phase != Phase::Gone).then_some(conn)
     }
 
-    /// A connection that is not over.
+    /// A connection that has not ended.
     pub(super) fn open_conn_mut(&mut self, key: ConnKey) -> Option<&mut Conn> {
         self.conn_mut(key).filter(|conn| conn.phase != Phase::Closing)
     }

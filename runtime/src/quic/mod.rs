@@ -1,6 +1,6 @@
 //! QUIC without sockets: datagrams in, stream bytes out, over quinn-proto driven by hand. Scope: one machine per core.
 //! Owns: the endpoint, its connections and timers; connection ids that carry the core; the ALPN rule.
-//! Invariants: no I/O and no clock; no scan over all connections; after `Closed` a key is never heard of again.
+//! Invariants: no I/O and no clock; no scan over all connections; no event follows a key's `Closed`.
 //! Not here: sockets and the socket filter (udp), frames (wire), authentication (the broker's sessions).
 
 mod admission;

@@ -1,4 +1,4 @@
-//! What a QUIC machine is told when it starts. Scope: one value per core, checked once.
+//! The settings of a QUIC machine. Scope: one value per core, checked once.
 //! Owns: the bounds of every setting and the transport settings derived from them.
 //! Invariants: a checked setting never makes quinn-proto panic or send nothing: `initial_mtu` stays where a first
 //! packet fits both its length field (14 bits) and the initial congestion window.
@@ -13,8 +13,8 @@ use thiserror::Error;
 
 /// Smallest datagram QUIC may rely on (RFC 9000 14).
 pub const MTU_MIN: u16 = 1_200;
-/// Largest first guess: what Ethernet carries. More would be a larger part of the initial congestion window
-/// (12,000 bytes) than a handshake can wait for, so larger paths are found by discovery.
+/// The largest initial MTU, which is what Ethernet carries. A larger packet would use so much of the initial congestion
+/// window (12,000 bytes) that the handshake would stall, so larger MTUs are left to discovery.
 pub const INITIAL_MTU_MAX: u16 = 1_452;
 /// Largest UDP payload over IPv4, and the bound of one GSO train.
 pub const UDP_PAYLOAD_MAX: u16 = 65_507;
@@ -32,11 +32,12 @@ pub struct QuicSettings {
     pub core: u16,
     /// Cores that share the port, 1 to 256: ids we issue have a first byte that is `core` modulo `cores`.
     pub cores: u16,
-    /// First guess of the path, bytes of UDP payload, 1,200 to 1,452.
+    /// The initial path MTU, in bytes of UDP payload, 1,200 to 1,452.
     pub initial_mtu: u16,
-    /// What path discovery may reach, bytes of UDP payload, `initial_mtu` to 65,507.
+    /// The upper bound of MTU discovery, in bytes of UDP payload, `initial_mtu` to 65,507.
     pub mtu_upper_bound: u16,
-    /// What we announce to accept, bytes of UDP payload, 1,200 to 65,507. The socket must really take it.
+    /// The largest datagram we advertise, in bytes of UDP payload, 1,200 to 65,507. The socket must be able to receive
+    /// it.
     pub max_udp_payload: u16,
     pub congestion_control: CongestionControl,
     /// Credit of one stream. 4 MiB costs nothing; above about 2 MiB a slow reader costs copies.
@@ -49,15 +50,15 @@ pub struct QuicSettings {
     pub max_bidi_streams: u32,
     /// Unidirectional streams the peer may have open.
     pub max_uni_streams: u32,
-    /// Silence that ends a connection; the smaller of ours and the peer's counts. Zero: never.
+    /// The idle time that ends a connection. The smaller of ours and the peer's applies; zero disables it.
     pub idle_timeout: Duration,
     /// The round-trip time assumed until one is measured. A lost first packet is resent after three times this.
     pub initial_rtt: Duration,
-    /// PING after this much silence of ours.
+    /// Sends a PING after this much idle time.
     pub keep_alive: Option<Duration>,
     /// Connections held at once, those still draining included. More are refused.
     pub max_connections: usize,
-    /// Of those, how many from one IP address.
+    /// The limit on connections from one IP address.
     pub max_connections_per_ip: Option<usize>,
     /// With this many handshakes unfinished, newcomers must first prove their address (a Retry). They also must
     /// once half of either connection limit is used.
@@ -68,13 +69,13 @@ pub struct QuicSettings {
     pub token_key: [u8; KEY_BYTES],
     /// Unix time of `Tick::ZERO` in microseconds; validation tokens carry it.
     pub unix_micros_at_zero: u64,
-    /// Fixes every random choice that is ours (not those of TLS). Another one for every machine: two that share
-    /// it make up the same connection ids.
+    /// Seeds every random choice except those of TLS. Give each machine its own seed: machines that share one generate
+    /// the same connection ids.
     pub seed: Option<[u8; 32]>,
 }
 
 impl QuicSettings {
-    /// One core of one, everything else at its default.
+    /// The default settings, for a single core.
     pub fn new(reset_key: [u8; KEY_BYTES], token_key: [u8; KEY_BYTES]) -> QuicSettings {
         QuicSettings {
             core: 0,
@@ -101,7 +102,7 @@ impl QuicSettings {
         }
     }
 
-    /// Checks every bound; the error names the first setting that breaks its own.
+    /// Checks every bound. The error names the first setting that is out of range.
     pub fn check(&self) -> Result<(), SettingsError> {
         let within = |name, value: u64, min: u64, max: u64| {
             if (min..=max).contains(&value) { Ok(()) } else { Err(SettingsError { name, value, min, max }) }
@@ -144,7 +145,7 @@ impl QuicSettings {
             .max_concurrent_uni_streams(self.max_uni_streams.into())
             .max_idle_timeout(idle(self.idle_timeout))
             .keep_alive_interval(self.keep_alive)
-            // Unreliable datagrams are not part of the protocol (client-protocol 1.1).
+            // The protocol does not use unreliable datagrams.
             .datagram_receive_buffer_size(None)
             .datagram_send_buffer_size(0);
         transport

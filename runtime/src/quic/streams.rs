@@ -22,11 +22,11 @@ impl Quic {
         }
     }
 
-    /// Appends the next bytes of a stream to `out` until `max_bytes` are there or nothing is left for now. Costs
-    /// one stream look-up for all of them.
+    /// Appends the next bytes of a stream to `out`, until `max_bytes` have been read or no more are available. Looks
+    /// the stream up only once.
     ///
-    /// Returns the bytes appended, and how the stream stands when it is not merely `max_bytes` that ended the read:
-    /// `Blocked`, `Finished`, `Reset` or `Gone`, never `Data`.
+    /// Returns the number of bytes appended and, unless `max_bytes` ended the read, the state of the stream: `Blocked`,
+    /// `Finished`, `Reset` or `Gone`, never `Data`.
     pub fn read_into(
         &mut self,
         key: ConnKey,
@@ -89,12 +89,13 @@ impl Quic {
         end
     }
 
-    /// Writes `data`; what was taken is split off its front.
+    /// Writes `data`, and splits the accepted bytes off its front.
     pub fn write(&mut self, key: ConnKey, stream: StreamId, data: &mut Bytes) -> WriteOutcome {
         self.write_chunks(key, stream, std::slice::from_mut(data))
     }
 
-    /// Writes `chunks` in order without copying; those taken whole become empty, one taken in part keeps its rest.
+    /// Writes `chunks` in order without copying. Fully written chunks become empty; a partly written chunk keeps its
+    /// remainder.
     pub fn write_chunks(&mut self, key: ConnKey, stream: StreamId, chunks: &mut [Bytes]) -> WriteOutcome {
         let gone = WriteOutcome { written: 0, state: WriteState::Gone };
         let Some(conn) = self.open_conn_mut(key) else { return gone };
@@ -109,7 +110,7 @@ impl Quic {
         let mut written = 0;
         let state = loop {
             match sender.write_chunks(chunks) {
-                // Only a write that takes nothing makes the transport say when to go on: write until then.
+                // The transport emits `Writable` only after a write that accepts nothing, so write until that happens.
                 Ok(more) => written += more.bytes,
                 Err(error) => break why_not(&sender, &error),
             }
@@ -117,7 +118,7 @@ impl Quic {
                 break WriteState::All;
             }
         };
-        // Also when blocked: the peer is told what it is that blocks us.
+        // A blocked write also sends a frame, which tells the peer which limit blocks us.
         if written > 0 || state == WriteState::Blocked {
             self.mark_dirty(key.slot);
         }
@@ -136,7 +137,7 @@ impl Quic {
         done
     }
 
-    /// Abandons our half of a stream: what did not arrive yet never will. False when there is nothing to abandon.
+    /// Resets our half of a stream, abandoning undelivered data. False if there is nothing to reset.
     pub fn reset(&mut self, key: ConnKey, stream: StreamId, code: VarInt) -> bool {
         let Some(conn) = self.open_conn_mut(key) else { return false };
         let done = conn.may_send(stream) && conn.inner.send_stream(stream).reset(code).is_ok();
@@ -146,8 +147,8 @@ impl Quic {
         done
     }
 
-    /// Asks the peer to stop its half of a stream; unread bytes are dropped and their credit returned. Reads answer
-    /// `Gone` from here on. False when there is nothing to stop.
+    /// Asks the peer to stop its half of a stream; unread bytes are dropped and their credit returned. Later reads
+    /// return `Gone`. False when there is nothing to stop.
     pub fn stop_sending(&mut self, key: ConnKey, stream: StreamId, code: VarInt) -> bool {
         let Some(conn) = self.open_conn_mut(key) else { return false };
         let done = conn.may_receive(stream) && conn.inner.recv_stream(stream).stop(code).is_ok();
@@ -158,8 +159,8 @@ impl Quic {
         done
     }
 
-    /// Opens a stream only we write to. `None` when the peer allows no more (then `StreamsAvailable` will say
-    /// when) or the connection is gone.
+    /// Opens a stream only we write to. `None` when the peer allows no more (then `StreamsAvailable` follows when it
+    /// does) or the connection is gone.
     pub fn open_uni(&mut self, key: ConnKey) -> Option<StreamId> {
         self.open_conn_mut(key)?.inner.streams().open(Dir::Uni)
     }
@@ -177,7 +178,7 @@ impl Quic {
         }
     }
 
-    /// Sets the credit of a whole connection, in unread bytes over all its streams. Raising it tells the peer at
+    /// Sets the credit of a whole connection, in unread bytes over all its streams. An increase is sent to the peer at
     /// once; lowering it takes effect as bytes are read.
     pub fn set_receive_window(&mut self, key: ConnKey, bytes: u64) {
         if let Some(conn) = self.open_conn_mut(key) {
@@ -204,7 +205,7 @@ impl Quic {
     }
 }
 
-/// What keeps a stream from taking more. That the peer stopped it counts before every other reason.
+/// Why a stream accepts no more data. A stop by the peer takes precedence over every other reason.
 fn why_not(sender: &SendStream<'_>, error: &WriteError) -> WriteState {
     match (sender.stopped(), error) {
         (Ok(Some(code)), _) => WriteState::Stopped(code),

@@ -1,8 +1,8 @@
 //! When each connection wants to be woken. Scope: one per core.
 //! Owns: at most one wanted deadline per slot, in a heap with lazy deletion.
-//! Invariants: a wanted deadline is never reported late; it may be reported early (a slot that moved its deadline
-//! back keeps the earlier entry, so moving it costs nothing), and the owner then arms it again; the heap holds at
-//! most `4 * armed + SLACK` entries.
+//! Invariants: a wanted deadline is never reported late; it may be reported early (a slot that postpones its deadline
+//! keeps the earlier entry, so moving it costs nothing), and the owner then arms it again; the heap holds at most
+//! `4 * armed + SLACK` entries.
 //! Not here: what a deadline means (machine).
 
 use std::cmp::Reverse;
@@ -10,19 +10,19 @@ use std::collections::BinaryHeap;
 
 use crate::clock::Tick;
 
-/// Stale entries allowed beside those in proportion to the armed slots.
+/// Stale entries allowed in addition to the share proportional to the armed slots.
 const SLACK: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Timers {
     heap: BinaryHeap<Reverse<(Tick, u32)>>,
-    /// The earliest entry of the heap that counts, by slot.
+    /// The live heap entry of each slot.
     armed: Vec<Option<Tick>>,
     armed_count: usize,
 }
 
 impl Timers {
-    /// `slot` wants to be woken at `at` or before.
+    /// Schedules a wakeup for `slot` at or before `at`.
     pub(super) fn arm(&mut self, slot: u32, at: Tick) {
         let index = slot as usize;
         if index >= self.armed.len() {
@@ -40,7 +40,7 @@ impl Timers {
         }
     }
 
-    /// `slot` wants nothing any more.
+    /// Cancels the wakeup of `slot`.
     pub(super) fn disarm(&mut self, slot: u32) {
         if let Some(armed) = self.armed.get_mut(slot as usize)
             && armed.take().is_some()
@@ -49,7 +49,7 @@ impl Timers {
         }
     }
 
-    /// The next moment at which `pop_due` gives something.
+    /// The next moment at which `pop_due` returns a slot.
     pub(super) fn next(&mut self) -> Option<Tick> {
         Some(self.first()?.0)
     }

@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, client::Resumption};
 
-/// The ALPN id of the client protocol (client-protocol 1.2).
+/// The ALPN id of the client protocol.
 pub const CLIENT_ALPN: &[u8] = b"felix/1";
 
 /// aws-lc with AES-128-GCM first: the cheapest suite on machines with AES instructions.
@@ -43,7 +43,7 @@ pub fn server_tls(
     Ok(tls)
 }
 
-/// What every server config of ours has, whatever its certificates: our suite order, no tickets, no early data.
+/// Applies the settings that all our server configs share: our suite order, no tickets, no early data.
 pub fn harden_server(tls: &mut ServerConfig) {
     tls.ignore_client_order = true;
     tls.session_storage = Arc::new(NoServerSessionStorage {});

@@ -1,4 +1,4 @@
-//! Datagrams on their way out. Scope: one batch per core, reused for ever.
+//! Outgoing datagrams. Scope: one batch per core, reused for ever.
 //! Owns: one buffer per transmit; buffers keep their capacity, so a busy core stops allocating.
 //! Invariants: transmits leave in the order they came; `advance` never skips one; each is one datagram, or a train
 //! of datagrams of one size (the last may be shorter) for one GSO send, at most 65,507 bytes and 64 segments.
@@ -10,10 +10,10 @@ use quinn_proto::EcnCodepoint;
 
 /// Largest number of segments the kernel takes in one send.
 pub const SEGMENTS_MAX: usize = 64;
-/// Largest sum of one send: what a UDP datagram may carry over IPv4.
+/// The byte limit of one send, which is the largest UDP payload over IPv4.
 pub const TRAIN_BYTES_MAX: usize = 65_507;
-/// A batch with this many bytes is full. More would keep the receiver waiting while it is encrypted, and would have left
-/// the cache when it is sent.
+/// A batch with this many bytes is full. A larger batch would keep the receiver waiting while it is encrypted, and
+/// would fall out of the CPU cache before it is sent.
 pub const BATCH_BYTES: usize = 256 << 10;
 
 /// How many datagrams of `mtu` bytes fit one send.
@@ -59,8 +59,8 @@ pub struct Transmits {
 }
 
 impl Transmits {
-    /// Room for `capacity` transmits (at least 1), each up to 64 KiB once it was used for a full train, and for
-    /// `BATCH_BYTES` in all, which the last one may pass.
+    /// A batch of up to `capacity` transmits (at least 1) and `BATCH_BYTES` in total, which the last transmit may
+    /// exceed. Each buffer grows to 64 KiB once it has held a full train.
     pub fn new(capacity: usize) -> Transmits {
         let empty = || Slot {
             remote: SocketAddr::from(([0, 0, 0, 0], 0)),
@@ -103,7 +103,7 @@ impl Transmits {
         self.filled == self.slots.len() || self.bytes >= BATCH_BYTES
     }
 
-    /// The first `count` transmits were sent, or are given up.
+    /// Removes the first `count` transmits, which were sent or abandoned.
     pub fn advance(&mut self, count: usize) {
         self.sent = (self.sent + count).min(self.filled);
         if self.sent == self.filled {
@@ -111,7 +111,7 @@ impl Transmits {
         }
     }
 
-    /// Gives up whatever is unsent; for QUIC a lost datagram like any other.
+    /// Drops all unsent transmits. QUIC treats them as lost datagrams.
     pub fn clear(&mut self) {
         self.sent = 0;
         self.filled = 0;
@@ -128,7 +128,7 @@ impl Transmits {
         Some(&mut slot.buffer)
     }
 
-    /// Makes the buffer a transmit.
+    /// Adds the buffer to the batch as a transmit.
     pub(super) fn commit(&mut self, meta: &quinn_proto::Transmit) {
         let slot = &mut self.slots[self.filled];
         debug_assert_eq!(slot.buffer.len(), meta.size, "a transmit is its whole buffer");

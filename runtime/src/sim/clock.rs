@@ -1,5 +1,5 @@
 //! Virtual time. Scope: one per simulation.
-//! Invariants: never steps back; moves only when told.
+//! Invariants: never steps back; moves only when advanced explicitly.
 //! Not here: deciding how far to move (the simulation's loop takes the earliest deadline of all parts).
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// Starts at `Tick::ZERO`, which is `unix_micros_at_zero` by the wall.
+    /// Starts at `Tick::ZERO`, which is `unix_micros_at_zero` in wall-clock time.
     pub fn new(unix_micros_at_zero: u64) -> SimClock {
         SimClock { now: Tick::ZERO, unix_micros_at_zero }
     }
@@ -28,7 +28,7 @@ impl SimClock {
         self.unix_micros_at_zero.saturating_add(self.now.as_micros())
     }
 
-    /// Moves to `at`; a moment that is past leaves the clock where it is.
+    /// Advances to `at`. Does nothing if `at` is in the past.
     pub fn advance_to(&mut self, at: Tick) {
         self.now = self.now.max(at);
     }

@@ -1,7 +1,7 @@
 //! A machine's disks in memory, with faults. Scope: one simulated machine; it survives the machine's processes.
-//! Owns: what is durable and what only seems so, operations in flight, locks, the chance behind every fault.
-//! Invariants: what is answered, when and how, and what a crash leaves, follows from the seed and the calls made;
-//! nothing is durable that was not synced; two changes of the same bytes in flight at once are a panic.
+//! Owns: the durable and the visible state, operations in flight, locks, the randomness behind every fault.
+//! Invariants: the timing and result of every completion, and what survives a crash, depend only on the seed and the
+//! calls; only synced data is durable; two concurrent changes to the same bytes panic.
 //! Not here: how the bytes are organised (`machine`), runs recorded for replay (`trace`).
 
 mod content;
@@ -32,12 +32,12 @@ use crate::file::{
 };
 use crate::sim::SimRng;
 
-/// Operations in flight unless said otherwise.
+/// The default limit on operations in flight.
 const OPS_MAX: usize = 256;
 
 type FaultChooser = Box<dyn FnMut(Asked<'_>) -> Option<Fault>>;
 
-/// An operation that waits for its time.
+/// An operation that is not due yet.
 struct Running {
     /// None when its process is gone.
     token: Option<Token>,
@@ -53,14 +53,14 @@ struct WaitingLock {
     kind: LockKind,
 }
 
-/// What became of operations so far.
+/// Operation counts so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskCounts {
     pub asked: u64,
     pub answered: u64,
-    /// Of those answered, with an error.
+    /// Operations that completed with an error.
     pub errors: u64,
-    /// Faults by chance or by choice.
+    /// Injected faults, random or chosen.
     pub faults: u64,
     /// Bytes returned by reads and mappings.
     pub read_bytes: u64,
@@ -74,7 +74,7 @@ pub struct SimDisk {
     chooser: Option<FaultChooser>,
     now: Tick,
     ops_max: usize,
-    /// By the moment of their answer and the order of asking.
+    /// Keyed by completion time, then submission order.
     running: BTreeMap<(Tick, u64), Running>,
     waiting: Vec<WaitingLock>,
     closing: BTreeMap<FileId, Token>,
@@ -90,7 +90,7 @@ impl SimDisk {
         SimDisk::from_image(seed, DiskImage::empty(volume_bytes), faults)
     }
 
-    /// The disks as `image` has them.
+    /// Disks with the contents of `image`.
     pub fn from_image(seed: u64, image: DiskImage, faults: DiskFaults) -> SimDisk {
         SimDisk {
             machine: image.machine,
@@ -109,12 +109,12 @@ impl SimDisk {
         }
     }
 
-    /// Changes what goes wrong from here on.
+    /// Sets the faults for later operations.
     pub fn set_faults(&mut self, faults: DiskFaults) {
         self.faults = faults;
     }
 
-    /// Asks `chooser` about each operation from here on; where it names no fault, chance decides.
+    /// Calls `chooser` for each later operation. If it returns no fault, the random faults apply.
     pub fn choose_faults(&mut self, chooser: impl FnMut(Asked<'_>) -> Option<Fault> + 'static) {
         self.chooser = Some(Box::new(chooser));
     }
@@ -124,12 +124,12 @@ impl SimDisk {
         self.ops_max = ops_max;
     }
 
-    /// Changes the size of a volume; what is stored stays, also beyond it.
+    /// Resizes a volume. Stored data is kept even if it exceeds the new size.
     pub fn set_volume_bytes(&mut self, volume: VolumeId, bytes: u64) {
         self.machine.set_volume_bytes(volume, bytes);
     }
 
-    /// Moves time to `at`, if that is later: operations due by then happen, in order.
+    /// Advances time to `at`, if that is later, and completes the operations due by then in order.
     pub fn advance_to(&mut self, at: Tick) {
         loop {
             let next = self.next_due().unwrap_or(Tick::MAX);
@@ -142,7 +142,7 @@ impl SimDisk {
         self.now = self.now.max(at);
     }
 
-    /// When the next operation is due. Answers that are there already do not count.
+    /// When the next operation is due. Completions that are already available do not count.
     pub fn next_due(&self) -> Option<Tick> {
         let running = self.running.keys().next().map(|(at, _)| *at);
         running.into_iter().chain(self.waiting.iter().map(|lock| lock.until)).min()
@@ -161,8 +161,8 @@ impl SimDisk {
         self.machine.is_durable()
     }
 
-    /// The process is gone, the machine is not: nothing asked is answered any more, but what is in flight happens in its
-    /// time and keeps its locks until then.
+    /// Kills the process but not the machine. No more completions are delivered, but operations in flight still take
+    /// effect when due, and hold their locks until then.
     pub fn kill(&mut self) {
         self.waiting.clear();
         self.closing.clear();
@@ -175,7 +175,8 @@ impl SimDisk {
         self.locks.values_mut().for_each(|held| held.retain(|(file, _)| busy.contains(file)));
     }
 
-    /// Power is lost and comes back: of what was not durable, `rng` decides what is there. Nothing asked is answered.
+    /// Simulates a power loss and restart. `rng` decides which non-durable changes survive. Operations in flight never
+    /// complete.
     pub fn crash(&mut self, rng: &mut SimRng) {
         self.machine = self.machine.after_power_loss(rng);
         self.waiting.clear();
@@ -185,12 +186,12 @@ impl SimDisk {
         self.locks.clear();
     }
 
-    /// What a machine would find if power were lost now, while this one goes on.
+    /// The image that a power loss now could leave. Does not affect this disk.
     pub fn image_after_power_loss(&self, rng: &mut SimRng) -> DiskImage {
         DiskImage { machine: self.machine.after_power_loss(rng) }
     }
 
-    /// The disks after an orderly stop: everything visible is durable.
+    /// The disks after a clean shutdown: everything visible is durable.
     pub fn image(&self) -> DiskImage {
         DiskImage { machine: self.machine.at_rest() }
     }
@@ -225,7 +226,7 @@ impl SimDisk {
             || self.waiting.iter().any(|lock| lock.file == file)
     }
 
-    /// The last operation of a process that is gone also ends its hold on the file.
+    /// The last operation of a dead process also releases the file.
     fn end_if_idle(&mut self, file: FileId) {
         if !self.is_busy(file) {
             self.close_now(file);
@@ -274,7 +275,7 @@ impl SimDisk {
         true
     }
 
-    /// When an operation asked now would be answered.
+    /// When an operation submitted now would complete.
     fn due(&mut self, fault: Option<Fault>) -> Tick {
         let stall = if let Some(Fault::Stall(stall)) = fault { stall } else { std::time::Duration::ZERO };
         self.now + self.faults.latency + self.rng.duration(self.faults.jitter) + stall
@@ -389,7 +390,7 @@ impl SimDisk {
         Ok(Outcome::Mapped(bytes.into()))
     }
 
-    /// A write that fails: any part of its sectors is stored.
+    /// A failing write, which stores an arbitrary subset of its sectors.
     fn write_part(
         &mut self,
         file: FileId,

@@ -1,9 +1,9 @@
 //! A network of datagrams with faults. Scope: one per simulation.
-//! Owns: datagrams in flight, which links are cut, the chance behind every fault.
+//! Owns: datagrams in flight, which links are cut, the randomness behind every fault.
 //! Invariants: what is delivered, when and in which order follows from the seed and the sends alone; without
-//! `reorder_ppm` the datagrams of one direction arrive in the order they were sent; at most `IN_FLIGHT_MAX`
-//! datagrams are under way.
-//! Not here: sockets; whoever owns an address takes its deliveries.
+//! `reorder_ppm` the datagrams of one direction arrive in the order they were sent; at most `IN_FLIGHT_MAX` datagrams
+//! are in flight.
+//! Not here: sockets; the owner of an address takes its deliveries.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
@@ -16,7 +16,7 @@ use foldhash::fast::FixedState;
 use super::rng::SimRng;
 use crate::clock::Tick;
 
-/// Datagrams under way at once; more are lost, as in a full router queue.
+/// The limit on datagrams in flight. The excess is lost, as in a full router queue.
 pub const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// What the network does to datagrams. Parts per million are per datagram.
@@ -77,12 +77,12 @@ pub struct Delivery {
     pub bytes: BytesMut,
 }
 
-/// What became of the datagrams so far.
+/// Datagram counts so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NetCounts {
     pub sent: u64,
     pub delivered: u64,
-    /// By chance, size or a full network.
+    /// Lost at random, for exceeding the MTU, or because the network was full.
     pub lost: u64,
     pub duplicated: u64,
     /// On a link that was cut, when sent or when due.
@@ -136,12 +136,12 @@ impl SimNet {
         }
     }
 
-    /// Changes the weather for datagrams sent from here on.
+    /// Sets the faults for later datagrams.
     pub fn set_faults(&mut self, faults: Faults) {
         self.faults = faults;
     }
 
-    /// Nothing passes from `from` to `to` any more, also not what is under way. The other direction is its own.
+    /// Drops all datagrams from `from` to `to`, including those in flight. The other direction is unaffected.
     pub fn cut(&mut self, from: SocketAddr, to: SocketAddr) {
         self.cut.insert((from, to));
     }
@@ -222,7 +222,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, 1], port))
     }
 
-    /// Sends 2,000 numbered datagrams, one per 10 us, and gives back what arrived.
+    /// Sends 2,000 numbered datagrams, one per 10 us, and returns those that arrived.
     fn run(seed: u64, faults: Faults) -> (Vec<(Tick, u32)>, NetCounts) {
         let mut net = SimNet::new(seed, faults);
         for number in 0..2_000u32 {

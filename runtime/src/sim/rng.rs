@@ -1,4 +1,4 @@
-//! A seeded random stream. Scope: one per independent source of chance, so that adding one does not shift others.
+//! A seeded random stream. Scope: one per independent source of randomness, so that adding one does not shift others.
 //! Invariants: the sequence is fixed for ever by the seed (a seed printed by a failed run must replay it).
 //! Not here: anything that must be unpredictable.
 
@@ -38,17 +38,17 @@ impl SimRng {
         out
     }
 
-    /// Evenly from `0..bound`; 0 when `bound` is 0. The bias is below 2^-32 for bounds under 2^32.
+    /// Uniform in `0..bound`; 0 when `bound` is 0. The bias is below 2^-32 for bounds under 2^32.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// True in `ppm` of a million cases.
+    /// True with a probability of `ppm` per million.
     pub fn chance(&mut self, ppm: u32) -> bool {
         self.below(1_000_000) < u64::from(ppm)
     }
 
-    /// Evenly from zero to `max`, both included.
+    /// Uniform from zero to `max`, inclusive.
     pub fn duration(&mut self, max: Duration) -> Duration {
         let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.below(nanos.saturating_add(1)))

@@ -1,8 +1,8 @@
 //! Binds one UDP port for all cores of a process.
 //! Scope: called once per process, from one thread. Owns nothing afterwards.
 //! Invariants: the port is taken exclusively before it is shared, so a second process on it is an error and never a
-//! silent share; sockets join the group in core order, which is the order the steering program counts in; no socket
-//! of a steered group is closed before all are let go (the kernel would renumber the others).
+//! silent share; sockets join the group in core order, which is the order the steering program counts in; no socket of
+//! a steered group is closed before all are released (the kernel would renumber the others).
 //! Not here: reading and writing (`UdpIo`).
 
 use std::io;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
-/// Socket buffer sizes to ask for, bytes.
+/// The socket buffer sizes to request, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BufferSizes {
     pub recv_bytes: usize,
@@ -39,7 +39,7 @@ pub enum Steering {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Somebody else has the port; nothing is bound.
+    /// Another socket has the port; nothing is bound.
     #[error("UDP port {port} on {ip} is in use by another process or socket")]
     AddrInUse { ip: IpAddr, port: u16 },
     #[error("a group needs at least one core")]
@@ -51,7 +51,7 @@ pub enum BindError {
     Io { what: &'static str, address: SocketAddr, source: io::Error },
 }
 
-/// A bound socket on its way to its core.
+/// A bound socket to be handed to a core.
 #[derive(Debug)]
 pub struct PortSocket {
     socket: Socket,
@@ -59,7 +59,7 @@ pub struct PortSocket {
     group: Option<GroupHold>,
 }
 
-/// Keeps every socket of a steered group open until the last core has let go of its own.
+/// Keeps every socket of a steered group open until the last core has released its own.
 pub(super) type GroupHold = Arc<[OwnedFd]>;
 
 impl PortSocket {
@@ -99,7 +99,7 @@ pub struct ReusePortGroup {
     pub local_addr: SocketAddr,
     /// Both IPv4 and IPv6 clients reach these sockets.
     pub dual_stack: bool,
-    /// What the kernel granted, which may be less than was asked for.
+    /// What the kernel granted, which may be less than was requested.
     pub granted: BufferSizes,
 }
 
@@ -108,7 +108,8 @@ impl ReusePortGroup {
     /// lets the kernel choose; all cores then share the chosen port.
     ///
     /// # Errors
-    /// `AddrInUse` when the port is taken by anybody, sharing or not. On any error nothing stays bound.
+    /// `AddrInUse` when the port is taken by any socket, with or without SO_REUSEPORT. On any error nothing stays
+    /// bound.
     pub fn bind(address: SocketAddr, cores: u16, buffers: BufferSizes) -> Result<ReusePortGroup, BindError> {
         if cores == 0 {
             return Err(BindError::NoCores);
@@ -123,7 +124,7 @@ impl ReusePortGroup {
         if cores == 1 {
             return ReusePortGroup::of(vec![first], Steering::Single);
         }
-        // The first socket took the port alone. Only now it is opened to the others, so nobody could slip in between.
+        // The first socket bound the port exclusively. Sharing it only now keeps other processes from binding first.
         share_port(&first.socket).map_err(|source| io_error("SO_REUSEPORT", address, source))?;
         let mut sockets = vec![first];
         for _ in 1..cores {
@@ -183,10 +184,10 @@ pub fn host_has_ipv6() -> bool {
         .is_ok_and(|socket| socket.bind(&loopback).is_ok())
 }
 
-/// Asks a throw-away socket for `wanted` and says what the kernel grants.
+/// Requests `wanted` on a temporary socket and returns what the kernel grants.
 ///
 /// # Errors
-/// When no UDP socket can be made at all.
+/// When no UDP socket can be created at all.
 pub(crate) fn grantable(wanted: BufferSizes) -> io::Result<BufferSizes> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     raise_buffers(&socket, wanted);
@@ -237,7 +238,7 @@ fn io_error(what: &'static str, address: SocketAddr, source: io::Error) -> BindE
     BindError::Io { what, address, source }
 }
 
-/// Destination address, ECN and joined receives for every datagram; the datagrams we send are never fragmented.
+/// Enables destination address, ECN and GRO on receive, and disables fragmentation on send.
 fn ask_for_metadata(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     set_int(socket, libc::SOL_UDP, libc::UDP_GRO, 1).or_else(|error| match error.raw_os_error() {
         // Kernels before 5.0: datagrams come one by one.
@@ -260,7 +261,8 @@ fn ask_for_metadata(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Beyond the system limit where we are allowed to, up to it otherwise. Too little is reported, not an error.
+/// Exceeds the system limit if we have the privilege, and otherwise goes up to it. A shortfall is reported, but is not
+/// an error.
 fn raise_buffers(socket: &Socket, buffers: BufferSizes) {
     let wanted = |bytes: usize| libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX / 2);
     for (force, plain, bytes) in [

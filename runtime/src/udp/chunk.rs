@@ -1,27 +1,28 @@
-//! Memory datagrams are received into.
+//! The memory that datagrams are received into.
 //! Scope: one per core. Owns: the chunk being filled and the filled ones that others still hold pieces of.
 //! Invariants: at most `pinned_bytes` of chunks exist, at least one; a chunk is filled again only when nobody else
-//! holds a piece of it; chunks are kept, so the heap never hands their pages back and faults them in anew.
+//! holds a piece of it; chunks are kept, so the heap never hands their pages back and faults them in again.
 //! Not here: system calls.
 
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-/// One receive chunk: four full GRO buffers. A piece of it that is kept keeps all of it.
+/// The size of a receive chunk: four full GRO buffers. Retaining any slice pins the whole chunk.
 pub const RECV_CHUNK_BYTES: usize = 256 * 1024;
-/// Receive memory of a core that datagrams kept by others may hold before they are copied instead.
+/// The receive memory per core that retained datagrams may pin before new datagrams are copied instead.
 pub const DEFAULT_PINNED_BYTES: usize = 64 * 1024 * 1024;
 /// The most one `recvmsg` can return.
 pub(super) const RECV_ROOM_BYTES: usize = 65_536;
-/// Filled chunks looked at for each fresh one, so that one old piece does not hide the free ones behind it.
+/// Filled chunks checked for reuse each time one is needed, so that one pinned chunk does not hide the free chunks
+/// after it.
 const LOOKED_AT: usize = 8;
 
 const _: () = assert!(RECV_CHUNK_BYTES >= RECV_ROOM_BYTES);
 
 pub(super) struct Chunks {
     current: BytesMut,
-    /// Empty handles at the end of filled chunks: they tell when the rest of the chunk has been dropped.
+    /// Empty handles to the ends of filled chunks, used to detect when the rest of a chunk has been dropped.
     filled: VecDeque<BytesMut>,
     /// Used while every chunk is held; empty until then.
     scratch: BytesMut,
@@ -39,7 +40,7 @@ impl Chunks {
         }
     }
 
-    /// Starts the current chunk over when nobody holds a piece of it: the same memory stays in the cache.
+    /// Reuses the current chunk from its start if no slice of it is held, which keeps the memory in the CPU cache.
     pub(super) fn rewind(&mut self) {
         let _ = self.current.try_reclaim(RECV_CHUNK_BYTES);
     }

@@ -8,7 +8,7 @@
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Room for every message asked for on receive (packet info, TOS, GRO size, ICMP error) or used on send.
+/// Room for every message requested on receive (packet info, TOS, GRO size, ICMP error) or used on send.
 const CONTROL_BYTES: usize = 192;
 const HEADER_BYTES: usize = 16;
 const ALIGN: usize = 8;
@@ -40,7 +40,7 @@ impl ControlBuffer {
     }
 }
 
-/// What the kernel said about a received buffer.
+/// The metadata of a received buffer.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecvControl {
     pub(super) local_ip: Option<IpAddr>,

@@ -1,7 +1,7 @@
 //! Receives datagrams without waiting and without copying them.
 //! Scope: the receive half of [`UdpIo`].
-//! Invariants: at most one full buffer more than `max_bytes` is taken per call; datagrams the kernel joined are split
-//! again at the size it names; a reported error of an earlier datagram does not end the call.
+//! Invariants: at most one full buffer more than `max_bytes` is taken per call; datagrams the kernel coalesced are
+//! split again at the size it reports; a reported error of an earlier datagram does not end the call.
 //! Not here: where the memory comes from (`chunk`).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -16,7 +16,7 @@ use socket2::{MaybeUninitSlice, MsgHdrMut, SockAddr};
 use super::chunk::{RECV_ROOM_BYTES, Room};
 use super::{RecvDatagram, UdpIo, cmsg};
 
-/// What every call is charged at least, so that a flood of tiny datagrams ends a call as a flood of bytes does.
+/// The minimum charged against the byte budget per `recvmsg`, so that a flood of tiny datagrams also exhausts it.
 const CHARGE_MIN_BYTES: usize = 2_048;
 
 /// What one [`UdpIo::recv`] did.
@@ -24,16 +24,16 @@ const CHARGE_MIN_BYTES: usize = 2_048;
 pub struct RecvOutcome {
     pub datagrams: usize,
     pub bytes: usize,
-    /// The socket was empty at the end. When false there is probably more: do not wait, come back.
+    /// Whether the socket was drained. If not, more data is likely, so call again without waiting.
     pub drained: bool,
 }
 
 impl UdpIo {
-    /// Hands every datagram that is there to `sink`, until the socket is empty or about `max_bytes` were taken.
-    /// Never waits.
+    /// Passes the available datagrams to `sink`, until the socket is empty or about `max_bytes` have been read. Never
+    /// waits.
     ///
     /// # Errors
-    /// Only what says that the socket itself is unusable; datagrams handed out before stay valid.
+    /// Only errors that make the socket itself unusable. Datagrams already delivered stay valid.
     pub fn recv(&mut self, max_bytes: usize, mut sink: impl FnMut(RecvDatagram)) -> io::Result<RecvOutcome> {
         let mut outcome = RecvOutcome::default();
         let mut charged = 0;
@@ -76,7 +76,7 @@ impl UdpIo {
         true
     }
 
-    /// One `recvmsg`: datagrams and bytes handed out, or `None` when what came was thrown away.
+    /// One `recvmsg`. Returns the datagrams and bytes delivered, or `None` if the data was dropped.
     fn recv_once(&mut self, sink: &mut impl FnMut(RecvDatagram)) -> io::Result<Option<(usize, usize)>> {
         let UdpIo { socket, chunks, control, counts, .. } = self;
         let Room { buffer, copy } = chunks.room();

@@ -1,8 +1,9 @@
 //! Sends datagrams without waiting, many segments per system call where the kernel takes them.
 //! Scope: the send half of [`UdpIo`]. Owns: whether segmented sends work here, and how far into a
 //! transmit a blocked send got.
-//! Invariants: transmits go out in order; what does not fit the socket buffer stays with the caller; an error that is
-//! one datagram's own is counted and the next one is sent; one odd refusal never turns segmentation off for everybody.
+//! Invariants: transmits go out in order; what does not fit the socket buffer stays with the caller; an error specific
+//! to one datagram is counted and the next datagram is sent; an isolated rejection never disables segmentation for all
+//! peers.
 //! Not here: which connection may send (`quic`), waiting for room (executor).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -15,25 +16,25 @@ use socket2::{MsgHdr, SockAddr, Socket};
 use super::{Transmit, UdpIo, cmsg};
 use crate::quic::{SEGMENTS_MAX, TRAIN_BYTES_MAX};
 
-/// Refused segmented sends in a row, each with its pieces accepted one by one, after which segmentation is off.
+/// Segmentation is disabled after this many consecutive rejected trains whose datagrams were accepted individually.
 const STRIKES_MAX: u32 = 16;
 
 /// What one [`UdpIo::send`] did.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SendOutcome {
-    /// Transmits dealt with (sent or refused), from the first. The others are still the caller's.
+    /// The number of leading transmits that were sent or rejected. The caller keeps the rest.
     pub taken: usize,
     pub datagrams: usize,
     pub bytes: usize,
-    /// Datagrams of the taken transmits that the kernel refused for good.
+    /// Datagrams of the taken transmits that the kernel rejected permanently.
     pub failed: usize,
-    /// Trains the kernel refused as such; their datagrams were then sent one by one.
+    /// Segmented sends that the kernel rejected. Their datagrams were then sent one by one.
     pub trains_refused: usize,
-    /// The socket buffer is full: call again with the rest in a while. Nothing wakes a core for it, so bound the wait.
+    /// The socket buffer is full. Call again with the rest once the socket is writable, which ends the core's wait.
     pub blocked: bool,
 }
 
-/// What became of one `sendmsg`.
+/// The result of one `sendmsg`.
 enum Sent {
     Yes,
     Blocked,
@@ -41,7 +42,7 @@ enum Sent {
     Refused(i32),
 }
 
-/// How far a transmit had come when the socket buffer was full.
+/// How much of a transmit was sent before the socket buffer filled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Resume {
     remote: SocketAddr,
@@ -49,7 +50,7 @@ struct Resume {
     sent: usize,
 }
 
-/// Cuts transmits into what the kernel takes at once, and learns from what it refuses.
+/// Splits transmits into trains that the kernel accepts, and adapts when it rejects them.
 #[derive(Debug)]
 pub(super) struct Trains {
     segmented: bool,
@@ -110,8 +111,9 @@ impl Trains {
         }
     }
 
-    /// A train was refused and a piece of it accepted alone. `EIO` means the device cannot segment at all; other errors
-    /// may be the peer's doing (an address, a size), so only a long run of them counts.
+    /// Records that a train was rejected although one of its datagrams was accepted alone. `EIO` means that the device
+    /// cannot segment at all. Other errors may be specific to the peer (an address, a size), so only a long run of them
+    /// counts.
     fn strike(&mut self, errno: i32) {
         self.strikes += 1;
         if errno == libc::EIO || self.strikes >= STRIKES_MAX {
@@ -223,7 +225,7 @@ mod tests {
         Transmit { remote: SocketAddr::from(REMOTE), local_ip: None, ecn: None, segment_size, contents }
     }
 
-    /// Sends one transmit and records the trains; `answer` plays the kernel.
+    /// Sends one transmit and records the trains; `answer` stands in for the kernel.
     fn run(
         trains: &mut Trains,
         len: usize,

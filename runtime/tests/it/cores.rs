@@ -1,4 +1,4 @@
-//! What the cores promise, seen from outside: real executors, real sockets.
+//! Black-box tests of cores, with real executors and sockets.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -176,8 +176,8 @@ enum Message {
     Reply(u64),
 }
 
-/// Sends `total` requests to the other cores in turn, answers theirs, and stops when it has every answer and was
-/// asked as often as it asked.
+/// Sends `total` requests to the other cores round-robin and replies to theirs. Stops once it has every reply and has
+/// received as many requests as it sent.
 async fn ask_everybody(mut io: CoreIo, mut boxes: Mailboxes<Message>, total: u64) -> (u64, u64) {
     let (me, cores) = (boxes.core(), boxes.cores());
     let mut credits: Vec<Credit> = (0..cores).map(|_| Credit::new(32, u64::MAX)).collect();

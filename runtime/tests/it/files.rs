@@ -1,4 +1,4 @@
-//! Files of a core on the real disk of the machine that runs the tests: below the target folder, and on its tmpfs.
+//! File I/O on real file systems: below the target directory, and on tmpfs.
 
 use std::fs;
 use std::future::Future;
@@ -15,11 +15,11 @@ use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
-/// How long a test waits for one answer before it fails.
+/// How long a test waits for one completion before it fails.
 const LONG: Duration = Duration::from_secs(60);
 const SETTINGS: FilesSettings = FilesSettings { ops_max: 64, pool_bytes: 4 << 20 };
 
-/// A directory that is removed with its value.
+/// A directory that is removed on drop.
 struct Dir(PathBuf);
 
 impl Dir {
@@ -37,12 +37,12 @@ impl Dir {
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        // What is left then lies in the target folder.
+        // On failure, the leftovers stay in the target directory.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// A core with one volume, asked one thing after the other.
+/// A core with one volume that runs one operation at a time.
 struct Asker {
     io: CoreIo,
     files: Files,
@@ -223,7 +223,7 @@ fn a_first_file_that_is_empty_does_not_switch_to_polling() {
         }
         (core, (started.elapsed(), thread_cpu() - cpu))
     });
-    // The polling ring takes all of the processor while a write is in flight.
+    // A busy-polling ring would use the whole CPU while a write is in flight.
     assert!(busy < wall / 2, "the core was busy for {busy:?} of {wall:?} while it waited for its disk");
 }
 
@@ -415,7 +415,7 @@ fn a_core_that_never_pauses_sees_completions_in_time() {
     let dir = Dir::on_disk("busy");
     let mut waits = on_core(&dir, SETTINGS, |mut core| async move {
         let file = core.create("a").await;
-        // Blocks that were written before: a write of one is all the disk has to do.
+        // Write the blocks first, so that the timed writes are plain overwrites.
         for at in 0..25 {
             let data = core.blocks(0, 16);
             core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;

@@ -42,7 +42,7 @@ fn a_hello_over_several_packets_is_understood() {
     let mut pair = Pair::new();
     pair.connect(&offers);
     pair.wait(SECOND, |pair| pair.client.connected());
-    // And one whose packets arrive in any order, with losses.
+    // Also with reordering and loss.
     let mut pair = Pair::with(settings(), settings(), 11, Faults::rough(MS));
     pair.connect(&offers);
     pair.wait(20 * SECOND, |pair| pair.client.connected());
@@ -141,7 +141,7 @@ fn connections_over_the_limits_are_refused_and_counted_by_reason() {
     pair.connect(&[]);
     pair.wait(SECOND, |pair| pair.client.closed());
     assert_eq!(pair.server.quic.refused().per_ip, 1);
-    // The place of a closed connection is free again once it drained.
+    // The slot of a closed connection is free again once it drained.
     let now = pair.now();
     pair.client.quic.close(now, first, VarInt::from_u32(0), Bytes::new());
     pair.run_for(5 * SECOND);

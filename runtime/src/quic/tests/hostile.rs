@@ -1,4 +1,4 @@
-//! Datagrams nobody honest sends.
+//! Malformed and malicious datagrams.
 
 use super::*;
 use crate::sim::SimRng;
@@ -33,7 +33,7 @@ fn random_datagrams_change_nothing() {
         let mut bytes = vec![0; rng.below(1_500) as usize];
         rng.fill(&mut bytes);
         if round % 3 == 0 && bytes.len() > 6 {
-            // A long header of a version we speak, so that it gets past the first look.
+            // A long header of a version we speak, so that it gets past the first check.
             bytes[0] |= 0xc0;
             bytes[1..5].copy_from_slice(&[0, 0, 0, 1]);
             bytes[5] = 8;

@@ -53,7 +53,7 @@ pub(super) fn settings() -> QuicSettings {
     QuicSettings { seed: Some([5; 32]), ..QuicSettings::new([1; KEY_BYTES], [2; KEY_BYTES]) }
 }
 
-/// One machine with its address and what it said.
+/// One machine with its address and its events.
 pub(super) struct Node {
     pub(super) quic: Quic,
     pub(super) addr: SocketAddr,
@@ -92,7 +92,7 @@ impl Node {
         self.events.drain(..).collect()
     }
 
-    /// Takes the first event that `pick` likes, and leaves the others.
+    /// Takes the first event that `pick` accepts, and leaves the others.
     pub(super) fn find<T>(&mut self, pick: impl Fn(ConnKey, &QuicEvent) -> Option<T>) -> Option<T> {
         let (at, found) = self
             .events
@@ -121,7 +121,7 @@ impl Node {
         })
     }
 
-    /// Reads a stream as far as it goes now; the end of it when it was reached.
+    /// Reads all available data of a stream, and reports its end if that was reached.
     pub(super) fn read_all(
         &mut self,
         key: ConnKey,
@@ -144,7 +144,7 @@ pub(super) struct Pair {
     pub(super) net: SimNet,
     pub(super) clock: SimClock,
     pub(super) identity: Identity,
-    /// Every datagram sent: when, by whom, what. Kept only when asked for.
+    /// Every datagram sent, with its time and sender. Recorded only if set to `Some`.
     pub(super) trace: Option<Vec<(Tick, SocketAddr, Vec<u8>)>>,
 }
 
@@ -195,7 +195,7 @@ impl Pair {
         (ours, theirs)
     }
 
-    /// Lets both sides do what they can do now.
+    /// Runs both sides without advancing time.
     pub(super) fn settle(&mut self) {
         let now = self.clock.now();
         let mut trace = self.trace.take();
@@ -215,7 +215,7 @@ impl Pair {
         timeouts.into_iter().flatten().chain(self.net.next_delivery()).min()
     }
 
-    /// Moves time to the next thing that happens and lets it happen. False: nothing ever will.
+    /// Advances time to the next event and runs it. False if there is none.
     pub(super) fn step(&mut self) -> bool {
         self.settle();
         let Some(at) = self.next() else { return false };
@@ -232,13 +232,13 @@ impl Pair {
         true
     }
 
-    /// Steps until `done` gives something; fails when that takes longer than `limit` of virtual time.
+    /// Steps until `done` returns a value; fails when that takes longer than `limit` of virtual time.
     pub(super) fn wait<T>(&mut self, limit: Duration, mut done: impl FnMut(&mut Pair) -> Option<T>) -> T {
         let deadline = self.now() + limit;
         loop {
             self.settle();
             if let Some(value) = done(self) {
-                // What `done` wrote is sent before the next thing happens.
+                // Send what `done` wrote before the next event.
                 self.settle();
                 return value;
             }
@@ -247,7 +247,7 @@ impl Pair {
         }
     }
 
-    /// Lets everything happen that happens within `time`.
+    /// Runs the simulation for `time`.
     pub(super) fn run_for(&mut self, time: Duration) {
         let deadline = self.now() + time;
         self.settle();
@@ -258,7 +258,7 @@ impl Pair {
     }
 }
 
-/// `len` bytes that differ from place to place and from `salt` to `salt`.
+/// `len` bytes that vary with position and with `salt`.
 pub(super) fn pattern(salt: u64, len: usize) -> Bytes {
     let mut bytes = BytesMut::zeroed(len);
     crate::sim::SimRng::new(salt).fill(&mut bytes);

@@ -1,10 +1,10 @@
-//! Path MTU: discovery, black holes, and first guesses that are large for the initial window.
+//! Path MTU: discovery, black holes, and initial MTUs that are large for the initial window.
 
 use felix_wire::quic::CongestionControl;
 
 use super::*;
 
-/// Transport settings no checked setting can ask for: a first guess of `initial_mtu`.
+/// Transport settings with an `initial_mtu` that validation would reject.
 fn unchecked(initial_mtu: u16, upper_bound: u16) -> Arc<quinn_proto::TransportConfig> {
     let mut discovery = quinn_proto::MtuDiscoveryConfig::default();
     discovery.upper_bound(upper_bound);
@@ -13,7 +13,7 @@ fn unchecked(initial_mtu: u16, upper_bound: u16) -> Arc<quinn_proto::TransportCo
     Arc::new(transport)
 }
 
-/// A pair in which both sides guess `initial_mtu`. The congestion window starts at 12,000 bytes.
+/// A pair in which both sides start with `initial_mtu`. The congestion window starts at 12,000 bytes.
 fn guessing(initial_mtu: u16, upper_bound: u16, faults: Faults) -> Pair {
     let identity = Identity::new();
     let zero = Instant::now();
@@ -25,7 +25,7 @@ fn guessing(initial_mtu: u16, upper_bound: u16, faults: Faults) -> Pair {
     Pair::join(client, server, identity, SimNet::new(1, faults))
 }
 
-/// 8 MiB from client to server, one 8-byte answer per 256 KiB, as the measurements did.
+/// 8 MiB from client to server, with one 8-byte reply per 256 KiB.
 fn upload(pair: &mut Pair, limit: Duration) -> Duration {
     let (ours, theirs) = pair.connected();
     pair.server.quic.set_receive_window(theirs, 16 << 20);

@@ -235,7 +235,7 @@ fn streams_that_are_not_there_or_not_ours_are_gone_not_a_panic() {
 fn connections_share_a_small_batch_fairly() {
     let mut pair = Pair::new();
     let conns: Vec<_> = (0..4).map(|_| pair.connected().0).collect();
-    // Path probes under way take from the window.
+    // Path probes in flight use part of the window.
     pair.run_for(SECOND);
     for key in &conns {
         let stream = pair.client.quic.open_uni(*key).unwrap();
@@ -244,7 +244,7 @@ fn connections_share_a_small_batch_fairly() {
     let mut batch = Transmits::new(1);
     let now = pair.now();
     let mut order = Vec::new();
-    // One transmit at a time: whoever was served goes to the end of the queue.
+    // One transmit at a time: the connection just served goes to the end of the queue.
     while order.len() < 4 && pair.client.quic.poll_transmit(now, &mut batch) > 0 {
         order.push(batch.front().unwrap().contents[1..9].to_vec());
         batch.clear();

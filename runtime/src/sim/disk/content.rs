@@ -1,5 +1,5 @@
 //! The bytes of one simulated file. Scope: one version of one file.
-//! Invariants: bytes never written read as zero; nothing is kept behind the length; a clone costs no copy of the bytes.
+//! Invariants: bytes never written read as zero; nothing is kept past the length; a clone costs no copy of the bytes.
 //! Not here: which version is durable.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 
 type Page = [u8; PAGE_BYTES];
 
-/// Pages by number; those of zeros may be missing.
+/// Pages by number. All-zero pages may be absent.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
     len: u64,
@@ -36,7 +36,7 @@ impl Content {
         }
     }
 
-    /// Cuts the file or lengthens it with zeros.
+    /// Truncates the file or extends it with zeros.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
             let (last, inside) = (len / PAGE_BYTES as u64, (len % PAGE_BYTES as u64) as usize);

@@ -1,7 +1,7 @@
 //! One simulated file: what is durable, what is visible, and the changes between. Scope: one file (inode).
-//! Invariants: visible is durable plus every change that began; after a power loss a change that is not durable may be
-//! there whole, in part (sectors of [`SECTOR_BYTES`]) or not at all, each change and sector by itself; what a failed sync
-//! was to cover never becomes durable by a later one.
+//! Invariants: the visible content is the durable content plus every change that has begun; after a power loss each
+//! non-durable change survives whole, in part (in sectors of [`SECTOR_BYTES`]) or not at all, independently of other
+//! changes and sectors; a later sync never makes durable what a failed sync covered.
 //! Not here: names, time.
 
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::content::Content;
 use crate::sim::SimRng;
 
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug, Clone)]
@@ -19,22 +19,22 @@ pub(super) enum Change {
         at: u64,
         bytes: Arc<[u8]>,
     },
-    /// Cut, or lengthened with zeros.
+    /// Truncates, or extends with zeros.
     SetLen(u64),
     /// At least this long.
     Grow(u64),
 }
 
-/// How far a change has come.
+/// The progress of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     InFlight,
-    /// Answered, as the `nth` of all answers.
+    /// Completed, as the `nth` completion overall.
     Stored {
         nth: u64,
     },
     Durable,
-    /// Its answer, or that of the sync that was to cover it, was an error.
+    /// The change failed, or the sync that covered it did.
     Doubtful,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct FileData {
     durable: Content,
     visible: Content,
     pending: VecDeque<Pending>,
-    /// Bytes of the volume it holds.
+    /// The volume space that the file uses.
     space_bytes: u64,
 }
 
@@ -59,9 +59,9 @@ pub(super) struct FileData {
 pub(super) enum Keep {
     Nothing,
     Everything,
-    /// The first changes in order, the one after them perhaps in part.
+    /// Keeps the first changes in order, and perhaps part of the next.
     First(usize),
-    /// Each one by itself; parts of a million are kept.
+    /// Keeps each change independently, with a probability in parts per million.
     Any {
         ppm: u32,
     },
@@ -89,7 +89,7 @@ impl FileData {
         self.space_bytes
     }
 
-    /// Bytes of the volume it would hold after `change`.
+    /// The volume space that the file would use after `change`.
     pub(super) fn space_after(&self, change: &Change) -> u64 {
         let up = |bytes: u64| bytes.next_multiple_of(super::content::PAGE_BYTES as u64);
         match change {
@@ -99,7 +99,7 @@ impl FileData {
         }
     }
 
-    /// Begins a change: visible at once, stored when answered.
+    /// Begins a change: visible at once, stored on completion.
     ///
     /// # Panics
     /// When it meets another change in flight over the same bytes: their order would be chance on a real disk.
@@ -112,7 +112,7 @@ impl FileData {
         self.pending.push_back(Pending { number, change, state: State::InFlight });
     }
 
-    /// A change was answered.
+    /// Records that a change has completed.
     pub(super) fn set_state(&mut self, number: u64, state: State) {
         if let Some(pending) = self.pending.iter_mut().find(|pending| pending.number == number) {
             pending.state = state;
@@ -120,7 +120,7 @@ impl FileData {
         self.settle();
     }
 
-    /// A sync was answered that began after the `upto`th answer.
+    /// Records the completion of a sync that began after the `upto`th completion.
     pub(super) fn synced(&mut self, upto: u64, state: State) {
         for pending in &mut self.pending {
             if matches!(pending.state, State::Stored { nth } if nth <= upto) {
@@ -152,7 +152,7 @@ impl FileData {
         self.pending.iter().all(|pending| pending.state == State::Durable)
     }
 
-    /// What there is after a power loss.
+    /// The file after a power loss.
     pub(super) fn after_power_loss(&self, rng: &mut SimRng) -> FileData {
         let keep = Keep::draw(rng, self.pending.len());
         let mut content = self.durable.clone();
@@ -171,7 +171,7 @@ impl FileData {
         FileData::of(content)
     }
 
-    /// The same, with everything visible durable.
+    /// A copy in which everything visible is durable.
     pub(super) fn at_rest(&self) -> FileData {
         FileData::of(self.visible.clone())
     }
@@ -204,7 +204,7 @@ impl Change {
         }
     }
 
-    /// Lets each sector, and each length, happen in `ppm` of a million cases.
+    /// Applies each sector, and each length change, with a probability of `ppm` per million.
     fn apply_part(&self, content: &mut Content, ppm: u32, rng: &mut SimRng) {
         let Change::Write { at, bytes } = self else {
             if rng.chance(ppm) {
@@ -213,7 +213,7 @@ impl Change {
             return;
         };
         let end = at + bytes.len() as u64;
-        // The length is one decision: sectors behind it are not seen, sectors missing before it are zeros.
+        // The length is decided once: sectors past it are invisible, and missing sectors before it read as zeros.
         if end > content.len() && rng.chance(ppm) {
             content.set_len(end);
         }

@@ -1,4 +1,4 @@
-//! What can go wrong on a simulated disk. Scope: values, and the chance behind them.
+//! What can go wrong on a simulated disk. Scope: values, and the randomness behind them.
 //! Invariants: with the same seed and the same operations the same things go wrong.
 //! Not here: power loss and damage at rest.
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::file::{DiskError, DiskPath, Op};
 use crate::sim::SimRng;
 
-/// What happens to operations by chance. Parts per million are per operation of the kind.
+/// Random faults. Rates are in parts per million operations of that kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskFaults {
     /// Every operation takes at least this long,
@@ -17,16 +17,16 @@ pub struct DiskFaults {
     /// Operations that take `stall` on top.
     pub stall_ppm: u32,
     pub stall: Duration,
-    /// Writes that fail and leave any part of their sectors.
+    /// Writes that fail and store an arbitrary subset of their sectors.
     pub write_error_ppm: u32,
     /// Syncs, of files and directories, that fail.
     pub sync_error_ppm: u32,
     pub read_error_ppm: u32,
-    /// Everything else that fails, without having happened.
+    /// Other operations that fail, with no effect.
     pub other_error_ppm: u32,
-    /// Reads that bring less than they could.
+    /// Short reads.
     pub short_read_ppm: u32,
-    /// Reads that bring one wrong bit; the bytes on the disk stay right.
+    /// Reads that return one flipped bit; the bytes on disk stay intact.
     pub flip_ppm: u32,
 }
 
@@ -47,7 +47,7 @@ impl DiskFaults {
         }
     }
 
-    /// A slow but honest disk: answers in any order, one in a hundred late by 100 times, one read in twenty short.
+    /// A slow but correct disk: operations complete in any order, 1% take 100 times longer, and 5% of reads are short.
     pub const fn slow(latency: Duration) -> DiskFaults {
         DiskFaults {
             jitter: latency.saturating_mul(4),
@@ -87,14 +87,14 @@ impl DiskFaults {
 /// What goes wrong with one operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It is answered so. A write leaves any part of its sectors, a sync leaves in doubt for ever what it was to cover;
-    /// nothing else has happened.
+    /// The operation fails with this error. A write stores an arbitrary subset of its sectors, a sync leaves the
+    /// durability of what it covered unknown for good, and other operations have no effect.
     Error(DiskError),
     /// It takes this much longer, and then works.
     Stall(Duration),
-    /// A read brings less than it could, at least one sector.
+    /// A read is short, but returns at least one sector.
     ShortRead,
-    /// A read brings one wrong bit.
+    /// A read returns one flipped bit.
     FlippedBit,
 }
 
@@ -142,12 +142,12 @@ impl OpKind {
     }
 }
 
-/// An operation as the chooser of faults sees it.
+/// An operation, as passed to the fault chooser.
 #[derive(Debug, Clone, Copy)]
 pub struct Asked<'a> {
-    /// Operations before it on this disk: with the same seed it is the same operation in every run.
+    /// The number of earlier operations on this disk. With the same seed it identifies the same operation in every run.
     pub number: u64,
     pub kind: OpKind,
-    /// The path it names, or by which its file was opened; of a rename the old one.
+    /// The operation's path, or the path by which its file was opened. For a rename, the old path.
     pub path: Option<&'a DiskPath>,
 }

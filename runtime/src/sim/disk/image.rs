@@ -1,6 +1,6 @@
 //! Disks at rest: what a machine finds when it starts. Scope: all volumes of one machine at one moment.
 //! Invariants: everything in it is durable; clones share what they have in common.
-//! Not here: making one from a run (`SimDisk`, `Trace`).
+//! Not here: creating an image from a run (`SimDisk`, `Trace`).
 
 use std::hash::{BuildHasher, Hasher};
 
@@ -49,7 +49,7 @@ impl DiskImage {
         self.machine.read_path(path, 0, usize::MAX)
     }
 
-    /// Turns one bit over. A bit behind the end changes nothing.
+    /// Flips one bit. Does nothing past the end of the file.
     ///
     /// # Errors
     /// As [`DiskImage::read`].
@@ -61,7 +61,7 @@ impl DiskImage {
         self.machine.damage(path, bit / 8, &byte)
     }
 
-    /// Makes the 512 bytes of sector `sector` zeros. A sector behind the end changes nothing.
+    /// Zeroes the 512 bytes of sector `sector`. Does nothing past the end of the file.
     ///
     /// # Errors
     /// As [`DiskImage::read`].
@@ -74,7 +74,7 @@ impl DiskImage {
         self.machine.set_volume_bytes(volume, bytes);
     }
 
-    /// One number for everything that can be read: names, lengths, bytes. Equal images have equal ones in every run.
+    /// A hash of all names, lengths and bytes. Equal images have equal hashes in every run.
     pub fn fingerprint(&self) -> u64 {
         let mut hasher = FixedState::with_seed(0).build_hasher();
         for (path, len) in self.files() {

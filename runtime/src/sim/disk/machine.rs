@@ -1,9 +1,10 @@
-//! The disks of one simulated machine without time and chance: what operations change, and what is left after a crash.
+//! The disks of one simulated machine without time or randomness: what operations change, and what is left after a
+//! crash.
 //! Scope: all volumes of one machine; the same code runs behind `SimDisk` and behind the replay of a trace.
 //! Owns: names, files, open handles, the space of volumes.
-//! Invariants: a change is visible from its beginning and counts as stored from its answer; a sync covers exactly what
-//! was answered before it began.
-//! Not here: when an answer comes, injected errors, locks.
+//! Invariants: a change is visible once it begins and stored once it completes; a sync covers exactly the changes that
+//! completed before it began.
+//! Not here: completion times, injected errors, locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,10 +30,10 @@ pub(super) enum Action {
     Unlink { path: DiskPath },
 }
 
-/// An operation that began, and what its answer will settle.
+/// An operation that has begun, and what to update when it completes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ticket {
-    /// Nothing hangs on its answer.
+    /// Its completion changes nothing.
     Nothing,
     Data {
         inode: Inode,
@@ -86,7 +87,7 @@ impl Machine {
         }
     }
 
-    /// Begins an action. Nothing happened after an error.
+    /// Begins an action. An error means that it had no effect.
     pub(super) fn begin(&mut self, action: Action) -> Result<Ticket, DiskError> {
         match action {
             Action::Open { file, path, flags } => self.open(file, path, flags),
@@ -122,7 +123,7 @@ impl Machine {
         }
     }
 
-    /// The action was answered as done.
+    /// Completes an action successfully.
     pub(super) fn finish(&mut self, ticket: Ticket) {
         self.answers += 1;
         let stored = State::Stored { nth: self.answers };
@@ -141,7 +142,7 @@ impl Machine {
         }
     }
 
-    /// The action was answered with an error after it had begun: what it did is in doubt for ever.
+    /// Fails an action that had begun. The durability of its effects stays unknown for good.
     pub(super) fn fail(&mut self, ticket: Ticket) {
         self.answers += 1;
         match ticket {
@@ -276,7 +277,7 @@ impl Machine {
         self.handles.get(&file).ok_or(DiskError::StaleFile)
     }
 
-    /// What `file` is open on, and the path it was opened by.
+    /// The inode that `file` refers to, and the path it was opened by.
     pub(super) fn opened(&self, file: FileId) -> Option<(Inode, &DiskPath)> {
         self.handles.get(&file).map(|handle| (handle.inode, &handle.path))
     }
@@ -358,10 +359,10 @@ impl Machine {
         self.handles.retain(|file, _| kept(*file));
     }
 
-    /// The machine after a power loss: what was not durable is there or not, as `rng` says.
+    /// The machine after a power loss. `rng` decides which non-durable changes survive.
     pub(super) fn after_power_loss(&self, rng: &mut SimRng) -> Machine {
         let names = self.names.after_power_loss(rng);
-        // Every file draws, also one that will not be found, so that names do not shift the chance of data.
+        // Draw for every file, even one that loses its name, so that names do not affect which data survives.
         let files: BTreeMap<_, _> = self
             .files
             .iter()
@@ -393,7 +394,7 @@ impl Machine {
         machine
     }
 
-    /// Forgets files that nothing can bring back.
+    /// Drops the files that can never become reachable again.
     fn forget_unused(&mut self) {
         let used = self.names.in_use();
         let open = |inode: &Inode| self.handles.values().any(|handle| handle.inode == *inode);

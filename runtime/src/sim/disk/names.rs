@@ -1,7 +1,7 @@
 //! The names of simulated files and directories, durable and visible, and the changes between. Scope: one machine.
-//! Invariants: as for data: a change whose directories are not synced may be there or not after a power loss, each by
-//! itself; a rename within one directory is there or not; one between two directories may be found half done, under both
-//! names, never under none.
+//! Invariants: as with data, each change whose directories are not synced may or may not survive a power loss,
+//! independently; a rename within one directory is atomic; a rename between two directories may leave the file under
+//! both names, but never under neither.
 //! Not here: the bytes of files, which are known by number only.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +36,7 @@ struct Pending {
     number: u64,
     change: NameChange,
     state: State,
-    /// Of a move: the new name is durable, the old one perhaps still there as well.
+    /// For a move: the new name is durable, and the old name may still exist too.
     half: bool,
 }
 
@@ -61,7 +61,7 @@ impl Names {
             .map(|((_, name), node)| (&**name, *node))
     }
 
-    /// Begins a change: visible at once, stored when answered.
+    /// Begins a change: visible at once, stored on completion.
     pub(super) fn begin(&mut self, number: u64, change: NameChange) {
         change.apply(&mut self.visible, true);
         self.pending.push_back(Pending { number, change, state: State::InFlight, half: false });
@@ -73,7 +73,7 @@ impl Names {
         }
     }
 
-    /// A directory's sync was answered that began after the `upto`th answer.
+    /// Records the completion of a directory sync that began after the `upto`th completion.
     pub(super) fn synced(&mut self, dir: Inode, upto: u64) {
         for pending in &mut self.pending {
             if !matches!(pending.state, State::Stored { nth } if nth <= upto) {
@@ -85,7 +85,7 @@ impl Names {
                         pending.state = State::Durable;
                     }
                 }
-                // A file system that knows the old name to be gone also has the new one.
+                // If the removal of the old name is durable, so is the new name.
                 NameChange::Move { from, .. } if from.0 == dir => pending.state = State::Durable,
                 NameChange::Move { to, .. } if to.0 == dir => pending.half = true,
                 NameChange::Move { .. } => {}
@@ -98,7 +98,7 @@ impl Names {
         }
     }
 
-    /// A directory's sync failed: no later one makes durable what it was to cover.
+    /// Records a failed directory sync. No later sync makes the changes it covered durable.
     pub(super) fn sync_failed(&mut self, dir: Inode, upto: u64) {
         for pending in &mut self.pending {
             if matches!(pending.state, State::Stored { nth } if nth <= upto) && pending.change.touches(dir) {
@@ -111,7 +111,7 @@ impl Names {
         self.pending.iter().all(|pending| pending.state == State::Durable)
     }
 
-    /// What there is after a power loss.
+    /// The names after a power loss.
     pub(super) fn after_power_loss(&self, rng: &mut SimRng) -> Names {
         let keep = Keep::draw(rng, self.pending.len());
         let mut map = self.durable.clone();
@@ -133,7 +133,7 @@ impl Names {
         Names::of(map)
     }
 
-    /// The same, with everything visible durable.
+    /// A copy in which everything visible is durable.
     pub(super) fn at_rest(&self) -> Names {
         Names::of(self.visible.clone())
     }
@@ -207,7 +207,7 @@ impl NameChange {
     }
 }
 
-/// Removes a name, unless something else has it by now.
+/// Removes a name, unless it now refers to another node.
 fn remove(map: &mut Map, place: &Place, node: Node) {
     if map.get(place) == Some(&node) {
         map.remove(place);

@@ -30,12 +30,12 @@ fn blocks(fill: u8, count: usize) -> SharedBuf {
     buf.freeze()
 }
 
-/// Starts an operation whose answer is taken later.
+/// Starts an operation without waiting for its completion.
 fn start(disk: &mut impl Disk, token: u64, op: Op) {
     disk.submit(Token(token), op).expect("room");
 }
 
-/// The next answer, with time moved to it.
+/// Advances time to the next completion and returns it.
 fn next(disk: &mut SimDisk) -> Done {
     loop {
         if let Some(done) = disk.poll_done() {
@@ -89,7 +89,7 @@ fn synced_file(disk: &mut SimDisk, name: &str, fill: u8, count: usize) -> FileId
     file
 }
 
-/// What the sectors of a file can look like after power losses: one byte stands for a sector of it.
+/// The contents that power losses can leave in a file, with one byte per sector.
 fn after_losses(disk: &SimDisk, name: &str) -> BTreeSet<Vec<u8>> {
     let mut rng = SimRng::new(9);
     let mut seen = BTreeSet::new();
@@ -252,7 +252,7 @@ fn a_file_in_a_directory_that_is_lost_is_lost() {
     assert_eq!(seen, BTreeSet::from([BTreeSet::new(), BTreeSet::from(["d/a".to_owned()])]));
 }
 
-/// All sets of names that power losses can leave of a rename, with what the names lead to.
+/// Every set of names, with contents, that a power loss can leave after a rename.
 fn after_rename(from: &str, to: &str, synced: &[&str]) -> BTreeSet<Vec<(String, u8)>> {
     let mut disk = perfect();
     for dir in ["d", "e"] {
@@ -502,7 +502,7 @@ fn damage_at_rest_changes_exactly_what_it_names() {
     assert_eq!(image.flip_bit(&path("b"), 0), Err(DiskError::Missing));
 }
 
-/// A run of random operations, the same for the same seed; returns its last image's fingerprint and its answers.
+/// A run of random operations, the same for the same seed; returns its last image's fingerprint and its completions.
 fn random_run(seed: u64) -> (u64, Vec<String>, Tick) {
     let mut rng = SimRng::new(seed);
     let faults = DiskFaults { write_error_ppm: 50_000, sync_error_ppm: 50_000, ..DiskFaults::slow(US * 50) };
@@ -569,7 +569,7 @@ fn replace_by_rename(sync: bool) -> (Trace, Vec<(usize, u8)>) {
     (disk.into_parts().1, acked)
 }
 
-/// The images of a trace in which the state is older than acknowledged, or no whole value.
+/// Counts the images of a trace whose state is torn, or older than what was acknowledged.
 fn bad_images(trace: &Trace, acked: &[(usize, u8)]) -> usize {
     let mut rng = SimRng::new(4);
     let mut replay = trace.replay();

@@ -1,7 +1,7 @@
-//! Runs recorded, and the disks a power loss at any moment of them could have left. Scope: one machine.
-//! Owns: the record of every operation that may change something, in the order of asking and answering.
-//! Invariants: a replay knows of an answer exactly when the caller of the recorded run did, so an image never lacks what
-//! was durable when an acknowledgement was sent; an image follows from the trace, the position and the seed.
+//! Records runs, and computes the disks that a power loss at any point could have left. Scope: one machine.
+//! Owns: the record of every operation that may change something, in the order of submission and completion.
+//! Invariants: a replay sees a completion exactly when the caller of the recorded run did, so an image never lacks what
+//! was durable when an acknowledgement was sent; an image depends only on the trace, the position and the seed.
 //! Not here: what the images are checked for.
 
 use std::collections::BTreeMap;
@@ -12,12 +12,12 @@ use super::machine::{Action, Machine, Ticket};
 use crate::file::{Disk, DiskError, DiskPath, Done, FileId, Full, Op, OpenFlags, Outcome, Token};
 use crate::sim::SimRng;
 
-/// A disk that records what it is asked and hands it on to `inner`. Tokens in flight must differ.
+/// A disk that records each operation and forwards it to `inner`. Tokens in flight must be distinct.
 #[derive(Debug)]
 pub struct TraceDisk<D> {
     inner: D,
     trace: Trace,
-    /// Steps without an answer.
+    /// Steps that have not completed.
     open: BTreeMap<Token, usize>,
 }
 
@@ -38,14 +38,14 @@ enum Event {
 #[derive(Debug, Clone)]
 struct Step {
     what: What,
-    /// None until it is answered.
+    /// None until the step completes.
     failed: Option<bool>,
 }
 
 #[derive(Debug, Clone)]
 enum What {
     Action(Action),
-    /// The file's id comes with the answer.
+    /// The file's id comes with the completion.
     Open {
         path: DiskPath,
         flags: OpenFlags,
@@ -54,7 +54,7 @@ enum What {
 }
 
 impl<D: Disk> TraceDisk<D> {
-    /// Records from here on. `start` is what is on the disk now.
+    /// Starts recording. `start` is the current content of the disk.
     pub fn new(inner: D, start: DiskImage) -> TraceDisk<D> {
         TraceDisk {
             inner,
@@ -72,7 +72,8 @@ impl<D: Disk> TraceDisk<D> {
         &self.trace
     }
 
-    /// The moment now, to be compared with the position of an image later: what was acknowledged before it must be there.
+    /// The current position in the trace. An image at this position or later must contain everything acknowledged so
+    /// far.
     pub fn position(&self) -> usize {
         self.trace.events.len()
     }
@@ -145,16 +146,16 @@ fn what_of(op: &Op) -> Option<What> {
 }
 
 impl Trace {
-    /// Positions are `0..=events()`: the moments between which something was asked or answered.
+    /// The number of submissions and completions. Positions lie between them, in `0..=events()`.
     pub fn events(&self) -> usize {
         self.events.len()
     }
 
-    /// A replay that stands at the beginning.
+    /// A replay positioned at the start.
     pub fn replay(&self) -> Replay<'_> {
         let mut machine = self.start.machine.clone();
         for volume in self.start.machine.volumes() {
-            // What the recorded run could store, the replay can.
+            // Lift the size limit, so that the replay can store whatever the recorded run did.
             machine.set_volume_bytes(volume, u64::MAX);
         }
         Replay { trace: self, machine, position: 0, tickets: BTreeMap::new(), made_up: FileId(u64::MAX) }
@@ -169,14 +170,14 @@ impl Trace {
     }
 }
 
-/// A recorded run, carried out again as far as wanted.
+/// Replays a recorded run up to a chosen position.
 #[derive(Debug, Clone)]
 pub struct Replay<'a> {
     trace: &'a Trace,
     machine: Machine,
     position: usize,
     tickets: BTreeMap<usize, Ticket>,
-    /// For files whose opening was never answered: ids from the end that no disk gives.
+    /// Ids for files whose open never completed, taken from the top of the range, which no disk uses.
     made_up: FileId,
 }
 
@@ -186,7 +187,7 @@ impl Replay<'_> {
         self.position
     }
 
-    /// Lets events happen up to `position`, at most all of them. It cannot go back.
+    /// Applies events up to `position`, or to the end of the trace. Cannot go backwards.
     pub fn advance_to(&mut self, position: usize) {
         while self.position < position.min(self.trace.events.len()) {
             match self.trace.events.get(self.position) {
@@ -203,7 +204,7 @@ impl Replay<'_> {
         DiskImage { machine: self.with_volume_sizes(self.machine.after_power_loss(rng)) }
     }
 
-    /// What a process finds that is started after this one was killed now, with nothing left in flight.
+    /// What the next process finds if this process is killed now, once nothing is left in flight.
     pub fn image_after_kill(&self) -> DiskImage {
         DiskImage { machine: self.with_volume_sizes(self.machine.at_rest()) }
     }
@@ -230,12 +231,12 @@ impl Replay<'_> {
             }
             What::Action(action) => action.clone(),
         };
-        // Of operations that failed, only writes and syncs leave traces.
+        // Writes and syncs are the only operations that have effects when they fail.
         let leaves = matches!(action, Action::Write { .. } | Action::Sync { .. } | Action::SyncDir { .. });
         if failed && !leaves {
             return;
         }
-        // A close happens with its answer: until then operations may be in flight on the file.
+        // A close takes effect on completion; until then other operations may be in flight on the file.
         if matches!(action, Action::Close { .. }) {
             return;
         }
@@ -243,7 +244,7 @@ impl Replay<'_> {
             Ok(ticket) => {
                 self.tickets.insert(index, ticket);
             }
-            // What the run ended before its answer may have failed there too.
+            // An operation that had not completed when the run ended may have failed in the run too.
             Err(error) => {
                 let done = step.failed == Some(false);
                 assert!(!done, "the run did what its replay refuses: {error}, step {index}");
