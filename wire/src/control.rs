@@ -1,5 +1,5 @@
 //! The documents of the control-plane API, the token claims and the permission language. Scope: values, no state.
-//! Owns: what `felix-ctrl`, brokers and command lines say to each other over HTTP.
+//! Owns: what `felix-ctrl`, brokers and the CLI exchange over HTTP.
 //! Invariants: an unknown JSON member is ignored; an unset optional member is left out; a permission that does not
 //! parse grants nothing.
 //! Not here: who may call what (felix-ctrl), signatures of tokens (the process that mints or checks them).

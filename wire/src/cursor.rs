@@ -1,10 +1,10 @@
-//! Reading big-endian binary layouts from bytes nobody vouches for.
+//! Reading big-endian binary layouts from untrusted bytes.
 //! Owns: the rule that every length is checked against what remains before it is used.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use crate::frame::DecodeError;
 
-/// A position in a payload. Every read answers `Incomplete` when the bytes do not reach.
+/// A position in a payload. Every read returns `Incomplete` if too few bytes remain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],

@@ -257,10 +257,10 @@ impl<'de> Deserialize<'de> for ErrorCode {
     }
 }
 
-/// More about a coded refusal. Both parts optional; an empty detail is legal.
+/// Details of a coded refusal. Both parts optional; an empty detail is legal.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorDetail {
-    /// A word a program can compare, such as `moving` or `publish_queue_full`.
+    /// A machine-readable reason, such as `moving` or `publish_queue_full`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Cow<'static, str>>,
     /// How long to wait before the next try, milliseconds. Binary acks cannot tell 0 from absent.

@@ -50,7 +50,7 @@ impl Features {
         ERROR_CODES = (0x0000_0800, 0);
         /// Reads `shard_moved`.
         SHARD_MOVED = (0x0000_1000, 0);
-        /// Answers unknown requests `unsupported`; reads that answer.
+        /// A broker answers unknown requests with `unsupported`; a client reads that response.
         UNSUPPORTED = (0x0000_2000, 0);
         /// Reads the refusal reason `sequence_reused`.
         SEQUENCE_REUSED = (0x0000_4000, 0);
@@ -108,7 +108,7 @@ impl Features {
         /// Private: events of in-memory streams carry offsets, `subscribed` carries `boot`, `stream_shards_view`
         /// carries `durable`.
         POSITIONS = (0, 0x0200_0000);
-        /// Private: the requests of one stream are answered in the order they were read, so that many may be unanswered.
+        /// Private: the requests of one stream are answered in the order they were read, so that many may be in flight.
         ORDERED_ANSWERS = (0, 0x0400_0000);
         /// Private: serves `producer_id` and `sequence` on `counter_add` and `commit`.
         NUMBERED_WRITES = (0, 0x0800_0000);
@@ -147,8 +147,8 @@ impl Features {
         Self { lo: lo & !Self::EXTENDED.lo, hi }
     }
 
-    /// The two words to write for this set to a peer: the marker is set exactly when the second word is
-    /// written, and that only when it is not zero and `peer_reads_hi`.
+    /// The two words that announce this set to a peer. The second word is written only if it is not zero and
+    /// `peer_reads_hi`, and the marker is set exactly when it is written.
     #[must_use]
     pub const fn words(self, peer_reads_hi: bool) -> (u32, Option<u32>) {
         let lo = self.lo & !Self::EXTENDED.lo;

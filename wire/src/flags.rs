@@ -14,15 +14,15 @@ pub struct Flags(pub u16);
 impl Flags {
     /// No bit: a JSON message.
     pub const JSON: Self = Self(0);
-    /// Client to broker: binary publish (10.2).
+    /// Client to broker: binary publish.
     pub const PUBLISH_BATCH: Self = Self(0x0001);
-    /// Broker to client: event batch naming its subscription (11.4).
+    /// Broker to client: event batch naming its subscription.
     pub const EVENT_BATCH: Self = Self(0x0002);
     /// Broker to client: event batch without a subscription id; the form a broker sends.
     pub const EVENT_BATCH_SHARED: Self = Self(0x0004);
     /// Modifies `PUBLISH_BATCH`: request id and ack mode in front.
     pub const PUBLISH_ACKED: Self = Self(0x0008);
-    /// Broker to client: binary answer to an acked publish (10.3).
+    /// Broker to client: the binary ack of a publish.
     pub const PUBLISH_ACK: Self = Self(0x0010);
     /// Modifies an event batch: base offset.
     pub const EVENT_OFFSETS: Self = Self(0x0020);
@@ -49,7 +49,7 @@ impl Flags {
     /// the protocol leaves the bit undefined and every other peer refuses it.
     pub const BINARY_MESSAGE: Self = Self(0x8000);
 
-    /// Every defined bit. A frame with another one is refused.
+    /// Every defined bit. A frame with any other bit is refused.
     pub const KNOWN: Self = Self(0x7fff);
     /// What a peer that announced nothing understands.
     pub const UNANNOUNCED: Self = Self(0x0007);

@@ -1,8 +1,8 @@
 //! The frame envelope: magic, version, flags, length, and reassembly of frames from stream chunks.
 //! Scope: one `FrameReader` per receiving stream direction. No I/O: bytes are pushed in, frames are taken out.
-//! Invariants: a header is judged before a byte of its payload is kept; memory held for a payload never exceeds
-//! max(64 KiB or what the reader was told to trust, twice what arrived) nor the payload's own length; after a fatal error
-//! nothing more comes out.
+//! Invariants: a header is validated before any of its payload is kept; the memory held for a payload never exceeds its
+//! length, nor the larger of the trusted size (64 KiB by default) and twice the bytes received; no frame is returned
+//! after a fatal error.
 //! Not here: what a payload means (`client`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
@@ -22,7 +22,7 @@ pub const HEADER_LEN: usize = 12;
 /// ALPN id of the client protocol.
 pub const ALPN: &[u8] = b"felix/1";
 
-/// Why bytes are not what the protocol allows.
+/// A violation of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The first four bytes are not `FLX1`. The stream is lost.
@@ -65,7 +65,7 @@ impl DecodeError {
     }
 }
 
-/// What the 12 bytes in front of a payload say.
+/// The 12-byte header before a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
     /// Flag bits; 0 is JSON.
@@ -111,9 +111,9 @@ impl FrameHeader {
     }
 }
 
-/// The frame that `bytes` begins with, if all of it is there and the flags and the payload of up to `max` bytes are what the
-/// protocol allows or those of a binary message: its flags and its payload, not copied. It takes `HEADER_LEN` and the
-/// payload's bytes.
+/// The flags and borrowed payload of the frame at the start of `bytes`. Returns `None` unless the frame is complete,
+/// its payload has at most `max` bytes, and its flags are known or those of a binary message. The frame occupies
+/// `HEADER_LEN` plus the payload's length.
 #[must_use]
 pub fn whole_frame(bytes: &[u8], max: usize) -> Option<(u16, &[u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_LEN>()?;
@@ -133,8 +133,9 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// True when a flag bit is not known to the protocol. The body was read and dropped, unless the reader takes binary
-    /// messages and this is one; a broker answers `invalid_request` and goes on, a client gives the stream up.
+    /// True when a flag bit is not known to the protocol. The body was read and dropped, unless the reader accepts
+    /// binary messages and this is one; a broker answers `invalid_request` and continues, and a client abandons the
+    /// stream.
     #[must_use]
     pub fn unknown_flags(&self) -> bool {
         Flags(self.flags).unknown() != Flags(0)
@@ -151,16 +152,16 @@ enum State {
 
 const EMPTY_HEADER: State = State::Header { bytes: [0; HEADER_LEN], have: 0 };
 
-/// Puts the frames of one stream together again.
+/// Reassembles the frames of one stream.
 ///
-/// Push a chunk, then call `next` until it answers `Ok(None)`; only then are all pushed bytes accounted to a
-/// frame under way. A frame that lies in one chunk is a slice of it (and keeps that chunk alive); one that
-/// spans chunks is copied once into a buffer of its own, which ends up exactly as long as the payload.
+/// Push a chunk, then call `next` until it returns `Ok(None)`; only then do all remaining bytes belong to the frame in
+/// progress. A frame within one chunk is a slice of that chunk and keeps it alive. A frame that spans chunks is copied
+/// once into its own buffer, which ends up exactly as long as the payload.
 #[derive(Debug)]
 pub struct FrameReader {
     max_payload: u32,
     binary_messages: bool,
-    /// Bytes of memory that a header alone may claim.
+    /// The most memory allocated on the strength of a header alone, in bytes.
     trusted_bytes: usize,
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
@@ -168,7 +169,7 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    /// A reader at the start of a stream that takes payloads of up to `max_payload` bytes.
+    /// A reader at the start of a stream that accepts payloads of up to `max_payload` bytes.
     #[must_use]
     pub fn new(max_payload: u32) -> Self {
         Self {
@@ -181,31 +182,32 @@ impl FrameReader {
         }
     }
 
-    /// Changes the limit for frames whose header has not been judged yet.
+    /// Changes the limit for frames whose header has not been validated yet.
     pub fn set_max_payload(&mut self, max_payload: u32) {
         self.max_payload = max_payload;
     }
 
-    /// The limit, bytes: a caller who takes frames in place keeps to it too.
+    /// The payload limit in bytes. A caller that parses frames in place must enforce it too.
     #[must_use]
     pub fn max_payload(&self) -> usize {
         self.max_payload as usize
     }
 
-    /// From now on the buffer of a payload of up to `bytes` bytes (64 KiB at first) is made in its full length at once, so
-    /// that what has arrived need not be moved while it grows. For peers whose unfinished frames are bounded together: see
-    /// `buffered_bytes`, which counts the whole buffer.
+    /// Allocates the whole buffer up front for payloads of up to `bytes` bytes (64 KiB by default), which avoids moving
+    /// data as it grows. Use it for peers whose unfinished frames have a shared limit: `buffered_bytes` counts the
+    /// whole buffer.
     pub fn trust(&mut self, bytes: usize) {
         self.trusted_bytes = bytes;
     }
 
-    /// Frames with the flags `Flags::BINARY_MESSAGE` and no other come out whole from now on, for peers that negotiated
-    /// them. Holds for frames whose header has not been judged yet.
+    /// Accepts frames whose flags are exactly `Flags::BINARY_MESSAGE`, for peers that negotiated them. Applies to
+    /// frames whose header has not been validated yet.
     pub fn take_binary_messages(&mut self) {
         self.binary_messages = true;
     }
 
-    /// Whether frames with these flags come out whole; of others only the flags do.
+    /// Whether frames with these flags are returned with their payload. Other frames are returned with only their
+    /// flags.
     #[must_use]
     pub fn knows(&self, flags: Flags) -> bool {
         flags.unknown() == Flags(0) || (self.binary_messages && flags == Flags::BINARY_MESSAGE)
@@ -220,8 +222,8 @@ impl FrameReader {
         self.chunks.push_back(chunk);
     }
 
-    /// Gives away the bytes that come next when a frame begins with them, for a caller who takes whole frames off them in
-    /// place (`whole_frame`) and returns the rest with `give_back` before anything else.
+    /// Lends out the next bytes, if they start at a frame boundary. The caller parses whole frames in place
+    /// (`whole_frame`), and must return the rest with `give_back` before any other call.
     pub fn lend(&mut self) -> Option<Bytes> {
         if !matches!(self.state, State::Header { have: 0, .. }) {
             return None;
@@ -242,8 +244,8 @@ impl FrameReader {
     /// The next whole frame, or `None` until more bytes are pushed.
     ///
     /// # Errors
-    /// `InvalidMagic`, `UnsupportedVersion` and `TooLarge` are fatal: the same error comes back from then on and
-    /// everything held is let go. An unknown flag bit is no error here, see `Frame::unknown_flags`.
+    /// `InvalidMagic`, `UnsupportedVersion` and `TooLarge` are fatal: the reader frees its buffers and returns the same
+    /// error from then on. An unknown flag bit is not an error here; see `Frame::unknown_flags`.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Frame>, DecodeError> {
         loop {
@@ -260,8 +262,8 @@ impl FrameReader {
         }
     }
 
-    /// Bytes of memory held for this stream: chunks not yet taken plus the buffer of a frame under way. Memory
-    /// that a chunk shares with other chunks is not known here.
+    /// Bytes of memory held for this stream: chunks not yet taken plus the buffer of a frame in progress. Memory that a
+    /// chunk shares with other chunks is not known here.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         let under_way = match &self.state {
@@ -272,8 +274,8 @@ impl FrameReader {
         self.chunk_bytes + under_way
     }
 
-    /// True when a header was read and its payload has not all come: an end of stream here is an error, an end
-    /// anywhere else is quiet. Meaningful once `next` answered `Ok(None)`.
+    /// Whether a header has been read and its payload is incomplete. The end of the stream is an error in this state
+    /// and clean in any other. Meaningful once `next` has returned `Ok(None)`.
     #[must_use]
     pub fn is_mid_frame(&self) -> bool {
         matches!(self.state, State::Payload { .. } | State::Discard { .. })
@@ -351,7 +353,8 @@ impl FrameReader {
         Some(frame)
     }
 
-    /// Drops bytes of a body nobody can read; the bare frame once it is all gone.
+    /// Discards the body of a frame with unknown flags. Returns the frame, without a payload, once the whole body is
+    /// gone.
     fn discard(&mut self) -> Option<Frame> {
         let State::Discard { flags, remaining } = &mut self.state else { return None };
         let take = self.chunk_bytes.min(*remaining);

@@ -46,7 +46,7 @@ number_id! {
     Offset(u64);
     /// Ownership epoch of a shard: grows with every assignment that changes the leader.
     Generation(u64);
-    /// Which life of a reused name this is (stream, cache or node).
+    /// Distinguishes the successive uses of a stream, cache or node name.
     Incarnation(u64);
     /// Shard of a stream or cache, counted from 0.
     ShardIndex(u32);

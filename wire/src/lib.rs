@@ -1,9 +1,9 @@
 //! Every layout two processes share. No async, no clock, and no I/O outside `input` and `trace`.
 //!
-//! A stream is a run of frames (`frame`); a frame's `flags` choose between one JSON message (`client::Message`) and
-//! a binary layout (`client::BinaryPublish`, `client::PublishAck`, `client::EventBatch`). Both ends must agree on
-//! ids, limits, feature bits, error codes and on which shard a key belongs to; all of that is here and nothing else.
-//! Bytes from the other side never panic and never make us allocate more than a small multiple of themselves.
+//! A stream is a run of frames (`frame`); a frame's `flags` choose between one JSON message (`client::Message`) and a
+//! binary layout (`client::BinaryPublish`, `client::PublishAck`, `client::EventBatch`). Both ends must agree on ids,
+//! limits, feature bits, error codes and on which shard a key belongs to; this crate defines those and nothing else.
+//! Input from a peer never causes a panic, or an allocation larger than a small multiple of its size.
 
 pub mod client;
 pub mod control;

@@ -5,12 +5,12 @@
 /// Largest payload of one frame, bytes. The 0.6.2 client reads no more.
 pub const FRAME_PAYLOAD_MAX: u32 = 16 * 1024 * 1024;
 
-/// Largest payload on a stream that has not authenticated, bytes: an `auth` needs a few KiB, and a stranger
-/// must not be able to make us hold more.
+/// Largest payload on a stream that has not authenticated, bytes: an `auth` needs a few KiB, and an unauthenticated
+/// peer must not be able to make us hold more.
 pub const PRE_AUTH_PAYLOAD_MAX: u32 = 64 * 1024;
 
-/// What a reader allocates for a frame before the bytes have arrived, at most. Above it, memory follows what
-/// was received (at most twice that), so a header alone costs its sender more than it costs us.
+/// The most that a reader allocates for a frame before its bytes arrive. Beyond this, memory is at most twice the bytes
+/// received, so a header alone costs its sender more than it costs us.
 pub const FRAME_TRUST_BYTES: usize = 64 * 1024;
 
 /// Tenant, namespace, stream, node id, address: bytes on the wire, given by their u16 length.
@@ -54,14 +54,14 @@ pub const HISTORY_FRAME_BYTES_MAX: usize = 1024 * 1024;
 /// Publisher name of an event frame, bytes, given by its u8 length.
 pub const PUBLISHER_LEN_MAX: usize = u8::MAX as usize;
 
-/// Objects and arrays inside one another in a JSON message. The deepest message of the table needs five; a
-/// parser that recurses must not be driven down by a stranger.
+/// The deepest nesting of objects and arrays in a JSON message. The protocol's deepest message needs five levels; the
+/// limit keeps an attacker from overflowing a recursive parser's stack.
 pub const JSON_DEPTH_MAX: usize = 32;
 
-/// Records of one `group_poll` answer.
+/// Records of one `group_poll` response.
 pub const GROUP_POLL_RECORDS_MAX: u32 = 1_000;
 
-/// Payload bytes of one `group_poll` or `stream_read` answer.
+/// Payload bytes of one `group_poll` or `stream_read` response.
 pub const READ_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Groups of one `group_list_page`: with the longest names it is less than 64 KiB.
@@ -70,7 +70,7 @@ pub const GROUP_LIST_MAX: usize = 100;
 /// `consumer` of `group_poll`, bytes, at least 1.
 pub const CONSUMER_LEN_MAX: usize = 128;
 
-/// Terms of a member of a consumer group, milliseconds: the shortest, the longest, and the one of a member that names none.
+/// The shortest, longest and default term of a consumer group member, in milliseconds.
 pub const GROUP_TERM_MS_MIN: u64 = 1_000;
 pub const GROUP_TERM_MS_MAX: u64 = 600_000;
 pub const GROUP_TERM_MS_DEFAULT: u64 = 10_000;

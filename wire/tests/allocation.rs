@@ -1,4 +1,4 @@
-//! What the decoders allocate, counted by the allocator. One test, so that no other thread allocates beside it.
+//! What the decoders allocate, counted by the allocator. One test, so that no other thread allocates at the same time.
 
 use std::alloc::System;
 
@@ -13,7 +13,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Allocations and bytes (first and grown) of `work`.
+/// The number of allocations and of bytes, including reallocations, that `work` causes.
 fn cost<T>(work: impl FnOnce() -> T) -> (usize, usize) {
     let region = Region::new(ALLOCATOR);
     let kept = work();

@@ -1,4 +1,4 @@
-//! First frame of a stream and its success, with the private members of `CORE_HINTS`.
+//! The first frame of a stream and its success response, including the private members of `CORE_HINTS`.
 
 use std::borrow::Cow;
 
@@ -29,7 +29,7 @@ pub struct Auth<'a> {
 }
 
 impl Auth<'_> {
-    /// Flag bits the client understands, those of an old peer when it announced none.
+    /// Flag bits the client understands. A client that announced none gets those of an old peer.
     #[must_use]
     pub fn flags(&self) -> Flags {
         self.client_flags.unwrap_or(Flags::UNANNOUNCED)
@@ -71,10 +71,10 @@ pub struct AuthOk {
     /// Second feature word; see `Features::words`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_features_hi: Option<u32>,
-    /// More client ports of this broker on the same host; only ports that answer.
+    /// More client ports of this broker on the same host; only ports that are being served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listener_ports: Option<Vec<u16>>,
-    /// Acked publishes that may be unanswered; only with `PUBLISH_PIPELINE` on both sides.
+    /// The limit on acked publishes in flight; only with `PUBLISH_PIPELINE` on both sides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub publish_window: Option<u32>,
     /// Private, `CORE_HINTS`: cores of this broker.

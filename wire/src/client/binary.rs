@@ -1,9 +1,10 @@
-//! The binary form of cache, counter and group messages, behind the private bit `Features::BINARY_MESSAGES`.
-//! A frame with the flags `Flags::BINARY_MESSAGE`: u32 length of the head, the head (FlatBuffers, `schema/request.fbs`), the
-//! tail. The tail is a value or the payloads of records as they are, so neither is copied into a builder nor out of one.
-//! Owns: which messages have this form, and both directions of it. `Message` stays the only type others see.
-//! Invariants: a head is verified before it is read, with limits that follow its size; a frame has no byte that belongs to
-//! neither part; what is read is written as something that reads the same.
+//! The binary form of cache, counter and group messages, behind the private bit `Features::BINARY_MESSAGES`. A frame
+//! with the flags `Flags::BINARY_MESSAGE` holds the u32 length of the head, the head (FlatBuffers,
+//! `schema/request.fbs`) and the tail. The tail is a raw value or raw record payloads, so they are never copied into or
+//! out of a builder.
+//! Owns: which messages have this form, and its encoding and decoding. Other modules see only `Message`.
+//! Invariants: a head is verified before it is read, with limits proportional to its size; every byte of a frame
+//! belongs to the head or the tail; a decoded message survives a round trip.
 //! Not here: who may be sent this form (the session and the client negotiate it).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -29,15 +30,15 @@ pub use answer::encode_value;
 pub use key_heads::KeyHeads;
 pub use page::{PageRecord, encode_page};
 
-/// Bytes that say how long the head is.
+/// The size of the head's length prefix.
 const HEAD_PREFIX_LEN: usize = 4;
-/// Tables inside one another: head, body, key or group.
+/// The deepest nesting of tables: head, body, key or group.
 const DEPTH_MAX: usize = 3;
-/// Room for a head with names of ordinary length, bytes; a longer one grows.
+/// The initial capacity for a head, in bytes. It fits names of ordinary length and grows for longer ones.
 const HEAD_ROOM: usize = 256;
-/// A value up to this, bytes, has its room reserved behind the head; a longer one is rather sent as it is.
+/// Space is reserved after the head for a value of up to this many bytes. A longer value is better sent without a copy.
 const VALUE_ROOM_MAX: usize = 32 << 10;
-/// What a record of a poll adds to its head, bytes.
+/// The bytes that each record of a poll adds to the head.
 const RECORD_HEAD_LEN: usize = size_of::<fb::Record>();
 
 const DAMAGED: DecodeError = DecodeError::Malformed("the header is damaged");
@@ -48,11 +49,11 @@ pub enum Form {
     /// One JSON object, which every peer reads.
     #[default]
     Json,
-    /// This one, for peers that negotiated it. A message without it is written as JSON all the same.
+    /// The binary form, for peers that negotiated it. Messages that have no binary form are still written as JSON.
     Binary,
 }
 
-/// What stands behind a head.
+/// The bytes after a head.
 enum Tail<'m> {
     Nothing,
     Value(&'m Bytes),
@@ -68,7 +69,7 @@ impl Tail<'_> {
         }
     }
 
-    /// What is to be reserved for it: nothing when it is rather sent as it is.
+    /// The bytes to reserve for the tail; zero if it is better sent without a copy.
     fn room(&self) -> usize {
         match self {
             Tail::Value(value) if value.len() > VALUE_ROOM_MAX => 0,
@@ -78,10 +79,10 @@ impl Tail<'_> {
 }
 
 impl<'a> Message<'a> {
-    /// Reads the message of a frame in the form that its flags say.
+    /// Decodes the message in a frame, in the form that its flags indicate.
     ///
     /// # Errors
-    /// `UnknownFlags` for a frame that is no message, else as [`Message::decode`] and [`Message::decode_binary`].
+    /// `UnknownFlags` for a frame that is not a message, else as [`Message::decode`] and [`Message::decode_binary`].
     pub fn decode_frame(frame: &'a Frame) -> Result<Self, DecodeError> {
         match Flags(frame.flags) {
             Flags::JSON => Self::decode(&frame.payload),
@@ -90,12 +91,12 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Reads the payload of a frame with the flags `BINARY_MESSAGE`. Values and payloads of records are slices of it, texts
-    /// borrow from it. The names of a `cache_value` are not written in this form and read as empty.
+    /// Decodes the payload of a frame with the flags `BINARY_MESSAGE`. Values and record payloads are slices of
+    /// `payload`, and strings borrow from it. This form omits the names of a `cache_value`, so they decode as empty.
     ///
     /// # Errors
-    /// `Incomplete` when the payload ends before the head does; `Malformed` for a head that is none, one of a kind or with
-    /// a choice this build does not know, and a tail that is not what the head says.
+    /// `Incomplete` if the payload ends inside the head. `Malformed` if the head is invalid, has a kind or enum value
+    /// that this build does not know, or does not match the tail.
     pub fn decode_binary(payload: &'a Bytes) -> Result<Self, DecodeError> {
         if let Some(request) = KeyRequest::read(payload) {
             return request.map(|request| request.into_message(payload.slice_ref(request.value)));
@@ -103,8 +104,8 @@ impl<'a> Message<'a> {
         annotated::decode_message(payload).unwrap_or_else(|| decode_verified(payload, payload))
     }
 
-    /// Appends the whole frame in that form, or as JSON when the message has no other, and returns its payload length in
-    /// bytes, which the caller compares with what the peer takes.
+    /// Appends the whole frame in `form`, or as JSON if the message has no binary form. Returns the payload length in
+    /// bytes, which the caller checks against the peer's limit.
     ///
     /// # Panics
     /// As [`Message::encode_frame`].
@@ -118,13 +119,13 @@ impl<'a> Message<'a> {
         out.len() - from - HEADER_LEN
     }
 
-    /// Appends the frame in the binary form up to a tail that is one value, which is returned instead, to be sent behind it
-    /// without a copy; any other tail is written. `None`, with nothing appended, for a message without this form: of another
-    /// family, without a request id, with a publisher, with append times for some of its records, or with an error code
-    /// that has no number.
+    /// Appends the frame in the binary form. A tail that is a single value is returned instead of appended, so that the
+    /// caller can send it next without a copy. Returns `None`, and appends nothing, if the message has no binary form:
+    /// it is of another family, or has no request id, a publisher, append times for only some records, or an error code
+    /// without a number.
     ///
     /// # Panics
-    /// When the payload is longer than 32 bits can say.
+    /// If the payload length does not fit in 32 bits.
     pub fn encode_binary(&self, out: &mut BytesMut) -> Option<Bytes> {
         if let Some(tail) = answer::write(self, out) {
             return Some(tail);
@@ -158,10 +159,10 @@ pub(super) fn decode_verified<'a>(payload: &'a [u8], within: &Bytes) -> Result<M
     decode::message(&verified(head)?, within.slice_ref(cursor.take(cursor.remaining())?))
 }
 
-/// Appends a frame up to its tail of so many bytes, and makes room for so many. Gives where the head is.
+/// Appends a frame up to its tail of `tail_len` bytes, and reserves `room` bytes. Returns the position of the head.
 ///
 /// # Panics
-/// When the payload is longer than 32 bits can say.
+/// If the payload length does not fit in 32 bits.
 fn begin_frame(out: &mut BytesMut, head: &[u8], (tail_len, room): (usize, usize)) -> usize {
     let length = u32::try_from(HEAD_PREFIX_LEN + head.len() + tail_len);
     assert!(length.is_ok(), "a frame over 32 bits");
@@ -184,7 +185,8 @@ fn verified(head: &[u8]) -> Result<fb::Head<'_>, DecodeError> {
     fb::root_as_head_with_opts(&limits, head).map_err(|_| DAMAGED)
 }
 
-/// What the tables of a head may show: our encoder shares no bytes but vtables, so that is a small multiple of it.
+/// The limit on the total size of a head's tables. Our encoder shares only vtables, so it is a small multiple of the
+/// head's length.
 fn apparent_size_max(head: &[u8]) -> usize {
     head.len().saturating_mul(2)
 }

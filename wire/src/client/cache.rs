@@ -1,4 +1,4 @@
-//! Cache requests, answers and watches.
+//! Cache requests, responses and watches.
 
 use std::borrow::Cow;
 
@@ -26,10 +26,10 @@ pub struct CachePut<'a> {
     /// Value.
     #[serde(with = "json::base64_bytes")]
     pub value: Bytes,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
-    /// Life from now, milliseconds; none never ends. Always written.
+    /// The TTL in milliseconds; `None` never expires. Always written.
     #[serde(default)]
     pub ttl_ms: Option<u64>,
 }
@@ -49,7 +49,7 @@ pub struct CacheGet<'a> {
     /// Key.
     #[serde(borrow)]
     pub key: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
 }
@@ -69,7 +69,7 @@ pub struct CacheDelete<'a> {
     /// Key.
     #[serde(borrow)]
     pub key: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
 }
@@ -103,7 +103,7 @@ pub struct CacheValue<'a> {
 /// `cache_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheOk {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -135,12 +135,12 @@ pub struct CachePutIf<'a> {
     /// Value.
     #[serde(with = "json::base64_bytes")]
     pub value: Bytes,
-    /// Life from now, milliseconds; none never ends.
+    /// The TTL in milliseconds; `None` never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// When it applies.
     pub condition: CacheCondition,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -161,19 +161,19 @@ pub struct CacheDeleteIf<'a> {
     pub key: Cow<'a, str>,
     /// The version the value must have.
     pub version: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `cache_condition_result`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheConditionResult {
-    /// Whether the condition held and the change was made.
+    /// Whether the condition held and the change was applied.
     pub applied: bool,
     /// Version of the value now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -197,7 +197,7 @@ pub struct CacheWatch<'a> {
     )]
     #[serde(borrow)]
     pub key: Option<Cow<'a, str>>,
-    /// Follow keys that begin so; the empty prefix is every key of the shard.
+    /// Follow keys with this prefix; the empty prefix is every key of the shard.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -226,10 +226,10 @@ pub struct CacheWatchStarted {
     pub subscription_id: SubscriptionId,
     /// Every change at or past it is delivered.
     pub resume_offset: Offset,
-    /// The history asked for is compacted away; current values come first.
+    /// The requested history has been compacted away, so current values come first.
     #[serde(default, deserialize_with = "json::or_default")]
     pub resnapshot: bool,
-    /// How many current values follow, exactly when `retained` was asked.
+    /// How many current values follow. Present exactly when the request set `retained`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retained_count: Option<u64>,
 }

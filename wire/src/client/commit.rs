@@ -29,7 +29,7 @@ pub struct Commit<'a> {
     /// State changes, applied in order.
     #[serde(default, deserialize_with = "json::or_default", borrow)]
     pub changes: Vec<Change<'a>>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// Where the commit must land.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,10 +37,10 @@ pub struct Commit<'a> {
     /// Explicit shard instead of `entity_key`'s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
-    /// Private, `NUMBERED_WRITES`: who numbers. With it comes `sequence`.
+    /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producer_id: Option<ProducerId>,
-    /// Private, `NUMBERED_WRITES`: number of this commit of the producer on its shard, from 0.
+    /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<Sequence>,
 }
@@ -69,7 +69,7 @@ pub enum Change<'a> {
 /// `commit_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitOk {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// The commit's offset, also the version of what it wrote.
     pub offset: Offset,
@@ -93,7 +93,7 @@ pub struct StateGet<'a> {
     /// Key.
     #[serde(borrow)]
     pub key: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// Explicit shard instead of `entity_key`'s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,9 +109,9 @@ pub struct StateValue {
     /// Offset of the commit that wrote it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Offset of the last commit the answer reflects.
+    /// Offset of the last commit the response reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<u64>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }

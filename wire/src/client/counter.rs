@@ -1,4 +1,4 @@
-//! Counter requests and their answer.
+//! Counter requests and their response.
 
 use std::borrow::Cow;
 
@@ -23,12 +23,12 @@ pub struct CounterAdd<'a> {
     pub key: Cow<'a, str>,
     /// What to add.
     pub delta: i64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Private, `NUMBERED_WRITES`: who numbers. With it comes `sequence`.
+    /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producer_id: Option<ProducerId>,
-    /// Private, `NUMBERED_WRITES`: number of this add of the producer on its shard, from 0.
+    /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<Sequence>,
 }
@@ -48,7 +48,7 @@ pub struct CounterGet<'a> {
     /// Key.
     #[serde(borrow)]
     pub key: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -58,6 +58,6 @@ pub struct CounterValue {
     /// The sum; absent when never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<i64>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }

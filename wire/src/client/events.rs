@@ -1,5 +1,5 @@
 //! Event frames of a subscription's stream, shared and single form.
-//! Owns: both directions of the layout. A broker writes only the head; the record run follows unchanged.
+//! Owns: encoding and decoding the layout. A broker writes only the head; the record run follows unchanged.
 //! Invariants: a decoded batch holds exactly its count of whole events.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -16,7 +16,7 @@ use crate::limits::PUBLISHER_LEN_MAX;
 const TIMESTAMP_LEN: usize = 8;
 
 /// Writes header and head of a shared event frame, so that `count` records in a run of `records_len` bytes
-/// (`Records::encoded_len`) complete it. `skipped` is how many offsets right before the first event hold none.
+/// (`Records::encoded_len`) complete it. `skipped` is the number of empty offsets just before the first event.
 ///
 /// # Panics
 /// When `skipped` > 0 without a base offset (no such frame), or when the frame would not fit 32 bits.
@@ -60,7 +60,7 @@ pub struct EventBatch {
     pub base_offset: Option<Offset>,
     /// Offsets right before the first event that hold no event.
     pub skipped_before: u64,
-    /// Who published, when told.
+    /// The publisher, if the frame has one.
     pub publisher: Option<Bytes>,
     /// The payloads are entries; see `annotated::decode_events`.
     pub annotated: bool,
@@ -76,7 +76,7 @@ pub struct Event {
     pub offset: Option<Offset>,
     /// Its bytes, sharing the frame's memory.
     pub payload: Bytes,
-    /// Append time, microseconds since 1970, when told.
+    /// Append time, microseconds since 1970, if the frame has one.
     pub timestamp_micros: Option<u64>,
 }
 
@@ -116,8 +116,8 @@ impl EventBatch {
     /// event are tolerated.
     ///
     /// # Errors
-    /// `UnknownFlags` for flags that are no event batch (skipped without offsets too), else `Malformed` or
-    /// `Incomplete`.
+    /// `UnknownFlags` for flags that are not those of an event batch, including skipped without offsets, else
+    /// `Malformed` or `Incomplete`.
     pub fn decode(flags: u16, payload: &Bytes) -> Result<Self, DecodeError> {
         let flags = Flags(flags);
         check_flags(flags)?;
@@ -185,7 +185,7 @@ impl EventBatch {
         EventIter { batch: self, at: 0, index: 0 }
     }
 
-    /// The flags that say which parts are there.
+    /// The flags for the parts that are present.
     #[must_use]
     pub fn flags(&self) -> Flags {
         let form =

@@ -30,7 +30,7 @@ pub struct ShardStats<'a> {
     /// Stop counting after this many records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_records: Option<u64>,
-    /// The request, echoed by its response.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -79,7 +79,7 @@ pub struct StreamTrim<'a> {
     pub shard: ShardIndex,
     /// Remove every record below this offset.
     pub before: Offset,
-    /// The request, echoed by its response.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 

@@ -28,12 +28,12 @@ pub struct GroupPoll<'a> {
     /// Group.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
-    /// At most so many records.
+    /// The maximum number of records.
     pub max_records: u32,
     /// How long to wait for the first, milliseconds.
     #[serde(default, deserialize_with = "json::or_default")]
     pub wait_ms: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// Name of the member, 1 to 128 bytes.
     #[serde(
@@ -43,13 +43,13 @@ pub struct GroupPoll<'a> {
     )]
     #[serde(borrow)]
     pub consumer: Option<Cow<'a, str>>,
-    /// Give back what this member holds from other connections.
+    /// Release the claims that this member holds through other connections.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub reclaim: bool,
-    /// How long claims hold, milliseconds; 0 is the group's own.
+    /// The visibility timeout in milliseconds; 0 uses the default.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub visibility_ms: u64,
-    /// Private, `GROUP_LEASES`: under which lease of the shard.
+    /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
 }
@@ -63,7 +63,7 @@ pub struct GroupRecords<'a> {
     /// The payloads are entries. Only the binary form says so, with an envelope (`annotated`).
     #[serde(skip)]
     pub annotated: bool,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -94,7 +94,7 @@ pub struct GroupRecord<'a> {
     pub timestamp_micros: Option<u64>,
 }
 
-/// `group_ack`, `group_dead_letter`, `group_discard`, `group_redrive`: something about one record.
+/// `group_ack`, `group_dead_letter`, `group_discard`, `group_redrive`: a request about one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupOffset<'a> {
     /// Tenant.
@@ -113,18 +113,18 @@ pub struct GroupOffset<'a> {
     pub group: Cow<'a, str>,
     /// Which record.
     pub offset: Offset,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Private, `GROUP_LEASES`: under which lease of the shard.
+    /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
-    /// Private, `GROUP_RANGES`, of `group_ack` alone: so many records from this one on, 1 to 1,000, all of them or none. One
-    /// without it.
+    /// Private, `GROUP_RANGES`, only for `group_ack`: acknowledges this many records from `offset`, 1 to 1,000,
+    /// atomically. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u32>,
 }
 
-/// `group_dead_letters`, `group_describe`, `group_delete`: something about the group.
+/// `group_dead_letters`, `group_describe`, `group_delete`: a request about the group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRequest<'a> {
     /// Tenant.
@@ -141,7 +141,7 @@ pub struct GroupRequest<'a> {
     /// Group.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -164,18 +164,19 @@ pub struct GroupNack<'a> {
     pub group: Cow<'a, str>,
     /// Which record.
     pub offset: Offset,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Owed again after so long, milliseconds.
+    /// The delay before redelivery, in milliseconds.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub delay_ms: u64,
-    /// Only the claim of this delivery; 0 is whatever claim stands.
+    /// Applies only to the claim of this delivery; 0 applies to the current claim.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub attempts: u32,
-    /// Private, `GROUP_LEASES`: under which lease of the shard.
+    /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
-    /// Private: nobody has looked at the record, so the attempt does not count. Brokers that do not know it count it.
+    /// Private: the consumer never saw the record, so the attempt does not count. Brokers that lack this field still
+    /// count it.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub unread: bool,
 }
@@ -199,13 +200,13 @@ pub struct GroupExtend<'a> {
     pub group: Cow<'a, str>,
     /// Which record.
     pub offset: Offset,
-    /// Only the claim of this delivery.
+    /// Applies only to the claim of this delivery.
     pub attempts: u32,
     /// How much longer, milliseconds from now.
     pub extend_ms: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Private, `GROUP_LEASES`: under which lease of the shard.
+    /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
 }
@@ -215,7 +216,7 @@ pub struct GroupExtend<'a> {
 pub struct GroupExtended {
     /// How long the claim holds from now, milliseconds.
     pub visible_ms: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -224,7 +225,7 @@ pub struct GroupExtended {
 pub struct GroupDeadLetterList {
     /// Offsets, lowest first.
     pub offsets: Vec<Offset>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -245,12 +246,12 @@ pub struct GroupSeek<'a> {
     /// Group.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
-    /// Where to.
+    /// The new position.
     pub start: StartPosition,
     /// Only when the group has no position yet.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub if_new: bool,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -261,7 +262,7 @@ pub struct GroupPosition {
     pub offset: Offset,
     /// Whether the request moved it.
     pub moved: bool,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -275,19 +276,19 @@ pub struct GroupInfo {
     pub tail: Offset,
     /// Records claimed now.
     pub in_flight: u64,
-    /// Records owed again.
+    /// Records awaiting redelivery.
     pub owed: u64,
     /// Records on the dead letter list.
     pub dead_letters: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `group_deleted`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDeleted {
-    /// Whether there was one.
+    /// Whether the group existed.
     pub existed: bool,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }

@@ -1,4 +1,4 @@
-//! What operators ask a broker about its shards and subscriptions.
+//! Operator requests about a broker's shards and subscriptions.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,7 @@ pub struct ShardInspect<'a> {
     pub kind: ShardKind,
     /// Shard.
     pub shard: ShardIndex,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -34,27 +34,27 @@ pub struct ShardInspectInfo<'a> {
     /// How the shard is doing.
     #[serde(borrow)]
     pub view: ShardView<'a>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// How one broker sees one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardView<'a> {
-    /// Who says so; empty outside a cluster.
+    /// The reporting broker; empty outside a cluster.
     #[serde(borrow)]
     pub node_id: Cow<'a, str>,
-    /// Width of the stream or cache.
+    /// Shard count of the stream or cache.
     pub shards: u32,
     /// Leader, follower or none.
     #[serde(borrow)]
     pub role: Cow<'a, str>,
-    /// Where the shard is in its life.
+    /// The shard's lifecycle phase.
     #[serde(borrow)]
     pub phase: Cow<'a, str>,
     /// Whether it serves clients.
     pub serving: bool,
-    /// Why not, as a word.
+    /// Why it is not serving, as a code.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -62,7 +62,7 @@ pub struct ShardView<'a> {
     )]
     #[serde(borrow)]
     pub reason: Option<Cow<'a, str>>,
-    /// Why not, for people.
+    /// Why it is not serving, as a human-readable message.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -76,7 +76,7 @@ pub struct ShardView<'a> {
     /// What the control plane assigned.
     #[serde(default, skip_serializing_if = "Option::is_none", borrow)]
     pub assignment: Option<AssignmentView<'a>>,
-    /// A promotion under way.
+    /// A promotion in progress.
     #[serde(default, skip_serializing_if = "Option::is_none", borrow)]
     pub fence: Option<FenceView<'a>>,
     /// The lease.
@@ -110,7 +110,7 @@ pub struct AssignmentView<'a> {
     /// Whether it is moving away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<bool>,
-    /// Where to.
+    /// The broker it is moving to.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -179,20 +179,20 @@ pub struct ReplicaView<'a> {
 /// `subscriptions_list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionsList<'a> {
-    /// Which ones.
+    /// Selects the subscriptions to list.
     #[serde(default, deserialize_with = "json::or_default", borrow)]
     pub filter: SubscriptionFilter<'a>,
-    /// At most so many.
+    /// The maximum number of subscriptions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
     /// Continue after this one.
     #[serde(default, skip_serializing_if = "Option::is_none", borrow)]
     pub cursor: Option<SubscriptionCursor<'a>>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
-/// Which subscriptions; every member that is there must match.
+/// Selects subscriptions. Every member that is present must match.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionFilter<'a> {
     /// Tenant.
@@ -222,7 +222,7 @@ pub struct SubscriptionFilter<'a> {
     /// Shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
-    /// Who reads.
+    /// The subscriber's principal.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -256,7 +256,7 @@ pub struct SubscriptionCursor<'a> {
 /// `subscriptions_list_info`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionsListInfo<'a> {
-    /// Who says so; empty outside a cluster.
+    /// The reporting broker; empty outside a cluster.
     #[serde(borrow)]
     pub node_id: Cow<'a, str>,
     /// The subscriptions.
@@ -265,7 +265,7 @@ pub struct SubscriptionsListInfo<'a> {
     /// Where the next page begins.
     #[serde(default, skip_serializing_if = "Option::is_none", borrow)]
     pub next_cursor: Option<SubscriptionCursor<'a>>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -299,7 +299,7 @@ pub struct SubscriptionView<'a> {
     )]
     #[serde(borrow)]
     pub peer: Option<Cow<'a, str>>,
-    /// Who reads.
+    /// The subscriber's principal.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -321,6 +321,6 @@ pub struct SubscriptionView<'a> {
     pub position: Option<Offset>,
     /// End of the shard's log.
     pub tail: Offset,
-    /// How long it has been there, milliseconds.
+    /// Its age, in milliseconds.
     pub age_ms: u64,
 }

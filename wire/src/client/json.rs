@@ -1,7 +1,7 @@
-//! How members of JSON messages are spelled.
+//! The JSON encoding of message members.
 //! Owns: base64 members, borrowed optional text, defaults, and putting `type` in front of the members.
-//! Invariants: base64 is decoded straight to where it stays; absent and null read alike except where a member
-//! must be present.
+//! Invariants: base64 is decoded directly into its final buffer; absent and null read alike except where a member must
+//! be present.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use base64::Engine as _;
@@ -46,7 +46,7 @@ pub(super) fn write_message<T: Serialize>(out: &mut BytesMut, name: &str, body: 
     }
 }
 
-/// Appends a value. Our messages have string keys and finite numbers and memory takes every byte, so this
+/// Appends a value. Our messages have string keys and finite numbers and writing to memory always succeeds, so this
 /// cannot fail.
 fn write_json<T: Serialize + ?Sized>(out: &mut BytesMut, value: &T) {
     let written = serde_json::to_writer(out.writer(), value);
@@ -236,7 +236,7 @@ fn write_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::
     serializer.collect_str(&Base64Display::new(bytes, &STANDARD))
 }
 
-/// Decodes `text` behind what `out` holds. Standard alphabet, padded, no trailing bits.
+/// Decodes `text` and appends it to `out`. Standard alphabet, padded, no trailing bits.
 fn append_base64(text: &str, out: &mut BytesMut) -> Result<(), base64::DecodeSliceError> {
     let start = out.len();
     out.resize(start + text.len().div_ceil(4) * 3, 0);

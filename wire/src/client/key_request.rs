@@ -1,5 +1,5 @@
-//! Requests about a key of a cache, whichever form they came in. Scope: values that borrow from a message or its bytes.
-//! Owns: what the seven of them have in common.
+//! Cache key requests, independent of their encoding. Scope: values that borrow from a message or its bytes.
+//! Owns: what the seven request types have in common.
 //! Not here: their JSON form (`cache`, `counter`), reading the binary one (`binary::key_request`).
 
 use std::borrow::Cow;
@@ -18,14 +18,14 @@ pub struct KeyRequest<'a> {
     pub namespace: &'a str,
     pub cache: &'a str,
     pub key: &'a str,
-    /// JSON requests of some kinds may come without.
+    /// Some kinds of JSON request may omit it.
     pub request_id: Option<RequestId>,
-    /// The value of those that bring one, else empty.
+    /// The request's value; empty if it has none.
     pub value: &'a [u8],
     pub what: KeyWhat,
 }
 
-/// What is asked about the key.
+/// The operation on the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyWhat {
     Get,
@@ -46,7 +46,7 @@ impl KeyWhat {
 }
 
 impl<'a> KeyRequest<'a> {
-    /// The request of a message, if it is one about a key; and its value, if it brings one.
+    /// The key request in `message`, if it is one, and its value, if it has one.
     #[must_use]
     pub fn of(message: &'a Message<'_>) -> Option<(KeyRequest<'a>, Option<&'a Bytes>)> {
         macro_rules! of {
@@ -86,7 +86,7 @@ impl<'a> KeyRequest<'a> {
         }
     }
 
-    /// The message; `value` is its value as it may be held.
+    /// Converts the request into a message. `value` is its value as owned bytes.
     pub(super) fn into_message(self, value: Bytes) -> Message<'a> {
         let KeyRequest { tenant, namespace, cache, key, request_id, what, .. } = self;
         let [tenant_id, namespace, cache, key] = [tenant, namespace, cache, key].map(Cow::Borrowed);

@@ -1,5 +1,5 @@
-//! Members of a consumer group and the shards that are leased to them: private messages behind `Features::GROUP_LEASES`. One
-//! group of one stream per request, sent to whoever leads shard 0 of the stream.
+//! Members of a consumer group and the shards that are leased to them: private messages behind
+//! `Features::GROUP_LEASES`. One group of one stream per request, sent to the leader of shard 0 of the stream.
 
 use std::borrow::Cow;
 
@@ -26,12 +26,12 @@ pub struct GroupJoin<'a> {
     /// Name of the member, 1 to 128 bytes.
     #[serde(borrow)]
     pub member: Cow<'a, str>,
-    /// Which run of the member it is; random. The same one that joins again is the same membership.
+    /// A random id for this run of the member. Joining again with the same id keeps the membership.
     pub instance: u64,
-    /// How long leases hold without a heartbeat, milliseconds; the broker's own without it.
+    /// How long leases last without a heartbeat, in milliseconds. Absent means the broker's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub term_ms: Option<u64>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -55,16 +55,16 @@ pub struct GroupHeartbeat<'a> {
     pub member: Cow<'a, str>,
     /// The membership.
     pub session: MembershipId,
-    /// Leases that the member ends: it polls their shards no more.
+    /// Leases that the member releases. It no longer polls their shards.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub released: Vec<ShardLease>,
-    /// The version the member has; with the same one the answer waits for another.
+    /// The version that the member has. If that is current, the response waits for a new version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<u64>,
-    /// For so long at most, milliseconds; a third of the term at most.
+    /// The longest wait in milliseconds, capped at a third of the term.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub wait_ms: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -73,7 +73,7 @@ pub struct GroupHeartbeat<'a> {
 pub struct ShardLease {
     /// Shard.
     pub shard: ShardIndex,
-    /// Which of its leases.
+    /// The lease's id.
     pub lease: LeaseId,
 }
 
@@ -97,7 +97,7 @@ pub struct GroupLeave<'a> {
     pub member: Cow<'a, str>,
     /// The membership.
     pub session: MembershipId,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -116,24 +116,24 @@ pub struct GroupMembers<'a> {
     /// Group.
     #[serde(borrow)]
     pub group: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
-/// `group_leases`: the answer to `group_join` and `group_heartbeat`.
+/// `group_leases`: the response to `group_join` and `group_heartbeat`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupLeases {
     /// The membership.
     pub session: MembershipId,
-    /// Grows with every change of what follows but the time that is left.
+    /// Increases whenever a field below changes, other than the remaining time.
     pub version: u64,
-    /// How long leases hold from a heartbeat on, milliseconds.
+    /// How long leases last after a heartbeat, in milliseconds.
     pub term_ms: u64,
     /// Members of the group.
     pub members: u32,
     /// What the member holds, by shard.
     pub leases: Vec<LeaseView>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -142,11 +142,11 @@ pub struct GroupLeases {
 pub struct LeaseView {
     /// Shard.
     pub shard: ShardIndex,
-    /// Which of its leases.
+    /// The lease's id.
     pub lease: LeaseId,
     /// How long it still holds, milliseconds.
     pub left_ms: u64,
-    /// It is to be released; heartbeats do not renew it.
+    /// The member should release it; heartbeats do not renew it.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub give_back: bool,
 }
@@ -157,7 +157,7 @@ pub struct GroupMemberList<'a> {
     /// The members, by name.
     #[serde(borrow)]
     pub members: Vec<MemberView<'a>>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -167,7 +167,7 @@ pub struct MemberView<'a> {
     /// Its name.
     #[serde(borrow)]
     pub member: Cow<'a, str>,
-    /// Who it is.
+    /// The member's principal.
     #[serde(borrow)]
     pub principal: Cow<'a, str>,
     /// The membership.

@@ -1,4 +1,5 @@
-//! What there is, page by page: private messages behind `Features::LISTINGS`. One shard per request, sent to whoever leads it.
+//! Paged listings of groups and keys: private messages behind `Features::LISTINGS`. One shard per request, sent to its
+//! leader.
 
 use std::borrow::Cow;
 
@@ -21,28 +22,28 @@ pub struct GroupList<'a> {
     pub stream: Cow<'a, str>,
     /// Shard.
     pub shard: ShardIndex,
-    /// Only groups with names behind this one.
+    /// Only groups whose names sort after this.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     #[serde(borrow)]
     pub after: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `group_list_page`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupListPage<'a> {
-    /// Groups by name, as many as the broker tells at once.
+    /// One page of groups, sorted by name. The broker chooses the page size.
     #[serde(borrow)]
     pub groups: Vec<GroupView<'a>>,
     /// The oldest record that the shard holds, or its tail.
     pub start: Offset,
     /// The shard's tail.
     pub tail: Offset,
-    /// There are others behind the last one.
+    /// More groups follow this page.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub more: bool,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -60,7 +61,7 @@ pub struct GroupView<'a> {
     pub lag: Option<u64>,
     /// Records claimed now.
     pub in_flight: u64,
-    /// Records owed again.
+    /// Records awaiting redelivery.
     pub owed: u64,
     /// Records on the dead letter list.
     pub dead_letters: u64,
@@ -80,39 +81,39 @@ pub struct KeyList<'a> {
     pub cache: Cow<'a, str>,
     /// Shard.
     pub shard: ShardIndex,
-    /// The counters beside the cache instead of its keys.
+    /// List the cache's counters instead of its keys.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub counters: bool,
-    /// Only keys that begin so.
+    /// Only keys with this prefix.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     #[serde(borrow)]
     pub prefix: Cow<'a, str>,
-    /// `next` of the page before; absent for the first one.
+    /// The previous page's `next`; absent for the first page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<KeyPlace>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
-/// Where a page of keys begins; it means something only to the shard that said it.
+/// A cursor for a page of keys. It is meaningful only to the shard that returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyPlace {
-    /// Which life of the shard.
+    /// The incarnation of the shard that the cursor belongs to.
     pub life: u64,
-    /// Which of its places.
+    /// The slot at which to continue.
     pub slot: u32,
 }
 
 /// `key_list_page`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyListPage<'a> {
-    /// Keys in no order, as many as the broker tells at once; possibly none before the last page.
+    /// One page of keys, unordered. The broker chooses the page size, and even a page before the last may be empty.
     #[serde(borrow)]
     pub keys: Vec<KeyView<'a>>,
     /// Where the next page begins; absent when there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<KeyPlace>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 

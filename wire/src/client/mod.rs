@@ -1,9 +1,8 @@
-//! What clients and brokers say to each other, one file per family.
-//! Owns: the list of JSON messages and how a payload becomes one. Binary layouts are in `publish_frame`,
-//! `publish_ack` and `events`, and `binary` has a second form of some messages; a frame's flags say which of them it is, 0
-//! says JSON.
-//! Invariants: decoding borrows names from the payload; member order and spelling of what is written are those of
-//! the protocol's table, byte for byte.
+//! The messages between clients and brokers, one file per family.
+//! Owns: the list of JSON messages and their decoding. Binary layouts are in `publish_frame`, `publish_ack` and
+//! `events`, and `binary` has a second form of some messages; a frame's flags select the form, and 0 means JSON.
+//! Invariants: decoding borrows names from the payload; encoded members have the order and spelling that the protocol
+//! specifies, byte for byte.
 //! Not here: who may send what, and when (the session).
 
 pub mod annotated;
@@ -84,7 +83,7 @@ pub use topology::{
     StreamShardsView, TopologyView,
 };
 
-/// A request or answer whose type this build does not know. Not a failure: a broker answers `unsupported`.
+/// A request or response whose type this build does not know. Not a failure: a broker answers `unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnknownMessage<'a> {
     /// The member `type`.
@@ -157,57 +156,57 @@ messages! {
     Ok = "ok";
     /// Refusal without a request id.
     Error(Error<'a>) = "error";
-    /// Answer to a type the broker does not know.
+    /// Response to a type the broker does not know.
     Unsupported(Unsupported<'a>) = "unsupported";
     /// Reserved area.
     Extension(Extension<'a>) = "extension";
     /// Another broker leads the shard.
     NotLeader(NotLeader<'a>) = "not_leader";
-    /// Asks for the brokers of the cluster.
+    /// Requests the brokers of the cluster.
     Topology = "topology";
     /// The brokers of the cluster.
     TopologyView(TopologyView<'a>) = "topology_view";
-    /// Asks for the width of a stream.
+    /// Requests the shard count of a stream.
     StreamShards(StreamShards<'a>) = "stream_shards";
-    /// The width of a stream.
+    /// The shard count of a stream.
     StreamShardsView(StreamShardsView) = "stream_shards_view";
-    /// Asks for the width of a cache.
+    /// Requests the shard count of a cache.
     CacheShards(CacheShards<'a>) = "cache_shards";
-    /// The width of a cache.
+    /// The shard count of a cache.
     CacheShardsView(CacheShardsView) = "cache_shards_view";
-    /// Asks who owns the shards of a stream or cache.
+    /// Requests the owners of the shards of a stream or cache.
     ShardOwners(ShardOwners<'a>) = "shard_owners";
     /// Who owns the shards.
     ShardOwnersView(ShardOwnersView<'a>) = "shard_owners_view";
-    /// Declares by which width the keyed batches that follow were routed.
+    /// Declares the shard count by which the following keyed batches were routed.
     PublishWidth(PublishWidth<'a>) = "publish_width";
     /// One record.
     Publish(Publish<'a>) = "publish";
-    /// Some records.
+    /// A batch of records.
     PublishBatch(PublishBatch<'a>) = "publish_batch";
-    /// A publish was taken.
+    /// A publish was accepted.
     PublishOk(PublishOk) = "publish_ok";
     /// A publish was refused.
     PublishError(PublishError<'a>) = "publish_error";
-    /// Asks for a producer id.
+    /// Requests a producer id.
     ProducerInit(ProducerInit) = "producer_init";
     /// A producer id.
     ProducerInitOk(ProducerInitOk) = "producer_init_ok";
-    /// A numbered batch of a producer.
+    /// A producer's idempotent batch.
     PublishIdempotent(PublishIdempotent<'a>) = "publish_idempotent";
     /// A batch that must start at an offset.
     PublishIf(PublishIf<'a>) = "publish_if";
-    /// A numbered or conditional publish was refused.
+    /// An idempotent or conditional publish was refused.
     PublishRefused(PublishRefused<'a>) = "publish_refused";
     /// Reads one shard of a stream from a position on.
     Subscribe(Subscribe<'a>) = "subscribe";
-    /// The subscription stands.
+    /// The subscription has started.
     Subscribed(Subscribed) = "subscribed";
-    /// The position is not held.
+    /// The requested position is out of range.
     SubscribeCursorError(SubscribeCursorError) = "subscribe_cursor_error";
     /// First frame of an event stream.
     EventStreamHello(EventStreamHello) = "event_stream_hello";
-    /// Last frame of an event stream: the shard went elsewhere.
+    /// Last frame of an event stream: the shard has moved.
     ShardMoved(ShardMoved<'a>) = "shard_moved";
     /// Last frame of an event stream: the stream is gone.
     StreamDeleted(StreamDeleted) = "stream_deleted";
@@ -215,7 +214,7 @@ messages! {
     SubscriptionLagged(SubscriptionLagged) = "subscription_lagged";
     /// One event as JSON.
     Event(EventJson<'a>) = "event";
-    /// Some events as JSON.
+    /// A batch of events as JSON.
     EventBatch(EventBatchJson<'a>) = "event_batch";
     /// Writes a cache key.
     CachePut(CachePut<'a>) = "cache_put";
@@ -225,7 +224,7 @@ messages! {
     CacheDelete(CacheDelete<'a>) = "cache_delete";
     /// A cache value, or none.
     CacheValue(CacheValue<'a>) = "cache_value";
-    /// Done; also the answer to group acks.
+    /// Done; also the response to group acks.
     CacheOk(CacheOk) = "cache_ok";
     /// Writes a cache key under a condition.
     CachePutIf(CachePutIf<'a>) = "cache_put_if";
@@ -235,7 +234,7 @@ messages! {
     CacheConditionResult(CacheConditionResult) = "cache_condition_result";
     /// Follows a key or a prefix.
     CacheWatch(CacheWatch<'a>) = "cache_watch";
-    /// The watch stands.
+    /// The watch has started.
     CacheWatchStarted(CacheWatchStarted) = "cache_watch_started";
     /// One change of a watched key.
     CacheEvent(CacheEvent<'a>) = "cache_event";
@@ -259,57 +258,57 @@ messages! {
     GroupPoll(GroupPoll<'a>) = "group_poll";
     /// Claimed records.
     GroupRecords(GroupRecords<'a>) = "group_records";
-    /// Finishes a record.
+    /// Acknowledges a record.
     GroupAck(GroupOffset<'a>) = "group_ack";
-    /// Gives a record back.
+    /// Releases a record for redelivery.
     GroupNack(GroupNack<'a>) = "group_nack";
-    /// Holds a claim longer.
+    /// Extends a claim.
     GroupExtend(GroupExtend<'a>) = "group_extend";
     /// How long the claim holds.
     GroupExtended(GroupExtended) = "group_extended";
     /// Makes a record a dead letter.
     GroupDeadLetter(GroupOffset<'a>) = "group_dead_letter";
-    /// Asks for the dead letters.
+    /// Requests the dead letters.
     GroupDeadLetters(GroupRequest<'a>) = "group_dead_letters";
     /// The dead letters.
     GroupDeadLetterList(GroupDeadLetterList) = "group_dead_letter_list";
     /// Takes a dead letter off the list.
     GroupDiscard(GroupOffset<'a>) = "group_discard";
-    /// Makes a dead letter owed again.
+    /// Queues a dead letter for redelivery.
     GroupRedrive(GroupOffset<'a>) = "group_redrive";
     /// Moves the group's position.
     GroupSeek(GroupSeek<'a>) = "group_seek";
     /// The group's position.
     GroupPosition(GroupPosition) = "group_position";
-    /// Asks about a group.
+    /// Requests the state of a group.
     GroupDescribe(GroupRequest<'a>) = "group_describe";
     /// Removes a group.
     GroupDelete(GroupRequest<'a>) = "group_delete";
-    /// About a group.
+    /// The state of a group.
     GroupInfo(GroupInfo) = "group_info";
     /// Whether there was a group to remove.
     GroupDeleted(GroupDeleted) = "group_deleted";
-    /// Makes a member of a group.
+    /// Joins a group.
     GroupJoin(GroupJoin<'a>) = "group_join";
-    /// Keeps a member and its leases.
+    /// Renews a membership and its leases.
     GroupHeartbeat(GroupHeartbeat<'a>) = "group_heartbeat";
-    /// What a member holds.
+    /// The leases of a member.
     GroupLeases(GroupLeases) = "group_leases";
     /// Ends a membership with its leases.
     GroupLeave(GroupLeave<'a>) = "group_leave";
-    /// Asks for the members of a group.
+    /// Requests the members of a group.
     GroupMembers(GroupMembers<'a>) = "group_members";
     /// The members of a group.
     GroupMemberList(GroupMemberList<'a>) = "group_member_list";
-    /// Asks for the groups of a shard.
+    /// Requests the groups of a shard.
     GroupList(GroupList<'a>) = "group_list";
-    /// Some groups of a shard.
+    /// A page of a shard's groups.
     GroupListPage(GroupListPage<'a>) = "group_list_page";
-    /// Asks for the keys of a shard of a cache, or for its counters.
+    /// Requests the keys or the counters of a cache shard.
     KeyList(KeyList<'a>) = "key_list";
-    /// Some keys or counters of a shard.
+    /// A page of a shard's keys or counters.
     KeyListPage(KeyListPage<'a>) = "key_list_page";
-    /// Asks for the first record at or after a time.
+    /// Requests the first record at or after a time.
     OffsetForTime(OffsetForTime<'a>) = "offset_for_time";
     /// An offset, or none.
     OffsetValue(OffsetValue) = "offset_value";
@@ -317,7 +316,7 @@ messages! {
     StreamRead(StreamRead<'a>) = "stream_read";
     /// A page of records.
     StreamRecords(StreamRecords<'a>) = "stream_records";
-    /// Asks for a shard's offsets and size, and counts its records.
+    /// Requests a shard's offsets and size, and counts its records.
     ShardStats(ShardStats<'a>) = "shard_stats";
     /// A shard's offsets and size.
     ShardStatsInfo(ShardStatsInfo) = "shard_stats_info";
@@ -325,11 +324,11 @@ messages! {
     StreamTrim(StreamTrim<'a>) = "stream_trim";
     /// A shard's start after a trim.
     StreamTrimmed(StreamTrimmed) = "stream_trimmed";
-    /// Asks how a shard is doing.
+    /// Requests the state of a shard.
     ShardInspect(ShardInspect<'a>) = "shard_inspect";
-    /// How a shard is doing.
+    /// The state of a shard.
     ShardInspectInfo(Box<ShardInspectInfo<'a>>) = "shard_inspect_info";
-    /// Asks for the subscriptions of a node.
+    /// Requests the subscriptions of a node.
     SubscriptionsList(Box<SubscriptionsList<'a>>) = "subscriptions_list";
     /// The subscriptions of a node.
     SubscriptionsListInfo(Box<SubscriptionsListInfo<'a>>) = "subscriptions_list_info";
@@ -350,9 +349,9 @@ impl<'a> Message<'a> {
     /// Reads the payload of a frame with flags 0. Members may come in any order, unknown ones are ignored.
     ///
     /// # Errors
-    /// `Malformed` for anything but one JSON object with a string member `type` and, for a known type, its
-    /// members: bytes that are not UTF-8, a repeated member, nesting over `JSON_DEPTH_MAX`, a number out of its
-    /// range, base64 outside client-protocol 5.2.
+    /// `Malformed` for anything but one JSON object with a string member `type` and, for a known type, its members:
+    /// bytes that are not UTF-8, a repeated member, nesting over `JSON_DEPTH_MAX`, a number out of its range, base64
+    /// that is not canonical (standard alphabet, padded, no trailing bits).
     pub fn decode(payload: &'a [u8]) -> Result<Self, DecodeError> {
         let text =
             std::str::from_utf8(payload).map_err(|_| DecodeError::Malformed("the JSON is not UTF-8"))?;
@@ -367,11 +366,11 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Appends the whole frame to `out` and returns its payload length in bytes, which the caller compares with
-    /// what the peer takes.
+    /// Appends the whole frame to `out` and returns its payload length in bytes, which the caller checks against the
+    /// peer's limit.
     ///
     /// # Panics
-    /// When the payload is longer than 32 bits can say.
+    /// If the payload length does not fit in 32 bits.
     pub fn encode_frame(&self, out: &mut BytesMut) -> usize {
         let start = out.len();
         out.put_bytes(0, HEADER_LEN);

@@ -1,5 +1,5 @@
-//! JSON publishes, their answers, and the declaration of a width.
-//! Payloads of a batch are decoded straight into one record run.
+//! JSON publishes, their responses, and the declaration of a shard count. Payloads of a batch are decoded straight into
+//! one record run.
 //! Not here: the binary forms (`publish_frame`, `publish_ack`).
 
 use std::borrow::Cow;
@@ -14,20 +14,20 @@ use crate::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use crate::id::{Offset, ProducerId, RequestId, Sequence, ShardIndex};
 use crate::routing::KeyMapping;
 
-/// The member `ack`. Absent and `None` both mean that no answer is owed.
+/// The member `ack`. Absent and `None` both mean that no ack is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AckRequest {
-    /// No answer.
+    /// No ack.
     None,
-    /// An answer for the message.
+    /// An ack for the message.
     PerMessage,
-    /// An answer for the batch.
+    /// An ack for the batch.
     PerBatch,
 }
 
 impl AckRequest {
-    /// The mode, when an answer is wanted.
+    /// The mode, if an ack is requested.
     #[must_use]
     pub const fn mode(self) -> Option<AckMode> {
         match self {
@@ -59,10 +59,10 @@ pub struct Publish<'a> {
     /// Explicit shard instead of a key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
-    /// The request, needed when an answer is wanted.
+    /// The request id, required if an ack is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
-    /// Whether an answer is wanted.
+    /// Whether an ack is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ack: Option<AckRequest>,
 }
@@ -88,10 +88,10 @@ pub struct PublishBatch<'a> {
     /// Explicit shard instead of a key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
-    /// The request, needed when an answer is wanted.
+    /// The request id, required if an ack is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
-    /// Whether an answer is wanted.
+    /// Whether an ack is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ack: Option<AckRequest>,
 }
@@ -99,7 +99,7 @@ pub struct PublishBatch<'a> {
 /// `publish_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishOk {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// Offset of the first record; only to a client with `Flags::ACK_OFFSET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,23 +109,24 @@ pub struct PublishOk {
 /// `publish_error`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishError<'a> {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// For people.
+    /// A human-readable message.
     #[serde(borrow)]
     pub message: Cow<'a, str>,
-    /// Only to a client that offered `ERROR_CODES`, as the two after it.
+    /// Sent only to clients that offered `ERROR_CODES`, as are the next two fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
     /// What the client may do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryClass>,
-    /// More for programs.
+    /// Machine-readable details.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<ErrorDetail>,
 }
 
-/// `publish_width`: keyed batches to this stream that follow were routed by this width and mapping. No answer.
+/// `publish_width`: the following keyed batches to this stream were routed by this shard count and mapping. It has no
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishWidth<'a> {
     /// Tenant.
@@ -137,7 +138,7 @@ pub struct PublishWidth<'a> {
     /// Stream.
     #[serde(borrow)]
     pub stream: Cow<'a, str>,
-    /// Width the client knows.
+    /// The shard count that the client knows.
     pub shards: u32,
     /// Mapping the client knows; left out for `Modulo`.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "KeyMapping::is_modulo")]
@@ -147,14 +148,14 @@ pub struct PublishWidth<'a> {
 /// `producer_init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerInit {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `producer_init_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerInitOk {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// A random id.
     pub producer_id: ProducerId,
@@ -181,15 +182,15 @@ pub struct PublishIdempotent<'a> {
     /// Explicit shard instead of a key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Who numbers.
+    /// The producer.
     pub producer_id: ProducerId,
-    /// Number of this batch on its shard, from 0.
+    /// The batch's sequence number on its shard, from 0.
     pub sequence: Sequence,
 }
 
-/// `publish_if`: taken only when the shard's tail is at `expected_offset`.
+/// `publish_if`: accepted only when the shard's tail is at `expected_offset`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishIf<'a> {
     /// Tenant.
@@ -212,46 +213,46 @@ pub struct PublishIf<'a> {
     pub shard: Option<ShardIndex>,
     /// Where the batch must begin.
     pub expected_offset: Offset,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `publish_refused`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishRefused<'a> {
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
-    /// Why.
+    /// The reason.
     #[serde(borrow)]
     pub reason: RefusalReason<'a>,
-    /// For people.
+    /// A human-readable message.
     #[serde(borrow)]
     pub message: Cow<'a, str>,
 }
 
-/// Why a numbered or conditional publish was refused.
+/// Why an idempotent or conditional publish was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RefusalReason<'a> {
-    /// A batch is missing in between.
+    /// An earlier batch is missing.
     SequenceGap {
         /// The next sequence the shard expects.
         expected: Sequence,
     },
     /// A non-zero sequence from a producer the shard does not know.
     UnknownProducer,
-    /// Older than what is remembered.
+    /// The batch is too old to check for duplicates.
     SequenceExpired,
-    /// Remembered with other payloads.
+    /// The sequence number was already used with different payloads.
     SequenceReused,
-    /// The tail is elsewhere.
+    /// The tail is not at the expected offset.
     OffsetMismatch {
-        /// Where it is.
+        /// The actual tail.
         tail: Offset,
     },
     /// Another broker leads.
     NotLeader {
-        /// Who.
+        /// The leader.
         #[serde(borrow)]
         node_id: Cow<'a, str>,
         /// Its client address `host:port`, when published.

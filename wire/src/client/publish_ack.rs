@@ -1,5 +1,5 @@
-//! Binary answers to acked binary publishes.
-//! Owns: both directions of the layout with all its modifiers.
+//! The binary ack of a binary publish.
+//! Owns: encoding and decoding the layout with all its modifiers.
 //! Not here: which modifier a client understands (the session leaves out what it does not).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -18,28 +18,28 @@ const STATUS_ERROR: u8 = 1;
 /// Status, request id, empty message.
 const OK_LEN: u32 = 1 + 8 + 2;
 
-/// The answer to one acked publish.
+/// The response to one acked publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublishAck<'a> {
-    /// The publish it answers.
+    /// The publish that it acknowledges.
     pub request_id: RequestId,
-    /// What became of it.
+    /// The result.
     pub outcome: AckOutcome<'a>,
     /// Who owns the shard, when the publish was forwarded.
     pub owner: Option<AckOwner<'a>>,
 }
 
-/// What became of a publish.
+/// The result of a publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AckOutcome<'a> {
-    /// Taken. `offset` is that of the batch's first record, when it was written to a log.
+    /// Accepted. `offset` is that of the batch's first record, when it was written to a log.
     Ok {
         /// Log offset of the first record.
         offset: Option<Offset>,
     },
     /// Refused, or unconfirmed: the retry class says which.
     Error {
-        /// For people; cut at 65,535 bytes when written.
+        /// A human-readable message, truncated to 65,535 bytes when written.
         message: Cow<'a, str>,
         /// Code, class and more; absent for a client that does not read codes.
         code: Option<AckCode>,
@@ -49,7 +49,7 @@ pub enum AckOutcome<'a> {
 /// The coded part of a failed ack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AckCode {
-    /// Why.
+    /// The reason.
     pub code: ErrorCode,
     /// What the client may do.
     pub retry: RetryClass,
@@ -72,7 +72,7 @@ impl<'a> PublishAck<'a> {
     /// Reads the payload of a frame with `PUBLISH_ACK` in its flags. Bytes after the last field are tolerated.
     ///
     /// # Errors
-    /// `UnknownFlags` for flags that are no ack, else `Malformed` or `Incomplete`.
+    /// `UnknownFlags` for flags that are not those of an ack, else `Malformed` or `Incomplete`.
     pub fn decode(flags: u16, payload: &'a [u8]) -> Result<Self, DecodeError> {
         let flags = Flags(flags);
         let allowed =
@@ -107,7 +107,7 @@ impl<'a> PublishAck<'a> {
         Ok(Self { request_id, outcome, owner })
     }
 
-    /// The flags that say which parts are there.
+    /// The flags for the parts that are present.
     #[must_use]
     pub fn flags(&self) -> Flags {
         let mut flags = Flags::PUBLISH_ACK;
@@ -134,7 +134,7 @@ impl<'a> PublishAck<'a> {
             AckOutcome::Error { message, .. } => (STATUS_ERROR, cut(message)),
         };
         let length = OK_LEN as usize + message.len() + self.extras_len();
-        // Five u16-long texts at most, far from 32 bits.
+        // At most five strings with u16 lengths, so the length fits in 32 bits.
         let header = FrameHeader { flags: self.flags().bits(), length: length as u32 };
         out.extend_from_slice(&header.encode());
         out.put_u8(status);
@@ -158,7 +158,7 @@ impl<'a> PublishAck<'a> {
         }
     }
 
-    /// Bytes behind the message.
+    /// Bytes after the message.
     fn extras_len(&self) -> usize {
         let outcome = match &self.outcome {
             AckOutcome::Ok { offset: Some(_) } => 8,
@@ -177,7 +177,7 @@ impl<'a> PublishAck<'a> {
     }
 }
 
-/// Writes the frame of a plain success, the case that happens at every publish.
+/// Writes the frame of a plain success, which is the common case.
 pub fn encode_ok(request_id: RequestId, offset: Option<Offset>, out: &mut BytesMut) {
     let mut frame = [0_u8; 12 + OK_LEN as usize + 8];
     let (flags, length) = match offset {
@@ -226,7 +226,7 @@ fn read_owner<'a>(cursor: &mut Cursor<'a>) -> Result<AckOwner<'a>, DecodeError> 
     Ok(AckOwner { node_id, addr, generation: Generation(cursor.u64()?) })
 }
 
-/// The longest start of `text` that a u16 length can describe, cut between characters.
+/// The longest prefix of `text` that fits a u16 length and ends on a character boundary.
 fn cut(text: &str) -> &str {
     let mut end = text.len().min(u16::MAX as usize);
     while !text.is_char_boundary(end) {

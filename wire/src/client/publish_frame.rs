@@ -1,6 +1,6 @@
 //! Binary publish frames: plain, keyed, acked, idempotent.
-//! Owns: both directions of the layout. The record run is validated in one walk and shared, never copied.
-//! Not here: the answer (`publish_ack`), JSON publishes (`publish`).
+//! Owns: encoding and decoding the layout. The record run is validated in one walk and shared, never copied.
+//! Not here: the ack (`publish_ack`), JSON publishes (`publish`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -34,8 +34,8 @@ impl AckMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("binary publish refused: {error}")]
 pub struct PublishDecodeError {
-    /// The request to refuse, when the frame was acked and its 9-byte prefix could be read (10.2). Without it
-    /// nothing is answered.
+    /// The request to reject, if the frame requested an ack and its 9-byte prefix was readable. Otherwise no response
+    /// is sent.
     pub request_id: Option<RequestId>,
     /// What is wrong.
     pub error: DecodeError,
@@ -55,7 +55,7 @@ pub enum EncodeError {
     FrameTooLong(usize),
 }
 
-/// Everything of a binary publish but its records.
+/// A binary publish without its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublishHead<'a> {
     /// Tenant id.
@@ -66,14 +66,14 @@ pub struct PublishHead<'a> {
     pub stream: &'a str,
     /// Routing key for the whole batch; the empty key is a key.
     pub key: Option<&'a [u8]>,
-    /// Present when an answer is wanted.
+    /// Present if an ack is requested.
     pub acked: Option<(RequestId, AckMode)>,
     /// Present on an idempotent publish, which is always acked.
     pub producer: Option<(ProducerId, Sequence)>,
 }
 
 impl PublishHead<'_> {
-    /// The flags that say which parts are there.
+    /// The flags for the parts that are present.
     #[must_use]
     pub fn flags(&self) -> Flags {
         let mut flags = Flags::PUBLISH_BATCH;
@@ -109,7 +109,7 @@ pub struct BinaryPublish<'a> {
     pub stream: &'a str,
     /// Routing key for the whole batch; the empty key is a key.
     pub key: Option<&'a [u8]>,
-    /// Present when an answer is owed.
+    /// Present if an ack is requested.
     pub acked: Option<(RequestId, AckMode)>,
     /// Present on an idempotent publish, which is always acked.
     pub producer: Option<(ProducerId, Sequence)>,
@@ -121,7 +121,7 @@ impl<'a> BinaryPublish<'a> {
     /// Reads the payload of a frame with `PUBLISH_BATCH` in its flags. Bytes after the last record are tolerated.
     ///
     /// # Errors
-    /// `UnknownFlags` for flags that are no publish, else `Malformed` or `Incomplete`; the error names the
+    /// `UnknownFlags` for flags that are not those of a publish, else `Malformed` or `Incomplete`; the error names the
     /// request to answer when that could be read.
     pub fn decode(flags: u16, payload: &'a Bytes) -> Result<Self, PublishDecodeError> {
         let mut request_id = None;
@@ -129,7 +129,7 @@ impl<'a> BinaryPublish<'a> {
             .map_err(|error| PublishDecodeError { request_id, error })
     }
 
-    /// Like `decode` for a stream on which nothing can be answered.
+    /// Like `decode`, for a stream that cannot carry responses.
     ///
     /// # Errors
     /// As `decode`; `Malformed` for an acked publish. The request id is always absent.
@@ -155,7 +155,7 @@ impl<'a> BinaryPublish<'a> {
     }
 }
 
-/// The three names as a binary publish carries them, to be recognised again without reading them.
+/// Encodes the three names as a binary publish carries them, so that later frames can be matched without parsing them.
 ///
 /// # Errors
 /// `NameTooLong` for a name that no frame could carry.
@@ -169,22 +169,22 @@ pub fn encode_names(names: (&str, &str, &str)) -> Result<Box<[u8]>, EncodeError>
     Ok(out.to_vec().into())
 }
 
-/// A binary publish without a number to the same stream as one before.
+/// A non-idempotent binary publish to the same stream as an earlier publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublishAgain<'a> {
     /// Routing key for the whole batch; the empty key is a key.
     pub key: Option<&'a [u8]>,
-    /// Present when an answer is owed.
+    /// Present if an ack is requested.
     pub request_id: Option<RequestId>,
-    /// How many records it says there are, at least one.
+    /// The declared number of records, at least one.
     pub count: u32,
-    /// What is to begin with so many records; not looked at.
+    /// The bytes that should begin with `count` records; not validated.
     pub run: &'a [u8],
 }
 
 impl<'a> PublishAgain<'a> {
-    /// Reads the payload of a frame whose names are `names` (`encode_names`), up to its records. None for everything else,
-    /// also for what is no publish or malformed: `BinaryPublish::decode` says what it is.
+    /// Reads the payload of a frame whose names are `names` (`encode_names`), up to its records. Returns None for
+    /// anything else, including malformed frames and other frame types; `BinaryPublish::decode` handles those.
     #[must_use]
     pub fn decode(flags: u16, payload: &'a [u8], names: &[u8]) -> Option<Self> {
         let flags = Flags(flags);

@@ -24,7 +24,7 @@ pub struct OffsetForTime<'a> {
     pub shard: ShardIndex,
     /// Microseconds since 1970.
     pub at_micros: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -34,7 +34,7 @@ pub struct OffsetValue {
     /// First record appended at or after; absent when there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<Offset>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -54,16 +54,16 @@ pub struct StreamRead<'a> {
     pub shard: ShardIndex,
     /// First offset wanted.
     pub from: Offset,
-    /// Up to but without this one.
+    /// The exclusive end offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<Offset>,
-    /// At most so many records; 0 is the broker's limit.
+    /// At most this many records; 0 is the broker's limit.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub max_records: u32,
-    /// At most so many payload bytes; 0 is the broker's limit.
+    /// At most this many payload bytes; 0 is the broker's limit.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub max_bytes: u64,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -78,7 +78,7 @@ pub struct StreamRecords<'a> {
     pub annotated: bool,
     /// Where the next page begins.
     pub next_offset: Offset,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 

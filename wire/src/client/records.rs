@@ -1,5 +1,5 @@
 //! A run of records as publish and event frames carry it: `count` times (u32 length, bytes).
-//! Owns: the one walk that validates a run, and cutting it at record borders.
+//! Owns: the one walk that validates a run, and splitting it at record boundaries.
 //! Invariants: a `Records` always holds exactly `count` whole records and nothing after them.
 //! In an *annotated* run, every record is a valid [`Entry`] instead of a bare value.
 //! The same bytes leave in a shared event frame, so a broker delivers what it received without touching it.
@@ -21,7 +21,7 @@ pub struct Records {
     bytes: Bytes,
 }
 
-/// A validated run of records in memory of somebody else.
+/// A validated run of records in borrowed memory.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordRun<'a> {
     count: u32,
@@ -56,7 +56,7 @@ impl<'a> RecordRun<'a> {
         self.bytes.len() - self.count as usize * RECORD_PREFIX_LEN
     }
 
-    /// The run with a share of the memory it lies in.
+    /// Converts the run into `Records` that share the memory of `within`.
     ///
     /// # Panics
     /// When it does not lie in `within`.
@@ -66,8 +66,9 @@ impl<'a> RecordRun<'a> {
     }
 }
 
-/// How many records, and whether the buffer was made for the run and is as long. In one word: a small record is moved several
-/// times right after it was made, and two narrow writes before a wide read cost more than the rest of the move.
+/// The record count and flags, such as whether the buffer was allocated to fit the run exactly. They share one word
+/// because a small record is moved several times right after it is created, and two narrow writes before a wide read
+/// cost more than the rest of the move.
 #[derive(Debug, Default, Clone, Copy)]
 struct Marks(u64);
 
@@ -107,8 +108,8 @@ impl PartialEq for Records {
 impl Eq for Records {}
 
 impl Records {
-    /// Validates that `bytes` begins with `count` records, in one walk and without allocating. What follows the
-    /// last record is left out (client-protocol 10.2 tolerates it).
+    /// Validates that `bytes` begins with `count` records, in one walk and without allocating. Bytes after the last
+    /// record are ignored, as the protocol allows.
     ///
     /// # Errors
     /// `Incomplete` when the count or a length reaches past the end.
@@ -116,14 +117,14 @@ impl Records {
         Self::decode_at(count, bytes, 0)
     }
 
-    /// Like `decode`, of the bytes from `start` on; with fewer bytes than that there are none.
+    /// Like `decode`, for the bytes from `start` on. A `start` past the end counts as no bytes.
     pub(crate) fn decode_at(count: u32, bytes: &Bytes, start: usize) -> Result<Self, DecodeError> {
         let len = run_len(count, bytes.get(start..).unwrap_or_default())?;
         let start = start.min(bytes.len());
         Ok(Self { marks: Marks::shared(count), bytes: bytes.slice(start..start + len) })
     }
 
-    /// Copies runs into one, in a buffer as long as it is.
+    /// Concatenates runs into a buffer of exactly their total length.
     #[must_use]
     pub fn joined<'a>(runs: impl Iterator<Item = RecordRun<'a>> + Clone) -> Self {
         let len = runs.clone().map(|run| run.bytes.len()).sum();
@@ -148,7 +149,7 @@ impl Records {
         builder.finish()
     }
 
-    /// The same records in a buffer of their own, as long as the run: for one that is a small slice of a large buffer.
+    /// The same records in their own exactly sized buffer. Use it when the run is a small slice of a large buffer.
     #[must_use]
     pub fn into_detached(self) -> Self {
         if self.marks.is_detached() {
@@ -201,7 +202,7 @@ impl Records {
         &self.bytes
     }
 
-    /// Gives the run away, lengths included.
+    /// Consumes the run and returns its bytes, lengths included.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.bytes
@@ -336,7 +337,7 @@ impl RecordsBuilder {
         Records { marks: Marks::shared(self.count), bytes: self.bytes.freeze() }
     }
 
-    /// Appends a record whose bytes `fill` writes behind what it is given; its length is set afterwards.
+    /// Appends a record whose bytes `fill` appends to the buffer it is given. The length is set afterwards.
     pub(crate) fn push_with<E>(
         &mut self,
         fill: impl FnOnce(&mut BytesMut) -> Result<(), E>,

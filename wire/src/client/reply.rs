@@ -1,4 +1,4 @@
-//! Answers that belong to no family: errors, redirects, unknown requests.
+//! Responses that belong to no family: errors, redirects, unknown requests.
 
 use std::borrow::Cow;
 
@@ -12,16 +12,16 @@ use crate::id::{Generation, RequestId};
 /// `error`: refuses a request on the stream it came on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error<'a> {
-    /// For people.
+    /// A human-readable message.
     #[serde(borrow)]
     pub message: Cow<'a, str>,
-    /// Only to a client that offered `ERROR_CODES`, as the two after it.
+    /// Sent only to clients that offered `ERROR_CODES`, as are the next two fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
     /// What the client may do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryClass>,
-    /// More for programs.
+    /// Machine-readable details.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<ErrorDetail>,
 }
@@ -63,7 +63,7 @@ pub struct Extension<'a> {
     /// The request's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
-    /// Whatever the extension says.
+    /// The extension's payload.
     #[serde(default, skip_serializing_if = "Option::is_none", borrow)]
     pub body: Option<RawJson<'a>>,
 }

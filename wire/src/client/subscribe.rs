@@ -1,4 +1,4 @@
-//! Subscriptions: request, answers, and the last frame of an event stream.
+//! Subscriptions: request, responses, and the last frame of an event stream.
 //! Not here: the binary event frames (`events`).
 
 use std::borrow::Cow;
@@ -48,7 +48,7 @@ pub struct Subscribe<'a> {
     pub queue_capacity: Option<u32>,
 }
 
-/// `subscribed`. Both offsets on every durable stream (11.2), neither without a log, unless positions are on.
+/// `subscribed`. A durable stream has both offsets. An in-memory stream has neither, unless `POSITIONS` was negotiated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribed {
     /// Names the subscription; the hello of its event stream repeats it.
@@ -59,15 +59,15 @@ pub struct Subscribed {
     /// The tail when the subscription was registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live_offset: Option<Offset>,
-    /// Length of the broker's queue, when it was asked for.
+    /// Length of the broker's queue, if the client requested one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_capacity: Option<u32>,
-    /// Private, `POSITIONS`: which life of an in-memory shard the offsets belong to.
+    /// Private, `POSITIONS`: which incarnation of an in-memory shard the offsets belong to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<u64>,
 }
 
-/// Why a position is not held.
+/// Why a position is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CursorErrorReason {
@@ -80,9 +80,9 @@ pub enum CursorErrorReason {
 /// `subscribe_cursor_error`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeCursorError {
-    /// Which side.
+    /// Which end of the range was exceeded.
     pub reason: CursorErrorReason,
-    /// What was asked for.
+    /// The requested offset.
     pub requested: Offset,
     /// The oldest offset held, or the tail.
     pub available: Offset,

@@ -1,4 +1,4 @@
-//! Questions about brokers, widths and owners.
+//! Requests about brokers, shard counts and shard owners.
 
 use std::borrow::Cow;
 
@@ -48,16 +48,16 @@ pub struct StreamShards<'a> {
     /// Stream.
     #[serde(borrow)]
     pub stream: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `stream_shards_view`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamShardsView {
-    /// Width of the stream; 0 for an unknown one, which is an answer.
+    /// The stream's shard count. An unknown stream gets 0, not an error.
     pub shards: u32,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
     /// How keys map to shards; left out for `Modulo`.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "KeyMapping::is_modulo")]
@@ -79,20 +79,20 @@ pub struct CacheShards<'a> {
     /// Cache.
     #[serde(borrow)]
     pub cache: Cow<'a, str>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
 /// `cache_shards_view`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheShardsView {
-    /// Width of the cache; 0 for an unknown one.
+    /// The cache's shard count; 0 for an unknown cache.
     pub shards: u32,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
-/// What a name names.
+/// Whether a name refers to a stream or a cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardKind {
@@ -116,7 +116,7 @@ pub struct ShardOwners<'a> {
     pub name: Cow<'a, str>,
     /// Which kind of name.
     pub kind: ShardKind,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -126,7 +126,7 @@ pub struct ShardOwnersView<'a> {
     /// The entries.
     #[serde(borrow)]
     pub owners: Vec<ShardOwner<'a>>,
-    /// The request, echoed by its answer.
+    /// The request id, echoed in the response.
     pub request_id: RequestId,
 }
 
@@ -153,7 +153,7 @@ pub struct ShardOwner<'a> {
     pub addr: Option<Cow<'a, str>>,
     /// Generation of that ownership, 0 outside a cluster.
     pub generation: Generation,
-    /// Why nobody serves it.
+    /// Why the shard is unavailable.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",

@@ -1,6 +1,7 @@
-//! The FlatBuffers form of the assignment feed, asked for by `Accept: application/x-flatbuffers`.
+//! The FlatBuffers form of the assignment feed, requested with `Accept: application/x-flatbuffers`.
 //! Owns: conversion both ways; the documents of this module's parent stay the only types others see.
-//! Invariants: input is verified before it is read, with limits that follow its size; what encodes decodes to the same.
+//! Invariants: input is verified before it is read, with limits proportional to its size; encoding and decoding
+//! round-trip.
 
 use flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, VerifierOptions, WIPOffset};
 
@@ -68,12 +69,12 @@ pub fn decode_changes(bytes: &[u8]) -> Result<Changes<AssignmentChange>, BinaryE
 }
 
 fn verified(bytes: &[u8]) -> Result<fb::Feed<'_>, BinaryError> {
-    // Length first: the identifier check of the library reads bytes 4 to 8 unasked.
+    // Check the length first, because the library's identifier check reads bytes 4 to 8 unconditionally.
     if bytes.len() < 8 || !fb::feed_buffer_has_identifier(bytes) {
         return Err(BinaryError::Identifier);
     }
-    // Our encoder shares no bytes but vtables, so what the tables show may be a small multiple of the buffer; more is an
-    // attempt to make few bytes decode into many.
+    // Our encoder shares only vtables, so the tables' total size is at most a small multiple of the buffer. Anything
+    // more is an amplification attack.
     let limits = VerifierOptions {
         max_depth: DEPTH_MAX,
         max_tables: bytes.len() / TABLE_BYTES_MIN,

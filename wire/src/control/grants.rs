@@ -1,4 +1,4 @@
-//! What one token allows, compiled once and asked often. Scope: one per accepted token.
+//! What one token allows, compiled once and queried often. Scope: one per accepted token.
 //! Owns: the rules of the token. Invariants: deny by default; a look-up allocates nothing.
 
 use super::permission::{Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError};
@@ -79,7 +79,7 @@ impl Grants {
     /// `group.consume` or `group.manage` on one group of a stream.
     ///
     /// `stream.subscribe` counts as `group.consume` and `stream.manage` as `group.manage`. A rule on the stream covers
-    /// its groups, unless the token names groups of that stream: then only the named ones are allowed (3.3).
+    /// its groups, unless the token names groups of that stream: then only the named ones are allowed.
     pub fn allows_group(
         &self,
         action: Action,
@@ -101,7 +101,7 @@ impl Grants {
                 && !self.rules.iter().any(narrowed))
     }
 
-    /// `group.manage` on some group of the stream, named or not yet there.
+    /// `group.manage` on some group of the stream, whether or not that group exists yet.
     pub fn manages_a_group_of(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
         let actions = ActionSet::of(Action::GroupManage).with(Action::StreamManage);
         let names = |(set, object): &(ActionSet, ObjectPattern)| {
@@ -110,7 +110,7 @@ impl Grants {
         self.any(actions, Object::Stream { tenant, namespace, stream }) || self.rules.iter().any(names)
     }
 
-    /// Any right on some group of the stream, named or not yet there.
+    /// Any permission on some group of the stream, whether or not that group exists yet.
     pub fn names_a_group_of(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
         self.rules.iter().any(|(_, object)| object.covers_a_group_of(tenant, namespace, stream))
     }

@@ -1,4 +1,4 @@
-//! What brokers ask of the control plane for their Kafka clients. Scope: values.
+//! What brokers request from the control plane for their Kafka clients. Scope: values.
 
 use serde::{Deserialize, Serialize};
 

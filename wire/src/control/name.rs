@@ -5,7 +5,7 @@ pub const NAME_BYTES_MAX: usize = 128;
 /// Longest node id, in bytes: the length limit of a DNS name, which a peer certificate must carry.
 pub const NODE_ID_BYTES_MAX: usize = 253;
 
-/// What a refused name was meant for.
+/// What a rejected name was meant to identify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameKind {
     Tenant,
@@ -31,7 +31,7 @@ impl std::fmt::Display for NameKind {
     }
 }
 
-/// Why a name was refused. The name itself is never repeated.
+/// Why a name was refused. The error never quotes the name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("invalid {kind}: it is empty")]

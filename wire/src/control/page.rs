@@ -1,4 +1,4 @@
-//! Envelopes of answers: pages, feeds, errors, and the system documents.
+//! Response envelopes: pages, feeds, errors, and the system documents.
 
 use serde::{Deserialize, Serialize};
 

@@ -25,7 +25,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Every action, in the order of control-plane-api 3.1.
+    /// Every action.
     pub const ALL: [Action; 16] = [
         Action::RbacView,
         Action::RbacPolicyManage,
@@ -89,7 +89,7 @@ impl ActionSet {
         ActionSet(1 << action as u32)
     }
 
-    /// Both sets together.
+    /// This set with `action` added.
     pub const fn with(self, action: Action) -> ActionSet {
         ActionSet(self.0 | 1 << action as u32)
     }
@@ -100,7 +100,7 @@ impl ActionSet {
     }
 }
 
-/// Why a permission string is refused. Never repeats the string.
+/// Why a permission string is refused. Never quotes the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
     #[error("invalid permission: it must be action:object")]
@@ -152,7 +152,7 @@ impl fmt::Display for Segment {
     }
 }
 
-/// What a permission covers; made by [`ObjectPattern::parse`] only.
+/// What a permission covers; created by [`ObjectPattern::parse`] only.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ObjectPattern(pub(super) Pattern);
 
@@ -187,7 +187,7 @@ pub enum ObjectKind {
     Cluster,
 }
 
-/// One concrete thing to be allowed; names borrowed from the request. `Keys` are all keys that begin with `prefix`.
+/// The concrete object of a request, with names borrowed from it. `Keys` means all keys that begin with `prefix`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Object<'a> {
     Tenant { tenant: &'a str },
@@ -202,7 +202,7 @@ pub enum Object<'a> {
 }
 
 impl fmt::Display for Object<'_> {
-    /// As a permission spells it.
+    /// Formats the object in permission syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Object::Tenant { tenant } => write!(f, "tenant:{tenant}"),
@@ -228,7 +228,7 @@ impl fmt::Display for Object<'_> {
 }
 
 impl ObjectPattern {
-    /// Parses `kind:rest` as control-plane-api 3.2.
+    /// Parses `kind:rest`, such as `stream:acme/default/orders`.
     pub fn parse(text: &str) -> Result<ObjectPattern, PermissionError> {
         let (kind, rest) = text.split_once(':').ok_or(PermissionError::Shape)?;
         let pattern = match kind {
@@ -387,7 +387,7 @@ impl Permission {
         Permission::new(Action::parse(action)?, ObjectPattern::parse(object)?)
     }
 
-    /// The rule of both; a cache key takes `cache.read` and `cache.write` only.
+    /// Combines an action and an object. A cache key accepts only `cache.read` and `cache.write`.
     pub fn new(action: Action, object: ObjectPattern) -> Result<Permission, PermissionError> {
         let of_keys = matches!(object.0, Pattern::CacheKey { .. });
         if of_keys && !matches!(action, Action::CacheRead | Action::CacheWrite) {
@@ -408,7 +408,7 @@ impl fmt::Display for Permission {
     }
 }
 
-/// The permissions and everything they imply when a token is minted (3.3), each once, the given ones first.
+/// The permissions and everything they imply when a token is minted, each once, the given ones first.
 ///
 /// `tenant.manage` on a tenant gives `ns.manage` on all of its namespaces; `ns.manage` gives managing, publishing,
 /// subscribing, reading and writing inside. What a broker implies by itself is not added.

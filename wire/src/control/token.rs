@@ -25,7 +25,7 @@ impl Audience {
     }
 }
 
-/// The claims of a Felix token (2.1). Times are seconds since the Unix epoch.
+/// The claims of a Felix token. Times are seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     pub iss: String,

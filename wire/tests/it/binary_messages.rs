@@ -1,4 +1,4 @@
-//! Messages in their binary form: the vectors, what is refused, and that nothing is copied that need not be.
+//! Binary messages: the vectors, rejection of malformed input, and the absence of needless copies.
 
 use crate::checks;
 
@@ -109,7 +109,7 @@ fn a_head_cut_short_is_refused_and_a_tail_cut_short_is_refused_where_its_length_
         for end in 0..tail {
             let verdict = Message::decode_binary(&payload.slice(..end)).map(drop);
             assert_eq!(verdict, Err(DecodeError::Incomplete), "{} cut to {end}", vector.name);
-            // The same bytes under a length that fits them.
+            // The same bytes with a matching length prefix.
             if let Some(head) = end.checked_sub(4) {
                 let mut lying = payload[..end].to_vec();
                 lying[..4].copy_from_slice(&(head as u32).to_be_bytes());
@@ -136,7 +136,7 @@ fn no_flipped_bit_panics_or_reads_as_what_cannot_be_written() {
     }
 }
 
-/// Requests about keys are read without the verifier of `flatbuffers`: what is read and what is refused are the same.
+/// Key requests bypass the `flatbuffers` verifier, but must accept and reject the same input.
 #[test]
 fn a_damaged_request_about_a_key_is_refused_when_the_verifier_refuses_it() {
     let is_of_a_key = |body: fb::Body| (fb::Body::CachePut.0..=fb::Body::CounterGet.0).contains(&body.0);
@@ -159,7 +159,7 @@ fn a_damaged_request_about_a_key_is_refused_when_the_verifier_refuses_it() {
         else {
             return;
         };
-        // A head that was a put's may be that of a request that has no tail.
+        // Damage may turn a put's head into that of a request without a tail.
         let payload = Bytes::copy_from_slice(&payload[..tail]);
         assert_eq!(Message::decode_binary(&payload).is_ok(), sound, "{what}");
         verdicts[usize::from(sound)] += 1;
@@ -179,7 +179,7 @@ fn a_damaged_request_about_a_key_is_refused_when_the_verifier_refuses_it() {
             }
             payload[at] = byte;
         }
-        // Two at once: an offset and what it leads to.
+        // Damage two bytes at once: an offset and its target.
         for first in 4..tail {
             for second in first + 1..tail {
                 let bytes = (payload[first], payload[second]);
@@ -193,7 +193,7 @@ fn a_damaged_request_about_a_key_is_refused_when_the_verifier_refuses_it() {
     assert!(as_before > 10_000, "{as_before}");
 }
 
-/// Requests that differ in what they ask of one cache are read by what the first looked like, whatever the length of their keys.
+/// Different requests to one cache are decoded from an earlier request's head, whatever the length of their keys.
 #[test]
 fn requests_about_keys_are_read_by_those_before_them() {
     let (put, get) = (KeyWhat::Put { ttl_ms: Some(9) }, KeyWhat::Get);
@@ -215,7 +215,7 @@ fn requests_about_keys_are_read_by_those_before_them() {
     let first = request(put, "c", "user:10", 1, b"one");
     assert_eq!(heads.read(&first), None);
     heads.learn(&first);
-    // A head takes its key in words of four bytes.
+    // A key is padded to a multiple of four bytes.
     for (key, id, value) in [("user:11", 2, &b"two"[..]), ("user", 3, b""), ("us\u{e9}r", u64::MAX, b"three")]
     {
         let payload = request(KeyWhat::Put { ttl_ms: Some(id) }, "c", key, id, value);
@@ -224,11 +224,12 @@ fn requests_about_keys_are_read_by_those_before_them() {
         assert_eq!(read.what, KeyWhat::Put { ttl_ms: Some(id) });
         assert_eq!(KeyRequest::read(&payload), Some(Ok(read)));
     }
-    // Of another cache, without a time to live, or something else.
+    // No match for another cache, a put without a TTL, or another kind of request.
     assert_eq!(heads.read(&request(put, "d", "user:10", 4, b"")), None);
     assert_eq!(heads.read(&request(KeyWhat::Put { ttl_ms: None }, "c", "user:10", 4, b"")), None);
     assert_eq!(heads.read(&request(get, "c", "user:10", 4, b"")), None);
-    // A client whose requests all differ has one in sixteen learned, and none is forgotten for the next three.
+    // If all of a client's requests differ, one in sixteen is learned, and a head survives the next three that are
+    // learned.
     for id in 0..33 {
         heads.learn(&request(get, "c", &"k".repeat(id), id as u64 + 1, b""));
     }
@@ -236,7 +237,7 @@ fn requests_about_keys_are_read_by_those_before_them() {
     assert!(heads.read(&request(get, "c", &"k".repeat(15), 99, b"")).is_some());
 }
 
-/// Answers about keys are written into heads that are built once.
+/// Responses to key requests are encoded from prebuilt heads.
 #[test]
 fn an_answer_about_a_key_is_written_as_the_builder_writes_it() {
     let numbers = [0, 1, 255, u64::MAX, 0x5265_7175_6573_7421, 0x4e75_6d62_6572_2121, 1 << 63];
@@ -284,7 +285,7 @@ fn an_answer_about_a_key_is_written_as_the_builder_writes_it() {
     }
 }
 
-/// A broker writes a page from where its records are.
+/// A broker encodes a page directly from borrowed records.
 #[test]
 fn a_page_is_written_as_the_message_of_its_records() {
     for (records, times) in [(0_u64, false), (1, true), (3, false), (200, true)] {
@@ -384,7 +385,7 @@ fn what_no_encoder_of_ours_writes_is_refused() {
         let verdict = Message::decode_binary(&Bytes::copy_from_slice(payload)).map(drop);
         assert_eq!(verdict, Err(DecodeError::Incomplete), "{payload:?}");
     }
-    // The control: what these are built with gives something that is read.
+    // As a control, the same builder can produce a valid message.
     let good = built(|b| (fb::Body::GroupSettle, Some(group(b, fb::Settle::Ack))), b"");
     assert!(matches!(Message::decode_binary(&good), Ok(Message::GroupAck(_))));
 }

@@ -66,7 +66,7 @@ fn frames() -> Vec<Vec<u8>> {
     frames
 }
 
-/// Payloads behind their flags, of the frames that `keep` wants by a bit of their flags.
+/// The flags and payload of each frame whose flags have `bit`.
 fn seeds_with_flag(bit: u16) -> Vec<Vec<u8>> {
     let with_flags = frames().into_iter().filter(|frame| frame.len() >= 12).map(|mut frame| {
         let flags = [frame[6], frame[7]];

@@ -1,4 +1,4 @@
-//! Whatever can be said is read back as it was said.
+//! Every value that can be encoded decodes to the same value.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-/// Takes the one frame that `bytes` is, pushed in pieces of `piece` bytes.
+/// Decodes the single frame in `bytes`, pushed in pieces of `piece` bytes.
 fn frame_of(bytes: &[u8], piece: usize) -> Frame {
     let mut reader = FrameReader::new(limits::FRAME_PAYLOAD_MAX);
     let mut frames = Vec::new();

@@ -360,7 +360,7 @@ fn every_key_goes_to_its_shard() {
     }
 }
 
-/// What the decoder that an entry means makes of it. `Incomplete` from a frame means an end of stream there.
+/// Runs the decoder that an entry names. For a frame, `Incomplete` means that the stream ends inside it.
 fn read_as(reader: &str, input: &[u8]) -> Result<(), DecodeError> {
     let frame = one_frame(input)?;
     match reader {

@@ -1,6 +1,6 @@
-//! Answers to requests about keys, written into heads that were built once. Scope: functions of `binary`.
-//! Invariants: what is written is what the builder writes for the same message (`tests/binary_messages.rs` compares the two).
-//! Not here: all other messages (`encode`): these answers are many and differ in numbers only.
+//! Encodes responses to key requests by patching prebuilt heads. Scope: functions of `binary`.
+//! Invariants: the output equals the builder's for the same message (`tests/binary_messages.rs` compares the two).
+//! Not here: all other messages (`encode`): these responses are frequent and differ only in their numbers.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::borrow::Cow;
@@ -15,14 +15,14 @@ use crate::client::cache::{CacheConditionResult, CacheOk, CacheValue};
 use crate::client::counter::CounterValue;
 use crate::id::RequestId;
 
-/// Numbers that stand where those of a message go, and nowhere else in a head.
+/// Placeholders for a message's numbers. They occur nowhere else in a head.
 const REQUEST_ID: RequestId = RequestId(0x5265_7175_6573_7421);
 const NUMBER: u64 = 0x4e75_6d62_6572_2121;
 
-/// The heads, by what they say besides numbers.
+/// One template for each shape of response.
 static HEADS: OnceLock<[Head; 8]> = OnceLock::new();
 
-/// A head without its numbers, and where they go.
+/// A head template, and the positions of its numbers.
 #[derive(Default)]
 struct Head {
     bytes: Vec<u8>,
@@ -68,7 +68,7 @@ fn heads() -> &'static [Head; 8] {
     })
 }
 
-/// Which head a message has, and its numbers. `None` for one that has none of them.
+/// The index of a message's template, and its numbers. `None` if no template fits.
 fn shape(message: &Message<'_>) -> Option<(usize, RequestId, Option<u64>)> {
     Some(match message {
         Message::CacheOk(m) => (0, m.request_id, None),
@@ -90,7 +90,8 @@ fn shape(message: &Message<'_>) -> Option<(usize, RequestId, Option<u64>)> {
     })
 }
 
-/// Appends the frame of such an answer up to its tail, which is given. `None`, with nothing appended, for another message.
+/// Appends the frame of a response up to its tail, and returns the tail. Returns `None`, and appends nothing, for other
+/// messages.
 pub(super) fn write(message: &Message<'_>, out: &mut BytesMut) -> Option<Bytes> {
     let (index, request_id, number) = shape(message)?;
     let tail = match message {
@@ -104,8 +105,8 @@ pub(super) fn write(message: &Message<'_>, out: &mut BytesMut) -> Option<Bytes> 
     }
 }
 
-/// Appends the frame up to its tail of so many bytes, and makes room for so many. `None`, with nothing appended, when there is
-/// no such head: the builder leaves a number out that is the default of its member.
+/// Appends the frame up to its tail; `tail` is the tail's length and the room to reserve. Returns `None`, and appends
+/// nothing, if no template fits, because the builder omits a number that equals its field's default.
 fn write_head(
     index: usize,
     (request_id, number): (RequestId, Option<u64>),
@@ -126,7 +127,7 @@ fn write_head(
 /// Appends the whole frame of a `cache_value` in the binary form.
 ///
 /// # Panics
-/// When it is longer than 32 bits can say.
+/// If the payload length does not fit in 32 bits.
 pub fn encode_value(
     (request_id, version): (RequestId, Option<u64>),
     value: Option<&[u8]>,

@@ -1,5 +1,6 @@
-//! From a verified head and its tail to a message, but for requests about keys (`key_request`). Scope: functions of `binary`.
-//! Invariants: texts borrow from the head, values and payloads are slices of the tail; every byte of the tail belongs to one.
+//! Decodes a verified head and its tail into a message, except for key requests (`key_request`). Scope: functions of
+//! `binary`.
+//! Invariants: strings borrow from the head; values and payloads are slices of the tail, and together cover all of it.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::borrow::Cow;
@@ -27,7 +28,7 @@ const UNKNOWN_BODY: DecodeError = DecodeError::Malformed("the header has an unkn
 const UNKNOWN_CHOICE: DecodeError = DecodeError::Malformed("the header has an unknown enum value");
 pub(super) const STRAY_TAIL: DecodeError = DecodeError::Malformed("unexpected bytes after the header");
 
-/// The message of a head and its tail.
+/// Decodes a head and its tail.
 ///
 /// # Errors
 /// `Malformed`, see [`Message::decode_binary`].
@@ -57,7 +58,7 @@ pub(super) fn message<'a>(head: &fb::Head<'a>, tail: Bytes) -> Decoded<'a> {
     }
 }
 
-/// A message whose members are those of `$body` with the names of a group.
+/// Builds a message from the members of `$body` and the names of a group.
 macro_rules! grouped {
     ($body:ident => $message:ident { $($members:tt)* }) => {{
         let group = $body.group();

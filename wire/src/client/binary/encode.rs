@@ -1,5 +1,5 @@
-//! From a message to its head. Scope: functions of `binary`.
-//! Invariants: what has no place in the schema makes the message one without this form; nothing is left out silently.
+//! Encodes the head of a message. Scope: functions of `binary`.
+//! Invariants: a message that the schema cannot fully represent has no binary form; nothing is dropped silently.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::borrow::Cow;
@@ -19,10 +19,10 @@ use crate::id::{LeaseId, Offset, ProducerId, RequestId, Sequence, ShardIndex};
 type Fbb<'f> = FlatBufferBuilder<'f>;
 type Text<'m> = Cow<'m, str>;
 
-/// A body under way: which it is, where it is, and the number of its request.
+/// A body being built: its type, its offset and its request id.
 type Body = (fb::Body, WIPOffset<UnionWIPOffset>, RequestId);
 
-/// Builds and finishes the head. `None` when the message has no such form; the builder is of no use then.
+/// Builds and finishes the head. Returns `None` if the message has no binary form, which leaves the builder unusable.
 pub(super) fn head<'m>(message: &'m Message<'_>, b: &mut Fbb<'_>) -> Option<Tail<'m>> {
     let body = match message {
         Message::GroupRecords(page) => records(page, b)?,
@@ -47,7 +47,7 @@ fn finish((body_type, body, request_id): Body, b: &mut Fbb<'_>) {
     fb::finish_head_buffer(b, head);
 }
 
-/// Puts the table `$table` with the members that follow.
+/// Builds the table `$table` from the given members.
 macro_rules! body {
     ($b:ident, $id:expr, $table:ident, $args:ident { $($members:tt)* }) => {{
         let args = fb::$args { $($members)* };

@@ -1,8 +1,8 @@
-//! Requests about keys of one cache, read by what those before them looked like. Scope: one per stream and cache.
+//! A fast path that decodes key requests by matching them against earlier heads. Scope: one per stream and cache.
 //! Owns: copies of a few heads.
-//! Invariants: what is read here is what [`KeyRequest::read`] reads: every byte that it went by in the head that was learned is
-//! the same in the head that is read (`tests/binary_messages.rs` compares the two on damaged heads).
-//! Not here: whether the request may be made.
+//! Invariants: the result equals that of [`KeyRequest::read`], because every byte that guided the parse of the learned
+//! head is the same in the new head (`tests/binary_messages.rs` compares the two on damaged heads).
+//! Not here: authorization.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use super::key_request::{Met, Reader, read_with};
@@ -10,36 +10,36 @@ use super::{HEAD_PREFIX_LEN, apparent_size_max, fb};
 use crate::client::key_request::{KeyRequest, KeyWhat};
 use crate::id::RequestId;
 
-/// Heads that are remembered: keys differ in length, and puts from gets.
+/// The number of heads remembered. Heads differ by key length, and between puts and gets.
 const HEADS: usize = 4;
-/// Of so many requests that look like none of them one is learned, so that a client whose requests all differ pays little.
+/// Only one in this many unmatched requests is learned, so that a client whose requests all differ costs little.
 const LEARNED_OF: u32 = 16;
-/// Bytes of the longest head that is remembered.
+/// The longest head that is remembered, in bytes.
 const HEAD_BYTES_MAX: usize = 512;
-/// Heads are compared in words of so many bytes.
+/// Heads are compared in words of this many bytes.
 const WORD: usize = size_of::<u64>();
 
-/// See the module.
+/// The heads of recent gets and puts, kept as templates for decoding later requests.
 #[derive(Debug, Default)]
 pub struct KeyHeads {
     heads: [Option<Box<KeyHead>>; HEADS],
     unlike: u32,
 }
 
-/// A head, and where in it the numbers and the key are.
+/// A head, and the positions of its numbers and its key.
 #[derive(Debug)]
 struct KeyHead {
     words: Vec<Word>,
     names: [Box<str>; 3],
     request_id: usize,
-    /// A get has none; the inner one is missing where a put has no time to live.
+    /// `None` for a get, and `Some(None)` for a put without a TTL.
     ttl_ms: Option<Option<usize>>,
     key: usize,
-    /// Bytes that the key may have (`Reader::left`).
+    /// The longest key allowed, in bytes (`Reader::left`).
     key_bytes_max: usize,
 }
 
-/// A word of the head, and a bit for each of its bits that says where something lies, or what was asked.
+/// A word of the head, and a mask of the bits that must match because they encode the layout or the kind of request.
 #[derive(Debug, Clone, Copy)]
 struct Word {
     value: u64,
@@ -47,8 +47,8 @@ struct Word {
 }
 
 impl KeyHeads {
-    /// Reads the payload of a frame with the flags `BINARY_MESSAGE`, when it is a get or a put that looks like one that was learned. The
-    /// names are those of that one. `None` says nothing about the request.
+    /// Decodes the payload of a frame with the flags `BINARY_MESSAGE`, if it is a get or put that matches a learned
+    /// head. The names come from the learned head. `None` does not mean that the request is invalid.
     #[must_use]
     #[inline]
     pub fn read<'a>(&'a self, payload: &'a [u8]) -> Option<KeyRequest<'a>> {
@@ -57,7 +57,7 @@ impl KeyHeads {
         self.heads.iter().flatten().find(|known| known.is_like(head))?.read(head, tail)
     }
 
-    /// Learns from a request that [`KeyHeads::read`] did not read, if it is a sound get or put; not from each.
+    /// Learns the head of a valid get or put that [`KeyHeads::read`] did not match. Only a sample of them is learned.
     pub fn learn(&mut self, payload: &[u8]) {
         let number = self.unlike;
         self.unlike = number.wrapping_add(1);
@@ -83,7 +83,7 @@ impl KeyHead {
         let request = read_with(&mut reader, rest.get(head.len()..)?)?.ok()?;
         let Reader { left, met: mut counts, .. } = reader;
         let key_bytes_max = left.checked_add(request.key.len())?;
-        // The same way again, to where the values are.
+        // Walk the head again to locate the values.
         let mut reader = Reader { head, left: usize::MAX, met: () };
         let root = reader.table_at(0)?;
         let request_id = reader.field(&root, fb::Head::VT_REQUEST_ID)??;
@@ -102,7 +102,7 @@ impl KeyHead {
         if let Some(at) = ttl_ms.flatten() {
             counts.leave_out(at, size_of::<u64>())?;
         }
-        // Its length, its bytes and the zero behind them.
+        // The key's length, bytes and trailing NUL.
         counts.leave_out(key, size_of::<u32>() + request.key.len() + 1)?;
         let names = [request.tenant, request.namespace, request.cache].map(Box::from);
         Some(KeyHead { words: counts.words(head), names, request_id, ttl_ms, key, key_bytes_max })
@@ -145,7 +145,7 @@ impl KeyHead {
     }
 }
 
-/// How often each byte of a head was met.
+/// How often each byte of a head was visited.
 struct Counts(Vec<u8>);
 
 impl Met for Counts {
@@ -156,7 +156,8 @@ impl Met for Counts {
 }
 
 impl Counts {
-    /// Values that were met there once may differ; what lies where they are and was met for something else may not.
+    /// Excludes a value from the comparison. Bytes visited only for that value may differ; bytes also visited for
+    /// something else must still match.
     fn leave_out(&mut self, at: usize, len: usize) -> Option<()> {
         let bytes = self.0.get_mut(at..at.checked_add(len)?)?;
         bytes.iter_mut().for_each(|count| *count = count.saturating_sub(1));

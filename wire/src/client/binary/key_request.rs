@@ -1,7 +1,7 @@
-//! Requests about a key of a cache in their binary form, read in one pass. Scope: functions of `binary`.
-//! Invariants: what is read here is what the verifier of `flatbuffers` accepts, under the same limits (`tests/binary_messages.rs`
-//! compares the two on damaged heads); no bytes panic.
-//! Not here: all other heads, which are verified first and read then (`decode`): these requests are many and small.
+//! Decodes binary key requests in one pass. Scope: functions of `binary`.
+//! Invariants: it accepts exactly what the `flatbuffers` verifier accepts, under the same limits
+//! (`tests/binary_messages.rs` compares the two on damaged heads); no input panics.
+//! Not here: all other heads, which are verified first and then read (`decode`). Key requests are frequent and small.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use super::decode::STRAY_TAIL;
@@ -11,16 +11,16 @@ use crate::client::key_request::{KeyRequest, KeyWhat};
 use crate::frame::DecodeError;
 use crate::id::{ProducerId, RequestId, Sequence};
 
-/// Bytes of a field of a vtable, and of what comes before the first one.
+/// The size of a vtable entry, and the position of the first entry.
 const VFIELD: usize = 2;
 const VFIELDS_FROM: u16 = 4;
 
 impl<'a> KeyRequest<'a> {
-    /// Reads the payload of a frame with the flags `BINARY_MESSAGE`; `None` when it is of another kind, or too damaged to
-    /// tell: [`crate::client::Message::decode_binary`] says which.
+    /// Decodes the payload of a frame with the flags `BINARY_MESSAGE`. Returns `None` if it is another kind of message
+    /// or too damaged to identify; [`crate::client::Message::decode_binary`] distinguishes the two.
     ///
     /// # Errors
-    /// `Malformed` for a request about a key whose head is damaged, or that has a tail and may have none.
+    /// `Malformed` for a key request with a damaged head, or with a tail where none is allowed.
     #[must_use]
     pub fn read(payload: &'a [u8]) -> Option<Result<KeyRequest<'a>, DecodeError>> {
         let (head_len, rest) = payload.split_first_chunk::<HEAD_PREFIX_LEN>()?;
@@ -29,7 +29,7 @@ impl<'a> KeyRequest<'a> {
     }
 }
 
-/// As [`KeyRequest::read`], of a head and its tail.
+/// Like [`KeyRequest::read`], for a head and its tail.
 #[inline]
 pub(super) fn read_with<'a, M: Met>(
     reader: &mut Reader<'a, M>,
@@ -55,7 +55,7 @@ fn body_of<'a, M: Met>(
     value: &'a [u8],
 ) -> Option<KeyRequest<'a>> {
     let body = reader.table_at(body)?;
-    // The key is the first member of every one of them.
+    // The key is the first member of every key request.
     let key = reader.field(&body, fb::CacheGet::VT_KEY)??;
     let key = reader.table_at(key)?;
     let tenant = reader.text(&key, fb::Key::VT_TENANT)?;
@@ -87,28 +87,29 @@ fn body_of<'a, M: Met>(
     Some(KeyRequest { tenant, namespace, cache, key, request_id, value, what })
 }
 
-/// Is told of every stretch of a head that is looked at.
+/// Observes each byte range of a head that the reader visits.
 pub(super) trait Met {
     fn met(&mut self, at: usize, len: usize);
 }
 
-/// Nobody asks.
+/// The observer that ignores everything.
 impl Met for () {
     #[inline]
     fn met(&mut self, _: usize, _: usize) {}
 }
 
-/// Where a table is, and its vtable.
+/// The position of a table, and its vtable.
 pub(super) struct Table {
     at: usize,
     vtable: usize,
     vtable_len: usize,
 }
 
-/// Reads a head as the verifier of `flatbuffers` does: every stretch lies in the head and is counted each time it is met.
+/// Reads a head as the `flatbuffers` verifier does: every range must lie within the head, and counts against the limit
+/// on each visit.
 pub(super) struct Reader<'a, M> {
     pub head: &'a [u8],
-    /// Bytes that may still be met.
+    /// Bytes that may still be visited.
     pub left: usize,
     pub met: M,
 }
@@ -121,14 +122,14 @@ impl<'a, M: Met> Reader<'a, M> {
         self.head.get(at..at.checked_add(len)?)
     }
 
-    /// A number, where numbers of its size may be.
+    /// Reads a number, which must be aligned to its size.
     #[inline]
     fn number<const LEN: usize>(&mut self, at: usize) -> Option<[u8; LEN]> {
         let range = self.range(at, LEN)?;
         if at.is_multiple_of(LEN) { range.first_chunk().copied() } else { None }
     }
 
-    /// Where the offset at `at` leads.
+    /// Follows the offset at `at`.
     #[inline]
     pub fn offset(&mut self, at: usize) -> Option<usize> {
         at.checked_add(u32::from_le_bytes(self.number(at)?) as usize)
@@ -150,7 +151,7 @@ impl<'a, M: Met> Reader<'a, M> {
         vtable_len.is_multiple_of(VFIELD).then_some(Table { at, vtable, vtable_len })
     }
 
-    /// Where a member of a table is. The outer `None` is damage.
+    /// The position of a table's member. The outer `None` means that the head is damaged.
     #[inline]
     #[expect(clippy::option_option, reason = "damage and absence are different")]
     pub fn field(&mut self, table: &Table, field: u16) -> Option<Option<usize>> {
@@ -171,7 +172,7 @@ impl<'a, M: Met> Reader<'a, M> {
         }
     }
 
-    /// A text that has to be there.
+    /// A required string.
     #[inline]
     fn text(&mut self, table: &Table, field: u16) -> Option<&'a str> {
         let at = self.field(table, field)??;

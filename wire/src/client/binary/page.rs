@@ -1,6 +1,6 @@
-//! A page of a poll, written from where its records are. Scope: functions of `binary`.
-//! Invariants: what is written is what the message of the same records is written as.
-//! Not here: reading one (`decode`).
+//! Encodes a page of a poll directly from borrowed records. Scope: functions of `binary`.
+//! Invariants: the output equals the encoding of a message with the same records.
+//! Not here: decoding a page (`decode`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::BytesMut;
@@ -14,7 +14,7 @@ use crate::id::{Offset, RequestId};
 pub struct PageRecord<'a> {
     pub offset: Offset,
     pub attempts: u32,
-    /// 0 is not told.
+    /// 0 decodes as absent.
     pub skipped_before: u64,
     /// 0 for a page without times.
     pub timestamp_micros: u64,
@@ -22,10 +22,10 @@ pub struct PageRecord<'a> {
     pub payload: &'a [u8],
 }
 
-/// Appends the whole frame of `group_records` in the binary form; `times`: the records tell theirs.
+/// Appends the whole frame of `group_records` in the binary form. With `times`, it includes each record's timestamp.
 ///
 /// # Panics
-/// When it is longer than 32 bits can say.
+/// If the payload length does not fit in 32 bits.
 pub fn encode_page<'r>(
     (request_id, times): (RequestId, bool),
     records: impl ExactSizeIterator<Item = PageRecord<'r>> + DoubleEndedIterator + Clone,

@@ -1,7 +1,6 @@
-//! What must hold for any bytes at all, one function per decoder: no panic, what is read can be written and read
-//! again, and where a stream is cut changes nothing. The seeded tests and the coverage-guided targets in `fuzz/` both
-//! call these.
-//! An input for a binary layout is two bytes of flags, then the payload.
+//! Properties that hold for any input, one function per decoder: nothing panics, decoded values survive a round trip,
+//! and chunk boundaries do not matter. The seeded tests and the coverage-guided targets in `fuzz/` both call these. An
+//! input for a binary layout is two bytes of flags, then the payload.
 
 #[cfg(feature = "kafka")]
 pub mod kafka;
@@ -19,7 +18,7 @@ fn split_flags(data: &[u8]) -> Option<(u16, Bytes)> {
     Some((u16::from_be_bytes(*flags), Bytes::copy_from_slice(payload)))
 }
 
-/// Takes frames until the reader wants more or refuses.
+/// Takes frames until the reader needs more bytes or fails.
 fn drain(reader: &mut FrameReader, frames: &mut Vec<Frame>) -> Option<DecodeError> {
     loop {
         match reader.next() {
@@ -53,8 +52,8 @@ pub fn frame_stream(data: &[u8]) {
     }
 }
 
-/// The same stream whole and in pieces gives the same frames, the same refusal and the same ending, and never
-/// holds more than was received allows.
+/// A stream gives the same frames, error and ending whether it arrives whole or in pieces, and the reader's memory
+/// stays within its bound.
 pub fn split_or_whole(data: &[u8]) {
     let mut whole = FrameReader::new(PRE_AUTH_PAYLOAD_MAX);
     whole.push(Bytes::copy_from_slice(data));
@@ -82,7 +81,7 @@ pub fn split_or_whole(data: &[u8]) {
     assert_eq!(pieces.is_mid_frame(), whole.is_mid_frame());
 }
 
-/// A JSON message: what is read is written as something that reads the same, and is then stable.
+/// A decoded JSON message survives a round trip, and its encoding is then stable.
 pub fn json_message(data: &[u8]) {
     let Ok(message) = Message::decode(data) else { return };
     let mut first = BytesMut::new();
@@ -94,8 +93,8 @@ pub fn json_message(data: &[u8]) {
     assert_eq!(first, second);
 }
 
-/// A message in its binary form: what is read is written as something that reads the same, in this form and, names of a
-/// value aside, as JSON; and is then stable.
+/// A decoded binary message survives a round trip, and its encoding is then stable. It also survives one through JSON,
+/// apart from the names of a value.
 pub fn binary_message(data: &[u8]) {
     let payload = Bytes::copy_from_slice(data);
     let inner = annotated::inner(&Frame { flags: Flags::BINARY_MESSAGE.bits(), payload: payload.clone() });
@@ -131,7 +130,7 @@ fn annotated_records(inner: &Frame) {
     }
 }
 
-/// A binary publish: what is read is written as the same bytes.
+/// A decoded binary publish encodes to the same bytes.
 pub fn binary_publish(data: &[u8]) {
     let Some((flags, payload)) = split_flags(data) else { return };
     let Ok(publish) = BinaryPublish::decode(flags, &payload) else { return };
@@ -146,7 +145,7 @@ pub fn binary_publish(data: &[u8]) {
     assert_eq!(publish.head().flags().bits(), flags);
 }
 
-/// A publish ack: what is read is written as something that reads the same.
+/// A decoded publish ack survives a round trip.
 pub fn publish_ack(data: &[u8]) {
     let Some((flags, payload)) = split_flags(data) else { return };
     let Ok(ack) = PublishAck::decode(flags, &payload) else { return };
@@ -158,7 +157,7 @@ pub fn publish_ack(data: &[u8]) {
     assert_eq!(PublishAck::decode(header.flags, payload), Ok(ack));
 }
 
-/// An event frame: what is read is written as something that reads the same.
+/// A decoded event frame survives a round trip.
 pub fn events(data: &[u8]) {
     let Some((flags, payload)) = split_flags(data) else { return };
     let Ok(batch) = EventBatch::decode(flags, &payload) else { return };
