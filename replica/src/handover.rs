@@ -1,4 +1,4 @@
-//! Pauses a leader's writes so that its successor can take over with none in doubt.
+//! Pauses a leader's writes so that its successor can take over with no write left in an unknown state.
 //! Invariants: a pause starts only when the successor is nearly current, and always ends. Safety never depends on it.
 
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub enum Handover {
         until: Tick,
     },
     Paused {
-        /// Everything was committed, and on the successor.
+        /// Everything is committed and stored on the successor.
         drained: bool,
         until: Tick,
     },

@@ -10,7 +10,7 @@ pub struct Position {
     pub end: Offset,
 }
 
-/// See the module.
+/// The offsets that each term wrote in one log.
 #[derive(Clone, Debug)]
 pub struct History {
     start: Offset,

@@ -29,7 +29,7 @@ impl State {
     }
 }
 
-/// Work or news for the host.
+/// A command or an event for the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Messages must arrive in order. If any may be lost, the host calls `link_failed`.
@@ -38,7 +38,7 @@ pub enum Output {
         message: Message,
     },
     Disk(DiskOp),
-    /// Answered with `page_read`.
+    /// The host responds with `page_read`.
     Read(Read),
     /// Everything below `end` is committed, and readable from the local log.
     Committed {
@@ -69,7 +69,7 @@ pub enum Output {
 /// A change to the replica's files. The host applies changes, and reports their completion, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOp {
-    /// Answered with `settled`.
+    /// The host reports completion with `settled`.
     Append { log: usize, batch: Batch },
     /// Drops everything from `end` on.
     Truncate { log: usize, end: Offset },
@@ -77,7 +77,7 @@ pub enum DiskOp {
     Reset { log: usize, start: Position },
     /// Drops everything before `start`, and remembers its term.
     Trim { log: usize, start: Position },
-    /// Makes all earlier changes durable, and then the state. Answered with `synced`.
+    /// Makes all earlier changes durable, and then the state. The host reports completion with `synced`.
     Sync(State),
 }
 

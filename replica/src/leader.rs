@@ -125,7 +125,7 @@ impl Leader {
         }
     }
 
-    /// The peer whose current session this is.
+    /// The peer that `session` currently belongs to.
     pub fn peer(&self, node: &NodeId, session: Session) -> Option<usize> {
         self.peers.iter().position(|peer| peer.session == session && peer.member.node == *node)
     }

@@ -53,7 +53,7 @@ pub struct Message {
     pub body: Body,
 }
 
-/// What a message says. `log` is an index below [`LOGS`].
+/// The content of a message. `log` is an index below [`LOGS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     /// Starts a session: the follower must reject older ballots from now on.
@@ -80,7 +80,7 @@ pub enum Body {
         log: usize,
         start: Position,
     },
-    /// Answers a fetch. After the `last` page, a leader sends new batches unasked.
+    /// Answers a fetch. After the `last` page, a leader sends new batches without another fetch.
     Page {
         log: usize,
         batches: Vec<Batch>,
