@@ -152,7 +152,7 @@ fn keys(text: &str) -> Result<usize, String> {
 }
 
 impl RequestArgs {
-    /// What is asked, when it is not to publish.
+    /// The kind of request, unless the load publishes.
     pub fn kind(&self) -> Option<RequestKind> {
         match (self.cache, self.counter, self.group) {
             (Some(CacheArg::Get), ..) => Some(RequestKind::CacheGet),
@@ -243,7 +243,7 @@ impl LoadArgs {
         }))
     }
 
-    /// The target with what was given beside a ready file or an address.
+    /// Applies the flags that override parts of a target.
     pub fn corrected(&self, target: Target) -> Target {
         Target {
             server_name: self.server_name.clone().unwrap_or(target.server_name),

@@ -1,8 +1,8 @@
 //! Real processes on loopback, for the bench and for whole-system tests. Scope: the processes one caller started.
-//! Owns: those processes; they are ended by their ids when the owner is dropped.
-//! Invariants: a process that was started is never left running by us, also when it did not become ready or we are
-//! killed; what it says goes to a file beside its data, and the end of that file is part of the error when it fails.
-//! Not here: what the processes are asked to do (`load`, tests).
+//! Owns: those processes; they are stopped by pid when the owner is dropped.
+//! Invariants: a started process is never left running, even if it never became ready or we are killed; its output goes
+//! to a file next to its data, and a failure's error includes the end of that file.
+//! Not here: the load on the processes (`load`, tests).
 
 mod process;
 
@@ -20,23 +20,23 @@ use crate::target::{Ready, TargetError};
 pub(crate) use process::signal;
 pub use process::{Process, end_by_id};
 
-/// Where the binaries are, when they are not beside the running program.
+/// Where the binaries are, when they are not next to the running program.
 pub const BIN_DIR_ENV: &str = "FELIX_BIN_DIR";
 /// A load reads its token once, and may last for hours.
 const TOKEN_TTL: [&str; 2] = ["--token-ttl", "24h"];
 /// From start to ready file: certificates, a catalog, a first stream.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
-/// From SIGTERM to the end of an orderly stop; then SIGKILL.
+/// How long a graceful shutdown may take between SIGTERM and SIGKILL.
 const END_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Why there is no cluster.
+/// Why a cluster operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error("cannot find `{name}` in {}; install it, or set {BIN_DIR_ENV} to its directory", .looked.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(" or "))]
     NoBinary { name: String, looked: Vec<PathBuf> },
     #[error("{what}: {error}")]
     Io { what: String, error: io::Error },
-    /// It ended, or did not write its ready file in time.
+    /// The process exited, or did not write its ready file in time.
     #[error("{what} did not become ready: {why}\n{log}")]
     NotReady { what: String, why: String, log: String },
     #[error("`{command}` failed: {log}")]
@@ -45,8 +45,8 @@ pub enum ClusterError {
     Ready(#[from] TargetError),
 }
 
-/// The path of one of our programs: in the folder of `FELIX_BIN_DIR`, beside the running program, or one folder up (where
-/// tests find what was built with them).
+/// Finds one of our binaries: in `FELIX_BIN_DIR`, next to the running binary, or one directory up (where tests find the
+/// binaries built with them).
 ///
 /// # Errors
 /// It is in none of them.
@@ -62,7 +62,7 @@ pub fn binary(name: &str) -> Result<PathBuf, ClusterError> {
     }
 }
 
-/// A control plane and a broker under `felix dev`. Ended in order when dropped.
+/// A control plane and a broker under `felix dev`. Shut down gracefully when dropped.
 #[derive(Debug)]
 pub struct DevBroker {
     launch: DevLaunch,
@@ -85,7 +85,7 @@ impl DevLaunch {
         let program = binary("felix")?;
         let mut command = Command::new(&program);
         command
-            // It ends with us, however we end; its servers end with it.
+            // `felix dev` exits when we do, however we exit, and its servers exit with it.
             .args(["tied-exec", &std::process::id().to_string()])
             .arg(&program)
             .args(["--", "dev"])
@@ -95,7 +95,7 @@ impl DevLaunch {
             .arg(ready_file)
             .args(&self.args)
             .envs(self.environment.iter().cloned())
-            // What is started for a run must not become what a person's commands talk to.
+            // A run's cluster must not become the target of the user's own commands.
             .env("FELIX_CONTEXT_DIR", self.dir.join("context"));
         let mut process = Process::start("felix dev", command, &self.dir.join("felix-dev.log"))?;
         let ready = process.wait_ready(ready_file, READY_DEADLINE)?;
@@ -104,12 +104,13 @@ impl DevLaunch {
 }
 
 impl DevBroker {
-    /// Starts `felix dev` on free ports and waits until it is ready. `dir` takes its data, its ready file and its log and
-    /// is kept; `cores` is as its `--cores` takes them, `extra_args` follow (`--set key=value` for the broker). Its tokens hold
-    /// for a day unless `extra_args` say `--token-ttl`. Call it on a thread that lives as long as the broker is wanted: the kernel ends the broker with that thread.
+    /// Starts `felix dev` on free ports and waits until it is ready. `dir` holds its data, ready file and log, and is
+    /// kept. `cores` is passed to `--cores`, followed by `extra_args` (`--set key=value` for the broker). Tokens last a
+    /// day unless `extra_args` include `--token-ttl`. Call it on a thread that outlives the broker: the kernel stops
+    /// the broker when that thread exits.
     ///
     /// # Errors
-    /// There is no such program, or it did not become ready within a minute; nothing is left running then.
+    /// The binary is missing, or did not become ready within a minute. Nothing is left running.
     pub fn start(dir: &Path, cores: &str, extra_args: &[&str]) -> Result<DevBroker, ClusterError> {
         let ttl = if extra_args.contains(&TOKEN_TTL[0]) { &[][..] } else { &TOKEN_TTL };
         let args = [&["--cores", cores], ttl, extra_args].concat().into_iter().map(str::to_owned).collect();
@@ -172,7 +173,7 @@ impl DevBroker {
         self.process.id()
     }
 
-    /// What the ready file said when it was last read.
+    /// The contents of the ready file when it was last read.
     #[must_use]
     pub fn ready(&self) -> &Ready {
         &self.ready
@@ -184,25 +185,25 @@ impl DevBroker {
         &self.ready_file
     }
 
-    /// Reads the ready file again: a broker that died is started anew with another id.
+    /// Rereads the ready file, because a restarted broker has a new pid.
     ///
     /// # Errors
-    /// The file is not there at this moment.
+    /// The file does not exist right now.
     pub fn reread(&mut self) -> Result<&Ready, ClusterError> {
         self.ready = Ready::read(&self.ready_file)?;
         Ok(&self.ready)
     }
 
-    /// What `felix dev` and its children have said so far.
+    /// The output of `felix dev` and its children so far.
     #[must_use]
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// Makes a stream of `shards` shards in memory, by the command line as a person would.
+    /// Creates an in-memory stream of `shards` shards through the CLI.
     ///
     /// # Errors
-    /// The command refuses; its words are in the error.
+    /// The command fails; the error includes its output.
     pub fn create_stream(&self, name: &str, shards: u32) -> Result<(), ClusterError> {
         self.create(name, shards, &[])
     }
@@ -220,7 +221,7 @@ impl DevBroker {
         self.create(name, shape.shards, if shape.storage.is_durable() { &["--durable"] } else { &[] })
     }
 
-    /// Makes a cache of `shards` shards. It has logs.
+    /// Creates a durable cache of `shards` shards.
     ///
     /// # Errors
     /// As `create_stream`.
@@ -234,7 +235,7 @@ impl DevBroker {
         catalog_command("stream", &self.ready_file, &[&["create", name, "--shards", &shards], extra].concat())
     }
 
-    /// Ends it in order and says with which status `felix dev` left; `None` when it had to be killed.
+    /// Shuts `felix dev` down gracefully and returns its exit status; `None` if it had to be killed.
     #[must_use]
     pub fn stop(mut self) -> Option<i32> {
         self.end()
@@ -247,7 +248,7 @@ impl DevBroker {
         }
         let status = self.process.end(END_DEADLINE);
         if status.is_none() {
-            // It could not end its children.
+            // A killed `felix dev` could not stop its children.
             for pid in std::iter::once(self.ready.pids.broker).chain(self.ready.pids.ctrl) {
                 end_by_id(pid, "felix-");
             }
@@ -305,7 +306,7 @@ impl Drop for DevBroker {
     }
 }
 
-/// A process of ours that serves and keeps nothing: a sink, an echo. Ended when dropped.
+/// A sink or echo process. It is stopped when dropped.
 #[derive(Debug)]
 pub struct SinkProcess {
     process: Process,

@@ -1,7 +1,7 @@
 //! A client's socket and QUIC machine with a plain poll loop around them. Scope: one per load thread.
-//! Owns: the socket, the machine, the batch of datagrams on its way out.
+//! Owns: the socket, the machine, the batch of outgoing datagrams.
 //! Invariants: `wait` returns at once while anything is left to do; nothing is lost when the socket is full.
-//! Not here: what is said on the connections (`load`), the server's loop (`sink`).
+//! Not here: the protocol on the connections (`load`), the server's loop (`sink`).
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,10 +24,10 @@ use crate::target::Target;
 const RECV_BYTES: usize = 1 << 20;
 /// Trains in one send batch.
 const TRANSMITS: usize = 64;
-/// A wait without a deadline still looks around this often.
+/// A wait without a deadline still wakes up this often.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// A client's UDP socket and the QUIC machine that it drives.
 pub struct Endpoint {
     pub quic: Quic,
     udp: UdpIo,
@@ -40,18 +40,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// A client endpoint that can reach `remote`, with datagrams of up to `mtu` bytes. Also makes the waits of the calling
-    /// thread, which should be the one that drives it, end on time.
+    /// A client endpoint that can reach `remote`, with datagrams of up to `mtu` bytes. Also minimizes the timer slack
+    /// of the calling thread, which should be the thread that drives the endpoint.
     ///
     /// # Errors
-    /// No socket, or settings out of their bounds.
+    /// The socket cannot be created, or the settings are out of range.
     pub fn open(remote: SocketAddr, mtu: u16) -> io::Result<Endpoint> {
         let local = if remote.is_ipv4() {
             SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))
         } else {
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))
         };
-        // The kernel's default of 50 us would be part of every latency of an open loop. Refused: it stays.
+        // The default timer slack of 50 us would add to every open-loop latency. If the call fails, the default stays.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         let group = ReusePortGroup::bind(local, 1, BufferSizes::default()).map_err(io::Error::other)?;
         let socket = group.sockets.into_iter().next().ok_or_else(|| io::Error::other("no socket"))?;
@@ -62,7 +62,7 @@ impl Endpoint {
             conn_window_before_auth: 64 << 20,
             idle_timeout: Duration::from_secs(30),
             keep_alive: Some(Duration::from_secs(2)),
-            // A client resets nobody and validates no address.
+            // A client sends no stateless resets and validates no addresses.
             ..QuicSettings::new([0; KEY_BYTES], [0; KEY_BYTES])
         };
         let quic = Quic::new(settings, None, clock.zero()).map_err(io::Error::other)?;
@@ -89,7 +89,7 @@ impl Endpoint {
             .map_err(LoadError::connect)
     }
 
-    /// Closes every connection and tells the server.
+    /// Closes every connection and notifies the server.
     pub fn close(&mut self) {
         self.quic.close_all(self.clock.now(), VarInt::from_u32(0), &Bytes::new());
         self.transmit();
@@ -99,7 +99,7 @@ impl Endpoint {
         self.clock.now()
     }
 
-    /// Takes what has arrived and fires what is due. Events are ready afterwards.
+    /// Receives datagrams and fires due timers. Events are ready afterwards.
     ///
     /// # Errors
     /// The socket is unusable.

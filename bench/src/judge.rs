@@ -1,7 +1,8 @@
-//! Two runs beside each other. Scope: two results.
-//! Owns: when a difference is one, the words of the verdict.
-//! Invariants: nothing is called better or worse whose trials overlap, or whose difference is within what the trials of one
-//! run differ by; cells are compared only when they had the same load; a run that is not clean is not compared.
+//! Compares two runs. Scope: two results.
+//! Owns: the test for a significant difference, and the wording of the verdict.
+//! Invariants: a figure is called better or worse only if the two runs' trials do not overlap and the difference
+//! exceeds the spread within each run; cells are compared only if they had the same load; a run that is not clean is
+//! not compared.
 //! Not here: reading runs (`campaign::folder`).
 
 use std::fmt;
@@ -11,14 +12,14 @@ use serde::Serialize;
 use crate::campaign::{CellResult, RunResult, Trial};
 use crate::measure::Spread;
 
-/// Smaller differences are never told, percent: machines drift by as much.
+/// Differences below this percentage are never reported, because machines drift by as much.
 const FLOOR_PERCENT: f64 = 5.0;
-/// Trials that spread further than this say nothing about each other, percent.
+/// Trials that spread by more than this percentage are inconclusive.
 const SPREAD_PERCENT_MAX: f64 = 25.0;
 /// With fewer trials a side has no range.
 const TRIALS_MIN: usize = 3;
 
-/// What a figure came to.
+/// The verdict on one figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -50,7 +51,7 @@ pub struct Line {
     pub b: f64,
     /// How much B is above A, percent of A.
     pub change_percent: f64,
-    /// What a difference must exceed to be told, percent.
+    /// The percentage that a difference must exceed to be reported.
     pub noise_percent: f64,
     pub verdict: Verdict,
 }
@@ -61,7 +62,7 @@ pub struct Judgement {
     pub lines: Vec<Line>,
     /// What could not be compared, and why.
     pub left_out: Vec<String>,
-    /// What makes all of it doubtful, such as another machine.
+    /// Reasons to distrust the whole comparison, such as different machines.
     pub doubts: Vec<String>,
 }
 
@@ -72,14 +73,14 @@ impl Judgement {
         self.lines.iter().any(|line| line.verdict == Verdict::Worse)
     }
 
-    /// Something was compared, and nothing of it was unclear.
+    /// Whether something was compared and every verdict is conclusive.
     #[must_use]
     pub fn is_clear(&self) -> bool {
         !self.lines.is_empty() && self.lines.iter().all(|line| line.verdict != Verdict::Unclear)
     }
 }
 
-/// A figure of a trial, and whether more of it is better.
+/// A figure of a trial, and whether higher is better.
 struct Figure {
     name: &'static str,
     more_is_better: bool,
@@ -106,11 +107,11 @@ const FIGURES: [Figure; 5] = [
     },
 ];
 
-/// What B is beside A.
+/// Compares run B with run A.
 #[must_use]
 pub fn judge(a: &RunResult, b: &RunResult) -> Judgement {
     let mut judgement = Judgement { lines: Vec::new(), left_out: Vec::new(), doubts: doubts(a, b) };
-    // What others had of the CPUs while the preflight spun is noise too.
+    // CPU time lost to other processes during the preflight counts as noise too.
     let floor = FLOOR_PERCENT.max(a.preflight.noise_percent()).max(b.preflight.noise_percent());
     for first in &a.cells {
         let name = &first.cell.name;
@@ -149,7 +150,7 @@ fn doubts(a: &RunResult, b: &RunResult) -> Vec<String> {
 fn comparable(a: &CellResult, b: &CellResult) -> Result<(), &'static str> {
     let load = |cell: &CellResult| {
         let mut shape = cell.cell.shape.clone();
-        // How long was measured changes no figure.
+        // The duration of a measurement does not affect its figures.
         (shape.warmup_s, shape.duration_s) = (0.0, 1.0);
         (cell.cell.system, cell.cell.kind, cell.cell.topology, shape)
     };
@@ -243,11 +244,11 @@ mod tests {
 
     #[test]
     fn a_difference_within_the_noise_is_none() {
-        // Four percent: trials apart, but a machine drifts by as much.
+        // Four percent: the trials do not overlap, but a machine drifts by as much.
         assert_eq!(verdict(&[100.0, 100.5, 101.0], &[104.0, 104.5, 105.0], true), Verdict::Same);
         // Twelve percent: more than the floor, but trials overlap.
         assert_eq!(verdict(&[100.0, 101.0, 115.0], &[112.0, 113.0, 114.0], true), Verdict::Same);
-        // Trials apart, but each run differs within itself by as much as they do.
+        // The trials do not overlap, but the spread within each run is as large as the difference.
         assert_eq!(verdict(&[80.0, 100.0, 110.0], &[111.0, 114.0, 140.0], true), Verdict::Same);
         assert_eq!(verdict(&[0.0, 0.0, 0.0], &[0.0, 0.0, 0.0], true), Verdict::Same);
     }

@@ -1,11 +1,11 @@
-//! Measuring Felix, and starting it for whole-system tests. Scope: one process that is no part of a deployment.
+//! Measuring Felix, and starting it for whole-system tests. Scope: one process that is not part of a deployment.
 //! Owns: load generators (`load`, `requests`, `agent`), baselines (`sink`, `raw_disk`, `peers`), the comparison engine and
 //! its presets (`engine`, `compare`, `gate`), soaks (`soak`), measurements (`measure`, `watch`), saved runs (`campaign`,
 //! `report`, `judge`, `sweep`), host checks (`preflight`), local brokers (`cluster`) and a slow network (`link`).
 //! Invariants: load and sink speak the client protocol through `felix-wire` over the QUIC driver of `felix-runtime`, so
 //! broker and sink are measured with the same client and the same transport; a result names its shape, machine and
 //! commit.
-//! Not here: tests of one crate (beside that crate).
+//! Not here: tests of one crate (in that crate).
 
 pub mod agent;
 pub mod campaign;

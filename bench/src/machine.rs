@@ -1,5 +1,5 @@
-//! The machine a result is from, and getting a fair share of it. Scope: per process.
-//! Invariants: nothing here fails a run: what is not to be had is left out or said on standard error.
+//! Describes the machine that produced a result, and secures CPU time on it. Scope: per process.
+//! Invariants: nothing here fails a run: whatever is unavailable is left out or reported on standard error.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,20 +7,20 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-/// What a result says about where it was made.
+/// The machine and build that produced a result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub cpu: String,
     pub cpus: usize,
     pub kernel: String,
-    /// Of the folder the program lies in; `-dirty` with uncommitted changes.
+    /// The commit of the binary's directory, with `-dirty` if there are uncommitted changes.
     pub commit: String,
     /// `debug` builds are not worth measuring; the result says so.
     pub build: String,
 }
 
 impl Machine {
-    /// Looks around.
+    /// Inspects this machine.
     #[must_use]
     pub fn look() -> Machine {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -55,7 +55,7 @@ fn program_folder() -> Option<PathBuf> {
     std::env::current_exe().ok()?.parent().map(Path::to_owned)
 }
 
-/// What git calls the state of `folder`; `None` outside of a repository.
+/// The Git commit of `folder`; `None` outside a repository.
 #[must_use]
 pub fn commit_of(folder: &Path) -> Option<String> {
     let output = Command::new("git")
@@ -71,47 +71,47 @@ pub fn commit_of(folder: &Path) -> Option<String> {
     (output.status.success() && !text.is_empty()).then(|| text.to_owned())
 }
 
-/// Processes that ran or wanted to, averaged over the last minute; 0 where the kernel does not tell.
+/// The one-minute load average; 0 if the kernel does not report it.
 #[must_use]
 pub fn load_average() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or(0.0)
 }
 
-/// CPUs that a thread can be kept on: what the kernel's sets of C programs hold.
+/// The number of CPUs that a `cpu_set_t` holds, which bounds pinning.
 pub const CPUS_MAX: usize = 1_024;
 
-/// Keeps the calling thread on `cpu`; false when that is refused, or there is no such CPU.
+/// Pins the calling thread to `cpu`. False if that is denied or the CPU does not exist.
 #[must_use]
 pub fn try_pin(cpu: usize) -> bool {
     cpu < CPUS_MAX && core_affinity::set_for_current(core_affinity::CoreId { id: cpu })
 }
 
-/// Keeps the calling thread on `cpu`. Says so and goes on when that is refused.
+/// Pins the calling thread to `cpu`. On failure it warns and continues.
 pub fn pin_thread(cpu: usize) {
     if !try_pin(cpu) {
         eprintln!("felix-bench: cannot pin to CPU {cpu}; results will be noisier");
     }
 }
 
-/// Makes this process and those it starts a scheduling group of their own with the greatest weight, so that other
-/// sessions of the machine do not take its CPUs. Needs privileges and a process that leads no process group; without
-/// them it says so and goes on.
+/// Puts this process and its children in their own scheduling group with the highest weight, so that other sessions do
+/// not take its CPUs. That needs privileges, and the process must not lead a process group; otherwise it warns and
+/// continues.
 pub fn raise_priority() {
     let leads = leads_session(&fs::read_to_string("/proc/self/stat").unwrap_or_default());
     if !leads && rustix::process::setsid().is_err() {
         eprintln!("felix-bench: not a session leader; start it with `setsid` for a fair share of the CPUs");
         return;
     }
-    // A session of its own has no terminal to be interrupted from: end when whoever started us ends.
+    // A new session has no terminal to interrupt it from, so exit when our parent does.
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     if fs::write("/proc/self/autogroup", "-20").is_err() {
         eprintln!("felix-bench: note: running at normal priority; raising it needs root");
     }
 }
 
-/// Whether the process that this `/proc/<pid>/stat` is of leads its session. Read there and not asked with `getsid`:
-/// the session of a process may be led from outside its PID namespace, and then its number is 0.
+/// Whether the process with this `/proc/<pid>/stat` leads its session. `getsid` is not used, because the session's
+/// leader may be outside the PID namespace, and the session id is then 0.
 fn leads_session(stat: &str) -> bool {
     let Some((pid, rest)) = stat.split_once(' ') else { return false };
     // The name of the program is in parentheses and may hold any character, these included.

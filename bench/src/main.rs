@@ -1,6 +1,6 @@
-//! `felix-bench`: arguments -> one run -> its result. Bare, it prints two numbers for the canonical shape.
-//! Exit status: 0 done and clean, 1 failed or not clean, 2 wrong usage, 4 a bound is not kept or a run is worse than
-//! another, 5 two runs cannot be told apart by their trials.
+//! `felix-bench`: arguments -> one run -> its result. Without arguments, it prints two numbers for the canonical shape.
+//! Exit status: 0 done and clean, 1 failed or not clean, 2 wrong usage, 4 a bound is missed or a run is worse than
+//! another, 5 the comparison of two runs is inconclusive.
 
 mod args;
 mod runs;
@@ -103,7 +103,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<ExitCode> {
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// One load run against what the arguments name, started first if nothing runs.
+/// Runs one load against the target in the arguments, starting a server first if they name none.
 fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     let shape = args.shape()?;
     shape.check()?;

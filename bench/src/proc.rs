@@ -1,12 +1,12 @@
-//! What the kernel tells about a process, by its id. Scope: functions.
-//! Invariants: the id is one of our PID namespace, also where `/proc` is that of a namespace around ours.
-//! Not here: what is read there.
+//! Reads a process's `/proc` entries by pid. Scope: functions.
+//! Invariants: pids belong to our PID namespace, even if `/proc` belongs to an enclosing namespace.
+//! Not here: interpreting the files.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The folder of process `pid`. One that is not there when there is no such process.
+/// The `/proc` directory of process `pid`. If there is no such process, the path does not exist.
 #[must_use]
 pub fn folder(pid: u32) -> PathBuf {
     let named = Path::new("/proc").join(pid.to_string());
@@ -17,7 +17,7 @@ pub fn folder(pid: u32) -> PathBuf {
     if fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own.to_string())) {
         return named;
     }
-    // Somebody else's `/proc`: there its processes have their own numbers, and those of ours beside them.
+    // This `/proc` belongs to another namespace. It names processes by that namespace's pids, and lists ours alongside.
     let namespace = |folder: &Path| fs::read_link(folder.join("ns/pid")).ok();
     let ours = namespace(Path::new("/proc/self"));
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
@@ -31,7 +31,7 @@ pub fn folder(pid: u32) -> PathBuf {
 /// Resident memory of process `pid`, bytes.
 ///
 /// # Errors
-/// There is no such process, or the kernel does not tell.
+/// There is no such process, or the kernel does not report it.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
     status_bytes(pid, "VmRSS:")
 }
@@ -52,7 +52,7 @@ fn parse_bytes(status: &str, field: &str) -> Option<u64> {
     kib.checked_mul(1_024)
 }
 
-/// The id that the process of a `status` has in its own namespace.
+/// The innermost-namespace pid in a `status` file.
 fn innermost_id(status: &str) -> Option<u32> {
     let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     ids.split_ascii_whitespace().next_back()?.parse().ok()
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_process_is_found_by_the_id_it_has_here() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        // What comes back comes from the program, and not from a process that is about to become it.
+        // A reply proves that the child has executed the program, and is not still about to.
         child.stdin.as_mut().unwrap().write_all(b".").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let command = fs::read(folder(child.id()).join("cmdline")).unwrap();

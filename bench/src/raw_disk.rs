@@ -1,7 +1,7 @@
-//! What a disk takes and gives without a broker: writes over blocks that were written before, sequential reads.
-//! Scope: one file in one folder, one core that asks. Owns: that file's contents.
-//! Invariants: operations go past the page cache, like the broker's; places are used again in a circle, so no write
-//! changes the file's length or extents; what is counted was answered within the window, durable if it was written.
+//! Measures a disk without a broker: overwrites of previously written blocks, and sequential reads.
+//! Scope: one file in one directory, one core that issues the I/O. Owns: that file's contents.
+//! Invariants: operations bypass the page cache, like the broker's; offsets wrap around, so no write changes the file's
+//! length or extents; an operation counts only if it completed within the window, and a write only if it is durable.
 //! Not here: what it is compared with (`compare::disk`).
 
 use std::collections::HashMap;
@@ -20,24 +20,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::measure::{CpuSample, Latency, LatencySummary, MB};
 
-/// Memory for what is in flight.
+/// Buffer memory for operations in flight.
 const POOL_BYTES: usize = 64 << 20;
-/// Operations of a run at once.
+/// The limit on operations in flight.
 const DEPTH_MAX: usize = 128;
-/// How long an answer may take before the disk counts as dead.
+/// How long an operation may take before the disk counts as dead.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 /// The file is filled in pieces of this size.
 const FILL_BYTES: usize = 1 << 20;
 
-/// How the disk is asked.
+/// The I/O pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RawKind {
     /// `depth` writes, then one sync of them all, and again.
     GroupSynced,
-    /// `depth` writes in flight, each durable when it is answered.
+    /// `depth` writes in flight, each durable when it completes.
     EachSynced,
-    /// `depth` reads in flight, one behind the other.
+    /// `depth` sequential reads in flight.
     Read,
 }
 
@@ -51,15 +51,15 @@ pub struct RawPlan {
     pub duration: Duration,
 }
 
-/// What a run showed.
+/// The result of a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct RawRate {
     pub seconds: f64,
     pub operations: u64,
     pub bytes: u64,
-    /// From asking to the answer; of a group, to the end of its sync.
+    /// From submission to completion; for a group, to the end of its sync.
     pub latency: LatencySummary,
-    /// CPU time of this process, which only asks, in percent of one CPU.
+    /// CPU time of this process, which only issues I/O, in percent of one CPU.
     pub core_busy_percent: f64,
 }
 
@@ -71,7 +71,7 @@ impl RawRate {
     }
 }
 
-/// Why a run came to nothing.
+/// Why a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RawError {
     #[error("cannot start the disk thread: {0}")]
@@ -102,8 +102,8 @@ pub struct RawFile {
 }
 
 impl RawFile {
-    /// Makes `name` in `dir` as `make` does, with its space taken and nothing written. A write run on it ends with the
-    /// file, and what comes after it is no run on a fresh file any more.
+    /// Creates `name` in `dir` as `make` does, but only preallocates it. A write run ends at the end of the file, and
+    /// after that the file is no longer fresh.
     ///
     /// # Errors
     /// As `make`.
@@ -119,11 +119,11 @@ impl RawFile {
         Ok(file)
     }
 
-    /// Makes `name` (letters and dashes) in `dir` with `bytes` rounded down to MiB, at least one, and writes all of it.
-    /// Runs on it are asked from `cpu`.
+    /// Creates `name` (letters and dashes) in `dir` and writes all of it. Its size is `bytes` rounded down to MiB, at
+    /// least one. Runs on it issue their I/O from `cpu`.
     ///
     /// # Errors
-    /// The folder is not good for direct I/O, or the disk failed.
+    /// The directory does not support direct I/O, or the disk failed.
     pub fn make(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
         let bytes = (bytes - bytes % FILL_BYTES as u64).max(FILL_BYTES as u64);
         let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled: true };
@@ -205,7 +205,7 @@ async fn run_on<T>(
     outcome
 }
 
-/// The asking thread.
+/// The thread that issues the I/O.
 struct RawCore {
     io: CoreIo,
     files: Files,
@@ -231,7 +231,7 @@ impl RawCore {
         self.files.submit(Token(token), op).map_err(|_| RawError::Plan("too many disk operations in flight"))
     }
 
-    /// One operation with nothing beside it.
+    /// Runs one operation on its own.
     async fn one(&mut self, what: &'static str, op: Op) -> Result<Outcome, RawError> {
         self.start(0, op)?;
         self.done().await?.result.map_err(|error| RawError::Disk { what, error })
@@ -245,7 +245,7 @@ impl RawCore {
         }
     }
 
-    /// Bytes that no disk finds easy.
+    /// Incompressible bytes.
     fn noise(&self, bytes: usize) -> Result<SharedBuf, RawError> {
         let mut buffer =
             self.files.pool().take(bytes).map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
@@ -254,22 +254,22 @@ impl RawCore {
     }
 }
 
-/// A run under way.
+/// A run in progress.
 struct Round<'p> {
     plan: &'p RawPlan,
     file: FileId,
     data: SharedBuf,
     places: u64,
     next: u64,
-    /// No place is used twice: the run ends with the file.
+    /// No offset is used twice, so the run ends at the end of the file.
     once: bool,
-    /// When operations were asked for, by their tokens.
+    /// The submission time of each operation, by token.
     asked: HashMap<u64, Tick, foldhash::fast::RandomState>,
     latency: Latency,
 }
 
 impl Round<'_> {
-    /// There are places for `depth` more operations.
+    /// Whether the file has room for `depth` more operations.
     fn has_room(&self) -> bool {
         !self.once || self.next + self.plan.depth as u64 <= self.places
     }
@@ -339,7 +339,7 @@ impl Round<'_> {
         core.start(self.next, op)
     }
 
-    /// Bytes of the next operation that ends.
+    /// Waits for the next completion and returns its byte count.
     async fn answer(&mut self, core: &mut RawCore) -> Result<u64, RawError> {
         let done = core.done().await?;
         let asked = self.asked.remove(&done.token.0);

@@ -1,8 +1,8 @@
-//! Loads of single requests: caches, counters and consumer groups, many unanswered on one stream of one connection. Scope:
-//! one run. Owns: what such a run is given.
-//! Invariants: answers come in the order of their requests and carry their numbers, or the run fails; requests of a run's
-//! preparation are answered before its window begins; a run ends, since every wait in it has a deadline.
-//! Not here: the server that takes them and keeps nothing (`sink`), publishing (`load`).
+//! Cache, counter and consumer group loads, pipelined on one stream of one connection. Scope: one run. Owns: the
+//! parameters of such a run.
+//! Invariants: responses arrive in request order with matching ids, or the run fails; setup requests complete before
+//! the window begins; every wait has a deadline, so a run always ends.
+//! Not here: the baseline server (`sink`), publishing (`load`).
 
 mod groups;
 mod keyed;
@@ -19,23 +19,23 @@ use crate::measure::LoadReport;
 use crate::shape::Shape;
 use crate::target::Target;
 
-/// What is asked, over and over.
+/// The request that the load repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RequestKind {
-    /// The value of a key that has one.
+    /// Gets an existing key.
     CacheGet,
-    /// A key is set.
+    /// Puts a key.
     CachePut,
-    /// One is added to a counter.
+    /// Adds one to a counter.
     CounterAdd,
-    /// Records of a consumer group are claimed, a page at a time, and each of them finished. What counts are records that
-    /// were finished; when none is left the group begins with the first one again.
+    /// Polls a consumer group a page at a time and acknowledges every record. Acknowledged records are counted. When
+    /// none are left, the group restarts from the first record.
     GroupPage,
 }
 
 impl RequestKind {
-    /// In results.
+    /// The name used in results.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -66,7 +66,7 @@ impl From<FormArg> for Form {
     }
 }
 
-/// Keys that a run reads and writes in turn, unless it says otherwise.
+/// The default number of keys that a run cycles through.
 pub const KEYS: usize = 1_024;
 /// Records of one poll.
 pub const PAGE_RECORDS: u32 = 64;
@@ -74,21 +74,21 @@ pub const PAGE_RECORDS: u32 = 64;
 /// One run.
 #[derive(Debug, Clone)]
 pub struct RequestPlan {
-    /// What the result calls the target.
+    /// The target's name in the result.
     pub name: String,
-    /// Its stream names the cache, or the stream whose group it is.
+    /// Its `stream` names the cache, or the stream that the group consumes.
     pub target: Target,
     pub kind: RequestKind,
     /// Keys that are read or written in turn.
     pub keys: usize,
-    /// How requests are written; the other side must read it.
+    /// The encoding of requests, which the server must support.
     pub form: Form,
-    /// `record_bytes` is the length of a value or record, `inflight` what is unanswered; batches have one record, and there is
-    /// one stream.
+    /// `record_bytes` is the length of a value or record, `inflight` the number of requests in flight; batches have one
+    /// record, and there is one stream.
     pub shape: Shape,
 }
 
-/// The workload of single requests: values of 256 bytes, 64 unanswered.
+/// The workload of single requests: values of 256 bytes, 64 in flight.
 #[must_use]
 pub fn usual_shape() -> Shape {
     Shape {
@@ -100,12 +100,12 @@ pub fn usual_shape() -> Shape {
     }
 }
 
-/// Runs the plan on the calling thread, which should stay on a CPU of its own. A batch of the report is an answered request,
-/// of a group a finished record.
+/// Runs the plan on the calling thread, which should stay on a CPU of its own. In the report, a batch is one completed
+/// request or, for a group, one acknowledged record.
 ///
 /// # Errors
-/// The shape has more than one stream or record, or the server cannot be reached, does not read that form, went away or
-/// answered wrongly. Refused requests are no error: the report counts them.
+/// The shape has more than one stream or record, or the server cannot be reached, does not support the encoding, went
+/// away or answered wrongly. Refused requests are not errors: the report counts them.
 pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
     plan.shape.check()?;
     talk::check(&plan.shape)?;
@@ -115,7 +115,7 @@ pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
     }
 }
 
-/// The same for a server that keeps nothing: there is nothing to read that would have to be written first.
+/// The same without the initial writes, for a server that stores nothing.
 ///
 /// # Errors
 /// As `run`.

@@ -1,4 +1,4 @@
-//! The commands that keep what they measure. Scope: one command per process.
+//! The commands that save their results. Scope: one command per process.
 //! Not here: their arguments (`args::runs`), measuring (`felix_bench`).
 
 use std::path::Path;
@@ -22,10 +22,10 @@ use crate::args::runs::{
 
 /// B is worse than A.
 const WORSE: u8 = 4;
-/// Nothing was compared, or trials do not tell.
+/// Nothing was compared, or the trials are inconclusive.
 const UNCLEAR: u8 = 5;
 
-/// Why a command came to nothing.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RunsError {
     #[error(transparent)]
@@ -146,7 +146,7 @@ pub fn preflight(args: &PreflightArgs) -> Result<ExitCode, RunsError> {
 
 pub fn agent(args: &AgentArgs) -> Result<ExitCode, RunsError> {
     let agent = Agent::bind(args.listen, read_token(&args.token_file)?, args.cpu)?;
-    // Whoever starts it on a free port reads which.
+    // Print the address, so that a caller who requested a free port learns which it is.
     let address =
         agent.address().map_err(|error| RunsError::Io { what: "the listener".to_owned(), error })?;
     println!("{address}");

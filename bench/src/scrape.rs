@@ -12,7 +12,7 @@ use felix_wire::input::{excerpt, socket_addr};
 use crate::target::Ready;
 
 const DEADLINE: Duration = Duration::from_secs(5);
-/// What every name begins with.
+/// The prefix of every metric name.
 const PREFIX: &str = "felix_";
 
 /// Where a broker serves its metrics.
@@ -60,7 +60,7 @@ pub fn text(address: SocketAddr) -> io::Result<String> {
     get(address, "/metrics")
 }
 
-/// Numbers of one reading, added up over all labels, and by core where the label says one. Names are without `felix_`.
+/// One reading of the metrics, summed over all labels, and by core where there is a core label. Names omit `felix_`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Page {
     pub totals: BTreeMap<String, f64>,
@@ -89,7 +89,7 @@ impl Page {
         (!addresses.is_empty()).then_some(page)
     }
 
-    /// Takes the numbers out of a page.
+    /// Parses a metrics page.
     #[must_use]
     pub fn parse(page: &str) -> Page {
         let mut found = Page::default();
@@ -109,7 +109,7 @@ impl Page {
         found
     }
 
-    /// The sum over all labels; 0 for a number that is not there.
+    /// The sum over all labels; 0 for a missing metric.
     #[must_use]
     pub fn total(&self, name: &str) -> f64 {
         self.totals.get(name).copied().unwrap_or(0.0)

@@ -1,8 +1,8 @@
-//! Folders that go with whoever made them. Scope: one per server or measurement.
-//! Owns: a folder, and the process that watches over it.
-//! Invariants: the folder is removed when the value is dropped, and also when this process ends without dropping anything:
-//! by Ctrl-C, a signal or a crash. Servers that end at the same time may still write for a moment.
-//! Not here: folders of results, which stay (`campaign::folder`).
+//! Temporary directories that are removed when their creator exits. Scope: one per server or measurement.
+//! Owns: a directory and its cleanup process.
+//! Invariants: the directory is removed when the value is dropped, and also when this process exits without running
+//! destructors, after Ctrl-C, a signal or a crash. Servers that end at the same time may still write for a moment.
+//! Not here: directories of results, which stay (`campaign::folder`).
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -11,13 +11,13 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-/// Waits for the end of its standard input, which ends with us, then removes the folder: again and again for as long as
-/// servers take to end. Signals of the terminal do not reach it, since its group is its own.
+/// Waits for EOF on standard input, which comes when we exit, then removes the directory repeatedly while the servers
+/// shut down. It has its own process group, so terminal signals do not reach it.
 const WATCH: &str = r#"
     read -r _
     for _ in $(seq 100); do rm -rf -- "$0" 2>/dev/null; sleep 0.2; [ -e "$0" ] || exit 0; done"#;
 
-/// See the module.
+/// A temporary directory that is removed even if this process is killed.
 #[derive(Debug)]
 pub struct Scratch {
     /// `None` only while it is dropped.
@@ -26,10 +26,10 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Makes a folder in `parent` whose name begins with `prefix`.
+    /// Creates a directory in `parent` whose name begins with `prefix`.
     ///
     /// # Errors
-    /// The folder cannot be made, or nobody to watch over it.
+    /// The directory cannot be created, or the cleanup process cannot be started.
     pub fn new(parent: &Path, prefix: &str) -> io::Result<Scratch> {
         let folder = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
         let mut watcher = Command::new("sh");
@@ -46,7 +46,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Nothing is left for the watcher then, who is ended here: it would only look once more.
+        // This leaves the watcher nothing to remove, so it is stopped here.
         drop(self.folder.take());
         let _ = self.watcher.kill();
         let _ = self.watcher.wait();
@@ -69,7 +69,7 @@ mod tests {
         let mut scratch = Scratch::new(place.path(), "felix-").unwrap();
         let path = scratch.path().to_owned();
         std::fs::write(path.join("file"), "x").unwrap();
-        // What the watcher sees of the end of a process.
+        // To the watcher, this looks like our exit.
         drop(scratch.watcher.stdin.take());
         let deadline = Instant::now() + Duration::from_secs(20);
         while path.exists() {

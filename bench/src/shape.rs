@@ -1,6 +1,6 @@
 //! A workload: what is published, how, and for how long. Scope: plain values.
-//! Owns: the shapes of `shapes/*.toml`, compiled in, and the rules a shape keeps.
-//! Invariants: a shape that passed `check` can be run: its records hold a stamp when somebody reads them, its batches
+//! Owns: the shapes of `shapes/*.toml`, compiled in, and their validation.
+//! Invariants: a shape that passed `check` can be run: its records hold a stamp if there are readers, and its batches
 //! fit one frame.
 //! Not here: where it is run (`target`), running it (`load`).
 
@@ -18,9 +18,9 @@ pub use args::ShapeArgs;
 /// Largest number of connections, streams of a connection, shards and subscribers of a shape. One thread drives
 /// them all, and a run must end.
 const COUNT_MAX: u32 = 4_096;
-/// Unanswered batches of one stream at most: the latencies of more would say nothing about the server.
+/// The limit on batches in flight per stream. With more, latencies would say nothing about the server.
 const INFLIGHT_MAX: u32 = 4_096;
-/// With fewer streams, nine of ten is no whole number of them.
+/// With fewer streams, 90% of them is not a whole number.
 const HOT_LANES_MIN: u32 = 10;
 /// Names and key of a publish frame fit this.
 const HEAD_ROOM_BYTES: u64 = 1_024;
@@ -45,18 +45,18 @@ pub enum Acks {
     None,
 }
 
-/// Where a stream keeps its records, and when an answer is given.
+/// Where a stream keeps its records, and when it acknowledges them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Storage {
-    /// In memory; answered after the append.
+    /// In memory; acknowledged after the append.
     #[default]
     Memory,
-    /// In a log; answered when written, synced by the kernel alone.
+    /// In a log; acknowledged when written, synced by the kernel alone.
     FsyncNone,
-    /// In a log; answered when written, synced at intervals.
+    /// In a log; acknowledged when written, synced at intervals.
     FsyncPeriodic,
-    /// In a log; answered when synced.
+    /// In a log; acknowledged when synced.
     FsyncOnCommit,
 }
 
@@ -95,10 +95,10 @@ pub enum Keys {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Landing {
-    /// The core that has the shard it writes to, where the server tells.
+    /// The core that owns the connection's shard, if the server reports it.
     #[default]
     Right,
-    /// Another one, which hands everything on.
+    /// Another core, which forwards everything.
     Wrong,
 }
 
@@ -110,24 +110,25 @@ fn one() -> u32 {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Shape {
-    /// How results call it.
+    /// Its name in results.
     pub name: String,
     /// Bytes of one record.
     pub record_bytes: u32,
     /// Records of one publish.
     pub batch_records: u32,
     pub acks: Acks,
-    /// Unanswered batches of one stream.
+    /// Batches in flight per stream.
     pub inflight: u32,
     pub connections: u32,
     /// Publishing streams of each connection.
     pub streams: u32,
-    /// Shards that are written to, from 0, by keys that route there: connection `i` writes to shard `i` modulo this; with
-    /// fewer connections than shards, stream `i` of all does. Batches to a stream of one shard have no key.
+    /// The number of shards written to, from 0, using keys that route to them. Connection `i` writes to shard `i`
+    /// modulo this; with fewer connections than shards, the `i`th stream overall does. Batches to a single-shard stream
+    /// have no key.
     pub shards: u32,
     #[serde(default)]
     pub keys: Keys,
-    /// What the stream is made with, where it is made for the run.
+    /// The stream's storage, if the run creates the stream.
     #[serde(default)]
     pub storage: Storage,
     /// Readers; each reads all those shards on a connection of its own.
@@ -136,12 +137,12 @@ pub struct Shape {
     /// How often each reader subscribes to each shard, all on its one connection.
     #[serde(default = "one")]
     pub subscriptions: u32,
-    /// Connections that authenticate and then say nothing.
+    /// Connections that authenticate and then stay idle.
     #[serde(default)]
     pub idle: u32,
     #[serde(default)]
     pub landing: Landing,
-    /// Batches per second over all streams, at fixed moments (open loop). Absent: as fast as answers come.
+    /// Batches per second over all streams, at fixed moments (open loop). Absent: as fast as acks arrive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
     /// Seconds before anything is counted.
@@ -152,7 +153,7 @@ pub struct Shape {
     pub mtu: u16,
 }
 
-/// Why there is no shape.
+/// Why a shape is unknown or invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ShapeError {
     #[error("unknown shape {name}; choose from {}, or give the path of a file", .known.join(", "))]
@@ -173,7 +174,7 @@ impl Shape {
     /// The built-in shape of that name, or the one in the file of that path.
     ///
     /// # Errors
-    /// Neither exists, or the file is not a shape. The rules of `check` are not looked at.
+    /// Neither exists, or the file is not a shape. This does not run `check`.
     pub fn named(name: &str) -> Result<Shape, ShapeError> {
         if let Some((name, text)) = BUILT_IN.iter().find(|(known, _)| *known == name) {
             return parse(name, text);
@@ -213,7 +214,7 @@ impl Shape {
     }
 
     /// # Errors
-    /// The first rule that is broken, in words.
+    /// A message for the first rule that is broken.
     pub fn check(&self) -> Result<(), ShapeError> {
         let broken = |rule: String| Err(self.breaks(rule));
         for (what, value, max) in [

@@ -33,7 +33,7 @@ pub struct SoakArgs {
     json: bool,
 }
 
-/// Status 4 when a rule is not kept.
+/// Exits with status 4 if a rule fails.
 pub fn run(args: &SoakArgs) -> Result<ExitCode, Box<SoakError>> {
     let plan = SoakPlan {
         cycles: args.cycles,

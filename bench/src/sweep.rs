@@ -1,7 +1,7 @@
 //! The best value of one setting for one workload. Scope: one sweep.
 //! Owns: the values that are tried, which of them is best.
-//! Invariants: the trials of all values alternate in one campaign; a value is best only when it is so beyond the noise,
-//! otherwise the first of those that cannot be told from the best is taken: the smallest.
+//! Invariants: the trials of all values alternate in one campaign; a value wins only by more than the noise; among
+//! values indistinguishable from the best, the smallest is chosen.
 //! Not here: running them (`campaign`).
 
 use felix_wire::input::shell_quote;
@@ -12,7 +12,7 @@ use crate::report::charts::{Bar, bars, figure};
 
 /// Values whose medians differ by less are equal, percent.
 const EQUAL_PERCENT: f64 = 3.0;
-/// Path discovery steps that make sense: the internet, one below jumbo frames, jumbo frames.
+/// Typical MTUs: the internet's, sizes below jumbo frames, and jumbo frames.
 const MTUS: [u16; 4] = [1_452, 2_400, 3_872, 8_900];
 const BATCHES: [u32; 6] = [1, 4, 16, 64, 256, 1_024];
 const SHARDS: [u32; 6] = [1, 2, 4, 8, 16, 48];
@@ -93,7 +93,7 @@ impl Try {
 /// The cells of a sweep from `first` on, the smallest value first. `cpus` are those a server may use, in order.
 ///
 /// # Errors
-/// No value makes a cell that can run.
+/// No value gives a valid cell.
 pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, SweepError> {
     let with = |label: String, value: String, change: &dyn Fn(&mut Cell)| {
         let mut cell = first.clone();
@@ -108,7 +108,7 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
             .map(|shards| {
                 let lanes = first.shape.lanes().max(SHARDS[SHARDS.len() - 1]);
                 with(format!("shards{shards}"), shards.to_string(), &|cell| {
-                    // As many streams for every value, or more shards would mean more load.
+                    // Keep the number of streams constant, or more shards would mean more load.
                     (cell.shape.shards, cell.shape.streams) = (*shards, lanes);
                     cell.shape.connections = 1;
                 })
@@ -120,7 +120,7 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
                 let list = list.join(",");
                 with(format!("cores{count}"), list.clone(), &|cell| {
                     cell.server_cores.clone_from(&list);
-                    // A connection is on one core: with fewer of them than cores, cores idle.
+                    // A connection uses one core, so with fewer connections than cores some cores would idle.
                     cell.shape.connections = cell.shape.connections.max(2 * cpus.len() as u32);
                     cell.shape.shards = cell.shape.shards.max(2 * cpus.len() as u32);
                 })
@@ -146,7 +146,7 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
 /// The first value whose throughput is indistinguishable from the highest.
 ///
 /// # Errors
-/// Nothing of the result is clean.
+/// No value has clean trials.
 pub fn best<'t>(tries: &'t [Try], result: &RunResult) -> Result<&'t Try, SweepError> {
     let rated: Vec<(&Try, Spread)> =
         tries.iter().filter_map(|each| each.throughput(result).map(|spread| (each, spread))).collect();

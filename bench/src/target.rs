@@ -15,7 +15,7 @@ pub struct Ready {
     #[serde(deserialize_with = "resolve")]
     pub broker_addr: SocketAddr,
     pub ca_file: PathBuf,
-    /// Credential for the broker; re-read for every run, because it is replaced while the broker lives.
+    /// Credential for the broker; re-read for every run, because it is replaced while the broker runs.
     pub token_file: PathBuf,
     pub tenant: String,
     pub namespace: String,
@@ -84,7 +84,7 @@ impl Ready {
     /// Reads a ready file.
     ///
     /// # Errors
-    /// It is not there, or not one.
+    /// The file is missing or invalid.
     pub fn read(path: &Path) -> Result<Ready, TargetError> {
         let text = read(path)?;
         serde_json::from_str(&text)
@@ -96,14 +96,14 @@ impl Ready {
 #[derive(Debug, Clone)]
 pub struct Target {
     pub address: SocketAddr,
-    /// What the server's certificate must be good for.
+    /// The name that the server's certificate must be valid for.
     pub server_name: String,
     pub roots: Vec<CertificateDer<'static>>,
     pub token: String,
     pub tenant: String,
     pub namespace: String,
     pub stream: String,
-    /// Whose CPU time is counted; a process on this machine.
+    /// The local process whose CPU time is measured.
     pub server_pid: Option<u32>,
     pub routing: Routing,
 }
@@ -151,7 +151,7 @@ pub fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetErr
 /// The certificates of PEM text.
 ///
 /// # Errors
-/// It holds none, or what is no certificate; in words.
+/// A message, if the text has no certificate or an invalid one.
 pub fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match roots {

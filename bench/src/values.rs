@@ -26,7 +26,7 @@ pub fn duration(text: &str) -> Result<f64, String> {
     text.parse().or_else(|_| input::duration(text).map(|time| time.as_secs_f64()))
 }
 
-/// A length that CPU time can be read for, and that ends.
+/// A finite duration that is long enough to measure CPU time over.
 pub fn seconds(text: &str) -> Result<f64, String> {
     let value = duration(text)?;
     if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("must be 0.1 to 3600 seconds".to_owned()) }

@@ -1,4 +1,4 @@
-//! The file system below a folder: what it is, and whether a disk stands behind it. Scope: plain values.
+//! The file system that holds a directory, and whether a disk backs it. Scope: plain values.
 //! Not here: reading and writing there (`raw_disk`).
 
 use std::fs;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// File systems without a disk behind them.
 const IN_MEMORY: [&str; 3] = ["tmpfs", "ramfs", "devtmpfs"];
 
-/// Where a folder's bytes go.
+/// A mounted file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSystem {
     /// Such as `ext4`.
@@ -24,7 +24,7 @@ impl FileSystem {
     /// The file system that holds `folder`.
     ///
     /// # Errors
-    /// There is no such folder, or the kernel does not tell.
+    /// The directory does not exist, or its mount cannot be determined.
     pub fn of(folder: &Path) -> io::Result<FileSystem> {
         let folder = fs::canonicalize(folder)?;
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
@@ -38,7 +38,7 @@ impl FileSystem {
     }
 }
 
-/// The last mount with the longest path above `folder`: later ones cover earlier ones.
+/// The last mount with the longest path above `folder`: later mounts hide earlier ones.
 fn find(mounts: &str, folder: &Path) -> Option<FileSystem> {
     let above = mounts.lines().filter_map(parse).filter(|mount| folder.starts_with(&mount.mount));
     above.max_by_key(|mount| mount.mount.components().count())

@@ -1,7 +1,8 @@
-//! What a server says and uses while a load runs, once a second. Scope: one trial; one thread that mostly sleeps.
+//! Samples a server's metrics and resource use while a load runs, once a second. Scope: one trial; one thread that
+//! mostly sleeps.
 //! Owns: the thread, the samples, what is derived from those of the steady window.
 //! Invariants: only whole intervals within the window count; a rate is the median of its intervals, so one stall or one
-//! burst does not make it; counters and CPU time of an interval are between the same two looks.
+//! burst does not skew it; an interval's counters and CPU time come from the same two samples.
 //! Not here: when the window is (`load`), reading one page (`scrape`).
 
 use std::collections::BTreeMap;
@@ -18,17 +19,17 @@ use crate::scrape::Page;
 
 /// Publishes appended: the counter that throughput is taken from.
 pub const APPENDED: &str = "publish_written_total";
-/// Samples kept: hours of seconds.
+/// The limit on samples, which covers hours at one per second.
 const SAMPLES_MAX: usize = 100_000;
 
-/// Whom to watch.
+/// What to sample.
 #[derive(Debug, Clone)]
 pub struct Watched {
     /// The brokers whose counters are added up.
     pub metrics: Vec<SocketAddr>,
     /// The local processes whose CPU time and memory are added up.
     pub pids: Vec<u32>,
-    /// From one look to the next.
+    /// The sampling interval.
     pub every: Duration,
 }
 
@@ -41,13 +42,13 @@ struct Sample {
     resident_bytes: Option<u64>,
 }
 
-/// What changed between two looks.
+/// What changed between two samples.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
     /// When it ended, seconds since 1970.
     pub ended_unix_s: f64,
     pub seconds: f64,
-    /// What counters grew by; gauges as they were at the end. Without those that were 0.
+    /// The growth of each counter, and the final value of each gauge. Zeros are left out.
     pub counters: BTreeMap<String, f64>,
     /// Publishes appended by each core.
     pub appended_by_core: BTreeMap<u32, f64>,
@@ -57,7 +58,7 @@ pub struct Interval {
     pub cpu: Option<CpuUse>,
 }
 
-/// A watch under way. Dropped, it ends.
+/// A running sampler. It stops when dropped.
 #[derive(Debug)]
 pub struct Watch {
     stop: Sender<()>,
@@ -65,7 +66,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Looks from now on.
+    /// Starts sampling.
     #[must_use]
     pub fn start(watched: Watched) -> Watch {
         let (stop, stopped) = mpsc::channel();
@@ -88,7 +89,7 @@ impl Watch {
         Watch { stop, thread: Some(thread) }
     }
 
-    /// Ends it with a last look.
+    /// Takes a final sample and stops.
     #[must_use]
     pub fn stop(mut self) -> Seen {
         // The thread may have ended by itself.
@@ -116,20 +117,20 @@ fn look(watched: &Watched) -> Sample {
     Sample { at: Instant::now(), unix_s, page, cpu, resident_bytes }
 }
 
-/// Everything that was seen.
+/// All samples of a watch.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
     samples: Vec<Sample>,
 }
 
 impl Seen {
-    /// What changed from each look to the next.
+    /// What changed from each sample to the next.
     #[must_use]
     pub fn intervals(&self) -> Vec<Interval> {
         self.samples.windows(2).map(|pair| between(&pair[0], &pair[1])).collect()
     }
 
-    /// The part between the first and the last look within `window` (seconds since 1970).
+    /// The part between the first and the last sample within `window` (seconds since 1970).
     #[must_use]
     pub fn within(&self, window: (f64, f64)) -> Steady {
         let inside: Vec<&Sample> = self
@@ -178,7 +179,7 @@ fn between(first: &Sample, last: &Sample) -> Interval {
 #[derive(Debug, Clone, Default)]
 pub struct Steady {
     pub intervals: Vec<Interval>,
-    /// From the first look within the window to the last.
+    /// From the first sample within the window to the last.
     pub whole: Option<Interval>,
 }
 
@@ -190,7 +191,7 @@ impl Steady {
         if !self.intervals.iter().any(|interval| grown(interval).is_some()) {
             return None;
         }
-        // A counter that stood still is left out of its interval.
+        // A counter that did not change is left out of its interval.
         let rate =
             |interval: &Interval| grown(interval).unwrap_or(0.0) / interval.seconds.max(f64::MIN_POSITIVE);
         Some(median(&self.intervals.iter().map(rate).collect::<Vec<_>>()))

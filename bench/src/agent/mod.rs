@@ -1,7 +1,7 @@
-//! A generator that waits for a driver. Scope: one process on a load machine, one CPU.
-//! Owns: the listener, the words it asks for.
-//! Invariants: nothing is done for whoever does not know the words; one driver at a time, and one that falls silent is let
-//! go; a load it is given is checked and ends. What passes is not encrypted: it is for a network of one's own.
+//! A load generator that a remote driver controls. Scope: one process on a load machine, one CPU.
+//! Owns: the listener and the shared secret.
+//! Invariants: a driver without the secret gets no service; one driver is served at a time, and a silent driver is
+//! disconnected; every load is validated and finite. Traffic is not encrypted, so use it only on a private network.
 //! Not here: generating (`load`), the driver (`campaign::crew`).
 
 pub mod talk;
@@ -25,18 +25,18 @@ use crate::preflight::{Host, probe_path, spin};
 use crate::target::{Target, parse_roots};
 use talk::{Answer, Ask, Found, Job, VERSION};
 
-/// For the first message and for writing answers.
+/// The timeout for the first message and for writing responses.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// Between two questions of a driver: it runs the trials of other cells meanwhile.
+/// The longest gap between a driver's requests. It runs the trials of other cells meanwhile.
 const IDLE_DEADLINE: Duration = Duration::from_secs(600);
-/// A load does not begin later than this, nor last longer than that.
+/// The limits on how far ahead a load may start, and on how long it may last.
 const START_AHEAD_MAX: Duration = Duration::from_secs(120);
 const LOAD_S_MAX: f64 = 3_600.0;
 const SPIN_MAX: Duration = Duration::from_secs(10);
-/// Fewer characters can be guessed.
+/// A shorter secret could be guessed.
 const TOKEN_MIN: usize = 16;
 
-/// Why there is no agent.
+/// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("{path}: {error}")]
@@ -55,10 +55,10 @@ pub struct Agent {
     cpu: usize,
 }
 
-/// The words of a file.
+/// Reads the shared secret from a file.
 ///
 /// # Errors
-/// It cannot be read, or they are too few.
+/// The file is unreadable, or the secret is too short.
 pub fn read_token(path: &Path) -> Result<String, AgentError> {
     let text = felix_wire::input::read_text(path)
         .map_err(|error| AgentError::Token { path: path.to_owned(), error })?;
@@ -73,7 +73,7 @@ impl Agent {
     /// Listens at `address` for drivers that know `token`; loads run on `cpu`.
     ///
     /// # Errors
-    /// The address cannot be had.
+    /// The address cannot be bound.
     pub fn bind(address: SocketAddr, token: String, cpu: usize) -> Result<Agent, AgentError> {
         let listener = TcpListener::bind(address).map_err(|error| AgentError::Listen { address, error })?;
         Ok(Agent { listener, token, cpu })
@@ -82,12 +82,12 @@ impl Agent {
     /// Where it listens.
     ///
     /// # Errors
-    /// The system does not tell.
+    /// The socket's address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves one driver after the other, for ever.
+    /// Serves drivers one at a time, forever.
     pub fn serve(&self) {
         loop {
             match self.listener.accept() {
@@ -96,7 +96,7 @@ impl Agent {
                         eprintln!("felix-bench agent: {from}: {error}");
                     }
                 }
-                // Out of descriptors or the like: it may pass.
+                // Probably transient, such as running out of descriptors.
                 Err(error) => {
                     eprintln!("felix-bench agent: {error}");
                     std::thread::sleep(Duration::from_millis(100));
@@ -108,7 +108,7 @@ impl Agent {
     /// Serves one driver until it leaves.
     ///
     /// # Errors
-    /// It did not know the words, broke the protocol or fell silent.
+    /// The driver sent the wrong secret, broke the protocol or timed out.
     pub fn talk(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(HELLO_DEADLINE))?;
@@ -231,7 +231,7 @@ mod tests {
 
     const WORDS: &str = "words for a test of agents";
 
-    /// What an agent answers to `asks`, one connection.
+    /// An agent's responses to these requests, sent on one connection.
     fn talk_with(asks: &[Ask]) -> Vec<Answer> {
         let agent = Agent::bind(([127, 0, 0, 1], 0).into(), WORDS.to_owned(), 0).unwrap();
         let address = agent.address().unwrap();

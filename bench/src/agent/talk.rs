@@ -1,8 +1,8 @@
-//! What driver and agent say to each other. Scope: one TCP connection.
+//! The protocol between driver and agent. Scope: one TCP connection.
 //! Owns: the messages and their framing: four bytes of length, big-endian, then JSON or raw bytes.
-//! Invariants: a length beyond the bound is refused before memory is taken for it; reads and writes have deadlines set by
-//! whoever owns the connection.
-//! Not here: what is done about a message (`agent`, `campaign::crew`).
+//! Invariants: an oversized length is rejected before memory is allocated for it; the owner of the connection sets the
+//! read and write timeouts.
+//! Not here: handling messages (`agent`, `campaign::crew`).
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -16,22 +16,22 @@ use crate::preflight::{CpuNoise, Host, SizeProbe};
 use crate::shape::Shape;
 use crate::target::Routing;
 
-/// What both sides must speak.
+/// The protocol version, which both sides must share.
 pub const VERSION: u32 = 2;
-/// A histogram is far smaller, a question smaller still.
+/// A histogram is far smaller, a request smaller still.
 const FRAME_MAX: u32 = 16 << 20;
-/// Histograms behind a finished run, in the order of `Histograms::named`.
+/// The number of histograms sent after a finished run, in the order of `Histograms::named`.
 pub const HISTOGRAMS: usize = 4;
 
-/// From the driver.
+/// A request from the driver.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub enum Ask {
     /// The first message.
     Hello { version: u32, token: String },
-    /// The time.
+    /// Requests the agent's time.
     Clock,
-    /// What the machine gives, with datagrams to `echo`.
+    /// Runs the preflight checks, sending path probes to `echo`.
     Preflight { mtu: u16, spin_ms: u64, echo: SocketAddr },
     /// One load.
     Run(Box<Job>),
@@ -55,7 +55,7 @@ pub struct Job {
     pub start_unix_s: f64,
 }
 
-/// From the agent.
+/// A response from the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
 pub enum Answer {
@@ -68,13 +68,13 @@ pub enum Answer {
     Preflight(Box<Found>),
     /// The load ended; its histograms follow.
     Done(Box<Outcome>),
-    /// What was asked was not done.
+    /// The request failed.
     Failed {
         why: String,
     },
 }
 
-/// What an agent's machine gives.
+/// The preflight results of an agent's machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Found {
     pub host: Host,
@@ -85,7 +85,7 @@ pub struct Found {
 /// Writes one frame.
 ///
 /// # Errors
-/// The connection is gone, or takes nothing in time.
+/// The connection is closed, or the write times out.
 pub fn send_bytes(stream: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_MAX);
     let length =
@@ -96,7 +96,7 @@ pub fn send_bytes(stream: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
 /// Reads one frame.
 ///
 /// # Errors
-/// The connection is gone, gives nothing in time, or names a length beyond the bound.
+/// The connection is closed, the read times out, or the frame is too long.
 pub fn receive_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
@@ -108,7 +108,7 @@ pub fn receive_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
         ));
     }
     let mut bytes = Vec::new();
-    // Memory grows with what comes, not with what is announced.
+    // Memory grows with the bytes received, not with the announced length.
     stream.take(u64::from(length)).read_to_end(&mut bytes)?;
     if bytes.len() < length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -127,7 +127,7 @@ pub fn send(stream: &mut impl Write, message: &impl Serialize) -> io::Result<()>
 /// Reads one message.
 ///
 /// # Errors
-/// As `receive_bytes`, and when it is no such message.
+/// As `receive_bytes`, or the frame is not a valid message of this type.
 pub fn receive<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
     Ok(serde_json::from_slice(&receive_bytes(stream)?)?)
 }

@@ -1,4 +1,4 @@
-//! Arguments of the commands that keep what they measure. Scope: read once at start.
+//! Arguments of the commands that save their results. Scope: read once at start.
 //! Not here: what the commands do (`runs`).
 
 use std::net::SocketAddr;

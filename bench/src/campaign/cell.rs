@@ -1,6 +1,6 @@
 //! One cell of a campaign: a workload and the system it is sent to. Scope: plain values.
-//! Owns: the rules that make a cell possible, and the settings of a broker that is started for it.
-//! Invariants: a cell that passed `check` can be run; its name is good for a folder.
+//! Owns: the rules for a valid cell, and the settings of a broker that is started for it.
+//! Invariants: a cell that passed `check` can be run; its name is a valid directory name.
 //! Not here: reading cells from a file (`file`), running them (`trial`).
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub enum System {
     /// A broker.
     #[default]
     Broker,
-    /// The least a server can do with the same transport: it keeps nothing.
+    /// A minimal server on the same transport, which stores nothing.
     Sink,
 }
 
@@ -66,7 +66,7 @@ impl Default for Topology {
     }
 }
 
-/// See the module.
+/// One combination of workload, system and settings in a campaign.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Cell {
     pub name: String,
@@ -87,7 +87,7 @@ pub struct Cell {
     pub sets_cores: bool,
 }
 
-/// Why a cell cannot be.
+/// Why a cell is invalid.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum CellError {
     #[error("invalid name `{0}`: use 1 to {NAME_MAX} of a-z 0-9 . _ -, starting with a letter or digit")]
@@ -104,10 +104,10 @@ pub enum CellError {
     Setting { cell: String, setting: String },
 }
 
-/// Whether `name` may name a folder.
+/// Checks that `name` is a valid directory name.
 ///
 /// # Errors
-/// It may not.
+/// It is not.
 pub fn check_name(name: &str) -> Result<(), CellError> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     let first = name.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
@@ -224,7 +224,8 @@ impl Cell {
         parse_cores(&self.server_cores).unwrap_or_default()
     }
 
-    /// How long the server looks for work before it parks, microseconds, as settings say it: a sink does as its broker.
+    /// How long the server spins before it parks, in microseconds, as a setting's value. A sink spins as long as its
+    /// broker.
     #[must_use]
     pub fn spin_us(&self) -> &str {
         // A core that spins looks busy.

@@ -1,7 +1,8 @@
-//! The generators on other machines, as the driver has them. Scope: one campaign.
-//! Owns: a connection to each agent, what is known of its clock.
-//! Invariants: all agents of a trial begin at one moment, each told by its own clock; each publishes to a stream of its own
-//! and reads that; times that come back are turned into ours; every wait has a deadline.
+//! The driver's side of the remote load generators. Scope: one campaign.
+//! Owns: a connection to each agent, its clock offset.
+//! Invariants: all agents of a trial start at the same moment, which each receives in its own clock's time; each
+//! publishes to and reads its own stream; returned times are converted to the driver's clock; every wait has a
+//! deadline.
 //! Not here: what an agent does (`agent`), the broker (`server`).
 
 use std::io;
@@ -17,16 +18,16 @@ use crate::preflight::Echo;
 use crate::target::TargetError;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// For answers that need no load.
+/// The timeout for requests that run no load.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
-/// Beyond the end of a load: settling and sending histograms.
+/// Extra time after a load, for settling and sending histograms.
 const AFTER_LOAD: Duration = Duration::from_secs(60);
-/// Questions for the time; the quickest counts.
+/// The number of clock requests. The fastest round trip is used.
 const CLOCK_ROUNDS: usize = 8;
 const SPIN_MS: u64 = 300;
 const MTU: u16 = 8_900;
 
-/// Why agents are of no use.
+/// Why the agents cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CrewError {
     #[error(transparent)]
@@ -57,7 +58,7 @@ struct Hand {
     facts: AgentFacts,
 }
 
-/// See the module.
+/// The connections to all agents of a campaign.
 #[derive(Debug)]
 pub struct Crew {
     hands: Vec<Hand>,
@@ -65,10 +66,10 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// Connects to every agent and looks at its machine.
+    /// Connects to every agent and checks its machine.
     ///
     /// # Errors
-    /// One cannot be reached or refuses.
+    /// An agent is unreachable or rejects the driver.
     pub fn gather(distributed: &Distributed) -> Result<Crew, CrewError> {
         let token = read_token(&distributed.token_file)?;
         let hands: Result<Vec<Hand>, CrewError> =
@@ -96,7 +97,7 @@ impl Crew {
     /// # Errors
     /// An agent failed. The others finish on their own.
     pub fn run(&mut self, mut jobs: Vec<Job>) -> Result<Vec<(Outcome, Histograms)>, CrewError> {
-        // Clocks drift during a long campaign. Asking also keeps agents without a job from timing out.
+        // Clocks drift during a long campaign. The request also keeps agents without a job from timing out.
         for hand in &mut self.hands {
             (hand.offset_s, _) = Talk { address: hand.address, stream: &hand.stream }.clock()?;
         }

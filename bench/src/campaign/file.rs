@@ -1,8 +1,8 @@
-//! Campaign files: TOML with a list of matrices, each of them multiplied out into cells. Scope: read once.
+//! Campaign files: TOML with a list of matrices, each expanded into cells. Scope: read once.
 //! Owns: the form of the file, its bounds, the names of cells.
-//! Invariants: an unknown key is an error; a matrix with an impossible cell is refused whole and names that cell; the
-//! order of cells is that of the file, the last dimension changing first.
-//! Not here: what makes a cell possible (`cell`), the order in which trials run (`run`).
+//! Invariants: an unknown key is an error; a matrix with an invalid cell is rejected whole, and the error names that
+//! cell; the order of cells is that of the file, the last dimension changing first.
+//! Not here: what makes a cell valid (`cell`), the order in which trials run (`run`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,9 +30,9 @@ pub struct Campaign {
     pub name: String,
     /// Runs of each cell.
     pub trials: u32,
-    /// CPU of the load, where no agents make it.
+    /// The CPU of the load, unless agents generate it.
     pub client_cpu: usize,
-    /// Folder on the disk that durable cells write to.
+    /// Directory on the disk that durable cells write to.
     pub data_dir: PathBuf,
     pub cells: Vec<Cell>,
     pub distributed: Option<Distributed>,
@@ -44,15 +44,15 @@ pub struct Campaign {
 #[serde(deny_unknown_fields)]
 pub struct Distributed {
     pub agents: Vec<SocketAddr>,
-    /// File with the words that agents ask for.
+    /// The file with the agents' shared secret.
     pub token_file: PathBuf,
-    /// Ready file of a broker that runs already; without one it is started here for each trial, on loopback.
+    /// The ready file of a running broker. Without it, each trial starts a broker locally, on loopback.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
-    /// What the broker's certificate must be good for.
+    /// The name that the broker's certificate must be valid for.
     #[serde(default = "default_server_name")]
     pub server_name: String,
-    /// Seconds from asking the agents to their common start.
+    /// Seconds from sending the jobs to the agents' common start.
     #[serde(default = "default_lead")]
     pub lead_s: f64,
     /// Shell commands that a failover cell runs to kill one of the running brokers, and to start it again.
@@ -68,7 +68,7 @@ fn default_lead() -> f64 {
     LEAD_S
 }
 
-/// Why there is no campaign.
+/// Why a campaign file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("{path}: {error}")]
@@ -176,7 +176,7 @@ impl Campaign {
     /// Reads and checks a file.
     ///
     /// # Errors
-    /// It is not there, is no campaign, or names a cell that cannot be.
+    /// The file is missing, is not a campaign, or has an invalid cell.
     pub fn read(path: &Path) -> Result<Campaign, FileError> {
         Campaign::parse(path, &Campaign::source(path, None)?)
     }
@@ -221,7 +221,7 @@ impl Campaign {
         self.distributed.as_ref()?.ready_file.as_deref()
     }
 
-    /// Checks `text`, which is of `path`.
+    /// Parses and checks `text`, the contents of `path`.
     ///
     /// # Errors
     /// As `read`.
@@ -251,7 +251,7 @@ impl Campaign {
     /// A campaign of one cell.
     ///
     /// # Errors
-    /// The cell cannot be.
+    /// The cell is invalid.
     pub fn of_one(
         cell: Cell,
         trials: u32,
@@ -340,7 +340,7 @@ fn scalars(settings: &BTreeMap<String, toml::Value>) -> Result<BTreeMap<String, 
     settings.iter().map(text).collect()
 }
 
-/// A dimension of a matrix with the letters of its values in names.
+/// A dimension of a matrix, with the label that each value adds to cell names.
 struct Dimension {
     varies: bool,
     values: Vec<(String, Change)>,
@@ -478,7 +478,7 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
     Ok(())
 }
 
-/// A sink before each broker cell that a sink can stand beside, unless one with that load is there.
+/// Inserts a sink cell before each broker cell that is comparable with one, unless a sink cell with that load exists.
 fn add_sinks(cells: &mut Vec<Cell>) {
     let mut with = Vec::new();
     for cell in cells.drain(..) {
@@ -488,7 +488,7 @@ fn add_sinks(cells: &mut Vec<Cell>) {
         if cell.system == System::Broker && alone && !cell.shape.storage.is_durable() {
             let name = format!("{}-sink", cell.name);
             let shape = Shape { name: name.clone(), ..cell.shape.clone() };
-            // A sink has no other setting of the broker's.
+            // No other broker setting applies to a sink.
             let spins = cell.broker.iter().filter(|(key, _)| *key == "spin_us");
             let broker = spins.map(|(key, value)| (key.clone(), value.clone())).collect();
             with.push(Cell { name, system: System::Sink, shape, broker, ..cell.clone() });

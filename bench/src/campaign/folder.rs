@@ -1,7 +1,8 @@
-//! The folder of a run. Scope: one run.
-//! Owns: names of files and folders in it, writing them, reading the result again.
-//! Invariants: the preflight is written before any trial, so no result is without one; `result.json` comes last and
-//! whole, so a folder that has it is complete, and one without it says that it is not; a folder that is there is not written into.
+//! The directory of a run. Scope: one run.
+//! Owns: the names of its files and subdirectories, writing them, and reading the result back.
+//! Invariants: the preflight is written before any trial, so every result has one; `result.json` is written last and
+//! atomically, so a directory with it is complete, and a directory without it is marked unfinished; a new run never
+//! writes into an existing directory.
 //! Not here: what is in the report (`report`).
 
 use std::fs;
@@ -19,12 +20,12 @@ const RESULT: &str = "result.json";
 const PREFLIGHT: &str = "preflight.json";
 const REPORT: &str = "report.html";
 const CAMPAIGN: &str = "campaign.toml";
-/// There until the result is: what a run that was ended leaves says so itself.
+/// A marker file that exists until the result is written, so that an interrupted run is recognizable.
 const UNFINISHED: &str = "UNFINISHED.txt";
 const UNFINISHED_TEXT: &[u8] =
     b"This run is still in progress or was interrupted. An interrupted run can be deleted.\n";
 
-/// Why a folder is of no use.
+/// Why a run's directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error("{path}: {error}")]
@@ -39,17 +40,17 @@ pub enum FolderError {
     Histogram { path: PathBuf, error: HistogramError },
 }
 
-/// See the module.
+/// The directory that holds one run's preflight, trials, report and result.
 #[derive(Debug, Clone)]
 pub struct RunFolder {
     path: PathBuf,
 }
 
 impl RunFolder {
-    /// Makes `<parent>/<name>-<time>` with the preflight and the campaign's text in it.
+    /// Creates `<parent>/<name>-<time>` with the preflight and the campaign's text in it.
     ///
     /// # Errors
-    /// It is there already, or cannot be written.
+    /// The directory already exists, or cannot be written.
     pub fn create(
         parent: &Path,
         name: &str,
@@ -83,7 +84,7 @@ impl RunFolder {
         self.path.join(REPORT)
     }
 
-    /// The raw histograms and the seconds of one trial.
+    /// Writes the raw histograms and per-second samples of one trial.
     ///
     /// # Errors
     /// They cannot be written.
@@ -105,7 +106,7 @@ impl RunFolder {
         self.write(&format!("{place}/counters.json"), &json(&intervals))
     }
 
-    /// The report, then the result.
+    /// Writes the report, then the result.
     ///
     /// # Errors
     /// They cannot be written.
@@ -119,7 +120,7 @@ impl RunFolder {
         }
     }
 
-    /// Whole or not at all.
+    /// Writes a file atomically.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), FolderError> {
         let path = self.path.join(name);
         let beside = path.with_extension("tmp");
@@ -127,10 +128,10 @@ impl RunFolder {
         written.map_err(|error| FolderError::Io { path, error })
     }
 
-    /// The folder of an earlier run and its result.
+    /// The directory of an earlier run and its result.
     ///
     /// # Errors
-    /// There is no complete result in it, or one of another version.
+    /// The directory has no complete result, or the result has another version.
     pub fn open(path: &Path) -> Result<(RunFolder, RunResult), FolderError> {
         let file = path.join(RESULT);
         let text =
@@ -146,10 +147,10 @@ impl RunFolder {
         Ok((RunFolder { path: path.to_owned() }, result))
     }
 
-    /// The histograms of a cell, all trials together; without those that have no values.
+    /// A cell's histograms, merged over all trials. Empty histograms are left out.
     ///
     /// # Errors
-    /// A file is not what it should be. One that is not there has no values.
+    /// A histogram file is invalid. A missing file counts as empty.
     pub fn histograms(&self, cell: &str, trials: u32) -> Result<Histograms, FolderError> {
         let mut sum = Histograms::default();
         for trial in 1..=trials {
@@ -178,7 +179,7 @@ fn trial_place(cell: &str, trial: u32) -> String {
     format!("cells/{cell}/trial-{trial}")
 }
 
-/// The values are ours and have text for every key.
+/// Cannot fail: our types have only string keys.
 fn json(value: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec_pretty(value).unwrap_or_default()
 }
@@ -213,7 +214,7 @@ mod tests {
         assert!(matches!(open(), FolderError::Content { .. }));
         fs::write(folder.path().join(RESULT), "{\"version\": 99}").unwrap();
         assert!(matches!(open(), FolderError::Version { found: 99, .. }));
-        // A result without its preflight is none.
+        // A result without a preflight is invalid.
         fs::write(folder.path().join(RESULT), "{\"version\": 1, \"name\": \"x\"}").unwrap();
         assert!(matches!(open(), FolderError::Content { .. }));
     }

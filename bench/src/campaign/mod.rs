@@ -1,9 +1,9 @@
-//! A matrix of runs with everything that makes their figures worth keeping. Scope: one campaign per call.
-//! Owns: the campaign file (`file`), what a cell may be (`cell`), the order of trials (`run`), one trial (`trial`), the
-//! generators on other machines (`crew`), the result (`result`) and its folder (`folder`).
-//! Invariants: trials of different cells alternate, so a machine that drifts drifts for all; each trial has a server and a
-//! data directory of its own; a result is written with its preflight or not at all.
-//! Not here: one load (`load`), pictures (`report`), comparing two runs (`judge`).
+//! A matrix of runs saved with the context needed to trust their figures. Scope: one campaign per call.
+//! Owns: the campaign file (`file`), cell validation (`cell`), the order of trials (`run`), one trial (`trial`), the
+//! generators on other machines (`crew`), the result (`result`) and its directory (`folder`).
+//! Invariants: trials of different cells alternate, so drift in the machine affects all cells alike; each trial has a
+//! server and a data directory of its own; a result is written with its preflight or not at all.
+//! Not here: one load (`load`), charts (`report`), comparing two runs (`judge`).
 
 mod brokers;
 pub mod cell;
@@ -31,7 +31,7 @@ pub use folder::{FolderError, RunFolder};
 pub use result::{CellResult, CountedAt, Ledger, RunResult, Trial};
 pub use run::{Plan, run};
 
-/// Why a campaign came to nothing.
+/// Why a campaign failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CampaignError {
     #[error(transparent)]

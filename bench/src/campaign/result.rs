@@ -1,8 +1,8 @@
-//! What a run showed, as it is written and read again. Scope: plain values.
-//! Owns: the form of `result.json`, what is derived from counts.
+//! The stored result of a run. Scope: plain values.
+//! Owns: the format of `result.json`, the figures derived from counts.
 //! Invariants: a result holds its preflight; throughput says where it was counted; a trial's ledger accounts for every
 //! record that was sent.
-//! Not here: measuring (`trial`), files (`folder`), pictures (`report`).
+//! Not here: measuring (`trial`), files (`folder`), charts (`report`).
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::reference::Reference;
 use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, SizeProbe};
 
-/// The form of `result.json`.
+/// The format version of `result.json`.
 pub const RESULT_VERSION: u32 = 1;
 
 /// A whole run.
@@ -27,7 +27,7 @@ pub struct RunResult {
     pub programs: Vec<Program>,
     pub trials: u32,
     pub client_cpu: usize,
-    /// Generators on other machines; empty when the load was made here.
+    /// Generators on other machines; empty when the load was generated locally.
     pub agents: Vec<AgentFacts>,
     pub cells: Vec<CellResult>,
     #[serde(default)]
@@ -38,11 +38,11 @@ pub struct RunResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub name: String,
-    /// What it says of itself.
+    /// The version that it reports.
     pub version: String,
     pub bytes: u64,
     pub sha256: String,
-    /// Of the folder it lies in, when that is in a repository.
+    /// The commit of its directory, if that is in a repository.
     pub commit: Option<String>,
 }
 
@@ -52,11 +52,11 @@ pub struct AgentFacts {
     pub address: String,
     /// Its clock minus ours, seconds; starts and windows are corrected by it.
     pub clock_offset_s: f64,
-    /// The shortest question and answer that the offset was taken from: it is good to half of that.
+    /// The shortest round trip, from which the offset was taken. The offset is accurate to half of it.
     pub round_trip_s: f64,
     pub host: Host,
     pub noise: CpuNoise,
-    /// Datagrams from there to the driver's machine and back.
+    /// Probes of the path from the agent to the driver's machine and back.
     pub path: Vec<SizeProbe>,
 }
 
@@ -85,7 +85,7 @@ pub struct Trial {
     pub number: u32,
     pub started_unix_s: f64,
     pub counted_at: CountedAt,
-    /// Intervals that the median rate is of.
+    /// The number of intervals behind the median rate.
     pub intervals: usize,
     pub batches_per_s: f64,
     pub messages_per_s: f64,
@@ -93,7 +93,7 @@ pub struct Trial {
     pub mb_per_s: f64,
     /// CPU time of the server.
     pub server: Option<CpuUse>,
-    /// Over what it appended in the same time: CPU seconds for 10^9 bytes of payload, and for 10^6 records.
+    /// The server's CPU seconds per 10^9 payload bytes, and per 10^6 records, appended over the same period.
     pub server_s_per_gb: Option<f64>,
     pub server_s_per_million: Option<f64>,
     pub client_s_per_gb: Option<f64>,
@@ -105,13 +105,13 @@ pub struct Trial {
     pub delivery: LatencySummary,
     pub law: Law,
     pub ledger: Ledger,
-    /// The disk just before, for durable cells.
+    /// The disk's performance just before the trial, for durable cells.
     pub disk: Option<Qualification>,
     pub load_average: f64,
     pub generators: Vec<Outcome>,
 }
 
-/// Little's law: what is in flight is the rate times the time each takes.
+/// Little's law: the number in flight is the rate times the mean latency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Law {
     /// Batches in flight by the law, from the measured rate and the mean service time.
@@ -129,9 +129,9 @@ pub struct Ledger {
     pub refused: u64,
     /// Sent, and neither acknowledged nor refused by the end.
     pub unanswered: u64,
-    /// Appended, as the broker counts; absent when it does not.
+    /// Records appended, by the broker's counters; absent if the server has none.
     pub accepted: Option<u64>,
-    /// Given to event streams, as the broker counts.
+    /// Records written to event streams, by the broker's counters.
     pub broker_delivered: Option<u64>,
     /// Records that all readers together had to see, and what they saw.
     pub expected: u64,
@@ -141,7 +141,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Every record sent is accounted for: appended, or refused, or without an answer; and every reader saw all.
+    /// Whether every sent record was appended, refused or unanswered, and every reader saw all records.
     #[must_use]
     pub fn is_balanced(&self) -> bool {
         let most = self.sent.saturating_sub(self.refused);
@@ -177,7 +177,7 @@ pub struct Outcome {
     pub sent_packets: u64,
     pub lost_packets: u64,
     pub read: Option<ReadReport>,
-    /// CPU time of the server over the generator's own window, where its process is here.
+    /// CPU time of the server over the generator's own window, if the server runs on the generator's machine.
     pub server: Option<CpuUse>,
     /// Batches acknowledged before, during and after the outage of a failover cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,7 +1,7 @@
-//! A campaign from its preflight to its folder. Scope: one campaign per call.
-//! Owns: the order of trials, what is told while they run, the result.
-//! Invariants: every cell has its first trial before any has its second; each round runs the other way around, so no cell
-//! is always after the same one; nothing is measured before the preflight is written.
+//! Runs a campaign, from its preflight to its saved result. Scope: one campaign per call.
+//! Owns: the order of trials, progress output, the result.
+//! Invariants: every cell has its first trial before any has its second; each round reverses the order, so no cell
+//! always follows the same cell; nothing is measured before the preflight is written.
 //! Not here: one trial (`trial`).
 
 use std::collections::BTreeMap;
@@ -24,16 +24,16 @@ use crate::preflight::{Preflight, PreflightPlan};
 use crate::report::{self, counted};
 use crate::target::Ready;
 
-/// Seconds a trial takes beside its windows, for telling how long it will be.
+/// Seconds that a trial takes in addition to its windows, for estimating the duration.
 const TRIAL_OVERHEAD_S: f64 = 2.0;
-/// Programs whose identity is kept.
+/// The binaries whose versions are recorded.
 const PROGRAMS: [&str; 3] = ["felix", "felix-broker", "felix-ctrl"];
 
-/// What is run, and where its folder goes.
+/// What is run, and where its directory goes.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub campaign: Campaign,
-    /// The campaign as text, kept beside the result.
+    /// The campaign as text, saved with the result.
     pub text: String,
     pub out: PathBuf,
     /// This program, to start as a sink.
@@ -63,11 +63,11 @@ pub struct Place<'c> {
     pub crew: Option<Crew>,
 }
 
-/// Runs the campaign. Each trial is told on standard error when it ends.
+/// Runs the campaign. Each trial is reported on standard error when it ends.
 ///
 /// # Errors
-/// The machine is not fit, a server could not be started, or a load could not be run. Everything started is ended; the
-/// folder then holds what was written so far, without a result.
+/// The machine fails the preflight, a server cannot start, or a load cannot run. All started processes are stopped, and
+/// the directory keeps what was written so far, without a result.
 pub fn run(plan: &Plan) -> Result<(RunFolder, RunResult), CampaignError> {
     let campaign = &plan.campaign;
     let trials = campaign.trials as usize * campaign.cells.len();

@@ -1,6 +1,6 @@
 //! The server of one trial. Scope: from its start to its end.
-//! Owns: its process and folder, or the streams made for the trial on a broker that runs already.
-//! Invariants: the folder is new and is removed with everything in it; a started server is ended, whatever happens.
+//! Owns: its process and directory, or the streams created for the trial on a running broker.
+//! Invariants: the directory is new and is removed with everything in it; a started server is always stopped.
 //! Not here: loading it (`trial`).
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::cluster::{self, ClusterError, DevBroker, SinkProcess};
 use crate::scratch::Scratch;
 use crate::target::{self, Ready, Routing};
 
-/// See the module.
+/// The broker or sink that one trial loads, and the streams or caches created on it.
 pub struct Server {
     ready: Ready,
     pub brokers: Brokers,
@@ -25,7 +25,7 @@ pub struct Server {
     held: Held,
 }
 
-/// What ends with the trial.
+/// The resources that are released when the trial ends.
 enum Held {
     Broker(Box<DevBroker>),
     Sink { _sink: Box<SinkProcess> },

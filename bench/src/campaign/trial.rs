@@ -1,7 +1,7 @@
 //! One run of one cell. Scope: from a new server to its figures.
 //! Owns: the order of its steps, and how counts become figures.
-//! Invariants: throughput and CPU cost are over the same looks at the server; with several generators only the time in
-//! which all had their steady window counts; the broker's counts are read until they have come to rest.
+//! Invariants: throughput and CPU cost come from the same samples of the server; with several generators, only the
+//! overlap of their steady windows counts; the broker's counters are polled until they stop changing.
 //! Not here: starting servers (`server`), generating load (`load`, `crew`).
 
 use std::collections::BTreeMap;
@@ -21,16 +21,16 @@ use crate::preflight::{self, Qualification};
 use crate::scrape::Page;
 use crate::watch::{APPENDED, Interval, Steady, Watch, Watched};
 
-/// The broker's totals of tenants follow within about a second; so long they are waited for.
+/// How long to wait for the broker's tenant totals, which lag by about a second.
 const REST_DEADLINE: Duration = Duration::from_secs(5);
 const REST_PAUSE: Duration = Duration::from_millis(100);
-/// Each row of the short look at the disk before a durable trial.
+/// The duration of each row of the short disk check before a durable trial.
 const DISK_ROW: Duration = Duration::from_millis(200);
-/// Looks at the server per window at least, and their distance at most.
+/// The minimum number of server samples per window, and the longest interval between them.
 const LOOKS_MIN: u32 = 5;
 const LOOK_MAX: Duration = Duration::from_secs(1);
 
-/// A trial with what is written beside its figures.
+/// A trial, and the raw data that is saved with it.
 pub struct Measured {
     pub trial: Trial,
     pub histograms: Histograms,
@@ -113,7 +113,7 @@ fn generate(
     })
 }
 
-/// The time in which every generator had its window.
+/// The overlap of all generators' windows.
 fn common_window(outcomes: &[Outcome]) -> Option<(f64, f64)> {
     let begins = outcomes.iter().map(|outcome| outcome.window_unix_s.0).fold(f64::NEG_INFINITY, f64::max);
     let ends = outcomes.iter().map(|outcome| outcome.window_unix_s.1).fold(f64::INFINITY, f64::min);
@@ -156,10 +156,10 @@ struct Counted {
     at: CountedAt,
     intervals: usize,
     batches_per_s: f64,
-    /// Of the generators, over their own windows.
+    /// As counted by the generators, over their own windows.
     answered_per_s: f64,
     server: Option<crate::measure::CpuUse>,
-    /// Batches over which the server's time is.
+    /// The number of batches that the server's CPU time covers.
     server_batches: f64,
     client_s_per_gb: Option<f64>,
     appended_by_core: BTreeMap<u32, f64>,
@@ -173,7 +173,8 @@ impl Counted {
         let whole = steady.whole.as_ref();
         let appended = whole.and_then(|whole| whole.counters.get(APPENDED)).copied();
         let local = outcomes.first().and_then(|outcome| outcome.server.clone());
-        // A server without counters: the generator's batches of its window, and the time of the server in it.
+        // For a server without counters, use the generator's batches and the server's CPU time in the generator's
+        // window.
         let (server, server_batches) = match (whole, appended) {
             (Some(whole), Some(appended)) => (whole.cpu.clone(), appended),
             _ => (local, outcomes.iter().map(|outcome| outcome.batches as f64).sum()),

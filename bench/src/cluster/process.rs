@@ -1,5 +1,5 @@
 //! One child process with its output in a file. Scope: one per child.
-//! Invariants: dropped means ended and waited for; a process is signalled by its id only while it is known to be ours.
+//! Invariants: dropping stops and reaps the process; a pid is signalled only while it is known to be ours.
 //! Not here: what its ready file means (`target`).
 
 use std::fs::{self, File};
@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::ClusterError;
 use crate::target::Ready;
 
-/// Between two looks at a condition.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(5);
 /// How much of a log an error shows.
 const LOG_TAIL_BYTES: usize = 4_096;
 
-/// See the module.
+/// A child process that logs to a file and is stopped when dropped.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -27,10 +27,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command` with its output, both kinds, in the file `log`.
+    /// Starts `command` with its standard output and standard error in the file `log`.
     ///
     /// # Errors
-    /// The file cannot be made or the program not be started.
+    /// The file cannot be created, or the process cannot be started.
     pub fn start(name: &str, mut command: Command, log: &Path) -> Result<Process, ClusterError> {
         let failed = |error| ClusterError::Io { what: name.to_owned(), error };
         let output = File::create(log).map_err(failed)?;
@@ -39,19 +39,19 @@ impl Process {
         Ok(Process { name: name.to_owned(), child, log: log.to_owned(), ended: None })
     }
 
-    /// Waits until `file` is there and whole.
+    /// Waits until `file` exists and is complete.
     ///
     /// # Errors
-    /// The process ended first, or `deadline` passed. What it said is part of the error.
+    /// The process exited first, or `deadline` passed. The error includes its output.
     pub fn wait_ready(&mut self, file: &Path, deadline: Duration) -> Result<Ready, ClusterError> {
         let missing = format!("no usable {}", file.display());
         self.wait_for(&missing, deadline, || Ready::read(file).ok())
     }
 
-    /// Waits until `look` finds something; `missing` says in an error what it did not find.
+    /// Polls until `look` returns a value. `missing` describes that value in the error.
     ///
     /// # Errors
-    /// The process ended first, or `deadline` passed. What it said is part of the error.
+    /// The process exited first, or `deadline` passed. The error includes its output.
     pub fn wait_for<T>(
         &mut self,
         missing: &str,
@@ -76,7 +76,7 @@ impl Process {
         }
     }
 
-    /// Everything it has said so far.
+    /// Its output so far.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
@@ -87,8 +87,8 @@ impl Process {
         self.child.id()
     }
 
-    /// Asks it to end, and kills it when it has not within `deadline`. Its status, or `None` when it was killed by a
-    /// signal. Again: the same answer.
+    /// Stops the process gracefully, or kills it after `deadline`. Returns its exit status, or `None` if a signal
+    /// killed it. Later calls return the same result.
     pub fn end(&mut self, deadline: Duration) -> Option<i32> {
         if let Some(status) = self.ended {
             return status;
@@ -125,7 +125,7 @@ impl Drop for Process {
     }
 }
 
-/// Kills a process that is not our child, if its command line still names `program`: ids are used again.
+/// Kills a process that is not our child, if its command line still names `program`, because pids are reused.
 pub fn end_by_id(pid: u32, program: &str) {
     let command = fs::read(crate::proc::folder(pid).join("cmdline")).unwrap_or_default();
     if String::from_utf8_lossy(&command).contains(program) {
@@ -135,7 +135,7 @@ pub fn end_by_id(pid: u32, program: &str) {
 
 pub(crate) fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // One that has ended meanwhile is fine.
+        // The process may already have exited.
         let _ = kill_process(pid, signal);
     }
 }

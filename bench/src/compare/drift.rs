@@ -1,7 +1,8 @@
-//! Whether a broker stays as it is over many minutes. Scope: one run against a broker of its own.
+//! Checks that a broker's throughput and memory stay stable over many minutes. Scope: one run against a dedicated
+//! broker.
 //! Owns: the windows, the judgement.
-//! Invariants: one load runs through all windows, so nothing is warmed up again; rate and memory are read at the same moments,
-//! at the broker; the first two windows are for filling what a broker keeps, the last is compared with the third.
+//! Invariants: one load runs through all windows, so nothing is warmed up again; rate and memory are read at the same
+//! moments, at the broker; the first two windows fill the broker's retention, and the last is compared with the third.
 //! Not here: the load (`load`), reading the broker (`watch`).
 
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::watch::{APPENDED, Interval, Watch, Watched};
 const STREAM: &str = "drift";
 /// How far the last window may be from the third.
 const WITHIN: f64 = 0.03;
-/// The window that the last one is compared with, from 1, and the fewest windows that have one after it.
+/// The window, counted from 1, that the last window is compared with; and the fewest windows that include a later one.
 const REFERENCE: usize = 3;
 const WINDOWS_MIN: u32 = REFERENCE as u32 + 1;
-/// The load runs so much longer than the windows, before and after them.
+/// How long the load runs before and after the windows.
 const LEAD: Duration = Duration::from_millis(700);
-/// What a durable stream keeps, so that its log uses its blocks again within the first two windows.
+/// The retention of a durable stream, small enough that its log reuses blocks within the first two windows.
 const KEPT_BYTES: u64 = 512 << 20;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -111,7 +112,7 @@ fn judge(windows: &[Window]) -> (f64, f64, bool) {
     (rate, memory, Bound::Within(WITHIN).holds(rate) && Bound::Within(WITHIN).holds(memory))
 }
 
-/// The first `wanted` looks; what comes after them is the end of the load.
+/// The first `wanted` intervals. Later ones cover the end of the load.
 fn windows(intervals: &[Interval], wanted: usize) -> Result<Vec<Window>, Error> {
     if intervals.len() < wanted {
         return Err(Error::Unclean(format!("only {} of {wanted} windows were measured", intervals.len())));

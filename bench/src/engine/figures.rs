@@ -8,27 +8,27 @@ use crate::load::HistoryReport;
 use crate::measure::{GB, LoadReport, median};
 use crate::raw_disk::RawRate;
 
-/// What one trial of an arm showed. What an arm does not have is 0 or absent.
+/// The figures of one trial of an arm. Those that do not apply are 0 or absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Figures {
     pub records_per_s: f64,
     pub batches_per_s: f64,
-    /// Payload, 10^6 bytes a second; of the raw disk, all it wrote.
+    /// Payload in 10^6 bytes a second; for the raw disk, all bytes written.
     pub mb_per_s: f64,
     /// CPU seconds of the server for 10^9 bytes of payload, 10^6 records, 10^9 bytes delivered.
     pub s_per_gb: Option<f64>,
     pub s_per_million: Option<f64>,
     pub s_per_delivered_gb: Option<f64>,
-    /// The server's busiest thread, percent of a CPU, and how long it waited for one that others had.
+    /// The server's busiest thread as a percentage of a CPU, and the share of time it waited for a CPU.
     pub core_busy_percent: f64,
     pub core_waited_percent: f64,
     /// All of the server's threads, percent of a CPU.
     pub server_busy_percent: f64,
     /// The load's CPU time, percent of a CPU.
     pub load_busy_percent: f64,
-    /// Time of the machine's CPUs that its host gave to others during the trial, percent.
+    /// CPU time stolen by the hypervisor during the trial, in percent.
     pub stolen_percent: f64,
-    /// From writing a batch to its answer, microseconds.
+    /// From writing a batch to its ack, in microseconds.
     pub p50_us: f64,
     pub p99_us: f64,
     pub p999_us: f64,

@@ -1,6 +1,6 @@
 //! Starts servers and runs loads against them, each on its own CPU. Scope: one comparison.
 //! Invariants: every server gets an empty directory, which is removed when the server is dropped. Servers do not spin
-//! unless a preset asks for it.
+//! unless a preset enables it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-/// What a ratio, or a figure alone, has to be.
+/// The bound that a ratio or an absolute figure must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bound {
@@ -53,9 +53,9 @@ impl fmt::Display for Bound {
 pub enum Outcome {
     Holds,
     FallsShort,
-    /// The figures do not tell.
+    /// The figures are inconclusive.
     NotJudged,
-    /// The row has an aim and no must.
+    /// The row is informational: it has a goal but no bound.
     Stated,
     /// It is not part of this run, or what it needs is not built.
     NotRun,

@@ -1,4 +1,4 @@
-//! What a row is measured on: one server with one load, or what stands in for a server. Scope: plain values.
+//! One side of a row: a server, or a stand-in for one, with a load. Scope: plain values.
 //! Owns: the arms, and the figures that rows compare.
 //! Invariants: two rows that name the same arm share its trials.
 //! Not here: running one (`trial`).
@@ -11,7 +11,7 @@ use crate::engine::{EchoMode, Figures};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape};
 
-/// A server of the run. Those of our own are started once and idle while others are measured.
+/// A server of the run. Our own servers are started once and idle while others are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     /// Our sink, parked.
@@ -19,7 +19,7 @@ pub enum Server {
     Echo(EchoMode),
     /// The sink on tokio and quinn.
     QuinnSink,
-    /// Our sink, which hands every publish on to every subscription.
+    /// Our sink, which forwards every publish to every subscription.
     Relay,
     /// A broker in memory, parked.
     Memory,
@@ -31,9 +31,9 @@ pub enum Server {
     TwoCores,
     /// A broker with the default `fsync=periodic`.
     Periodic,
-    /// A broker that syncs before it answers, one shard a stream.
+    /// A broker that syncs before it acknowledges, with one shard per stream.
     OnCommit,
-    /// The same with logs so short that 48 of them use their blocks again.
+    /// The same, with retention so short that 48 logs reuse their blocks.
     OnCommitShards,
 }
 
@@ -56,7 +56,7 @@ impl Server {
     }
 }
 
-/// See the module.
+/// One side of a row: a load and what it runs against.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Arm {
     Load {
@@ -67,16 +67,17 @@ pub enum Arm {
     Sdk(Shape),
     /// `felix pub` with a file of lines as long as the shape's records, to the broker in memory.
     Pub(Shape),
-    /// An echo, asked one request at a time.
+    /// An echo, with one request in flight.
     Echo(EchoMode),
-    /// The disk: as many writes as batches are in flight, each as long as a batch in the log, then one sync of them all.
+    /// The raw disk: one write per batch in flight, each the size of a batch in the log, then one sync for all of them.
     Raw(Shape),
-    /// A server of others, started for each trial.
+    /// A third-party server, started for each trial.
     Peer {
         system: System,
         shape: Shape,
     },
-    /// One small record in flight, while a bulk load keeps the broker's core half busy; the same two loads to any server.
+    /// One small record in flight, while a bulk load keeps the broker's core half busy. Every server gets the same two
+    /// loads.
     Beside(Server),
 }
 
@@ -94,7 +95,7 @@ impl fmt::Display for Arm {
     }
 }
 
-/// A shape with what it does not share with the others.
+/// Describes what distinguishes a shape from the others.
 fn words(shape: &Shape) -> String {
     let mut out = format!("{}, {} in flight", shape.name, shape.inflight);
     let mut add = |condition: bool, text: String| {
@@ -134,7 +135,7 @@ pub enum Figure {
 }
 
 impl Figure {
-    /// Of one trial, where the trial has it.
+    /// This figure from one trial, if the trial has it.
     #[must_use]
     pub fn of(self, figures: &Figures) -> Option<f64> {
         let value = match self {
@@ -151,13 +152,13 @@ impl Figure {
         (value.is_finite() && value > 0.0).then_some(value)
     }
 
-    /// More is better, and a load that cannot send more hides it.
+    /// Whether higher is better, so that a saturated load generator caps the figure.
     #[must_use]
     pub fn is_rate(self) -> bool {
         matches!(self, Figure::RecordsPerSecond | Figure::BytesPerSecond)
     }
 
-    /// It is worse when the machine stands still.
+    /// Whether the figure gets worse when the machine is paused.
     #[must_use]
     pub fn is_of_time(self) -> bool {
         self.is_rate()

@@ -1,8 +1,8 @@
-//! The table of what the data path must reach, measured in one run and judged. Scope: one run of the table.
+//! Measures the data path against its table of performance targets. Scope: one run of the table.
 //! Owns: the rows (`rows`), what they are measured on (`arm`), the servers of the run (`servers`), the order of trials
 //! (`run`), the judgement (`verdict`), how it is shown (`report`).
-//! Invariants: a row is a ratio of two arms measured in the same rounds; every row of the table is in the result, with its
-//! figure or with the reason why there is none; a run ends within its time.
+//! Invariants: a row is a ratio of two arms measured in the same rounds; every row of the table is in the result, with
+//! its figure or with the reason why there is none; a run ends within its time limit.
 //! Not here: one load (`load`), the drift over minutes (`compare::drift`).
 
 mod arm;

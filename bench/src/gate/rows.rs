@@ -1,4 +1,4 @@
-//! The table: what the data path must reach, as data. Scope: plain values.
+//! The table of the data path's performance targets. Scope: plain values.
 //! Owns: every row with its bounds and the two arms it is the ratio of.
 //! Invariants: names are unique; shapes of both arms of a row have the same depth and ack traffic.
 //! Not here: measuring (`run`), judging (`verdict`).
@@ -13,19 +13,19 @@ use crate::engine::{Bound, EchoMode};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 
-/// A full run's. It takes at least six rounds.
+/// The confidence level of a full run, which needs at least six rounds.
 pub(super) const CONFIDENCE: f64 = 0.95;
 /// Shards that loads are spread over.
 const SHARDS: u32 = 48;
-/// Publishing streams of the row of keys: nine of ten is a whole number of them.
+/// Publishing streams in the keys row, chosen so that 90% of them is a whole number.
 const KEY_STREAMS: u32 = 50;
 /// Bulk batches per second of the rows with a fixed load: a small part of a core.
 const FIXED_RATE: f64 = 1_500.0;
-/// Bulk batches per second that reach every subscription of the row of readers, all together.
+/// Bulk batches delivered per second in the readers rows, summed over all subscriptions.
 const DELIVERIES_PER_S: f64 = 4_000.0;
 const READERS: u32 = 10;
 const IDLE_CONNECTIONS: u32 = 1_000;
-/// Memory for an idle connection that is aimed at, bytes.
+/// The target memory per idle connection, in bytes.
 const IDLE_BYTES: f64 = 65_536.0;
 
 /// A row that is measured.
@@ -36,7 +36,7 @@ pub struct Row {
     pub about: &'static str,
     pub asked: Asked,
     pub of: Arm,
-    /// Absent: the figure itself is judged.
+    /// The baseline arm. Without one, the figure itself is judged.
     pub against: Option<Arm>,
     /// The same shape in memory. With it, the row also passes on a saturated core that is cheap enough.
     pub in_memory: Option<Arm>,
@@ -173,7 +173,7 @@ fn memory() -> Vec<Row> {
     ]
 }
 
-/// The same shapes over 16 and 64 connections: each of them has the depth.
+/// The same shapes over 16 and 64 connections, each with the full depth.
 fn memory_over_many(names: [[&'static str; 6]; 2]) -> Vec<Row> {
     let rows = names.into_iter().zip([16, 64]).flat_map(|(names, connections)| {
         let shape = |shape| over(connections, shape);
@@ -383,8 +383,8 @@ fn shards() -> Vec<Row> {
     ]
 }
 
-/// Ten connections with ever more subscriptions, the same bytes delivered a second. Raw send on the driver is a server that
-/// takes the same publishes and hands them on, and does nothing else.
+/// Ten connections with increasing numbers of subscriptions, at a constant delivered rate. The baseline is a relay on
+/// the same driver, which only forwards the publishes.
 fn readers() -> Vec<Row> {
     let arm = |server, subscriptions: u32| {
         let rate = Some(DELIVERIES_PER_S / f64::from(READERS * subscriptions));
@@ -451,7 +451,7 @@ fn idle() -> Vec<Row> {
     vec![cost, memory.aim(Bound::AtMost(IDLE_BYTES))]
 }
 
-/// The sink answers as an echo does and, unlike an echo, takes the bulk load as it is.
+/// The baseline is the sink: it responds like an echo, but also accepts the bulk load unchanged.
 fn beside() -> Row {
     let arm = Arm::Beside;
     Row::new(
@@ -492,7 +492,7 @@ mod tests {
         }
     }
 
-    /// The campaign of this machine has every load of the table, and ends within half an hour.
+    /// The bundled campaign covers every load in the table, and ends within half an hour.
     #[test]
     fn the_campaign_reruns_every_load_of_the_table() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("campaigns/this-machine.toml");
@@ -513,7 +513,7 @@ mod tests {
             }
         }
         let trials = f64::from(campaign.trials) * campaign.cells.len() as f64;
-        // Starting a server and looking at the disk.
+        // Allow time for starting a server and checking the disk.
         let seconds = campaign.load_seconds() + 2.5 * trials;
         assert!(seconds < 1_800.0, "{seconds:.0} s for {} cells", campaign.cells.len());
     }

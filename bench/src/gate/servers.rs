@@ -1,7 +1,7 @@
 //! The servers of a run. Scope: one run.
-//! Owns: their processes and folders; they end with this value.
-//! Invariants: a server is started when it is first asked for and then kept, so a round does not measure its start; the logs
-//! of durable streams use their blocks again before anything is measured.
+//! Owns: their processes and directories; dropping this value removes them.
+//! Invariants: a server starts on first use and is then kept, so that no round measures its startup; the logs of
+//! durable streams reuse their blocks before anything is measured.
 //! Not here: what is sent to them (`trial`).
 
 use std::path::Path;
@@ -17,11 +17,11 @@ use crate::scratch::Scratch;
 use crate::shape::{Shape, Storage};
 use crate::target::Ready;
 
-/// A log keeps two of its shortest segments at least.
+/// A log keeps at least two of its smallest segments.
 const KEPT_BYTES_MIN: u64 = 32 << 20;
-/// A shard of 48 keeps this part of what a log alone keeps.
+/// Each of 48 shards keeps this fraction of a single log's retention.
 const KEPT_PART: u64 = 16;
-/// Connections of one address where idle ones are measured.
+/// The per-address connection limit for measuring idle connections.
 const ONE_ADDRESS_CONNECTIONS: u32 = 4_096;
 
 enum Held {
@@ -38,7 +38,7 @@ impl Held {
     }
 }
 
-/// See the module.
+/// The servers that a gate run has started.
 pub struct Servers<'g> {
     gate: &'g Gate,
     held: Vec<(Server, Held)>,
@@ -80,7 +80,7 @@ impl<'g> Servers<'g> {
         self.broker(server).map(DevBroker::ready_file)
     }
 
-    /// Ends a server; the next one asked for is another process.
+    /// Stops a server. Its next use starts a new process.
     pub fn end(&mut self, server: Server) {
         if let Some(broker) = self.broker(server) {
             match PeakMemory::read(

@@ -24,7 +24,7 @@ use crate::target::Target;
 const STREAM: &str = "gate-1";
 /// The stream of the background load in `beside`: another shard of the same core.
 const BESIDE: &str = "gate-beside";
-/// How long a load beside another one runs before and after it.
+/// How long a background load runs before and after the measured load.
 const BESIDE_LEAD: Duration = Duration::from_millis(400);
 /// Larger than a CPU's own caches.
 const PUB_FILE_BYTES: usize = 32 << 20;
@@ -118,7 +118,7 @@ fn felix_pub(gate: &Gate, servers: &mut Servers<'_>, shape: &Shape) -> Result<Fi
     })
 }
 
-/// One in flight while a bulk load keeps half of the broker's core busy.
+/// One request in flight, while a bulk load keeps the broker's core half busy.
 fn beside(gate: &Gate, servers: &mut Servers<'_>, server: Server) -> Result<Figures, Error> {
     let (rate, probe) = (Some(half_rate(gate, servers)?), gate.timed(&small(1)));
     let all = probe.warmup() + probe.duration() + 2 * BESIDE_LEAD;

@@ -1,4 +1,4 @@
-//! Whether a row holds. Scope: plain values; no clock, no process.
+//! Decides whether a row passes. Scope: plain values; no clock, no process.
 //! Owns: the judgement.
 //! Invariants: a row passes or fails only when the confidence interval of its median ratio is wholly on one side of its
 //! bound. A row that measured the load generator or the hypervisor is inconclusive. An unclean run fails.
@@ -10,25 +10,25 @@ use super::arm::{Arm, Figure};
 use crate::engine::{Bound, Error, Figures, Outcome};
 use crate::measure::{Spread, median, median_interval};
 
-/// A core that is busier is the limit, percent.
+/// A core that is busier than this, in percent, is saturated.
 pub const BUSY_PERCENT: f64 = 95.0;
 
 /// A saturated core passes instead of a rate if its CPU per byte is at most this multiple of the in-memory cost.
 pub const BUSY_COST_RATIO: f64 = 1.4;
 
-/// When the host takes so much more of the machine's CPUs from one side than from the other, rates and latencies are the
-/// host's, percent.
+/// If the hypervisor steals this many percent more CPU from one side than from the other, rates and latencies measure
+/// the host instead.
 const STOLEN_PERCENT: f64 = 3.0;
 
-/// What a row asks for.
+/// The criteria of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Asked {
     pub figure: Figure,
-    /// What is judged is how much more the arm has than what it is compared with, not how many times as much.
+    /// Judge the difference between the arm and its baseline instead of their ratio.
     pub difference: bool,
     pub must: Option<Bound>,
     pub aim: Option<Bound>,
-    /// Of the interval for the median, such as 0.95.
+    /// The confidence level of the median's interval, such as 0.95.
     pub confidence: f64,
 }
 
@@ -53,11 +53,11 @@ pub struct Judged {
     /// Half of the range of the rounds over their median, percent.
     pub spread_percent: Option<f64>,
     pub aim_reached: Option<bool>,
-    /// Medians of the busiest thread of the arm and of what it is compared with, percent.
+    /// The median CPU use of the busiest thread, for the arm and its baseline, in percent.
     pub core_busy_percent: (f64, Option<f64>),
     /// Median CPU per byte relative to the same shape in memory.
     pub cpu_ratio: Option<f64>,
-    /// In words, where the outcome does not say all.
+    /// An explanation, if the outcome alone is not enough.
     pub why: Option<String>,
 }
 
@@ -148,7 +148,8 @@ fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option
     if let Some(why) = taken_by_host(asked, rounds, holds) {
         return not_judged(why);
     }
-    // A rate that the load bounds is not the server's: such a reference flatters, such an arm is belittled.
+    // A rate limited by the load generator is not the server's: it flatters the arm if it is the baseline's, and
+    // understates the arm if it is the arm's own.
     let bounded = if holds {
         load_bound(rounds.iter().filter_map(|Round { against, .. }| against.as_ref()))
     } else {
@@ -195,14 +196,14 @@ fn alternative(asked: &Asked, rounds: &[Round]) -> Option<bool> {
     Bound::AtMost(BUSY_COST_RATIO).decide(median_interval(&ratios, asked.confidence)?)
 }
 
-/// How busy the servers' core was when it was the load's CPU that was full.
+/// How busy the server's core was, if the load generator's CPU was saturated.
 fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<f64> {
     let load = medians(figures.clone().map(|figures| figures.load_busy_percent))?;
     let core = medians(figures.map(|figures| figures.core_busy_percent))?;
     (load > BUSY_PERCENT && core < BUSY_PERCENT).then_some(core)
 }
 
-/// The host took CPUs from the side that looks worse, and not from the other.
+/// Explains the result if the hypervisor stole CPU from the worse side but not from the other.
 fn taken_by_host(asked: &Asked, rounds: &[Round], holds: bool) -> Option<String> {
     let of = medians(rounds.iter().map(|Round { of, .. }| of.stolen_percent))?;
     let against =
@@ -317,14 +318,14 @@ mod tests {
     fn a_rate_that_the_load_bounds_flatters_nobody() {
         let rounds = |of: Figures, against: Figures| vec![pair(of, against); 6];
         let must = rates(Bound::AtLeast(0.85));
-        // The sink could take more: that the broker keeps up with it says nothing.
+        // The sink was not saturated, so matching it proves nothing.
         let judged = judge(&must, &rounds(rate(90.0, 98.0, 80.0), rate(100.0, 70.0, 99.0)), None);
         assert_eq!(judged.outcome, Outcome::NotJudged);
         assert!(judged.why.unwrap().contains("core not busy enough"));
-        // It falls short even so.
+        // The broker fails even against an unsaturated sink.
         let judged = judge(&must, &rounds(rate(80.0, 98.0, 80.0), rate(100.0, 70.0, 99.0)), None);
         assert_eq!(judged.outcome, Outcome::FallsShort);
-        // The broker could take more.
+        // The broker was not saturated.
         let judged = judge(&must, &rounds(rate(80.0, 70.0, 99.0), rate(100.0, 98.0, 80.0)), None);
         assert_eq!(judged.outcome, Outcome::NotJudged);
         let judged = judge(&must, &rounds(rate(90.0, 98.0, 99.0), rate(100.0, 98.0, 99.0)), None);

@@ -1,6 +1,6 @@
-//! What a run has to know of the server before it begins: how wide the stream is and which core has which shard.
+//! Queries the server before a run for the stream's shard count and each shard's core.
 //! Scope: one short connection before a run. Owns: nothing afterwards.
-//! Invariants: a server that does not announce the questions is not asked them; every wait has a deadline.
+//! Invariants: a request is sent only if the server announces support for it; every wait has a deadline.
 //! Not here: publishing (`lane`), reading (`reader`).
 
 use std::net::SocketAddr;
@@ -18,19 +18,19 @@ use crate::target::{Route, Routing, Target};
 
 /// For each response.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// A stream that was just made is not served at once: it is asked for again and again for this long.
+/// How long to retry while the stream is unknown, since a new stream is not served at once.
 const UNKNOWN_PATIENCE: Duration = Duration::from_secs(5);
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(50);
-/// Keys tried per shard of the stream before its key is given up; the hash spreads, so a few suffice.
+/// Keys tried per shard when searching for a key that routes to a given shard. The hash is uniform, so a few suffice.
 const KEY_TRIES: u64 = 1_000;
 
-/// What the server said about a stream.
+/// A stream's shards and their placement, as the server reported them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// Width of the stream; 1 where it cannot be asked.
+    /// The stream's shard count; 1 if the server cannot report it.
     pub width: u32,
     pub mapping: KeyMapping,
-    /// By shard, where the server tells.
+    /// The core of each shard, if the server reports it.
     pub cores: Vec<Option<u16>>,
     /// The node id of each shard's leader.
     pub leaders: Vec<Option<String>>,
@@ -68,7 +68,8 @@ impl Layout {
         Some(routing.brokers[(leader + step) % count].1)
     }
 
-    /// A key whose records go to `shard`, below the width. None is needed when there is one shard only.
+    /// A key that routes to `shard`, which must be below the shard count. `None` for a single shard, which needs no
+    /// key.
     #[must_use]
     pub fn key_for(&self, shard: u32) -> Option<Vec<u8>> {
         if self.width <= 1 {
@@ -80,10 +81,11 @@ impl Layout {
     }
 }
 
-/// Asks the server. In a cluster, waits until every broker knows the stream and takes each core from the shard's leader.
+/// Queries the server. In a cluster, waits until every broker knows the stream and takes each core from the shard's
+/// leader.
 ///
 /// # Errors
-/// It cannot be reached, refuses the token, or does not know the stream.
+/// The server is unreachable, rejects the token, or does not know the stream.
 pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
     let mut layout = layout_at(endpoint, target, target.address)?;
     for (id, address) in &target.routing.brokers {
@@ -157,7 +159,7 @@ fn request_layout(
     })
 }
 
-/// The error for an answer that is none.
+/// The error for an unexpected response.
 pub fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
     match message {
         Message::Error(error) => LoadError::Refused { what, message: error.message.to_string() },

@@ -1,6 +1,6 @@
-//! Publish frames made once and sent many times. Scope: one per publishing stream.
+//! Publish frames built once and sent many times. Scope: one per publishing stream.
 //! Owns: the bytes in front of the records, the records themselves, the stamps that readers check.
-//! Invariants: without stamps every batch shares one run of records, so a batch costs the generator its head alone.
+//! Invariants: without stamps every batch shares one run of records, so a batch costs the generator only its header.
 //! Not here: when a batch is sent (`lane`).
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,9 +11,9 @@ use felix_wire::id::RequestId;
 
 /// Stream number, record number, the moment the batch was due.
 pub const STAMP_BYTES: usize = 4 + 8 + 8;
-/// Runs up to this size are copied behind their head: one piece is cheaper to send than two.
+/// Runs up to this size are copied after their header, because one chunk is cheaper to send than two.
 const JOIN_BYTES: usize = 1_024;
-/// Heads are cut from blocks of this size.
+/// Headers are allocated from blocks of this size.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// What readers find at the front of each record.
@@ -69,7 +69,7 @@ pub struct FrameSpec<'a> {
 #[derive(Debug)]
 pub struct Frames {
     head: Bytes,
-    /// The same with room for a request id, for the last batch of a stream whose publishes are not answered.
+    /// The header with room for a request id, for the last batch of an unacked stream.
     acked_head: Bytes,
     run: Bytes,
     stride: usize,
@@ -115,7 +115,7 @@ impl Frames {
         })
     }
 
-    /// One batch: the frame in one or two pieces. `request` is its id when it is to be answered, `first` the number of
+    /// One batch, as a frame in one or two chunks. `request` is its id if it needs an ack, and `first` is the number of
     /// its first record.
     pub fn batch(&mut self, request: Option<RequestId>, first: u64, due: Tick) -> [Bytes; 2] {
         let template = if request.is_some() { &self.acked_head } else { &self.head };
@@ -126,7 +126,7 @@ impl Frames {
         }
         self.block.extend_from_slice(template);
         if let Some(RequestId(id)) = request {
-            // The id is the first thing of an acked publish (client-protocol 10.2).
+            // An acked publish's payload starts with the request id.
             self.block[HEADER_LEN..HEADER_LEN + 8].copy_from_slice(&id.to_be_bytes());
         }
         if !joined {

@@ -1,9 +1,10 @@
-//! Reading what a durable shard holds, from its oldest record on, as fast as it comes. Scope: one subscriber on its own
-//! connection, one thread.
+//! Replays a durable shard from its oldest record as fast as possible. Scope: one subscriber on its own connection, one
+//! thread.
 //! Owns: the connection, the next offset expected.
-//! Invariants: only records that were there when the subscription began count as history; at their end it begins again on
-//! a new connection; every offset is delivered, told as skipped, or counted as missing; every wait has a deadline.
-//! Not here: records that are published meanwhile (`reader`), checking what is in a record.
+//! Invariants: only records that existed when the subscription began count as history; after the last one, replay
+//! restarts on a new connection; every offset is delivered, reported as skipped, or counted as missing; every wait has
+//! a deadline.
+//! Not here: records that are published meanwhile (`reader`), checking record contents.
 
 use std::time::Duration;
 
@@ -26,38 +27,38 @@ use crate::target::Target;
 
 /// From a connection's start to its first event.
 const START_DEADLINE: Duration = Duration::from_secs(30);
-/// A history that stops coming for this long has ended too early.
+/// A replay that is silent for this long has ended prematurely.
 const SILENCE_DEADLINE: Duration = Duration::from_secs(15);
 /// Bytes of events taken at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// What is read.
+/// The parameters of a replay.
 #[derive(Debug, Clone)]
 pub struct HistoryPlan {
     pub target: Target,
     pub shard: u32,
     /// From the first event to the first that is counted.
     pub warmup: Duration,
-    /// How long is counted.
+    /// The length of the measured window.
     pub duration: Duration,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
     pub mtu: u16,
 }
 
-/// What a reader of history saw.
+/// The result of a replay.
 #[derive(Debug, Clone)]
 pub struct HistoryReport {
     /// Length of the steady window, seconds.
     pub seconds: f64,
     /// Payload bytes that arrived in it.
     pub payload_bytes: u64,
-    /// Offsets of the history when it was last begun.
+    /// The number of offsets in the history when the last pass began.
     pub records: u64,
     /// Times the whole history was read, in the whole run.
     pub laps: u64,
-    /// Offsets that never came and were not told as skipped, in the whole run.
+    /// Offsets that never came and were not reported as skipped, in the whole run.
     pub missing_records: u64,
-    /// Time of the server in the window.
+    /// The server's CPU time in the window.
     pub server: Option<CpuUse>,
 }
 
@@ -93,27 +94,27 @@ pub fn read_history(plan: &HistoryPlan) -> Result<HistoryReport, LoadError> {
     history.run()
 }
 
-/// One reading of the history.
+/// One pass over the history.
 struct Lap {
     key: ConnKey,
     asking: Option<StreamId>,
     answers: FrameReader,
-    /// Set once it is open; read once the server has said where the history ends.
+    /// Set once the event stream is open. It is read only after the server has reported where the history ends.
     events_on: Option<StreamId>,
     events: FrameReader,
     progress: Progress,
     deadline: Tick,
 }
 
-/// How far a reading is.
+/// The progress of a pass.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     next: Offset,
-    /// One past the last offset of the history; none until the server has said it.
+    /// One past the last offset of the history; `None` until the server has reported it.
     until: Option<Offset>,
 }
 
-/// See the module.
+/// The state of a replay, across all its passes.
 struct History<'p> {
     plan: &'p HistoryPlan,
     endpoint: Endpoint,
@@ -263,7 +264,7 @@ impl History<'_> {
     }
 }
 
-/// What one frame brought.
+/// The counts from one frame.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Came {
     payload_bytes: u64,
@@ -289,7 +290,7 @@ impl Progress {
         self.until.is_some_and(|until| self.next >= until)
     }
 
-    /// Offsets between the beginning and the end of what is to be read.
+    /// Returns the number of offsets to replay.
     fn subscribed(&mut self, answer: &Subscribed) -> Result<u64, LoadError> {
         let (Some(start), Some(end)) = (answer.start_offset, answer.live_offset) else {
             return Err(LoadError::Protocol("no offsets: the stream is not durable".to_owned()));
@@ -337,7 +338,7 @@ mod tests {
 
     use super::*;
 
-    /// A reading that was told where its history begins and ends.
+    /// The progress of a pass that has learned where its history begins and ends.
     fn told(start: u64, end: u64) -> Result<Progress, LoadError> {
         let mut progress = Progress { next: Offset(0), until: None };
         let answer = Subscribed {

@@ -1,6 +1,6 @@
-//! A connection that authenticates and then says nothing. Scope: one per connection.
+//! A connection that authenticates and then stays idle. Scope: one per connection.
 //! Owns: its one stream.
-//! Invariants: it is there once the server has taken its token; what a run publishes never goes over it.
+//! Invariants: it is ready once the server has accepted its token; it never carries publishes.
 //! Not here: when it is opened (`run`).
 
 use bytes::Bytes;
@@ -12,15 +12,15 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use super::LoadError;
 use super::ask::unexpected;
 
-/// Answers are small frames.
+/// Responses are small frames.
 const READ_BYTES: usize = 4 << 10;
 
-/// See the module.
+/// One idle connection.
 #[derive(Debug)]
 pub struct Idle {
     key: ConnKey,
     stream: Option<StreamId>,
-    /// Until the answer to the token is read.
+    /// Present until the response to `auth` has been read.
     answer: Option<Box<FrameReader>>,
 }
 
@@ -43,7 +43,7 @@ impl Idle {
         self.answer = Some(Box::new(FrameReader::new(FRAME_PAYLOAD_MAX)));
     }
 
-    /// Reads what the server says. True when this is what makes it ready.
+    /// Reads from the server. Returns true if the connection has just become ready.
     ///
     /// # Errors
     /// The token was refused, or the stream ended.

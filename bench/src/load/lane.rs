@@ -1,7 +1,7 @@
 //! One publishing stream. Scope: one per stream, in the generator's thread.
-//! Owns: the batch that is being written, the batches that wait for an answer, the batches that are due and not begun.
-//! Invariants: at most `inflight` batches are unanswered; a batch that is due is sent with the moment it was due, however
-//! late; each answer belongs to a batch that waits for it, or the run fails.
+//! Owns: the batch being written, the batches awaiting an ack, and the batches that are due but not started.
+//! Invariants: at most `inflight` batches are unacknowledged; a batch keeps the time it was due, however late it is
+//! sent; an ack for no pending batch fails the run.
 //! Not here: when a batch is due (`pace`), what is done with the counts (`run`).
 
 use std::collections::VecDeque;
@@ -20,23 +20,24 @@ use super::ask::unexpected;
 use super::frames::Frames;
 use super::window::Window;
 
-/// Bytes of answers taken at once.
+/// Bytes of acks read at once.
 const READ_BYTES: usize = 64 << 10;
-/// Bytes written in one pump before the socket is looked at again.
+/// Bytes written in one pump before the socket is polled again.
 const PUMP_BYTES: usize = 256 << 10;
-/// Batches that may be due and not begun: an open loop that is this far behind its schedule has shown what it can.
+/// The limit on batches that are due but not started. An open loop this far behind schedule has already shown its
+/// maximum.
 const DUE_MAX: usize = 1 << 20;
 
-/// How far the stream is.
+/// The state of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Authenticating,
     Publishing,
-    /// Nothing new is begun; a stream without answers still sends one batch that is answered.
+    /// No new batches start, except that an unacked stream sends one final acked batch.
     Stopping,
 }
 
-/// A batch without its answer.
+/// A batch awaiting its ack.
 #[derive(Debug, Clone, Copy)]
 struct Unanswered {
     request: RequestId,
@@ -49,34 +50,34 @@ struct Unanswered {
 pub struct LaneCounts {
     pub sent: u64,
     pub refused: u64,
-    /// Batches that were due when there was no room to remember them.
+    /// Batches that were dropped because the queue of due batches was full.
     pub forgotten: u64,
 }
 
-/// What a pump came to.
+/// The result of a pump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pumped {
-    /// Nothing more until an answer, a `Writable` or the next due batch.
+    /// Nothing more until an ack, a `Writable` or the next due batch.
     Idle,
     /// There is more to write at once.
     Again,
 }
 
-/// What a lane is made of.
+/// The parameters of a lane.
 #[derive(Debug)]
 pub struct LaneSpec {
     pub key: ConnKey,
     pub frames: Frames,
     pub acked: bool,
     pub inflight: usize,
-    /// Batches come from a schedule, not one after the other.
+    /// Open loop: batches follow a schedule instead of each other.
     pub scheduled: bool,
     /// Payload bytes of a batch and records in it.
     pub batch_bytes: u64,
     pub batch_records: u64,
 }
 
-/// See the module.
+/// One publishing stream and its batches in flight.
 #[derive(Debug)]
 pub struct Lane {
     spec: LaneSpec,
@@ -87,7 +88,7 @@ pub struct Lane {
     unanswered: VecDeque<Unanswered>,
     due: VecDeque<Tick>,
     requests: u64,
-    /// The last batch of a stream without answers was sent.
+    /// An unacked stream has sent its final batch.
     closed_off: bool,
     pub counts: LaneCounts,
 }
@@ -109,7 +110,7 @@ impl Lane {
         }
     }
 
-    /// The stream is open: authenticates on it.
+    /// Authenticates on the newly opened stream.
     pub fn opened(&mut self, stream: StreamId, auth: Bytes, quic: &mut Quic) {
         self.stream = Some(stream);
         self.writing = [auth, Bytes::new()];
@@ -142,7 +143,7 @@ impl Lane {
         self.is_written() && self.unanswered.is_empty() && (self.spec.acked || self.closed_off)
     }
 
-    /// Batches that wait for an answer.
+    /// Batches that wait for an ack.
     #[must_use]
     pub fn unanswered(&self) -> u64 {
         self.unanswered.len() as u64
@@ -154,10 +155,10 @@ impl Lane {
         (self.counts.sent - self.counts.refused) * self.spec.batch_records
     }
 
-    /// Reads answers. True when the stream may write again or has just authenticated.
+    /// Reads acks. True when the stream may write again or has just authenticated.
     ///
     /// # Errors
-    /// The stream ended, or what came is no answer to anything.
+    /// The stream ended, or a response matches no pending batch.
     pub fn read(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<bool, LoadError> {
         let Some(stream) = self.stream else { return Ok(false) };
         let mut progress = false;
@@ -174,10 +175,10 @@ impl Lane {
         }
     }
 
-    /// Begins and writes what may be begun and written.
+    /// Starts and writes as many batches as allowed.
     ///
     /// # Errors
-    /// The server does not want the stream any more.
+    /// The server has stopped the stream.
     pub fn pump(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<Pumped, LoadError> {
         let mut written = 0;
         loop {
@@ -198,7 +199,7 @@ impl Lane {
         }
     }
 
-    /// When the next batch was due, and whether it is to be answered.
+    /// When the next batch was due, and whether it needs an ack.
     fn next_batch(&mut self, now: Tick) -> Option<(Tick, bool)> {
         if self.unanswered.len() >= self.spec.inflight {
             return None;
@@ -228,7 +229,7 @@ impl Lane {
         }
     }
 
-    /// A batch was given to the transport whole. Without answers, this is all that is known of it.
+    /// Records that the transport has accepted a whole batch. Without acks, nothing more is known about it.
     fn finish_batch(&mut self, window: &mut Window) {
         if !self.spec.acked && window.is_open() {
             window.batches += 1;

@@ -1,6 +1,6 @@
-//! The load generator: one thread that publishes, and reads back when asked to, through the client protocol.
+//! The load generator: one thread that publishes, and optionally subscribes, through the client protocol.
 //! Scope: one run. Owns: what a run is given (`LoadPlan`) and why it can fail (`LoadError`).
-//! Invariants: a run ends: every wait in it has a deadline; what it counts as answered was answered.
+//! Invariants: every wait has a deadline, so a run always ends; a batch counts as acknowledged only if it was.
 //! Not here: starting the server (`cluster`, `sink`), results (`measure`).
 
 mod ask;
@@ -51,13 +51,13 @@ const CLIENT_FEATURES: Features = Features::ERROR_CODES
 /// One run.
 #[derive(Debug, Clone)]
 pub struct LoadPlan {
-    /// What the result calls the target.
+    /// The target's name in the result.
     pub name: String,
     pub target: Target,
     pub shape: Shape,
 }
 
-/// Why a run came to nothing.
+/// Why a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error(transparent)]
@@ -79,7 +79,7 @@ pub enum LoadError {
         "every shard that the server told the core of is on one core, so no connection lands on a wrong one"
     )]
     OneCore,
-    /// Generators that start together must all be ready before.
+    /// This generator was not ready by the common start time.
     #[error("not every connection was ready when the run was to begin")]
     Late,
     #[error("{what} took longer than {waited_s} s")]
@@ -101,14 +101,14 @@ impl LoadError {
 /// Runs the plan on the calling thread, which should stay on a CPU of its own.
 ///
 /// # Errors
-/// The run could not be begun, or the server broke the protocol or went away. Refused or unanswered publishes and lost
-/// records are no errors: the report counts them.
+/// The run could not start, or the server broke the protocol or went away. Refused or unanswered publishes and lost
+/// records are not errors: the report counts them.
 pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     plan.shape.check()?;
     run::Run::begin(plan, None)?.finish()
 }
 
-/// The same, with publishing begun at `start` by this machine's clock.
+/// The same, but publishing starts at `start` by this machine's clock.
 ///
 /// # Errors
 /// As `run`; `Late` when the connections were not ready by then.

@@ -1,13 +1,13 @@
 //! The schedule of an open loop. Scope: one per run.
-//! Invariants: batch `k` is due at `start + k / rate` whatever the server does, so a late answer delays no later batch
-//! and its wait is counted.
+//! Invariants: batch `k` is due at `start + k / rate` whatever the server does, so a late ack delays no later batch and
+//! its wait is counted.
 //! Not here: which stream takes the batch (`run`).
 
 use std::time::Duration;
 
 use felix_runtime::Tick;
 
-/// Moments at a fixed distance.
+/// Evenly spaced due times.
 #[derive(Debug, Clone, Copy)]
 pub struct Schedule {
     start: Tick,

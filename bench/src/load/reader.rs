@@ -1,4 +1,5 @@
-//! One reader: a connection that subscribes to every shard of the run and checks what comes. Scope: one per connection.
+//! One reader: a connection that subscribes to every shard of the run and checks what it receives. Scope: one per
+//! connection.
 //! Owns: the subscribing streams, the event streams, the next record that each of them expects of each publishing stream.
 //! Invariants: every record of the run is counted as delivered, missing or repeated; shards are subscribed to one after
 //! the other, so a connection that has not authenticated holds one stream.
@@ -34,16 +35,16 @@ pub struct ReaderCounts {
     pub ended: u64,
 }
 
-/// See the module.
+/// One subscriber connection, which checks the sequence of the records it receives.
 #[derive(Debug)]
 pub struct Reader {
     pub key: ConnKey,
     shards: u32,
-    /// Subscriptions to have, the same number to each shard.
+    /// The number of subscriptions to open, evenly divided among the shards.
     wanted: u32,
-    /// Those that are there; below `wanted` while the run is being set up.
+    /// Subscriptions established so far; below `wanted` during setup.
     subscribed: u32,
-    /// The stream that asks for the next one.
+    /// The stream that carries the pending subscribe request.
     asking: Option<(StreamId, FrameReader)>,
     events: HashMap<StreamId, Events, foldhash::fast::RandomState>,
     lanes: usize,
@@ -51,7 +52,7 @@ pub struct Reader {
     pub counts: ReaderCounts,
 }
 
-/// What comes of one subscription.
+/// The event stream of one subscription.
 #[derive(Debug)]
 struct Events {
     frames: FrameReader,
@@ -81,13 +82,14 @@ impl Reader {
         self.subscribed == self.wanted
     }
 
-    /// Records that were delivered or passed over.
+    /// Records that were delivered or skipped.
     #[must_use]
     pub fn accounted(&self) -> u64 {
         self.counts.delivered + self.counts.missing
     }
 
-    /// Opens a stream for the next shard if one is due and allowed; again when more streams are allowed.
+    /// Opens a stream for the next subscription, if one is needed and the server allows it. Call it again when more
+    /// streams become available.
     pub fn ask_next(&mut self, quic: &mut Quic, auth: &Bytes) {
         if self.asking.is_some() || self.is_subscribed() {
             return;
@@ -102,7 +104,7 @@ impl Reader {
     /// Reads a stream of this connection.
     ///
     /// # Errors
-    /// A subscription was refused, or what came is no event of this run.
+    /// A subscription was refused, or a frame is not an event of this run.
     pub fn read(
         &mut self,
         stream: StreamId,
@@ -114,7 +116,7 @@ impl Reader {
             return self.read_answers(quic, target, auth);
         }
         if stream.dir() == felix_runtime::quic::Dir::Bi {
-            // The answered question's end.
+            // Drain the end of a stream whose subscribe request has been answered.
             while let ReadOutcome::Data(_) = quic.read(self.key, stream, READ_BYTES) {}
             return Ok(());
         }

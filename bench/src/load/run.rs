@@ -1,7 +1,7 @@
 //! A run from the first connection to the report. Scope: one per call of `load::run`, on its thread.
 //! Owns: the endpoint, the publishing streams, the readers, the order of phases.
-//! Invariants: publishing begins when every stream is authenticated and every reader subscribed; it ends with the steady
-//! window; then everything sent has until a deadline to be answered and delivered; what was not is counted.
+//! Invariants: publishing begins when every stream is authenticated and every reader subscribed, and ends with the
+//! steady window; whatever is not acknowledged and delivered by a deadline after that is counted.
 //! Not here: what one stream does (`lane`, `reader`), what is counted when (`window`).
 
 use std::collections::{HashMap, VecDeque};
@@ -34,7 +34,7 @@ pub const READ_PATIENCE: Duration = Duration::from_secs(1);
 
 type Map<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
 
-/// Where a run is.
+/// The phase of a run.
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     SettingUp { until: Tick },
@@ -55,13 +55,13 @@ enum Conn {
     Idle(Idle),
 }
 
-/// Idle connections that are opened at once; each one that is there makes room for the next.
+/// Idle connections that are opened concurrently. Each one that becomes ready makes room for the next.
 const IDLE_AT_ONCE: u32 = 32;
 
-/// See the module.
+/// The state of one load run.
 pub struct Run<'p> {
     plan: &'p LoadPlan,
-    /// Not before this moment; whoever is not ready then fails.
+    /// When to start publishing. The run fails if it is not ready by then.
     start: Option<Tick>,
     endpoint: Endpoint,
     auth: Bytes,
@@ -69,9 +69,10 @@ pub struct Run<'p> {
     lanes: Vec<Lane>,
     lane_of: Map<(ConnKey, StreamId), usize>,
     readers: Vec<Reader>,
-    /// Idle connections that were begun, and those that are there.
+    /// Idle connections started, and those that are ready.
     idle: (u32, u32),
-    /// Of the server's process before the first connection, and when all was ready; only with idle connections.
+    /// The server's resident memory before the first connection and once all are ready. Measured only with idle
+    /// connections.
     memory_bytes: (Option<u64>, Option<u64>),
     /// Lanes with something to write, each once.
     ready: VecDeque<usize>,
@@ -82,8 +83,8 @@ pub struct Run<'p> {
 }
 
 impl<'p> Run<'p> {
-    /// Asks the server what it must know and starts every connection. Publishing begins at `start`, or as soon as
-    /// everything is ready.
+    /// Queries the stream's layout and starts every connection. Publishing begins at `start`, or as soon as everything
+    /// is ready.
     pub fn begin(plan: &'p LoadPlan, start: Option<SystemTime>) -> Result<Run<'p>, LoadError> {
         let LoadPlan { target, shape, .. } = plan;
         let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
@@ -245,7 +246,8 @@ impl<'p> Run<'p> {
         Ok(())
     }
 
-    /// Opens streams as far as the server allows: one until it has authenticated, because strangers get few.
+    /// Opens as many streams as the server allows. Until the connection has authenticated it opens only one, because
+    /// unauthenticated connections get few.
     fn open_lanes(&mut self, key: ConnKey) {
         let Some(Conn::Publisher { unopened, opened, authenticated }) = self.conns.get_mut(&key) else {
             return;
@@ -421,7 +423,8 @@ fn enqueue(ready: &mut VecDeque<usize>, queued: &mut [bool], lane: usize) {
     }
 }
 
-/// With enough connections all streams of one write to one shard, so that it can land on the core of that shard.
+/// With enough connections, all streams of a connection write to one shard, so that the connection can land on that
+/// shard's core.
 pub fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
     let lane = connection * shape.streams + stream;
     if shape.keys == Keys::Hot && !lane.is_multiple_of(10) {
@@ -435,7 +438,7 @@ pub fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
     number % shape.shards
 }
 
-/// The core that a publishing connection is to land on, where the server tells.
+/// The core that a publishing connection should land on, if the server reports cores.
 fn landing(shape: &Shape, layout: &Layout, connection: u32) -> Result<Option<u16>, LoadError> {
     let shard = shard_of(shape, connection, 0);
     match shape.landing {

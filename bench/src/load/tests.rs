@@ -1,4 +1,4 @@
-//! The load generator against a sink in the same process: what one says it sent is what the other says it took.
+//! The load generator against a sink in the same process. Their counts must agree.
 
 use std::path::Path;
 
@@ -60,7 +60,7 @@ fn many_streams_of_many_connections_all_publish() {
     let report = report.unwrap();
     assert!(report.is_clean(), "{report}");
     assert_eq!(sink.answered, report.sent_batches);
-    // The connections of the load and the one that asks before it.
+    // The load's connections, and the one that queries the layout first.
     assert_eq!(sink.connections, 4);
     assert!(report.sent_batches >= 60, "each stream fills its window at once");
 }
@@ -75,7 +75,7 @@ fn an_open_loop_sends_what_its_schedule_says() {
     let report = report.unwrap();
     assert!(report.is_clean(), "{report}");
     assert_eq!(sink.answered, report.sent_batches);
-    // 2 s of 500 a second; the window closes at the first look after its end.
+    // 2 s of 500 a second; the window closes at the first check after its end.
     assert!((750..=1_600).contains(&report.sent_batches), "{} batches", report.sent_batches);
     assert!(report.ack_latency.p50_us >= report.service_latency.p50_us, "waiting to be sent counts");
 }
@@ -105,7 +105,7 @@ fn every_subscription_of_a_connection_gets_every_record() {
 
 #[test]
 fn a_relay_with_slow_readers_takes_no_more_than_it_can_hand_on() {
-    // A closed loop at full speed: what waits for subscriptions holds the publisher up.
+    // A closed loop at full speed: the subscriptions' backlog slows the publisher.
     let shape = short(|shape| (shape.subscribers, shape.subscriptions, shape.inflight) = (3, 20, 64));
     let (report, sink) = run_against(shape, &SinkOptions { relay: true, ..SinkOptions::default() });
     let report = report.unwrap();

@@ -20,7 +20,7 @@ pub struct Sent {
     pub unanswered: u64,
 }
 
-/// How far the window is.
+/// The phase of the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Before { begins: Tick },
@@ -28,7 +28,7 @@ enum State {
     Over,
 }
 
-/// See the module.
+/// The measured part of a run, with its counts, latencies and CPU samples.
 #[derive(Debug)]
 pub struct Window {
     state: State,
@@ -58,7 +58,7 @@ impl Samples {
     }
 }
 
-/// What was used in the window.
+/// The time and CPU that the window took.
 #[derive(Debug, Clone)]
 pub struct Measured {
     pub length: Duration,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// CPU time of a process so far.
+/// A sample of a process's cumulative CPU time.
 #[derive(Debug, Clone, Default)]
 pub struct CpuSample {
     process_ticks: u64,
@@ -19,14 +19,14 @@ pub struct CpuSample {
     threads: HashMap<u32, ThreadSample>,
 }
 
-/// A thread so far.
+/// A sample of one thread.
 #[derive(Debug, Clone, Default)]
 struct ThreadSample {
     name: String,
     ticks: u64,
     /// 0 where the kernel does not count it.
     ran_nanos: u64,
-    /// Time it was ready to run and no CPU ran it; 0 where the kernel does not count it.
+    /// Time spent waiting for a CPU; 0 where the kernel does not count it.
     waited_nanos: u64,
 }
 
@@ -37,10 +37,10 @@ pub struct CpuUse {
     pub seconds: f64,
     /// The busiest thread's share of the window, percent: for a pinned core, how busy that core was.
     pub core_busy_percent: f64,
-    /// How long that thread was ready to run while others had its CPU, percent of the window: figures of a run in which it
-    /// waited are those of the machine, not of the server.
+    /// How long that thread waited for a CPU, as a percentage of the window. If it waited, the run measured the machine
+    /// rather than the server.
     pub core_waited_percent: f64,
-    /// Threads that used any, the busiest first.
+    /// Threads that used CPU time, the busiest first.
     pub threads: Vec<ThreadUse>,
 }
 
@@ -55,7 +55,7 @@ impl CpuSample {
     /// CPU time of process `pid` until now.
     ///
     /// # Errors
-    /// There is no such process, or its `stat` is not one. A thread that ends meanwhile is left out.
+    /// The process does not exist, or its `stat` is malformed. A thread that exits meanwhile is left out.
     pub fn of(pid: u32) -> io::Result<CpuSample> {
         let folder = crate::proc::folder(pid);
         let (_, process_ticks) = parse_stat(&fs::read_to_string(folder.join("stat"))?)?;
@@ -126,7 +126,7 @@ fn parse_stat(line: &str) -> io::Result<(String, u64)> {
     let broken = || io::Error::new(io::ErrorKind::InvalidData, "not a stat line");
     let (before, after) = line.rsplit_once(')').ok_or_else(broken)?;
     let (_, name) = before.split_once('(').ok_or_else(broken)?;
-    // Behind the name: state, then ten fields, then utime and stime.
+    // After the name: state, then ten fields, then utime and stime.
     let mut fields = after.split_ascii_whitespace().skip(11);
     let mut ticks = || fields.next().and_then(|field| field.parse::<u64>().ok()).ok_or_else(broken);
     Ok((name.to_owned(), ticks()? + ticks()?))

@@ -9,11 +9,11 @@ use hdrhistogram::serialization::{Deserializer, Serializer as _, V2Serializer};
 use serde::{Deserialize, Serialize};
 
 const HIGHEST_NANOS: u64 = 60_000_000_000;
-/// Quantiles that a curve of latencies is drawn through.
+/// The quantiles plotted in a latency curve.
 const CURVE: [f64; 13] =
     [0.01, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999, 0.999_5, 0.999_9, 0.999_99];
 
-/// Why bytes are no latencies.
+/// Why a histogram could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum HistogramError {
     #[error("not a histogram in V2 encoding: {0}")]
@@ -34,7 +34,7 @@ impl Default for Latency {
     }
 }
 
-/// What is told of a set of latencies, in microseconds.
+/// Summary statistics of a set of latencies, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
     pub count: u64,
@@ -61,15 +61,15 @@ impl Latency {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        // Writing into memory fails for counts beyond 2^63 alone.
+        // Writing to memory fails only for counts above 2^63.
         let _ = V2Serializer::new().serialize(&self.0, &mut bytes);
         bytes
     }
 
-    /// What `encode` made.
+    /// The inverse of `encode`.
     ///
     /// # Errors
-    /// The bytes are no such histogram, or one of other bounds.
+    /// The bytes are not such a histogram, or it has different bounds.
     pub fn decode(bytes: &[u8]) -> Result<Latency, HistogramError> {
         let found: Histogram<u64> = Deserializer::new()
             .deserialize(&mut &bytes[..])

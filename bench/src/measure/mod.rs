@@ -13,11 +13,11 @@ pub use report::{Histograms, LoadReport, ReadReport};
 pub use spread::Spread;
 pub use stolen::StolenSample;
 
-/// Bytes of the GB and MB that results speak of.
+/// The bytes in a GB and an MB, as results use them.
 pub const GB: f64 = 1e9;
 pub const MB: f64 = 1e6;
 
-/// The middle of the values, or between the two middle ones.
+/// The median. For an even count, it lies between the two middle values.
 ///
 /// # Panics
 /// There are no values.

@@ -1,4 +1,4 @@
-//! The result of one load run. Scope: plain values, made once at the end.
+//! The result of one load run. Scope: plain values, created once at the end.
 //! Owns: what is derived from counts and times, and how it is shown.
 //! Invariants: rates and costs are those of the steady window alone; losses are those of the whole run.
 
@@ -14,11 +14,11 @@ use crate::shape::Shape;
 /// Every latency of the steady window, for adding up over generators and trials.
 #[derive(Debug, Clone, Default)]
 pub struct Histograms {
-    /// From due (open loop) or written (closed loop) to answered: what a user waits.
+    /// From due (open loop) or written (closed loop) to acknowledged: the latency that a user sees.
     pub ack: Latency,
-    /// From written to answered: what the server, the path and the client's machine take.
+    /// From written to acknowledged: the time spent in the server, the network and the client's machine.
     pub service: Latency,
-    /// From due to written: what a batch waits in the generator, because earlier ones were not answered.
+    /// From due to written: the time that a batch waits in the generator for earlier acks.
     pub queueing: Latency,
     /// From due or written to delivered to a reader.
     pub delivery: Latency,
@@ -45,7 +45,7 @@ impl Histograms {
     }
 }
 
-/// What one run showed.
+/// The result of one run.
 #[derive(Debug, Clone, Serialize)]
 pub struct LoadReport {
     /// `broker` or `sink`.
@@ -56,21 +56,21 @@ pub struct LoadReport {
     pub seconds: f64,
     /// When the window began and ended, seconds since 1970 by this machine's clock.
     pub window_unix_s: (f64, f64),
-    /// Batches of the steady window: answered ones, or those given to the transport when nothing is answered.
+    /// Batches in the steady window: those acknowledged or, without acks, those handed to the transport.
     pub batches: u64,
     /// Their payload bytes.
     pub payload_bytes: u64,
-    /// From the moment a batch was due (open loop) or written (closed loop) to its answer.
+    /// From the moment a batch was due (open loop) or written (closed loop) to its ack.
     pub ack_latency: LatencySummary,
     /// From the moment a batch was written; differs from the above in open loop only.
     pub service_latency: LatencySummary,
     /// From the moment a batch was due to the moment it was written: open loop only.
     pub queueing_latency: LatencySummary,
-    /// Time of the server in the window; absent when its process is not known.
+    /// The server's CPU time in the window; absent when its process is not known.
     pub server: Option<CpuUse>,
-    /// Time of the load generator in the window, seconds.
+    /// The load generator's CPU time in the window, seconds.
     pub client_seconds: f64,
-    /// Datagram size that the path was found to take, bytes.
+    /// The discovered path MTU, in bytes.
     pub mtu: u16,
     /// Packets sent and lost by the publishing connections in the whole run.
     pub packets: (u64, u64),
@@ -80,7 +80,7 @@ pub struct LoadReport {
     pub unanswered_batches: u64,
     /// What the readers saw; absent without readers.
     pub read: Option<ReadReport>,
-    /// What the server's resident memory grew by for an idle connection; absent without such connections.
+    /// The growth of the server's resident memory per idle connection; absent without idle connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_connection_bytes: Option<f64>,
     #[serde(skip)]
@@ -92,7 +92,7 @@ pub struct LoadReport {
 pub struct ReadReport {
     pub expected_records: u64,
     pub delivered_records: u64,
-    /// Records that were passed over, by their numbers.
+    /// Records that were skipped, according to their sequence numbers.
     pub missing_records: u64,
     /// Records that came again or after a later one.
     pub repeated_records: u64,
@@ -150,7 +150,7 @@ impl LoadReport {
         )))
     }
 
-    /// One line of JSON with the derived figures beside the counted ones.
+    /// One line of JSON with the derived figures as well as the counted ones.
     #[must_use]
     pub fn json(&self) -> serde_json::Value {
         let mut value = serde_json::to_value(self).unwrap_or_default();

@@ -1,10 +1,10 @@
 //! One figure over several trials. Scope: plain values.
-//! Invariants: made of at least one trial, all of them finite.
-//! Not here: what two of them say beside each other (`judge`).
+//! Invariants: there is at least one trial, and all values are finite.
+//! Not here: comparing two spreads (`judge`).
 
 use super::median;
 
-/// See the module.
+/// The median and range of one figure over several trials.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
     pub trials: usize,
@@ -14,7 +14,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of the finite ones among `values`; `None` without any.
+    /// The spread of the finite `values`; `None` if there are none.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Spread> {
         let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
@@ -27,7 +27,7 @@ impl Spread {
         Some(Spread { trials: values.len(), median: median(&values), min, max })
     }
 
-    /// Half of the range between the trials over their median, percent; 0 of a median of 0.
+    /// Half the range of the trials as a percentage of their median; 0 if the median is 0.
     #[must_use]
     pub fn percent(&self) -> f64 {
         if self.median == 0.0 { 0.0 } else { 50.0 * (self.max - self.min) / self.median.abs() }

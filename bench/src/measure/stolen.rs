@@ -1,6 +1,6 @@
 //! CPU time that the host gave to others while a CPU of this machine had work. Scope: the whole machine, from `/proc/stat`.
-//! Invariants: none is stolen on a machine of its own, or where the kernel does not count it.
-//! Not here: what is made of it (`gate::verdict`).
+//! Invariants: stolen time is zero on bare metal, or where the kernel does not count it.
+//! Not here: interpreting it (`gate::verdict`).
 
 use std::fs;
 
@@ -12,14 +12,14 @@ pub struct StolenSample {
 }
 
 impl StolenSample {
-    /// Until now.
+    /// Takes a sample.
     #[must_use]
     pub fn now() -> StolenSample {
         parse(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or_default()
     }
 
-    /// Percent of the time of all CPUs since `earlier` that was stolen. A virtual machine with a quota is stopped whole when it has
-    /// used it up, and what its disks take of the host's CPUs may count too.
+    /// The percentage of all CPUs' time since `earlier` that was stolen. A virtual machine that exhausts its quota is
+    /// paused entirely, and the host CPU time spent on its disks may count against that quota.
     #[must_use]
     pub fn percent_since(&self, earlier: &StolenSample) -> f64 {
         let all = self.all.saturating_sub(earlier.all).max(1);
@@ -27,8 +27,8 @@ impl StolenSample {
     }
 }
 
-/// The first line: user, nice, system, idle, waiting for disks, interrupts, soft interrupts, stolen; then guests, which are in
-/// the first two already.
+/// Parses the first line: user, nice, system, idle, iowait, irq, softirq, steal. Guest times follow, but are already
+/// included in the first two.
 fn parse(text: &str) -> Option<StolenSample> {
     let mut fields = text.lines().next()?.split_ascii_whitespace();
     let ticks: Vec<u64> =

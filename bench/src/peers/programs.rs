@@ -1,7 +1,7 @@
 //! Finding and starting servers that are not ours. Scope: functions; a started server has one owner.
-//! Invariants: a server stays on one CPU, ends with us, however we end, and is waited for; a program that is not there is
-//! an error that says how to get it.
-//! Not here: what is said to a server (`nats`, `redis`).
+//! Invariants: a server is pinned to one CPU, exits when we do, however we exit, and is reaped; the error for a missing
+//! binary says how to install it.
+//! Not here: talking to a server (`nats`, `redis`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -54,13 +54,13 @@ impl TlsFiles {
     }
 }
 
-/// A program that can be looked for.
+/// A third-party binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Program {
     pub name: &'static str,
-    /// Names its file, before `PATH` is looked at.
+    /// The environment variable that gives its path, overriding `PATH`.
     pub env: &'static str,
-    /// How to get it.
+    /// How to install it.
     pub how: &'static str,
 }
 
@@ -87,7 +87,7 @@ pub const TASKSET: Program = Program {
 };
 
 impl Program {
-    /// Where it is.
+    /// Finds the binary.
     ///
     /// # Errors
     /// `NoProgram`.
@@ -108,14 +108,13 @@ impl Program {
     }
 }
 
-/// Starts `program` on `cpu`, with its output in a file in `folder`. Call it on a thread that lives as long as the server is
-/// wanted.
+/// Starts `program` on `cpu`, with its output in a file in `folder`. Call it on a thread that outlives the server.
 ///
 /// # Errors
-/// It, or what keeps it on its CPU, is not there or could not be started.
+/// The binary, or the tool that pins it, is missing or cannot be started.
 pub fn start(program: Program, args: &[OsString], cpu: usize, folder: &Path) -> Result<Process, Error> {
     let (file, taskset) = (program.find()?, TASKSET.find()?);
-    // The server ends with us when our command line is there to see to it; it always ends when its owner is dropped.
+    // If `felix` is available, it stops the server when we exit. Dropping the owner always stops it.
     let mut command = match binary("felix") {
         Ok(felix) => {
             let mut command = Command::new(felix);
@@ -128,10 +127,10 @@ pub fn start(program: Program, args: &[OsString], cpu: usize, folder: &Path) -> 
     Ok(Process::start(program.name, command, &folder.join(format!("{}.log", program.name)))?)
 }
 
-/// A port of loopback that was free a moment ago, for servers that must be told one.
+/// A loopback port that was free a moment ago, for servers that cannot choose their own.
 ///
 /// # Errors
-/// There is none.
+/// No port is free.
 pub fn free_port() -> Result<SocketAddr, Error> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
@@ -151,7 +150,7 @@ mod tests {
             "{error}"
         );
         let file = folder.path().join("nats-server");
-        // What is named is taken or nothing, whatever else there is.
+        // An explicit path is used, or the lookup fails; there is no fallback.
         std::fs::write(&file, "").unwrap();
         assert_eq!(NATS_SERVER.find_in(None, path()).unwrap(), file);
         assert_eq!(NATS_SERVER.find_in(Some(file.clone().into()), None).unwrap(), file);

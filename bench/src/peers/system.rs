@@ -13,7 +13,7 @@ use crate::shape::{Shape, Storage};
 
 const STREAM: &str = "peers";
 
-/// What is known when an answer has come.
+/// What an ack guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promise {
     /// The server read it and passed it on; nothing is kept.

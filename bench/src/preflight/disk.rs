@@ -1,7 +1,7 @@
-//! What the disk below a folder takes: sequential writes that are synced, small and large, at several depths, over fresh
-//! blocks and over blocks that were written before. Scope: a folder of its own, removed at the end.
+//! Measures the disk under a directory with synced sequential writes: small and large, at several depths, to fresh and
+//! to previously written blocks. Scope: a temporary directory, removed at the end.
 //! Invariants: nothing goes through the page cache; each row is durable when it is counted.
-//! Not here: asking one file (`raw_disk`), comparing with a broker (`compare::disk`).
+//! Not here: I/O on one file (`raw_disk`), comparing with a broker (`compare::disk`).
 
 use std::fmt;
 use std::path::Path;
@@ -21,7 +21,7 @@ const SIZES: [usize; 2] = [4 << 10, 256 << 10];
 const DEPTHS: [usize; 3] = [1, 4, 16];
 /// Writes of one group with one sync.
 const GROUP: usize = 8;
-/// Of a file; a fresh one ends a row when it is full.
+/// The size of a test file. A row on a fresh file ends when the file is full.
 const FILE_BYTES: u64 = 256 << 20;
 const QUICK_FILE_BYTES: u64 = 32 << 20;
 
@@ -52,17 +52,17 @@ impl Qualification {
         self.rows.iter().map(|row| row.mb_per_s).fold(0.0, f64::max)
     }
 
-    /// The row of one small synced write at a time over used blocks: what a lone durable answer waits for.
+    /// The row with one small synced overwrite at a time, which is what a single durable ack waits for.
     #[must_use]
     pub fn lone_commit(&self) -> Option<&DiskRow> {
         self.rows.iter().find(|row| row.recycled && row.depth == 1 && row.op_bytes == SIZES[0])
     }
 }
 
-/// The whole table, each row measured for `row`, asked from `cpu`.
+/// Measures the whole table from `cpu`, spending `row` on each row.
 ///
 /// # Errors
-/// The folder is not there, lies in memory, or the disk failed.
+/// The directory is missing or in memory, or the disk failed.
 pub fn qualify(dir: &Path, cpu: Option<usize>, row: Duration) -> Result<Qualification, PreflightError> {
     let ways = SIZES.into_iter().flat_map(|op_bytes| {
         let each = DEPTHS.into_iter().map(move |depth| (op_bytes, depth, RawKind::EachSynced));
@@ -72,7 +72,7 @@ pub fn qualify(dir: &Path, cpu: Option<usize>, row: Duration) -> Result<Qualific
     table(dir, cpu, row, FILE_BYTES, &ways)
 }
 
-/// Two rows that show whether the disk is still what it was: a lone small write, and a group of large ones.
+/// Two rows that show whether the disk's performance has changed: a single small write, and a group of large writes.
 ///
 /// # Errors
 /// As `qualify`.

@@ -1,4 +1,4 @@
-//! Limits and settings of the machine as the kernel tells them. Scope: plain values.
+//! Limits and settings of the machine as the kernel reports them. Scope: plain values.
 //! Not here: whether they are enough (`felix_runtime::probe`, the parent).
 
 use std::fmt;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::load_average;
 
-/// See the module.
+/// The kernel limits and settings that affect a measurement.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Host {
     /// Why io_uring cannot be used; `None` when it can.
@@ -17,20 +17,20 @@ pub struct Host {
     pub memlock_bytes: Option<u64>,
     pub memlock_ignored: bool,
     pub open_files: Option<u64>,
-    /// What a UDP socket was granted of what the broker asks for, bytes.
+    /// The UDP buffer sizes granted when requesting the broker's, in bytes.
     pub udp_recv_bytes: Option<usize>,
     pub udp_send_bytes: Option<usize>,
     pub cpus_allowed: Vec<usize>,
-    /// CPUs' worth of time that the control group grants.
+    /// The cgroup's CPU quota, in CPUs.
     pub cpu_quota: Option<f64>,
-    /// The frequency governors in use, each once; empty where the kernel governs nothing.
+    /// The frequency governors in use, each once; empty where the kernel has none.
     pub governors: Vec<String>,
     pub clock_source: Option<String>,
     pub load_average: f64,
 }
 
 impl Host {
-    /// Looks, beside what was found already.
+    /// Combines `facts` with further settings read from the kernel.
     #[must_use]
     pub fn look(facts: &Facts) -> Host {
         let granted = facts.udp_granted.as_ref().ok();

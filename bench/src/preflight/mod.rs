@@ -1,7 +1,6 @@
-//! What a machine gives before anything is measured on it. Scope: taken once per run; every result carries one.
-//! Owns: the order of the looks, and which findings forbid a result.
-//! Invariants: what cannot be read is absent, never a guess; each look ends by itself within seconds; what it makes on the
-//! disk is removed.
+//! Checks a machine before anything is measured on it. Scope: taken once per run; every result carries one.
+//! Owns: the order of the checks, and which findings forbid a result.
+//! Invariants: what cannot be read is absent, never a guess; each check ends within seconds and removes its files.
 //! Not here: the checks shared with the broker and `felix doctor` (`felix_runtime::probe`), measuring (`load`).
 
 mod disk;
@@ -27,21 +26,21 @@ pub use noise::{CpuNoise, spin};
 pub use path::{Echo, PathProbe, SizeProbe, probe as probe_path};
 
 const OPEN_FILES: u64 = 4_096;
-/// A CPU that others had for more than this share of a spin is no place to measure.
+/// A CPU is too noisy to measure on if other processes take more than this share of a spin.
 const NOISE_PERCENT_MAX: f64 = 2.0;
 
-/// What is looked at.
+/// What to check.
 #[derive(Debug, Clone)]
 pub struct PreflightPlan {
-    /// The CPUs of servers and load, each spun on.
+    /// The CPUs of the servers and the load. Each is tested with a spin.
     pub cpus: Vec<usize>,
-    /// Of them, those of a server.
+    /// How many of those CPUs the server uses.
     pub server_cores: u16,
     /// The largest datagram that is going to be tried.
     pub mtu: u16,
     /// The address that servers are reached at.
     pub address: IpAddr,
-    /// The folder that logs are going to be written in; without, no disk is looked at.
+    /// The directory that will hold the logs. Without one, no disk is checked.
     pub disk: Option<PathBuf>,
     /// How long each CPU is spun on.
     pub spin: Duration,
@@ -49,7 +48,7 @@ pub struct PreflightPlan {
     pub disk_row: Duration,
 }
 
-/// Why there is no preflight, and so no result.
+/// Why the preflight failed, which prevents a result.
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     #[error("the disk test failed: {0}")]
@@ -74,7 +73,7 @@ pub enum Weight {
     Fatal,
 }
 
-/// One thing that is not as it should be.
+/// A problem with the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remark {
     pub weight: Weight,
@@ -82,7 +81,7 @@ pub struct Remark {
     pub mend: String,
 }
 
-/// What was found.
+/// The results of the checks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Preflight {
     pub taken_unix_s: f64,
@@ -95,10 +94,10 @@ pub struct Preflight {
 }
 
 impl Preflight {
-    /// Looks. Takes a second, and some seconds more with a disk.
+    /// Runs the checks. Takes a second, or several with a disk.
     ///
     /// # Errors
-    /// The disk or the path could not be looked at, or a broker would not start here.
+    /// The disk or the path could not be checked, or a broker would not start here.
     pub fn take(plan: &PreflightPlan) -> Result<Preflight, PreflightError> {
         let needs = Needs {
             cores: plan.server_cores,
@@ -133,7 +132,7 @@ impl Preflight {
         })
     }
 
-    /// The largest share of a CPU that others had while it was spun on, percent.
+    /// The largest share of a CPU that other processes took during its spin, in percent.
     #[must_use]
     pub fn noise_percent(&self) -> f64 {
         self.noise.iter().map(|cpu| cpu.lost_percent).fold(0.0, f64::max)
@@ -149,7 +148,7 @@ fn remark(finding: probe::Finding) -> Remark {
     Remark { weight, what: finding.what, mend: finding.mend }
 }
 
-/// What the broker does not ask, and a measurement should.
+/// Checks that matter for a measurement, but that the broker does not run.
 fn judge(host: &Host, path: &PathProbe, noise: &[CpuNoise], mtu: u16) -> Vec<Remark> {
     let clock = host.clock_source.as_deref().and_then(tuning::check_clock_source);
     let mut remarks: Vec<Remark> =
@@ -192,7 +191,7 @@ impl CpuNoise {
 }
 
 impl Remark {
-    /// What is wrong and how to mend it.
+    /// What is wrong and how to fix it.
     #[must_use]
     pub fn line(&self) -> String {
         format!("{}; {}", self.what, self.mend)

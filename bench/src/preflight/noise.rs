@@ -1,6 +1,6 @@
-//! How much of a CPU a thread really gets: it spins and looks at the clock. Scope: one CPU at a time.
+//! Measures how much of a CPU a thread gets, by spinning on the clock. Scope: one CPU at a time.
 //! Invariants: the spin ends after its time, however little of the CPU it got.
-//! Not here: what is too much (the parent).
+//! Not here: the threshold (the parent).
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::try_pin;
 
-/// Two looks at the clock that lie further apart were not made by one undisturbed loop.
+/// A longer gap between two clock readings means that the loop was interrupted.
 const GAP: Duration = Duration::from_micros(10);
 
-/// What others did to a spinning thread.
+/// The interruptions that a spinning thread saw.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CpuNoise {
     pub cpu: usize,
-    /// The thread could be kept there.
+    /// Whether the thread could be pinned.
     pub pinned: bool,
     pub seconds: f64,
-    /// The share of the time that lay in gaps, percent.
+    /// The share of the time lost to gaps, in percent.
     pub lost_percent: f64,
     pub worst_gap_us: f64,
 }

@@ -1,7 +1,7 @@
-//! What datagrams arrive whole, and whether the kernel joins and splits them. Scope: sockets of the probe alone.
-//! Owns: the echo that answers probes, the sockets that ask.
-//! Invariants: datagrams are never fragmented (the sockets are those of the broker); the echo answers only what carries
-//! its own mark, with as many bytes as came; every wait has a deadline.
+//! Probes which datagram sizes arrive intact, and whether GSO and GRO work. Scope: the probe's own sockets.
+//! Owns: the echo that answers probes, the sockets that send them.
+//! Invariants: datagrams are never fragmented (the sockets are those of the broker); the echo answers only datagrams
+//! that carry the probe marker, with a reply of the same size; every wait has a deadline.
 //! Not here: path discovery of connections (`felix_runtime::quic`).
 
 use std::fmt;
@@ -17,20 +17,20 @@ use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup, UdpI
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 
-/// Sizes tried beside the wanted one: common paths, jumbo frames, the most that UDP holds.
+/// Sizes tried in addition to the requested size: common paths, jumbo frames, the most that UDP holds.
 const SIZES: [u16; 5] = [1_200, 1_452, 3_872, 8_900, 65_507];
 /// What a probe begins with.
 const MARK: &[u8; 16] = b"felix-path-probe";
-/// For an answer to one probe, asked this often.
+/// The timeout for one probe's reply, and the number of attempts.
 const ANSWER: Duration = Duration::from_millis(100);
 const TRIES: usize = 3;
-/// A wait of the echo ends this often to see whether it is over.
+/// How often the echo wakes up to check whether it should stop.
 const LOOK: Duration = Duration::from_millis(20);
-/// Datagrams of the train that offloads are tried with.
+/// The number of datagrams in the train that tests offloads.
 const TRAIN: usize = 16;
 const TRAIN_DATAGRAM_BYTES: usize = 1_200;
 
-/// One size.
+/// The result for one datagram size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SizeProbe {
     /// Bytes of UDP payload.
@@ -38,15 +38,15 @@ pub struct SizeProbe {
     pub arrived: bool,
 }
 
-/// What was found.
+/// The results for a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathProbe {
     pub sizes: Vec<SizeProbe>,
     /// The largest datagram that arrived whole, bytes of UDP payload.
     pub largest: u16,
-    /// The kernel takes trains of datagrams in one call.
+    /// The kernel sends a train of datagrams in one call.
     pub gso: bool,
-    /// The kernel gives trains of datagrams in one call.
+    /// The kernel receives a train of datagrams in one call.
     pub gro: bool,
 }
 
@@ -75,7 +75,7 @@ impl Echo {
     /// Answers on a free port of `ip`.
     ///
     /// # Errors
-    /// No socket is to be had there.
+    /// No socket can be bound there.
     pub fn start(ip: IpAddr) -> io::Result<Echo> {
         let mut udp = socket(ip)?;
         let address = udp.local_addr();
@@ -114,10 +114,10 @@ impl Drop for Echo {
     }
 }
 
-/// Asks an echo with datagrams of `wanted` bytes and of the common sizes, from a socket on `from`.
+/// Probes an echo with datagrams of `wanted` bytes and of the common sizes, from a socket on `from`.
 ///
 /// # Errors
-/// No socket is to be had.
+/// No socket can be bound.
 pub fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<SizeProbe>> {
     let mut udp = socket(from)?;
     let mut sizes: Vec<u16> = SIZES.into_iter().chain([wanted.max(MARK.len() as u16)]).collect();
@@ -126,10 +126,10 @@ pub fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<Size
     Ok(sizes.into_iter().map(|bytes| SizeProbe { bytes, arrived: arrives(&mut udp, echo, bytes) }).collect())
 }
 
-/// Everything about the path from this machine to `address` of this machine.
+/// Probes the path to `address`, which is on this machine.
 ///
 /// # Errors
-/// No socket is to be had there.
+/// No socket can be bound there.
 pub fn local(address: IpAddr, wanted: u16) -> io::Result<PathProbe> {
     let echo = Echo::start(address)?;
     let sizes = probe(address, echo.address(), wanted)?;
@@ -151,7 +151,7 @@ fn whole(remote: SocketAddr, contents: &[u8]) -> Transmit<'_> {
 
 fn wait(udp: &UdpIo, at_most: Duration) {
     let timeout = Timespec { tv_sec: 0, tv_nsec: at_most.subsec_nanos().into() };
-    // Interrupted or refused: the caller looks again and has a deadline.
+    // On an error the caller polls again, and it has a deadline.
     let _ = poll(&mut [PollFd::new(udp, PollFlags::IN)], Some(&timeout));
 }
 

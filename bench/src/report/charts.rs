@@ -39,9 +39,9 @@ pub struct Bar {
     pub value: f64,
     /// Ends of the whisker.
     pub range: Option<(f64, f64)>,
-    /// A mark beside the bar, such as what is allowed.
+    /// A marker on the bar's row, such as a limit.
     pub mark: Option<f64>,
-    /// Behind the bar.
+    /// Text after the bar.
     pub note: String,
     /// Number of its colour.
     pub colour: usize,
@@ -67,7 +67,7 @@ fn short(label: &str) -> String {
     format!("{}…{}", front.iter().collect::<String>(), back.iter().collect::<String>())
 }
 
-/// A value with as many digits as one reads.
+/// Formats a value with a readable number of digits.
 #[must_use]
 pub fn figure(value: f64) -> String {
     let digits = match value.abs() {
@@ -235,7 +235,7 @@ pub fn curves(title: &str, units: (&str, &str), across: Across, curves: &[Curve]
     })
 }
 
-/// `99.9` of 0.999.
+/// Formats 0.999 as `99.9`.
 fn figure_percent(quantile: f64) -> String {
     let text = format!("{:.3}", quantile * 100.0);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

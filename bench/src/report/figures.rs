@@ -1,4 +1,4 @@
-//! Which figures of a result become which pictures. Scope: one result.
+//! Chooses the charts for a result. Scope: one result.
 //! Not here: how they are drawn (`charts`).
 
 use super::charts::{Across, Bar, Curve, bars, curves, figure};
@@ -9,14 +9,14 @@ use crate::preflight::Qualification;
 use crate::raw_disk::RawKind;
 use crate::shape::Shape;
 
-/// Lines of one picture: more cannot be told apart.
+/// The limit on lines per chart; more would be indistinguishable.
 const CURVES_MAX: usize = 8;
-/// Rows of one picture.
+/// The limit on rows per chart.
 const BARS_MAX: usize = 40;
 /// Threads that used less than this share of the window are left out, percent.
 const THREAD_PERCENT_MIN: f64 = 1.0;
 
-/// Colours say what a cell was sent to and what it promises.
+/// A cell's colour encodes its system and its durability.
 fn colour(cell: &CellResult) -> usize {
     match (cell.cell.system, cell.cell.shape.storage.is_durable()) {
         (System::Sink, _) => 4,
@@ -41,7 +41,7 @@ fn bar(cell: &CellResult, spread: Spread, note: String) -> Bar {
     }
 }
 
-/// Pictures of at most `BARS_MAX` rows. With `powers` they go in powers of ten where they are too far apart.
+/// Charts of at most `BARS_MAX` rows. With `powers`, widely spread values get a logarithmic axis.
 fn pages(what: (&str, &str), all: &[Bar], reference: Option<(f64, &str)>, powers: bool) -> Vec<String> {
     all.chunks(BARS_MAX).filter_map(|part| bars(what, part, reference, powers)).collect()
 }
@@ -74,7 +74,7 @@ pub fn cpu(result: &RunResult) -> Vec<String> {
     pictures
 }
 
-/// Quantiles of the answers, all trials together.
+/// Ack latency quantiles, over all trials.
 pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
     let mut pictures = Vec::new();
     for (title, is_ack) in [("Ack latency", true), ("Delivery latency", false)] {
@@ -105,13 +105,13 @@ pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
     pictures
 }
 
-/// What cells have in common that differ in their rate alone.
+/// The key shared by cells that differ only in their rate.
 fn without_rate(cell: &CellResult) -> (System, String, Shape) {
     let shape = Shape { rate: None, name: String::new(), ..cell.cell.shape.clone() };
     (cell.cell.system, format!("{:?}", (cell.cell.settings(), cell.cell.topology)), shape)
 }
 
-/// Latency over the offered rate, one picture for each group of cells that differ in it alone.
+/// Latency against offered rate, with one chart for each group of cells that differ only in rate.
 pub fn against_load(result: &RunResult) -> Vec<String> {
     let open: Vec<&CellResult> = result.cells.iter().filter(|cell| cell.cell.shape.rate.is_some()).collect();
     let mut done: Vec<(System, String, Shape)> = Vec::new();
@@ -126,7 +126,7 @@ pub fn against_load(result: &RunResult) -> Vec<String> {
         done.push(key);
         let rate = |cell: &CellResult| cell.cell.shape.rate.unwrap_or(0.0);
         group.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
-        // One load makes no line.
+        // A line needs at least two rates.
         if group.first().map(|cell| rate(cell)) == group.last().map(|cell| rate(cell)) {
             continue;
         }
@@ -157,7 +157,7 @@ pub fn against_load(result: &RunResult) -> Vec<String> {
     pictures
 }
 
-/// Batches in flight by Little's law beside what is allowed.
+/// Batches in flight by Little's law compared with the limit.
 pub fn law(result: &RunResult) -> Vec<String> {
     let each = result.cells.iter().filter_map(|cell| {
         let flying = cell.spread(|trial| (trial.service.count > 0).then_some(trial.law.in_flight))?;
@@ -175,7 +175,7 @@ fn middle(cell: &CellResult) -> Option<&Trial> {
     trials.get(trials.len().checked_sub(1)? / 2).copied()
 }
 
-/// The core that a thread of a broker serves: `felix-core-<core>`, and what the executor adds.
+/// The core that a broker thread serves. Its name is `felix-core-<core>` plus the executor's suffix.
 fn core_of(thread: &str) -> Option<u32> {
     thread.strip_prefix("felix-core-")?.split('-').next()?.parse().ok()
 }
@@ -214,7 +214,7 @@ pub fn cores(result: &RunResult) -> Vec<String> {
     pages(("Server threads", "percent of one CPU"), &all, None, false)
 }
 
-/// The disk alone, and durable cells beside its best.
+/// The raw disk, and durable cells compared with its best rate.
 pub fn disk(result: &RunResult) -> Vec<String> {
     let Some(found) = &result.preflight.disk else { return Vec::new() };
     let rows = found.rows.iter().map(|row| {

@@ -1,7 +1,7 @@
-//! A run as one page: pictures and tables in one file that needs nothing else. Scope: one result.
+//! Renders a run as one self-contained page of charts and tables. Scope: one result.
 //! Owns: what is shown, in which order.
-//! Invariants: the page is well-formed whatever names hold; it loads nothing; a figure is shown with its spread, and a run
-//! that is not clean says so at the top.
+//! Invariants: the page is well-formed whatever the names contain; it loads nothing; a figure is shown with its spread,
+//! and a run that is not clean says so at the top.
 //! Not here: drawing (`charts`), what is in a result (`campaign::result`).
 
 pub mod charts;
@@ -19,7 +19,7 @@ use crate::measure::{Histograms, Spread};
 use crate::shape::Shape;
 use charts::figure;
 
-/// What is drawn of a cell's histograms: quantiles and microseconds, all trials together.
+/// A cell's latency curves over all trials, as quantiles and microseconds.
 #[derive(Debug, Clone, Default)]
 pub struct CellCurves {
     pub ack: Vec<(f64, f64)>,
@@ -36,7 +36,7 @@ impl CellCurves {
 /// The page of a run whose trials are in `folder`. Histograms are held for one cell at a time.
 ///
 /// # Errors
-/// A histogram of the folder cannot be read.
+/// A histogram of the directory cannot be read.
 pub fn page(folder: &RunFolder, result: &RunResult) -> Result<String, FolderError> {
     let read = |cell: &CellResult| {
         folder.histograms(&cell.cell.name, result.trials).map(|histograms| CellCurves::of(&histograms))
@@ -310,7 +310,7 @@ fn settings(page: &mut String, result: &RunResult) {
     table(page, "Settings", &["cell", "server", "shape"], cells);
 }
 
-/// Text for an element or an attribute. Characters that XML does not know become a question mark.
+/// Escapes text for an element or an attribute. Characters that XML forbids become a question mark.
 fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! A made-up run as a page: every element closed, every name escaped, nothing loaded.
+//! A synthetic run as a page: every element closed, every name escaped, nothing loaded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Records of one shard's group, page by page: claimed by polls, finished by an ack for every run of neighbours that
-//! came together. Scope: one run.
-//! Invariants: at most [`POLLS`] polls are unanswered; every record has the length of the shape; when none is left, and
-//! everything asked is answered, the group begins with the first record again.
+//! Consumes one shard through a group: polls claim pages, and one ack settles each run of consecutive records that
+//! arrived together. Scope: one run.
+//! Invariants: at most [`POLLS`] polls are in flight; every record has the shape's length; when no records are left and
+//! no request is in flight, the group restarts from the first record.
 //! Not here: when requests are sent (`talk`), publishing the records (`load`).
 
 use std::collections::VecDeque;
@@ -16,28 +16,28 @@ use super::{PAGE_RECORDS, RequestPlan};
 use crate::target::Target;
 
 const GROUP: &str = "bench";
-/// Polls that are unanswered at once, as a consumer has them that reads ahead.
+/// Polls in flight, as in a consumer that reads ahead.
 const POLLS: u32 = 64;
-/// Records of one ack at most: pages that came together are finished together.
+/// The limit on records per ack. Pages that arrive together are acknowledged together.
 const ACK_RECORDS_MAX: u32 = GROUP_POLL_RECORDS_MAX;
 
-/// What is asked when nothing is left to finish.
+/// The next request when there is nothing left to acknowledge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// When everything is answered.
+    /// Seek, once no request is in flight.
     Seek,
     Poll,
-    /// The answer to the seek.
+    /// Wait for the response to the seek.
     Wait,
 }
 
-/// See the module.
+/// The group workload: polls pages and acknowledges them.
 pub struct Pages {
     target: Target,
     record_bytes: usize,
-    /// Runs that are to be finished: the first record of each, and how many.
+    /// Runs of records to acknowledge, as first offset and count.
     claimed: VecDeque<(Offset, u32)>,
-    /// Records of each unanswered ack.
+    /// The record count of each ack in flight.
     acking: VecDeque<u32>,
     polls: u32,
     next: Next,

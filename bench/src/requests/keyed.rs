@@ -1,4 +1,4 @@
-//! Requests about keys of one cache or its counters, key after key. Scope: one run.
+//! Cycles through the keys or counters of one cache. Scope: one run.
 //! Invariants: keys that are read were written before the window; every value has the length of the shape.
 //! Not here: when they are sent (`talk`).
 
@@ -12,15 +12,15 @@ use super::talk::{Done, Work};
 use super::{RequestKind, RequestPlan};
 use crate::target::Target;
 
-/// See the module.
+/// The key workload: gets, puts or counter adds.
 pub struct Keyed {
     target: Target,
     kind: RequestKind,
-    /// How many, and the one that is asked about.
+    /// The number of keys, and the current key.
     keys: usize,
     key: String,
     value: Bytes,
-    /// Puts that have to be asked and answered before values can be read.
+    /// Puts that must be sent, and acknowledged, before values can be read.
     to_fill: usize,
     unfilled: usize,
     next: usize,
@@ -41,7 +41,7 @@ impl Keyed {
         }
     }
 
-    /// For a server that answers with values it was not given.
+    /// Skips the initial puts, for a server that returns values without storing any.
     pub fn unprepared(plan: &RequestPlan) -> Keyed {
         Keyed { to_fill: 0, unfilled: 0, ..Keyed::new(plan) }
     }
@@ -54,7 +54,7 @@ fn write_key(out: &mut String, number: usize) -> std::fmt::Result {
 /// The name of a key.
 pub(super) fn key_of(number: usize) -> String {
     let mut key = String::new();
-    // Writing to text does not fail.
+    // Writing to a `String` cannot fail.
     let _ = write_key(&mut key, number);
     key
 }
@@ -111,7 +111,7 @@ impl Work for Keyed {
                 self.unfilled -= 1;
                 Some((ok.request_id, Done::Aside))
             }
-            // What a sink says to anything that tells no value.
+            // A sink's response to any request that returns no value.
             Message::CacheOk(ok) if self.kind != RequestKind::CacheGet => {
                 Some((ok.request_id, Done::Counted { times: 1, bytes }))
             }

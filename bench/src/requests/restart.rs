@@ -1,7 +1,7 @@
-//! How long a durable cache of many keys takes until it is served again, and what a key costs. Scope: one run.
+//! Measures how soon a large durable cache is served again after a restart, and the cost per key. Scope: one run.
 //! Owns: a broker and its files, which are removed at the end.
-//! Invariants: "ready" counts from the start of the program (or the kill) to the answer of a get; values that are read
-//! afterwards have their length.
+//! Invariants: "ready" counts from the start of the program (or the kill) to the response to a get; values read
+//! afterwards have the right length.
 //! Not here: one load (`super`), recovery itself (the broker).
 
 mod stream;
@@ -22,7 +22,7 @@ use crate::target::Target;
 use crate::values;
 
 const CACHE: &str = "bench-keys";
-/// Seconds from the start to the first answer, at most: after an orderly stop, and after a kill.
+/// The limits on seconds from the start to the first response: after a graceful stop, and after a kill.
 pub const AFTER_STOP_S_MAX: f64 = 10.0;
 pub const AFTER_KILL_S_MAX: f64 = 30.0;
 /// A broker that serves nothing by then never will.
@@ -173,7 +173,7 @@ fn gets(plan: &Restart, broker: &DevBroker, fill: Fill) -> Result<LoadReport, Er
     })
 }
 
-/// Waits until the last key is answered, as a person would ask for it. Gives the seconds since `began`.
+/// Waits until the last key can be read as a user would read it. Returns the seconds since `began`.
 fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
     let key = super::keyed::key_of(keys.saturating_sub(1) as usize);
     loop {
@@ -186,7 +186,7 @@ fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> 
     }
 }
 
-/// Bytes of the files below a folder. What goes meanwhile has none.
+/// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
 fn bytes_below(folder: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
     let of = |entry: std::fs::DirEntry| match entry.file_type() {

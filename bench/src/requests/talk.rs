@@ -1,8 +1,8 @@
 //! One connection with one stream of requests. Scope: one run, on the calling thread.
-//! Owns: the endpoint, the connection, the requests that are not answered.
-//! Invariants: at most as many requests are unanswered as the shape says; the window begins when everything is prepared;
-//! after it nothing is begun, and what was begun has until a deadline.
-//! Not here: what is asked and what an answer means (`keyed`, `groups`).
+//! Owns: the endpoint, the connection, the requests in flight.
+//! Invariants: requests in flight never exceed the shape's limit; the window begins once setup is complete; no request
+//! starts after the window, and those in flight have a deadline.
+//! Not here: building requests and interpreting responses (`keyed`, `groups`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,30 +24,31 @@ use crate::load::window::{Sent, Window};
 use crate::measure::LoadReport;
 use crate::shape::{Shape, ShapeError};
 
-/// Without an answer for this long a run has failed.
+/// The run fails after this long without a response.
 const DEADLINE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
-/// Bytes written before the socket is looked at again.
+/// Bytes written before the socket is polled again.
 const PUMP_BYTES: usize = 256 << 10;
 
-/// What an answer came to.
+/// The effect of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Done {
-    /// So many more of what the run is about, each with so many bytes of payload.
+    /// It completes `times` measured operations, each with `bytes` of payload.
     Counted { times: u32, bytes: u64 },
-    /// Something the run needs beside it.
+    /// It answers a supporting request, which is not counted.
     Aside,
 }
 
-/// What is asked.
+/// A workload: builds requests and interprets their responses.
 pub trait Work {
-    /// Writes the next request. False while there is none before another answer comes.
+    /// Writes the next request. Returns false if there is none until another response arrives.
     fn ask(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool;
 
-    /// An answer that is none of the general ones, with the number it names. `None` for what does not answer the request.
+    /// Interprets a workload-specific response, and returns its request id and effect. `None` if it does not answer the
+    /// request.
     fn answered(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)>;
 
-    /// Whether what has to be there is there.
+    /// Whether setup is complete.
     fn is_prepared(&self) -> bool;
 }
 
@@ -61,7 +62,7 @@ pub fn check(shape: &Shape) -> Result<(), ShapeError> {
     Err(ShapeError::Rule { shape: shape.name.clone(), rule })
 }
 
-/// Runs the plan with that work.
+/// Runs the plan with the workload `work`.
 pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError> {
     let RequestPlan { target, shape, .. } = plan;
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
@@ -89,7 +90,7 @@ pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError>
     talk.window.ok_or(LoadError::NO_WINDOW)?.report(&plan.name, shape, sent)
 }
 
-/// See the module.
+/// The state of one request run.
 struct Talk<'p, W> {
     plan: &'p RequestPlan,
     work: W,
@@ -100,19 +101,19 @@ struct Talk<'p, W> {
     reader: FrameReader,
     out: BytesMut,
     front: Bytes,
-    /// Numbers, and when each was written.
+    /// The ids of the requests in flight, and when each was written.
     unanswered: VecDeque<(RequestId, Tick)>,
     last: u64,
     refused: u64,
-    /// Begins with the preparation's end.
+    /// Starts when setup is complete.
     window: Option<Window>,
     stopping: bool,
-    /// When the last answer came.
+    /// When the last response arrived.
     heard: Tick,
 }
 
 impl<W: Work> Talk<'_, W> {
-    /// Until the window is over and everything asked is answered.
+    /// Runs until the window is over and every request has its response.
     fn finish(&mut self) -> Result<(), LoadError> {
         loop {
             let now = self.endpoint.receive()?;
@@ -156,7 +157,7 @@ impl<W: Work> Talk<'_, W> {
         self.stopping |= self.window.as_mut().is_some_and(|window| window.advance(now));
     }
 
-    /// Asks and writes what may be. True when there is more at once.
+    /// Builds and writes as many requests as allowed. Returns true if more can be written at once.
     fn pump(&mut self) -> Result<bool, LoadError> {
         let Some(stream) = self.stream else { return Ok(false) };
         let mut written = 0;
@@ -223,7 +224,7 @@ impl<W: Work> Talk<'_, W> {
         };
         let kind = self.plan.kind.name();
         if let Message::Error(error) = &message {
-            // What it was to prepare is not there, and later requests would be refused too.
+            // Setup has failed, so later requests would be refused too.
             if self.window.is_none() {
                 return Err(LoadError::Refused { what: kind, message: error.message.to_string() });
             }

@@ -71,7 +71,7 @@ fn more_than_one_stream_is_no_run_of_requests() {
 
 #[test]
 fn what_has_to_be_there_is_written_first() {
-    // A sink answers the puts of the preparation with values, which are no answers to them.
+    // A sink answers the setup puts with values, which are not valid responses to a put.
     let folder = tempfile::tempdir().unwrap();
     let options = SinkOptions { value_bytes: Some(256), ..SinkOptions::default() };
     let sink = Sink::start(&options).unwrap();

@@ -1,7 +1,7 @@
 //! One stream of a client of the sink. Scope: one per stream that a client opened.
-//! Owns: its frames under way, its unwritten answers.
-//! Invariants: a publish before `auth` loses the stream; each acked publish is answered once, in the order read; answers
-//! that are not read stop the stream from being read.
+//! Owns: its partial frames and unwritten responses.
+//! Invariants: a publish before `auth` resets the stream; each acked publish is answered once, in the order read; a
+//! stream is not read while too many of its responses are unread.
 //! Not here: when a stream is read (`serve`).
 
 use bytes::{Bytes, BytesMut};
@@ -18,15 +18,15 @@ use super::outbox::Outbox;
 use super::serve::SinkCounts;
 use super::split::{Discard, Ended, Splitter};
 
-/// Answers that may wait to be read, bytes; the broker's bound.
+/// The limit on unsent response bytes, the same as the broker's.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
 /// Acked publishes a stream may have unanswered; the broker's default.
 const PUBLISH_WINDOW: u32 = 256;
 /// Flag bits announced.
 const FLAGS: Flags = Flags(0x1eff);
-/// Feature bits announced: acks in order, and nothing that would make a client ask further.
+/// Feature bits announced: ordered acks, and nothing that would prompt further requests from a client.
 pub const FEATURES: Features = Features::PUBLISH_PIPELINE.union(Features::STREAM_PUBLISH_WINDOW);
-/// And those of a sink that answers requests.
+/// The additional feature bits of a sink that serves requests.
 const WITH_REQUESTS: Features = Features::ORDERED_ANSWERS.union(Features::BINARY_MESSAGES);
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ enum Frames {
     Whole(FrameReader),
 }
 
-/// See the module.
+/// One client stream of the sink.
 #[derive(Debug)]
 pub struct SinkStream {
     key: ConnKey,
@@ -62,16 +62,16 @@ impl SinkStream {
         SinkStream { key, id, frames, answer, requests: 0, authenticated: false, outbox: Outbox::default() }
     }
 
-    /// Too many answers wait to be read.
+    /// Whether too many responses are unsent.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.outbox.waiting_bytes() >= OUT_BYTES_MAX
     }
 
-    /// Takes the next bytes. True when the stream has just authenticated.
+    /// Consumes the next bytes. True when the stream has just authenticated.
     ///
     /// # Errors
-    /// Bytes a client must not send. The stream is lost.
+    /// The bytes violate the protocol. The stream is then unusable.
     pub fn take(
         &mut self,
         chunk: Bytes,
@@ -120,31 +120,31 @@ impl SinkStream {
         outcome.map(|()| *authenticated && !before)
     }
 
-    /// Writes answers as far as QUIC takes them.
+    /// Writes as many responses as QUIC accepts.
     pub fn flush(&mut self, quic: &mut Quic) {
         self.outbox.flush(quic, (self.key, self.id));
     }
 
-    /// The client sent what it must not: it is told so by resets.
+    /// Resets the stream after a protocol violation.
     pub fn give_up(&mut self, quic: &mut Quic) {
         quic.stop_sending(self.key, self.id, VarInt::from_u32(1));
         quic.reset(self.key, self.id, VarInt::from_u32(1));
     }
 }
 
-/// What every request is answered with, by its place on the stream: the first one is number 1.
+/// The response template for all requests. Its request id is the request's position on the stream, from 1.
 #[derive(Debug, Clone)]
 pub struct Answer {
     frame: Bytes,
-    /// Where the number is.
+    /// The position of the request id.
     number_at: usize,
 }
 
 impl Answer {
-    /// A value of so many bytes; for none, that a request was carried out.
+    /// A response with a value of `value_bytes` bytes or, for 0, a plain success.
     #[must_use]
     pub fn new(value_bytes: u32) -> Answer {
-        // A number whose bytes are found again.
+        // A placeholder id that can be located in the encoded bytes.
         let marker = RequestId(0xf1e2_d3c4_b5a6_9788);
         let message = match value_bytes {
             0 => Message::CacheOk(CacheOk { request_id: marker }),
@@ -173,7 +173,7 @@ impl Answer {
     }
 }
 
-/// The answer to a token, behind `out`.
+/// Appends the response to `auth` to `out`.
 pub fn hello(out: &mut BytesMut, features: Features) {
     let (lo, hi) = features.words(true);
     Message::AuthOk(AuthOk {
@@ -186,10 +186,10 @@ pub fn hello(out: &mut BytesMut, features: Features) {
     .encode_frame(out);
 }
 
-/// What is answered to a frame, behind `out`.
+/// Appends the response to a frame to `out`.
 ///
 /// # Errors
-/// A frame a client must not send now. The stream is lost.
+/// The frame is not allowed now. The stream is then unusable.
 pub fn handle(
     ended: Ended,
     authenticated: &mut bool,

@@ -1,8 +1,8 @@
-//! The sink: a server that takes publishes like a broker and keeps nothing. What a broker costs beyond it is the
+//! The sink: a server that accepts publishes like a broker and stores nothing. Any additional cost of a broker is the
 //! broker's own work. Scope: one per process, one core.
 //! Owns: its certificate, its socket, its core's thread.
 //! Invariants: the same runtime driver, frames, windows, MTU, allocator and acks as the broker; the payload is copied
-//! exactly once, into a buffer that is used again and again.
+//! exactly once, into a reused buffer.
 //! Not here: checking anything a broker must check: any token, any stream name is accepted.
 
 pub(crate) mod connection;
@@ -32,10 +32,10 @@ use crate::target::{Pids, Ready};
 
 pub use serve::SinkCounts;
 
-/// The broker's: silence that ends a connection, and silence of ours that is broken.
+/// The broker's idle timeout and keep-alive interval.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Names the certificate is good for.
+/// Names the certificate is valid for.
 const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// How publish frames are taken off their streams.
@@ -62,7 +62,7 @@ impl Framing {
 /// How the sink is run.
 #[derive(Debug, Clone)]
 pub struct SinkOptions {
-    /// The processor to stay on; `None` leaves it to the kernel.
+    /// The CPU to pin to; `None` leaves it to the kernel.
     pub cpu: Option<usize>,
     pub address: SocketAddr,
     /// Largest datagram that path discovery tries, bytes.
@@ -70,9 +70,9 @@ pub struct SinkOptions {
     /// How long to look for work before parking.
     pub spin: Duration,
     pub framing: Framing,
-    /// Publishes are handed on to whoever subscribed.
+    /// Forwards publishes to subscribers.
     pub relay: bool,
-    /// Requests in the binary form are answered with a value of so many bytes, for 0 with none; otherwise they are not served.
+    /// If set, binary requests get a value of this many bytes, or no value for 0. Otherwise they are not served.
     pub value_bytes: Option<u32>,
 }
 
@@ -244,7 +244,7 @@ fn settings(mtu: u16) -> QuicSettings {
         send_window: serve::SEND_WINDOW,
         idle_timeout: IDLE_TIMEOUT,
         keep_alive: Some(KEEP_ALIVE),
-        // Nobody is told that an earlier server is gone, and the port is on loopback.
+        // Fixed keys suffice: no client needs a stateless reset from an earlier server, and the port is on loopback.
         ..QuicSettings::new([0; KEY_BYTES], [0; KEY_BYTES])
     }
 }

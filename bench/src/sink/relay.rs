@@ -1,8 +1,8 @@
-//! A sink with readers: it hands every publish on to every subscription and keeps nothing, the least that a server can do on
-//! this driver for those who read. Scope: one per sink, on its core's thread.
-//! Owns: the machine, the streams, the subscriptions and what waits to be written to them.
-//! Invariants: payload is not copied for a subscription; no publish is read while too much waits for one of them; any token,
-//! stream name and start is accepted, and a subscription begins with the next publish.
+//! A sink with subscribers: it forwards every publish to every subscription and stores nothing, which is the least a
+//! server can do for readers on this driver. Scope: one per sink, on its core's thread.
+//! Owns: the machine, the streams, the subscriptions and their queues.
+//! Invariants: payload is not copied for a subscription; no publish is read while a subscription's queue is full; any
+//! token, stream name and start is accepted, and a subscription begins with the next publish.
 //! Not here: the loop around it (`serve`).
 
 use std::collections::{HashMap, VecDeque};
@@ -22,7 +22,7 @@ use super::connection::{FEATURES, OUT_BYTES_MAX, hello};
 use super::outbox::Outbox;
 use super::serve::{CONN_WINDOW, READ_BYTES, Serves, SinkCounts, StreamKey, TURN_BYTES};
 
-/// Pieces that wait for one subscription before no publish is read: a head and a run for each batch.
+/// Chunks queued for one subscription at which publishes stop being read. Each batch has two: a header and a run.
 const WAITING_MAX: usize = 64;
 /// Subscriptions of one sink.
 const SUBSCRIPTIONS_MAX: usize = 16_384;
@@ -38,21 +38,21 @@ struct Asking {
 #[derive(Debug)]
 struct Subscription {
     key: ConnKey,
-    /// Absent while the client allows no more.
+    /// `None` while the client allows no more streams.
     stream: Option<StreamId>,
     waiting: VecDeque<Bytes>,
 }
 
-/// See the module.
+/// The relay's connections, streams and subscriptions.
 pub struct Relay {
     quic: Quic,
     streams: HashMap<StreamKey, Asking, foldhash::fast::RandomState>,
-    /// Streams with something to read, and those that wait until nothing is full.
+    /// Readable streams, including those that wait until no queue is full.
     ready: VecDeque<StreamKey>,
     held: VecDeque<StreamKey>,
     subscriptions: Vec<Subscription>,
     by_stream: HashMap<StreamKey, usize, foldhash::fast::RandomState>,
-    /// Subscriptions for which too much waits.
+    /// The number of subscriptions whose queue is full.
     full: usize,
     counts: SinkCounts,
 }
@@ -234,7 +234,7 @@ impl Relay {
         }
     }
 
-    /// Writes what waits as far as QUIC takes it.
+    /// Writes as much of the queue as QUIC accepts.
     fn flush(&mut self, index: usize) {
         let subscription = &mut self.subscriptions[index];
         let Some(stream) = subscription.stream else { return };
@@ -254,7 +254,7 @@ impl Relay {
         }
     }
 
-    /// Lets go of subscriptions.
+    /// Removes the subscriptions that `gone` selects.
     fn forget(&mut self, gone: impl Fn((ConnKey, Option<StreamId>)) -> bool) {
         self.subscriptions.retain(|subscription| !gone((subscription.key, subscription.stream)));
         let named = self.subscriptions.iter().enumerate();

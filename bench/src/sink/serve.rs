@@ -15,7 +15,7 @@ use super::connection::{Answer, SinkStream};
 use super::split::Discard;
 use super::{Framing, SinkError};
 
-/// The broker's windows (architecture 7).
+/// The broker's flow-control windows.
 pub const STREAM_WINDOW: u64 = 4 << 20;
 pub const CONN_WINDOW_BEFORE_AUTH: u64 = 256 << 10;
 pub const CONN_WINDOW: u64 = 16 << 20;
@@ -42,7 +42,7 @@ pub struct SinkCounts {
     pub requests: u64,
     /// Bytes copied into the buffer.
     pub bytes: u64,
-    /// Streams given up because of what came on them.
+    /// Streams abandoned after a protocol violation.
     pub broken_streams: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct Server {
     streams: HashMap<StreamKey, SinkStream, foldhash::fast::RandomState>,
     /// Streams with something to read.
     ready: VecDeque<StreamKey>,
-    /// Streams that are not read until their answers are.
+    /// Streams that are paused until the client reads their responses.
     held: VecDeque<StreamKey>,
     discard: Discard,
     counts: SinkCounts,
@@ -94,7 +94,7 @@ pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Re
         if more || !drained {
             continue;
         }
-        // With datagrams left over, the wait comes back soon by itself.
+        // If datagrams are left over, the wait returns soon anyway.
         let until = server.quic().next_timeout();
         io.wait(until);
     }
@@ -165,7 +165,7 @@ impl Server {
         }
     }
 
-    /// Reads one stream up to its share and writes what it is owed.
+    /// Reads one stream up to its share and writes its pending responses.
     fn read(&mut self, stream_key: StreamKey) -> usize {
         let (key, id) = stream_key;
         let Some(stream) = self.streams.get_mut(&stream_key) else { return 0 };

@@ -1,8 +1,8 @@
-//! Frames taken off a stream while they arrive. Scope: one per receiving stream of the sink.
-//! Owns: the header and the first bytes of the frame under way; the bytes of a JSON message.
+//! Parses frames incrementally as they arrive. Scope: one per receiving stream of the sink.
+//! Owns: the header and the first bytes of the current frame; the bytes of a JSON message.
 //! Invariants: payload bytes of publishes and requests go to the discard buffer once and are kept nowhere else; bytes from the network
 //! never panic; a JSON message is bounded.
-//! Not here: what a frame is answered (`connection`).
+//! Not here: responses (`connection`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use felix_wire::flags::Flags;
@@ -15,7 +15,7 @@ const DISCARD_BYTES: usize = 1 << 20;
 /// Request id of an acked publish.
 const REQUEST_LEN: usize = 8;
 
-/// Where payloads go: copied, and overwritten by the next ones.
+/// A scratch buffer that payloads are copied into, overwriting earlier ones.
 #[derive(Debug)]
 pub struct Discard {
     buffer: Vec<u8>,
@@ -30,7 +30,7 @@ impl Default for Discard {
 }
 
 impl Discard {
-    /// Copies `bytes` behind the last ones, from the front again at the end.
+    /// Copies `bytes` after the previous bytes, wrapping around at the end.
     pub fn take(&mut self, mut bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -69,7 +69,7 @@ enum State {
 
 const AT_HEADER: State = State::Header { bytes: [0; HEADER_LEN], have: 0 };
 
-/// See the module.
+/// Finds the frame boundaries of one stream, and discards payloads as they arrive.
 #[derive(Debug)]
 pub struct Splitter {
     state: State,
@@ -82,10 +82,10 @@ impl Default for Splitter {
 }
 
 impl Splitter {
-    /// Takes the next bytes of the stream; calls `ended` at the end of each frame.
+    /// Consumes the next bytes of the stream; calls `ended` at the end of each frame.
     ///
     /// # Errors
-    /// What is not a publish or a short JSON message. The stream is lost then.
+    /// A frame is neither a publish nor a short JSON message. The stream is then unusable.
     pub fn push(
         &mut self,
         mut bytes: &[u8],
@@ -93,7 +93,7 @@ impl Splitter {
         mut ended: impl FnMut(Ended),
     ) -> Result<(), DecodeError> {
         loop {
-            // A frame may end with the chunk, or be empty, so the state is looked at before the bytes.
+            // A frame may end with the chunk, or be empty, so the state is checked before the bytes.
             let next = match &mut self.state {
                 State::Header { bytes: header, have } => {
                     fill(header, have, &mut bytes);
@@ -141,7 +141,7 @@ impl Splitter {
 
 /// What follows a header.
 fn begin(header: [u8; HEADER_LEN]) -> Result<State, DecodeError> {
-    // The one private layout is no flag of the protocol, which the decoder insists on.
+    // The decoder rejects the private binary-message flag, because the protocol does not define it.
     let header = match FrameHeader::decode(&header) {
         Err(DecodeError::UnknownFlags(flags)) if Flags(flags) == Flags::BINARY_MESSAGE => {
             let [.., l0, l1, l2, l3] = header;
@@ -171,7 +171,7 @@ fn begin(header: [u8; HEADER_LEN]) -> Result<State, DecodeError> {
     Ok(State::Request { bytes: [0; REQUEST_LEN], have: 0, left })
 }
 
-/// Moves bytes into what `target` lacks.
+/// Fills the rest of `target` from `bytes`.
 fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
     let room = target.get_mut(*have..).unwrap_or_default();
     let (now, later) = bytes.split_at(room.len().min(bytes.len()));

@@ -1,7 +1,7 @@
-//! Connections that come and go, in order and not. Scope: one phase of each cycle.
+//! Short-lived connections that close cleanly or abruptly. Scope: one phase of each cycle.
 //! Owns: which kinds there are and how many.
-//! Invariants: each kind is as frequent as the others; who does nothing wrong gets what it asks for.
-//! Not here: how one breaks off (`rude`).
+//! Invariants: each kind is as frequent as the others; every well-behaved client is served.
+//! Not here: abrupt disconnects (`rude`).
 
 use std::time::Duration;
 
@@ -15,21 +15,21 @@ use super::site::{self, Site};
 use super::steady::record;
 use super::tally::{Ledger, Part};
 
-/// From one to the next.
+/// The interval between connections.
 const PACE: Duration = Duration::from_millis(40);
 
 /// What one client does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Asks for a value and closes.
+    /// Gets a value and closes.
     Asks,
     /// Subscribes, and is dropped.
     Subscribes,
-    /// Publishes, waits for the answer, and is dropped.
+    /// Publishes, waits for the ack, and is dropped.
     Publishes,
-    /// Has a token that is none.
+    /// Presents an invalid token.
     Stranger,
-    /// Goes without a word, so far on its way.
+    /// Disappears silently at the given stage.
     BreaksOff(Until),
 }
 
@@ -44,10 +44,10 @@ const KINDS: [Kind; 8] = [
     Kind::BreaksOff(Until::Subscribed),
 ];
 
-/// Begins connections until `until`, and waits for those under way.
+/// Opens connections until `until`, then waits for those in progress.
 ///
 /// # Errors
-/// Something here failed; what the broker does wrong is counted.
+/// The test itself failed. Broker errors are counted instead.
 pub async fn run(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let mut whole = Ledger::default();
     let mut coming = JoinSet::new();
@@ -78,7 +78,7 @@ fn counted(whole: &mut Ledger, (kind, outcome): (Kind, Result<u64, String>)) {
     }
 }
 
-/// Records that were appended.
+/// Runs one client and returns the number of records it appended.
 async fn come(site: &Site, kind: Kind, number: u64) -> Result<u64, String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     match kind {

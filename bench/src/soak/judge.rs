@@ -1,60 +1,60 @@
-//! Which rules a run keeps. Scope: a function of what was seen.
+//! Checks a soak run against its rules. Scope: a pure function of the observations.
 //! Owns: the rules with their bounds, and the table of verdicts.
-//! Invariants: a rule that cannot be judged is named and is not kept; nothing but what was seen decides.
-//! Not here: how it was seen (`sample`, `tally`), what the load was (`steady`, `churn`, `slow`, `overload`).
+//! Invariants: a rule that cannot be judged is reported and does not pass; only the observations decide.
+//! Not here: collecting observations (`sample`, `tally`), what the load was (`steady`, `churn`, `slow`, `overload`).
 
 use serde::Serialize;
 
 use super::sample::Held;
 use super::tally::{Ledger, Part};
 
-/// Cycles that later ones are compared with, the first ones: they fill what a broker keeps.
+/// The number of initial cycles that later ones are compared with. They fill the broker's retention.
 pub const REFERENCE: usize = 3;
-/// The fewest cycles that have two after them: a rule is broken by what both show.
+/// The fewest cycles that leave two after the reference. A rule fails only if both of them break it.
 pub const CYCLES_MIN: u32 = REFERENCE as u32 + 2;
-/// How much more than the most of the first cycles a later one may take.
+/// How far a later cycle's memory may exceed the maximum of the reference cycles.
 pub const GROWTH_MAX: f64 = 0.01;
-/// Memory that is no growth, bytes: the allocator returns memory late and in pieces.
+/// Extra bytes that do not count as growth, because the allocator returns memory late and in pieces.
 pub const SLACK_BYTES: u64 = 8 << 20;
-/// What overload may leave of the goodput.
+/// The share of goodput that must remain under overload.
 pub const GOODPUT_MIN: f64 = 0.8;
-/// How late a refusal may be, milliseconds beyond what the broker is set to wait.
+/// How late a refusal may be, in milliseconds beyond the broker's configured wait.
 pub const REFUSAL_MAX_MS: u64 = 100;
-/// How long after overload the latency of a quiet broker may take to come back, milliseconds.
+/// How long latency may take to recover after overload, in milliseconds.
 pub const QUIET_MAX_MS: u64 = 5_000;
 
-/// Rules about time and rates, which what others do on the machine may break.
+/// Timing and rate rules, which other load on the machine can break.
 pub const OF_TIME: [&str; 3] = ["goodput under overload", "refusals in time", "quiet p99 back"];
 
-/// What was seen of one cycle.
+/// The observations of one cycle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Cycle {
-    /// At rest before it and after it.
+    /// The broker's resources at rest, before and after the cycle.
     pub before: Held,
     pub after: Held,
     /// From the end of the last phase to rest, milliseconds; `None` when the broker did not come to rest in time.
     pub rest_ms: Option<u64>,
-    /// The most memory in it, bytes.
+    /// Peak memory during the cycle, in bytes.
     pub peak_bytes: u64,
     pub ledger: Ledger,
     pub overload: Option<Overload>,
     pub quiet: Option<Quiet>,
 }
 
-/// What the broker did under more load than it takes.
+/// The broker's behaviour under overload.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Overload {
-    /// Records taken in a second when each batch waits for an answer before it.
+    /// Records accepted per second in a closed loop.
     pub capacity: f64,
-    /// Times of that which were offered, and records taken in a second.
+    /// Each offered multiple of the capacity, with the records accepted per second.
     pub offered: Vec<(u32, f64)>,
-    /// Refusals, and how late the slowest was, milliseconds beyond what the broker is set to wait.
+    /// Refusals, and how late the slowest was, in milliseconds beyond the broker's configured wait.
     pub refusals: u64,
     pub latest_ms: u64,
 }
 
 impl Overload {
-    /// The least goodput over the capacity.
+    /// The lowest goodput as a share of the capacity.
     #[must_use]
     pub fn goodput(&self) -> f64 {
         let least = self.offered.iter().map(|(_, taken)| *taken).fold(f64::INFINITY, f64::min);
@@ -62,21 +62,21 @@ impl Overload {
     }
 }
 
-/// How soon single requests were as fast as before.
+/// How soon the latency of single requests recovered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Quiet {
-    /// The 99th percentile before the cycle's load, and below which it is back, microseconds.
+    /// The 99th percentile before the cycle's load, and the threshold for recovery, in microseconds.
     pub before_us: u64,
     pub bound_us: u64,
-    /// Until it was back, milliseconds; `None` when it was not within the time.
+    /// Milliseconds until it recovered; `None` if it did not in time.
     pub back_ms: Option<u64>,
 }
 
-/// Everything that was seen.
+/// The observations of a whole run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Run {
     pub cycles: Vec<Cycle>,
-    /// The last so many of them were run because memory looked as if it grew.
+    /// How many extra cycles were run at the end because memory appeared to grow.
     pub more: u32,
     /// Records that the broker counted as appended since the first cycle began.
     pub appended_at_broker: u64,
@@ -84,15 +84,15 @@ pub struct Run {
     pub restarts: Ledger,
 }
 
-/// What became of a rule.
+/// The outcome of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Kept,
     Broken,
-    /// What it is about was not seen.
+    /// The rule lacks the observations it needs.
     NotJudged,
-    /// It would be broken, and was not to be judged: others use the machine.
+    /// The rule would fail, but is only reported because the machine is shared.
     Stated,
 }
 
@@ -134,7 +134,7 @@ pub fn judge(run: &Run) -> Vec<Verdict> {
     table
 }
 
-/// All rules are kept.
+/// Whether all rules pass.
 #[must_use]
 pub fn passed(table: &[Verdict]) -> bool {
     table.iter().all(|verdict| matches!(verdict.outcome, Outcome::Kept | Outcome::Stated))
@@ -160,8 +160,8 @@ fn not_judged(rule: &str, why: &str) -> Verdict {
     Verdict { rule: rule.to_owned(), measured: why.to_owned(), bound: String::new(), outcome }
 }
 
-/// The cycles that fill what a broker keeps and come up to the reference, and the last two behind it: one figure of one cycle
-/// is an accident of the moment (what was parked when it was looked at), what two have is not.
+/// The reference cycles, and the last two cycles after them. One cycle's figure can be an accident of timing (whatever
+/// was parked when it was sampled), but a figure that two cycles share is not.
 fn early_and_late(run: &Run) -> Option<(&[Cycle], &[Cycle])> {
     early_and_late_of(&run.cycles)
 }
@@ -171,7 +171,7 @@ fn early_and_late_of(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
     Some((&cycles[..REFERENCE], &late[late.len().saturating_sub(2)..]))
 }
 
-/// Memory looks as if it grew: more cycles tell whether it goes on.
+/// Whether memory appears to have grown, so that more cycles are needed to see if it continues.
 #[must_use]
 pub fn looks_grown(run: &Run) -> bool {
     let of_memory = [
@@ -181,7 +181,8 @@ pub fn looks_grown(run: &Run) -> bool {
     of_memory.iter().any(|verdict| verdict.outcome == Outcome::Broken)
 }
 
-/// Late cycles take no more than early ones; or they do, because more was done in them, and those after them take no more again.
+/// Passes if late cycles use no more memory than early ones. It also passes if they use more because they did more
+/// work, and the extra cycles show no further growth.
 fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
     let (planned, more) = run.cycles.split_at(run.cycles.len().saturating_sub(run.more as usize));
     let Some((early, late)) = early_and_late_of(planned) else { return not_judged(rule, "too few cycles") };
@@ -196,7 +197,7 @@ fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
     let mut measured = format!("{:.1} MiB at the end, {:.1} MiB before", mib(after), mib(before));
     let mut kept = after <= most;
     if !kept && !more.is_empty() {
-        // A leak takes as much in each cycle: half of that is to be seen again.
+        // A leak grows by the same amount in each cycle, so at least half of that must recur.
         let each = (after - before) / (planned.len() - REFERENCE - 1).max(1) as u64;
         kept = least_of(more) < most_of(late) + each / 2;
         measured = format!("{measured}, {:.1} MiB in {} cycles more", mib(least_of(more)), more.len());
@@ -204,8 +205,8 @@ fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
     verdict(rule, measured, format!("{:.1} MiB", mib(most)), kept)
 }
 
-/// What is open or runs at rest is no more in the late cycles than it was in an early one: connections to the control plane and
-/// threads of the disks come and go by themselves.
+/// Passes if the resources at rest in late cycles do not exceed those of some early cycle. Equality is too strict,
+/// because control-plane connections and disk threads come and go.
 fn no_more(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> Verdict {
     let Some((early, late)) = early_and_late(run) else { return not_judged(rule, "too few cycles") };
     let early: Vec<_> = early.iter().map(|cycle| of(&cycle.after)).collect();
@@ -230,7 +231,7 @@ fn no_more(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> V
     verdict(rule, measured, "no more than after an early cycle".to_owned(), kept)
 }
 
-/// Nobody is there and nothing waits, within the time.
+/// Passes if the broker has no clients and no queued work within the time limit.
 fn at_rest(run: &Run) -> Verdict {
     const RULE: &str = "rest after each cycle";
     let mut words = Vec::new();
@@ -255,7 +256,8 @@ fn at_rest(run: &Run) -> Verdict {
     }
 }
 
-/// Numbers at rest are after each cycle as before it. The first cycle makes what is made once and kept.
+/// Passes if the values at rest are the same after each cycle as before it. The first cycle is exempt, because it
+/// creates long-lived resources.
 fn same(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> Verdict {
     let Some(later) = run.cycles.get(1..).filter(|later| !later.is_empty()) else {
         return not_judged(rule, "too few cycles");
@@ -280,7 +282,7 @@ fn same(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> Verd
         return not_judged(rule, "nothing was read");
     }
     let measured = match rule {
-        // Their values are bits of floating point.
+        // Gauge values are stored as floating-point bits.
         "gauges" => format!("{} the same", last.len()),
         _ => last.iter().map(|(_, value)| *value).sum::<u64>().to_string(),
     };
@@ -291,7 +293,7 @@ fn show(rule: &str, value: u64) -> String {
     if rule == "gauges" { f64::from_bits(value).to_string() } else { value.to_string() }
 }
 
-/// A file of data is open twice at most, for writes that sync and for others, and not at all when it is gone.
+/// A data file is open at most twice, for synced and for plain writes, and not at all once it is deleted.
 fn data_files(run: &Run) -> Verdict {
     const RULE: &str = "open data files";
     let Some(last) = run.cycles.last() else { return not_judged(RULE, "no cycle") };
@@ -306,7 +308,7 @@ fn data_files(run: &Run) -> Verdict {
     )
 }
 
-/// What was asked is answered, what was answered is told, each once.
+/// Passes if every request has an outcome and every acknowledged item is delivered exactly once.
 fn counted(part: Part, whole: &Ledger) -> Verdict {
     let tally = whole.parts.get(&part).copied().unwrap_or_default();
     let mut measured = format!("{} asked, {} done", tally.asked, tally.done);
@@ -333,7 +335,7 @@ fn counted(part: Part, whole: &Ledger) -> Verdict {
     verdict(&rule, measured, bound.to_owned(), kept)
 }
 
-/// The broker has appended what it said it has.
+/// Passes if the broker's count of appended records matches its acks.
 fn appended(run: &Run, whole: &Ledger) -> Verdict {
     let (least, most) = (whole.appended, whole.appended + whole.maybe_appended);
     let bound = if least == most { least.to_string() } else { format!("{least} to {most}") };
@@ -341,8 +343,8 @@ fn appended(run: &Run, whole: &Ledger) -> Verdict {
     verdict("records appended", run.appended_at_broker.to_string(), bound, kept)
 }
 
-/// Goodput under overload, of the best cycle: what other work on the machine takes away differs from cycle to cycle, what
-/// overload takes away does not.
+/// Judges goodput under overload by the best cycle: other load on the machine varies between cycles, but the effect of
+/// overload does not.
 fn goodput(run: &Run) -> Verdict {
     const RULE: &str = "goodput under overload";
     let seen: Vec<f64> =
@@ -353,7 +355,7 @@ fn goodput(run: &Run) -> Verdict {
     verdict(RULE, measured, format!("{GOODPUT_MIN:.2}"), best >= GOODPUT_MIN)
 }
 
-/// Refusals in time, of the best cycle for the same reason.
+/// Judges the timeliness of refusals by the best cycle, for the same reason.
 fn refusals(run: &Run) -> Verdict {
     const RULE: &str = "refusals in time";
     let overloads = run.cycles.iter().filter_map(|cycle| cycle.overload.as_ref());
@@ -367,7 +369,7 @@ fn refusals(run: &Run) -> Verdict {
     verdict(RULE, measured, format!("{REFUSAL_MAX_MS} ms"), best <= REFUSAL_MAX_MS)
 }
 
-/// The latency of a quiet broker is back, in the best cycle for the same reason.
+/// Judges the recovery of idle latency by the best cycle, for the same reason.
 fn quiet(run: &Run) -> Verdict {
     const RULE: &str = "quiet p99 back";
     let seen: Vec<Quiet> = run.cycles.iter().filter_map(|cycle| cycle.quiet).collect();

@@ -1,7 +1,7 @@
-//! Whether a broker that is used hard for long stays as it was. Scope: one run against a broker of its own.
-//! Owns: the cycles and their phases, what is seen of the broker between them.
-//! Invariants: every cycle does the same; a phase is bounded in time, also when the broker answers nothing; what was started is
-//! ended, and what was made is removed.
+//! Checks that a broker stays stable under long, heavy use. Scope: one run against a dedicated broker.
+//! Owns: the cycles and their phases, the samples of the broker between them.
+//! Invariants: every cycle does the same; a phase is bounded in time, also when the broker does not respond; all
+//! processes are stopped and all files removed.
 //! Not here: the phases (`steady`, `churn`, `slow`, `overload`, `probe`, `restarts`), the rules (`judge`).
 
 pub mod judge;
@@ -37,20 +37,20 @@ use sample::{Held, Peak};
 use site::Site;
 use steady::Known;
 
-/// How a cycle is shared out, before it comes to rest.
+/// Each phase's share of a cycle, not counting the rest at its end.
 const STEADY: f64 = 0.45;
 const CHURN: f64 = 0.15;
 const SLOW: f64 = 0.15;
 const OVERLOAD: f64 = 0.20;
-/// A broker has so long to come to rest; connections that ended without a word need the idle timeout of it.
+/// How long the broker may take to come to rest. Connections that vanished silently need the idle timeout first.
 const REST: Duration = Duration::from_secs(60);
-/// Between two looks while it comes to rest.
+/// The sampling interval while the broker comes to rest.
 const LOOK: Duration = Duration::from_millis(100);
-/// So many looks one after the other must find the same rest: what frees memory runs a little later.
+/// Consecutive samples that must agree, because memory is freed with a short delay.
 const SAME_LOOKS: u32 = 5;
-/// No phase takes longer than its time and this.
+/// How far a phase may overrun.
 const PHASE_SLACK: Duration = Duration::from_secs(180);
-/// Records appended, of all tenants, which the broker tells every second.
+/// How long to wait for the tenants' totals of appended records, which the broker publishes every second.
 const TOLD: Duration = Duration::from_millis(2_500);
 const TENANT_PUBLISHED: &str = "tenant_published_messages_total";
 
@@ -60,17 +60,17 @@ pub struct SoakPlan {
     pub cycles: u32,
     /// Broker restarts after the last cycle.
     pub restarts: u32,
-    /// Whether rules of time and rates decide; else they are told.
+    /// Whether timing and rate rules can fail the run. Otherwise they are only reported.
     pub judges_times: bool,
     /// Seconds of load in each cycle; rest comes on top.
     pub seconds: f64,
-    /// Folder for the broker's files; what is made in it is removed.
+    /// The directory for the broker's files, which are removed afterwards.
     pub dir: PathBuf,
     /// CPUs of the broker.
     pub cores: String,
 }
 
-/// Why nothing was judged.
+/// Why the soak could not run.
 #[derive(Debug, thiserror::Error)]
 pub enum SoakError {
     #[error(
@@ -107,20 +107,20 @@ pub enum SoakError {
     Restarted { before: u32, now: u32, log: String },
 }
 
-/// Cycles that are run behind those of the plan when memory looks as if it grew.
+/// Extra cycles to run if memory appears to grow.
 const MORE_CYCLES: u32 = 2;
 
-/// Runs all cycles, and says after each of them how it went by `told`.
+/// Runs all cycles, and reports each to the callback.
 ///
 /// # Errors
-/// The broker could not be started, looked at or used at all. Everything started is ended then too.
+/// The broker could not be started, sampled or used at all. All started processes are still stopped.
 pub fn run(plan: &SoakPlan, told: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakReport, SoakError> {
     if plan.cycles < CYCLES_MIN {
         return Err(SoakError::Cycles { found: plan.cycles });
     }
     let folder_error = |error| SoakError::Folder { dir: plan.dir.clone(), error };
     let folder = Scratch::new(&plan.dir, "felix-soak-").map_err(folder_error)?;
-    // As the kernel names it where descriptors are read.
+    // Use the canonical path, as `/proc` shows it for descriptors.
     let data = folder.path().canonicalize().map_err(folder_error)?;
     let (mut broker, site) = site::start(folder.path(), &plan.cores)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -207,7 +207,7 @@ async fn phases(
     Ok(())
 }
 
-/// A phase with its bound in time and its name in an error.
+/// Runs a phase with a time limit, and names the phase in errors.
 async fn bounded<T>(
     cycle: u32,
     phase: &'static str,
@@ -220,8 +220,8 @@ async fn bounded<T>(
     outcome.map_err(|error| SoakError::Phase { cycle, phase, error: Box::new(error) })
 }
 
-/// Waits until nobody is there, nothing waits, and what is held has stopped changing. What is held then, and how long it took;
-/// `None` when that took too long.
+/// Waits until the broker has no clients or queued work and its resources have stopped changing. Returns the last
+/// sample and the time taken, which is `None` on a timeout.
 async fn rest(site: &Site, data: &Path) -> Result<(Held, Option<u64>), SoakError> {
     let begun = Instant::now();
     let mut held = Held::look(site.pid(), site.metrics(), data)?;

@@ -1,8 +1,8 @@
-//! More publishes than the broker takes, and publishes to a stream that takes none. Scope: one phase of each cycle.
-//! Owns: the publishers, what is taken in a second, how late refusals are.
-//! Invariants: what is offered does not wait for answers; what finds no room in a publisher is not sent and not counted; every
-//! publish that was sent has an outcome at the end of the phase.
-//! Not here: what follows from it (`judge`).
+//! Overloads the broker, and publishes to a blocked stream. Scope: one phase of each cycle.
+//! Owns: the publishers, the accepted rate, how late refusals are.
+//! Invariants: offered load does not wait for acks; a batch that does not fit in a publisher is neither sent nor
+//! counted; every publish that was sent has an outcome at the end of the phase.
+//! Not here: the verdict (`judge`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,34 +19,35 @@ use super::site::{self, Site};
 use super::steady::{published, record};
 use super::tally::{Ledger, Part};
 
-/// Times the capacity that is offered, one after the other.
+/// The multiples of the capacity that are offered, in order.
 const FACTORS: [u32; 2] = [2, 5];
-/// Clients of the closed loop, each with a publisher of either kind of stream; of the open ones so many times more.
+/// Clients in the closed loop, each with a publisher for both kinds of stream. An open loop multiplies this by its
+/// factor.
 const CLIENTS: u32 = 2;
 const BATCH: u64 = 64;
 const RECORD_BYTES: usize = 1_024;
-/// Batches of a publisher of the closed loop that wait for an answer.
+/// Batches in flight per publisher in the closed loop.
 const INFLIGHT: usize = 4;
-/// What a publisher may have unanswered.
+/// The limit on a publisher's unacknowledged bytes.
 const BUDGET_BYTES: u32 = 1 << 20;
-/// From one look at what is due to the next.
+/// The interval between checks for due batches.
 const PACE: Duration = Duration::from_millis(10);
-/// After a change of load nothing is counted for so long.
+/// The share of each load step that is not counted, while the load settles.
 const SETTLE: f64 = 0.2;
 
-/// How publishes are made.
+/// How publishes are paced.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Offer {
-    /// The next when one is answered.
+    /// Each ack triggers the next publish.
     Closed,
-    /// So many records in a second, whatever is answered.
+    /// A fixed number of records per second, regardless of acks.
     PerSecond(f64),
 }
 
 /// Runs until `until`.
 ///
 /// # Errors
-/// A client could not be made, or what was made at the start is not there.
+/// A client could not be created, or a stream created at the start is missing.
 pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), SoakError> {
     let each = until.saturating_duration_since(Instant::now()) / (FACTORS.len() as u32 + 1);
     let mut ledger = Ledger::default();
@@ -69,7 +70,7 @@ pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), Soak
     Ok((ledger, overload))
 }
 
-/// Publishes with so many clients for `each`, and answers the records taken in a second.
+/// Publishes from several clients for `each`, and returns the records accepted per second.
 async fn flood(
     site: &Site,
     clients: u32,
@@ -121,7 +122,7 @@ async fn publish(
     until: Instant,
     taken: Arc<AtomicU64>,
 ) -> Ledger {
-    // As many as are in flight in the closed loop; more than the budget lets through otherwise.
+    // The closed loop's depth, or else more than the budget admits.
     let depth = if offer == Offer::Closed { INFLIGHT } else { 1_024 };
     let (sent, mut unanswered) = mpsc::channel::<Receipt>(depth);
     let counting = tokio::spawn(async move {
@@ -158,7 +159,7 @@ async fn publish(
                     offered += 1.0;
                     match publisher.try_publish_batch(batch.clone(), key.clone()) {
                         Ok(receipt) => drop(sent.send(receipt).await),
-                        // The broker lets no more come: the rest of what is due is not sent.
+                        // The broker is applying backpressure, so skip the remaining due batches.
                         Err(TryPublishError::Full) => offered = due,
                         Err(TryPublishError::Publish(error)) => flooded(&mut held, &Err(error)),
                     }
@@ -175,7 +176,7 @@ async fn publish(
     ledger
 }
 
-/// A refusal of load is what this phase is about; anything else is not.
+/// Overload refusals are expected in this phase; other errors are not.
 fn flooded(ledger: &mut Ledger, outcome: &Result<(), PublishError>) {
     if outcome.as_ref().is_err_and(is_overloaded) {
         let tally = ledger.part(Part::Flood);
@@ -189,8 +190,8 @@ fn is_overloaded(error: &PublishError) -> bool {
     error.code() == Some(&felix_sdk::ErrorCode::Overloaded)
 }
 
-/// A stream in memory whose only subscriber does not read takes no more when what lies between is full; from then on every
-/// publish is refused when it has waited. Answers how many were, and how late the last was beyond that wait.
+/// An in-memory stream whose only subscriber does not read blocks once its buffers are full, and then refuses every
+/// publish after the configured wait. Returns the number of refusals, and how far the latest one exceeded that wait.
 async fn blocked(site: &Site, until: Instant) -> Result<(u64, Duration, Ledger), SoakError> {
     let (reader, client) = (site.client().await?, site.client().await?);
     let reading = reader.subscribe(site::BLOCKED).from(Start::Latest).buffer_bytes(1).open().await?;

@@ -1,7 +1,7 @@
-//! Single publishes on a quiet broker, and whether the machine was quiet too. Scope: one per run.
-//! Owns: the windows, the thread that notices when this process is not run.
-//! Invariants: a window in which this process was held up by others says nothing, neither way.
-//! Not here: what follows from it (`judge`).
+//! Measures single publishes on an idle broker, and whether the machine was idle too. Scope: one per run.
+//! Owns: the windows, the thread that notices when this process is descheduled.
+//! Invariants: a window in which this process was delayed by other processes is discarded.
+//! Not here: the verdict (`judge`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -18,18 +18,18 @@ use super::steady::record;
 use super::tally::Ledger;
 
 const WINDOW: Duration = Duration::from_millis(500);
-/// From one publish to the next.
+/// The interval between publishes.
 const PACE: Duration = Duration::from_millis(5);
-/// How many times as long as before is as fast as before, and what always is.
+/// Latency has recovered if it is within this multiple of the baseline, or below `FLOOR_US`.
 const TIMES: u64 = 3;
 const FLOOR_US: u64 = 20_000;
-/// From one look of the thread to the next, and how late it may be.
+/// The watchdog thread's interval, and how late it may wake.
 const LOOK: Duration = Duration::from_millis(5);
 const LATE_MAX: Duration = Duration::from_millis(15);
-/// Windows that are looked at, disturbed ones too.
+/// The limit on windows, including disturbed ones.
 const WINDOWS_MAX: u64 = 60;
 
-/// A thread that sees how late it runs. Dropped, it ends.
+/// A thread that measures its own scheduling delay. It stops when dropped.
 #[derive(Debug)]
 pub struct Punctual {
     late_us: Arc<AtomicU64>,
@@ -38,7 +38,7 @@ pub struct Punctual {
 }
 
 impl Punctual {
-    /// Looks from now on.
+    /// Starts the thread.
     #[must_use]
     pub fn start() -> Punctual {
         let (late_us, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -54,7 +54,7 @@ impl Punctual {
         Punctual { late_us, ended, thread: Some(thread) }
     }
 
-    /// The latest since the last time this was asked.
+    /// The longest delay since the last call.
     #[must_use]
     pub fn take(&self) -> Duration {
         Duration::from_micros(self.late_us.swap(0, Relaxed))
@@ -70,23 +70,23 @@ impl Drop for Punctual {
     }
 }
 
-/// See the module.
+/// Measures the p99 latency of single publishes, discarding disturbed windows.
 pub struct Probe {
     punctual: Punctual,
     pub ledger: Ledger,
 }
 
 impl Probe {
-    /// Ready to ask.
+    /// Starts watching for scheduling delays.
     #[must_use]
     pub fn start() -> Probe {
         Probe { punctual: Punctual::start(), ledger: Ledger::default() }
     }
 
-    /// The 99th percentile before the load, microseconds; `None` when no window of a few was quiet on this machine.
+    /// The 99th percentile before the load, microseconds; `None` if several windows in a row were disturbed.
     ///
     /// # Errors
-    /// A client could not be made.
+    /// A client could not be created.
     pub async fn before(&mut self, site: &Site) -> Result<Option<u64>, SoakError> {
         let client = site.client().await?;
         let publisher = client.publisher(site::PROBE).open().await?;
@@ -100,10 +100,10 @@ impl Probe {
         Ok(least)
     }
 
-    /// How long it takes until the percentile is again as it was. `None` when the machine was not quiet enough to tell.
+    /// How long the percentile takes to return to its baseline. `None` if the machine was too noisy to measure that.
     ///
     /// # Errors
-    /// A client could not be made.
+    /// A client could not be created.
     pub async fn after(&mut self, site: &Site, before_us: u64) -> Result<Option<Quiet>, SoakError> {
         let client = site.client().await?;
         let publisher = client.publisher(site::PROBE).open().await?;
@@ -129,7 +129,7 @@ impl Probe {
         Ok(told)
     }
 
-    /// The percentile of one window, microseconds; `None` when this process was held up in it.
+    /// The percentile of one window, microseconds; `None` when this process was delayed in it.
     async fn window(&mut self, publisher: &Publisher) -> Result<Option<u64>, SoakError> {
         let _ = self.punctual.take();
         let end = Instant::now() + WINDOW;
@@ -146,7 +146,7 @@ impl Probe {
     }
 }
 
-/// 99 of 100 are at most this.
+/// The 99th percentile.
 fn percentile(mut took: Vec<u64>) -> Option<u64> {
     took.sort_unstable();
     let at = (took.len() * 99).div_ceil(100);

@@ -1,4 +1,4 @@
-//! What a soak came to, as a table and as JSON. Scope: plain values.
+//! The result of a soak, as a table and as JSON. Scope: plain values.
 //! Not here: the rules (`judge`).
 
 use std::fmt;
@@ -10,7 +10,7 @@ use super::SoakPlan;
 use super::judge::{OF_TIME, Outcome, Run, Verdict, judge, ledger, passed};
 use crate::machine::{Machine, load_average};
 
-/// See the module.
+/// The observations and verdicts of a soak.
 #[derive(Debug, Clone, Serialize)]
 pub struct SoakReport {
     pub kind: &'static str,
@@ -21,9 +21,9 @@ pub struct SoakReport {
     pub machine: Machine,
     pub load_average: f64,
     pub verdicts: Vec<Verdict>,
-    /// With which status the broker ended at the end; `None` when it had to be killed.
+    /// The broker's exit status; `None` if it had to be killed.
     pub end_status: Option<i32>,
-    /// What was contradicted or failed, the first of it.
+    /// Messages for the first inconsistencies and failures.
     pub words: Vec<String>,
     #[serde(flatten)]
     pub run: Run,
@@ -53,7 +53,7 @@ impl SoakReport {
         }
     }
 
-    /// All rules are kept.
+    /// Whether all rules pass.
     #[must_use]
     pub fn passed(&self) -> bool {
         passed(&self.verdicts)

@@ -161,7 +161,7 @@ async fn write(
     Ok(ledger)
 }
 
-/// A restart may leave one of its publishes in doubt, but none may be refused.
+/// A restart may leave one of its publishes with an unknown outcome, but none may be refused.
 async fn write_rarely(publisher: Publisher, mut stopped: watch::Receiver<bool>) -> Result<Ledger, SoakError> {
     let mut ledger = Ledger::default();
     loop {

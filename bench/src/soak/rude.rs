@@ -1,6 +1,6 @@
-//! Clients that break off where they like. Scope: one connection each, on the calling thread.
-//! Owns: the connection's socket, which is closed without a word when it is dropped.
-//! Invariants: every wait has a deadline; nothing is said to the broker at the end.
+//! Clients that vanish at a chosen stage. Scope: one connection each, on the calling thread.
+//! Owns: the connection's socket, which is closed silently when it is dropped.
+//! Invariants: every wait has a deadline; nothing is sent to the broker at the end.
 //! Not here: how many there are, and when (`churn`, `slow`).
 
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::target::Target;
 const DEADLINE: Duration = Duration::from_secs(20);
 const MTU: u16 = 1_452;
 
-/// How far it goes.
+/// The stage at which the client stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     /// The first datagram is sent.
     Hello,
     /// The handshake is done; nothing authenticates.
     Connected,
-    /// A token was taken, and half of a frame is written behind it.
+    /// The token was accepted, and half a frame was written after it.
     HalfFrame,
     /// It has subscribed, and reads nothing.
     Subscribed,

@@ -1,8 +1,8 @@
-//! What a broker holds at a moment: memory, file descriptors, threads, gauges. Scope: one look, or a thread that looks at
-//! memory alone.
-//! Owns: the reading of `/proc` and of the metrics page, and which gauges must come back.
-//! Invariants: nothing is asked of the broker but its metrics page.
-//! Not here: what follows from two looks (`judge`).
+//! Samples a broker's memory, file descriptors, threads and gauges. Scope: one sample, or a thread that samples only
+//! memory.
+//! Owns: the reading of `/proc` and of the metrics page, and which gauges must return to their earlier values.
+//! Invariants: the only request sent to the broker is for its metrics page.
+//! Not here: comparing samples (`judge`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::proc;
 use crate::scrape::Page;
 
-/// Gauges of what clients do and of what waits: 0 when nobody is there.
+/// Gauges of client activity and queued work, which are 0 at rest.
 pub const ZERO_AT_REST: &[&str] = &[
     "connections",
     "sub_active",
@@ -30,12 +30,12 @@ pub const ZERO_AT_REST: &[&str] = &[
     "log_disk_unanswered",
     "log_commit_slots_aside",
 ];
-/// Gauges of what is kept: as before the cycle, since each cycle leaves the same.
+/// Gauges of stored state. Every cycle leaves the same state, so they must return to their earlier values.
 pub const SAME_AT_REST: &[&str] = &["shards", "cache_shards", "cache_keys", "groups", "log_open"];
-/// Between two looks at memory.
+/// The interval between memory samples.
 const EVERY: Duration = Duration::from_millis(50);
 
-/// One look.
+/// One sample of a broker's resources.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Held {
     pub resident_bytes: u64,
@@ -47,24 +47,25 @@ pub struct Held {
     pub gauges: BTreeMap<String, f64>,
 }
 
-/// What the file descriptors are.
+/// Open file descriptors, by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct OpenFiles {
-    /// All but files below the folder of data, by what they are: `socket`, `anon_inode:[io_uring]`, a path.
+    /// All descriptors except those of files in the data directory, by kind: `socket`, `anon_inode:[io_uring]` or a
+    /// path.
     pub by_kind: BTreeMap<String, u64>,
-    /// Files below the folder of data, each once.
+    /// Distinct open files in the data directory.
     pub data_files: u64,
-    /// Descriptors of a file that has one already.
+    /// Additional descriptors of files that are already open.
     pub data_again: u64,
-    /// Descriptors of files that are not there any more.
+    /// Descriptors of deleted files.
     pub data_deleted: u64,
 }
 
 impl Held {
-    /// Looks at the broker with id `pid`, whose metrics are at `metrics` and whose files are below `data`.
+    /// Samples the broker with id `pid`, whose metrics are at `metrics` and whose files are below `data`.
     ///
     /// # Errors
-    /// It is not there, or does not serve its metrics.
+    /// The process does not exist, or does not serve its metrics.
     pub fn look(pid: u32, metrics: SocketAddr, data: &Path) -> io::Result<Held> {
         let page = Page::read(metrics)?;
         if page.total("ready_state") < 1.0 {
@@ -82,12 +83,12 @@ impl Held {
             locked_bytes: number("VmLck")? << 10,
             pinned_bytes: number("VmPin")? << 10,
             open: OpenFiles::of(pid, data)?,
-            // One that is not served is not there, and not 0.
+            // A gauge that is not served is absent, not 0.
             gauges: names.filter_map(|name| Some(((*name).to_owned(), *page.totals.get(*name)?))).collect(),
         })
     }
 
-    /// Everything but memory is as in another look.
+    /// Whether everything but memory equals `other`.
     #[must_use]
     pub fn is_as(&self, other: &Held) -> bool {
         (self.threads, &self.open, &self.gauges) == (other.threads, &other.open, &other.gauges)
@@ -108,7 +109,7 @@ impl Held {
 impl OpenFiles {
     fn of(pid: u32, data: &Path) -> io::Result<OpenFiles> {
         let entries = std::fs::read_dir(proc::folder(pid).join("fd"))?;
-        // One that was closed meanwhile is not open.
+        // Skip descriptors that were closed meanwhile.
         let links = entries.flatten().filter_map(|entry| std::fs::read_link(entry.path()).ok());
         Ok(OpenFiles::sorted(links.map(|link| link.to_string_lossy().into_owned()), data))
     }
@@ -118,7 +119,7 @@ impl OpenFiles {
         let mut seen = BTreeSet::new();
         for link in links {
             if !Path::new(&link).starts_with(data) {
-                // `socket:[1234]`: the number is another one each time.
+                // Strip the inode from `socket:[1234]`, since it differs every time.
                 let kind =
                     link.split_once(":[").filter(|(kind, _)| *kind != "anon_inode").map(|(kind, _)| kind);
                 *found.by_kind.entry(kind.unwrap_or(&link).to_owned()).or_default() += 1;
@@ -133,13 +134,13 @@ impl OpenFiles {
     }
 }
 
-/// A number of `/proc/<pid>/status`, as it stands there.
+/// A number from `/proc/<pid>/status`, in the file's own unit.
 fn status_number(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// A thread that looks at the memory of a broker. Dropped, it ends.
+/// A thread that tracks a broker's peak memory. It stops when dropped.
 #[derive(Debug)]
 pub struct Peak {
     seen: Arc<AtomicU64>,
@@ -148,7 +149,7 @@ pub struct Peak {
 }
 
 impl Peak {
-    /// Looks from now on.
+    /// Starts sampling.
     #[must_use]
     pub fn start(pid: u32) -> Peak {
         let (seen, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -162,7 +163,7 @@ impl Peak {
         Peak { seen, ended, thread: Some(thread) }
     }
 
-    /// The most since the last time this was asked, bytes.
+    /// The peak since the last call, in bytes.
     #[must_use]
     pub fn take(&self) -> u64 {
         self.seen.swap(0, Relaxed)

@@ -1,6 +1,6 @@
 //! The broker of a soak, as its clients see it. Scope: one per run.
-//! Owns: the broker's settings, the names of what is made on it, and how a client of it is made.
-//! Invariants: what is kept is bounded, so a run of hours takes no more disk than a short one.
+//! Owns: the broker's settings, the names of its streams and caches, and creating clients.
+//! Invariants: retention is bounded, so a run of hours takes no more disk than a short one.
 //! Not here: what the clients do.
 
 use std::net::SocketAddr;
@@ -23,21 +23,21 @@ pub const SLOW_DURABLE: &str = "soak-slow-durable";
 pub const SLOW_MEMORY: &str = "soak-slow-memory";
 pub const SLOW_JOBS: &str = "soak-slow-jobs";
 pub const SLOW_CACHE: &str = "soak-slow-cache";
-/// For more than the broker takes.
+/// For the overload phase.
 pub const FLOOD_DURABLE: &str = "soak-flood-durable";
 pub const FLOOD_MEMORY: &str = "soak-flood-memory";
-/// A stream in memory that nobody reads though somebody subscribed.
+/// An in-memory stream whose subscriber never reads.
 pub const BLOCKED: &str = "soak-blocked";
-/// What latencies are asked with.
+/// The stream for latency probes.
 pub const PROBE: &str = "soak-probe";
 
 /// Shards of the streams and the cache of the steady load.
 pub const SHARDS: u32 = 2;
-/// How often a record is handed out before it is a dead letter.
+/// Delivery attempts before a record becomes a dead letter.
 pub const ATTEMPTS_MAX: u32 = 3;
 /// How long the broker holds an acked publish of a full shard.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(500);
-/// After this much silence a connection is gone. Clients that live are heard far more often.
+/// The connection idle timeout. Live clients send far more often.
 pub const IDLE: Duration = Duration::from_secs(4);
 /// Bytes that each shard of a durable stream keeps.
 const KEPT: &str = "16MiB";
@@ -58,7 +58,7 @@ const SETTINGS: &[&str] = &[
     "auth_timeout_ms=2000",
 ];
 
-/// See the module.
+/// The soak's broker, and a factory for its clients.
 #[derive(Debug, Clone)]
 pub struct Site {
     ready: Ready,
@@ -116,10 +116,10 @@ impl Site {
         self.connect(builder).await
     }
 
-    /// A client with a token that is none.
+    /// A client with an invalid token.
     ///
     /// # Errors
-    /// Always, when the broker does what it should.
+    /// Always, if the broker works correctly.
     pub async fn stranger(&self) -> Result<Client, Error> {
         self.connect(Client::builder().token("no token of anybody")).await
     }
@@ -135,7 +135,7 @@ impl Site {
             .await
     }
 
-    /// The same for clients that speak frames.
+    /// The target for clients that send raw frames.
     ///
     /// # Errors
     /// Certificate or token cannot be read.

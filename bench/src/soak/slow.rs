@@ -1,8 +1,8 @@
-//! Readers that do not read: subscribers, watches and consumers that stop for the phase, and then read on or are cut off.
+//! Stalled readers: subscribers, watches and consumers that pause for the phase, then resume or disconnect.
 //! Scope: one phase of each cycle.
-//! Owns: what is written meanwhile; more than what lies between a writer and a reader holds.
-//! Invariants: what was written is told when a reader reads on; one that is cut off holds nothing up.
-//! Not here: more load than the broker takes (`overload`).
+//! Owns: the data written meanwhile, which exceeds the buffers between a writer and a reader.
+//! Invariants: a reader that resumes receives everything that was written; a reader that disconnects blocks nothing.
+//! Not here: overload (`overload`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,20 +20,20 @@ use super::tally::{Ledger, Part};
 const BYTES: u64 = 10 << 20;
 const RECORD_BYTES: u64 = 4 << 10;
 const BATCH: u64 = 16;
-/// What a reader that does not read holds itself.
+/// A stalled reader's own buffer.
 const BUFFER_BYTES: u32 = 64 << 10;
 const KEYS: u64 = 64;
 const JOBS: u64 = 128;
-/// How long the claims of a consumer hold that does not settle them.
+/// The visibility timeout of the consumer that never settles its claims.
 const VISIBILITY: Duration = Duration::from_secs(1);
 const GROUP: &str = "slow";
-/// Readers of each kind that are cut off.
+/// Readers of each kind that disconnect.
 const CUT: usize = 2;
 
 /// Runs at least until `until`.
 ///
 /// # Errors
-/// A client could not be made, or what was made at the start is not there.
+/// A client could not be created, or a stream or cache created at the start is missing.
 pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
     let (durable, memory, cache, group, cut) = tokio::join!(
         stream(site, site::SLOW_DURABLE, cycle, until),
@@ -54,7 +54,7 @@ async fn open(client: &Client, stream: &str) -> Result<Subscription, SoakError> 
     Ok(reading.open().await?)
 }
 
-/// A subscriber reads on when everything is written, or when the stream takes no more because of it.
+/// A subscriber resumes once everything is written, or once it has blocked the stream.
 async fn stream(site: &Site, stream: &'static str, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
     let (reader, client) = (site.client().await?, site.client().await?);
     let mut events = open(&reader, stream).await?;
@@ -73,7 +73,7 @@ async fn stream(site: &Site, stream: &'static str, cycle: u32, until: Instant) -
         end += BATCH;
         let refused = outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown());
         if refused {
-            // As it should be: a stream in memory keeps what its readers have not got, and takes no more.
+            // Expected: an in-memory stream keeps undelivered records, and refuses more.
             let tally = ledger.part(Part::Slow);
             (tally.asked, tally.refused) = (tally.asked + BATCH, tally.refused + BATCH);
         } else if published(&mut ledger, Part::Slow, BATCH, &outcome) {
@@ -91,7 +91,7 @@ async fn stream(site: &Site, stream: &'static str, cycle: u32, until: Instant) -
     Ok(ledger)
 }
 
-/// A watch reads on and learns what every key has.
+/// A watch resumes and must learn every key's value.
 async fn cache(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let (watching, client) = (site.client().await?, site.client().await?);
     let watch = watching.cache(site::SLOW_CACHE)?.watch_prefix("").buffer_bytes(BUFFER_BYTES);
@@ -128,7 +128,7 @@ async fn catch_up(watch: &mut Watch, mut newest: BTreeMap<String, u64>, ledger: 
                     newest.remove(&change.key);
                 }
             }
-            // Which way it was held up does not matter: what it is told in the end does.
+            // Ignore notices and errors; only the final values matter.
             Ok(Some(WatchItem::Notice(_) | WatchItem::Error(_))) => {}
             Ok(None) | Err(_) => break,
         }
@@ -187,7 +187,7 @@ async fn group(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakEr
     Ok(ledger)
 }
 
-/// Readers that never read and are gone at the end of the phase, some without a word.
+/// Readers that never read and disconnect at the end of the phase, some of them silently.
 async fn cut_off(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let mut held = Vec::new();
     let mut silent = Vec::new();

@@ -1,16 +1,17 @@
-//! What was asked, answered and told, counted. Scope: one phase of one cycle; added up over the run.
-//! Owns: the counts, the check of what a reader is told, the first contradictions in words.
-//! Invariants: an answer is counted under exactly one outcome; a contradiction is counted even when its words are not kept.
-//! Not here: what follows from the counts (`judge`).
+//! Counts requests, outcomes and deliveries. Scope: one phase of one cycle; added up over the run.
+//! Owns: the counts, the check of a reader's sequence, and messages for the first inconsistencies.
+//! Invariants: a response counts under exactly one outcome; an inconsistency is counted even if its message is not
+//! kept.
+//! Not here: the verdict (`judge`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-/// Contradictions that are kept in words.
+/// The number of inconsistency messages kept.
 const WORDS_MAX: usize = 8;
 
-/// The four semantics with what is told of them, and what clients do to each other.
+/// The workloads that are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -20,17 +21,17 @@ pub enum Part {
     Memory,
     /// Requests to a cache.
     Cache,
-    /// Changes of a cache, and what a watch was told of them.
+    /// Changes to a cache, and those that a watch received.
     Watch,
     /// Adds and gets.
     Counter,
     /// Records of a queue, and those that were settled.
     Group,
-    /// Connections that come and go: whether each got what it should.
+    /// Short-lived connections, and whether each got the expected result.
     Churn,
-    /// What was written while readers did not read, and what they were told when they read on.
+    /// Data written while readers were stalled, and what they received on resuming.
     Slow,
-    /// Records published to a broker that is given more than it takes.
+    /// Records published under overload.
     Flood,
     /// Records published and subscribed to across restarts.
     RestartStream,
@@ -67,21 +68,21 @@ impl Part {
 /// Counts of one part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Tally {
-    /// Requests and records that were given to the broker.
+    /// Requests and records that were sent to the broker.
     pub asked: u64,
-    /// Answered: done.
+    /// Succeeded.
     pub done: u64,
-    /// Answered: not done.
+    /// Refused.
     pub refused: u64,
-    /// Nobody knows.
+    /// The outcome is unknown.
     pub unknown: u64,
-    /// Of what is to be told (records to readers, changes to watches, records settled by groups): that it was.
+    /// Items delivered: records to readers, changes to watches, and records settled by groups.
     pub told: u64,
-    /// Done, and never told though it had to be.
+    /// Succeeded, but never delivered although it had to be.
     pub missing: u64,
-    /// Told again though it must not be, or out of its order.
+    /// Delivered twice where that is not allowed, or out of order.
     pub repeated: u64,
-    /// Answers that contradict what was answered before.
+    /// Responses that contradict earlier ones.
     pub wrong: u64,
 }
 
@@ -109,11 +110,11 @@ impl Tally {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Ledger {
     pub parts: BTreeMap<Part, Tally>,
-    /// Records that publishes to streams were answered with, and those with an unknown outcome, also of phases without a
-    /// reader: what the broker must have appended.
+    /// Acknowledged records, and records with an unknown outcome, including those of phases without a reader. Together
+    /// they bound what the broker must have appended.
     pub appended: u64,
     pub maybe_appended: u64,
-    /// The first contradictions.
+    /// Messages for the first inconsistencies.
     pub words: Vec<String>,
 }
 
@@ -123,13 +124,13 @@ impl Ledger {
         self.parts.entry(part).or_default()
     }
 
-    /// A contradiction in one part.
+    /// Counts an inconsistency in one part.
     pub fn wrong(&mut self, part: Part, words: impl FnOnce() -> String) {
         self.part(part).wrong += 1;
         self.say(part, words);
     }
 
-    /// Keeps words.
+    /// Keeps a message, unless the limit is reached.
     pub fn say(&mut self, part: Part, words: impl FnOnce() -> String) {
         if self.words.len() < WORDS_MAX {
             self.words.push(format!("{}: {}", part.name(), words()));
@@ -148,17 +149,17 @@ impl Ledger {
     }
 }
 
-/// What a writer has numbered from 0 and a reader is told in that order. One per writer.
+/// Checks that a reader receives one writer's sequence numbers in order, from 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sequence {
     next: u64,
     absent: BTreeSet<u64>,
-    /// Told more than once, or behind a later one.
+    /// Received more than once, or after a later number.
     pub repeated: u64,
 }
 
 impl Sequence {
-    /// The reader is told `number`. Many numbers at once that are not told cost a place each.
+    /// Records that the reader received `number`. Each skipped number costs one entry.
     pub fn told(&mut self, number: u64) {
         if number < self.next {
             self.repeated += 1;
@@ -169,7 +170,7 @@ impl Sequence {
         self.next = number + 1;
     }
 
-    /// How many numbers the reader has been told, each once.
+    /// How many distinct numbers the reader has received.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.next - self.absent.len() as u64
@@ -181,7 +182,7 @@ impl Sequence {
         self.next
     }
 
-    /// Of the numbers below `end` those that were not told, without those in `excused`, whose outcome was not "done".
+    /// How many numbers below `end` were not received, ignoring those in `excused`, which did not succeed.
     #[must_use]
     pub fn missing(&self, end: u64, excused: &BTreeSet<u64>) -> u64 {
         let skipped = self.absent.iter().filter(|number| **number < end && !excused.contains(number));
@@ -190,7 +191,7 @@ impl Sequence {
     }
 }
 
-/// Between which sums a counter must be: known adds, and those with an unknown outcome.
+/// The range of a counter's possible sums, given the adds that succeeded and those with an unknown outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sum {
     low: i64,
@@ -198,20 +199,20 @@ pub struct Sum {
 }
 
 impl Sum {
-    /// An add was answered with `sum`. False when it contradicts what was answered before.
+    /// Records an add that returned `sum`. False if that contradicts earlier responses.
     pub fn added(&mut self, delta: i64, sum: i64) -> bool {
         let fits = (self.low + delta..=self.high + delta).contains(&sum);
         *self = Sum { low: sum, high: sum };
         fits
     }
 
-    /// An add that may have counted.
+    /// Records an add with an unknown outcome.
     pub fn may_have_added(&mut self, delta: i64) {
         self.low += delta.min(0);
         self.high += delta.max(0);
     }
 
-    /// The counter was read. False when it contradicts what was answered before.
+    /// Records a read of the counter. False if it contradicts earlier responses.
     pub fn read(&mut self, sum: i64) -> bool {
         self.added(0, sum)
     }

@@ -1,5 +1,5 @@
-//! Runs that are kept, as a person starts them: a campaign and its folder, comparing folders, generators that wait on
-//! loopback. Nothing is demanded of speeds.
+//! Saved runs from the command line: a campaign and its directory, comparing directories, and agents on loopback.
+//! Speeds are not checked.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -26,12 +26,12 @@ fn said(output: &Output) -> String {
     format!("{}\n{out}{err}", output.status)
 }
 
-/// A folder that is not in memory.
+/// A directory that is not in memory.
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// Runs `text` as a campaign; the one folder that came of it.
+/// Runs `text` as a campaign, and returns the directory and result that it produced.
 fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     let file = place.join("campaign.toml");
     std::fs::write(&file, text).unwrap();
@@ -118,7 +118,7 @@ fn a_run_that_is_interrupted_leaves_no_data_and_a_folder_that_says_so() {
     assert!(made.join("UNFINISHED.txt").is_file() && !made.join("result.json").exists());
 }
 
-/// A run beside itself is never worse, and one trial cannot tell.
+/// A run compared with itself is never worse, and a single trial is inconclusive.
 fn against_itself(made: &Path) {
     let path = made.to_str().unwrap();
     let output = bench(&["compare", path, path]);
@@ -126,7 +126,7 @@ fn against_itself(made: &Path) {
     assert!(said(&output).contains("cannot tell"), "{}", said(&output));
 }
 
-/// The same folder with the throughput of one cell replaced in `b`.
+/// The same directory with the throughput of one cell replaced in `b`.
 fn rewritten(made: &Path) {
     let text = std::fs::read_to_string(made.join("result.json")).unwrap();
     let with = |speeds: [f64; 3]| {
@@ -225,7 +225,7 @@ fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
     assert!(trials[3].generators[0].failover_batches.is_some());
 }
 
-/// A `felix-bench agent` on a free port; it is ended with the test.
+/// A `felix-bench agent` on a free port; it stops with the test.
 struct Agent {
     child: Child,
     address: String,
@@ -272,7 +272,7 @@ fn two_agents_load_one_broker_at_one_moment() {
     let (_, result) = run(place.path(), &with_agents(&[&one, &other], &token, cells));
     let agents: Vec<&str> = result.agents.iter().map(|agent| agent.address.as_str()).collect();
     assert_eq!(agents, [one.address.as_str(), other.address.as_str()]);
-    // One clock: what is left of the offset is within what the round trip hides.
+    // The agents share our clock, so any measured offset is within the round trip's uncertainty.
     for agent in &result.agents {
         assert!(agent.clock_offset_s.abs() <= agent.round_trip_s, "{agent:?}");
         assert!(agent.path.iter().any(|size| size.arrived));

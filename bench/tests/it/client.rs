@@ -1,5 +1,5 @@
 //! The SDK against a real broker on four cores: acknowledged or not, keyed over four shards, read from either end,
-//! through the broker's death, the end of tokens, and a reader that does not keep up.
+//! through the broker's death, token expiry, and a reader that does not keep up.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use crate::dev::{DEADLINE, Dev, Read};
 use felix_sdk::{AckMode, BatchLimits, Bytes, KeyMapping, Published, Start, TryPublishError, shard_for};
 
 const SHARDS: u32 = 4;
-/// Every key of a shard together stays below what a shard holds for replay.
+/// Small enough that the records of all a shard's keys fit in its replay buffer.
 const RECORDS: usize = 600;
 const KEYS: usize = 40;
 /// A reader that is behind holds up the publishers; nothing is skipped.
 const BLOCK: [&str; 2] = ["--set", "sub_queue_policy=block"];
 
-/// Little fits between a publisher and a reader that does not read.
+/// Small buffers between a publisher and a stalled reader.
 const SMALL: [&str; 4] = ["--set", "replay_ring_max_bytes=1MiB", "--set", "subscriber_queue_capacity=16"];
 
 fn key(number: usize) -> Bytes {
@@ -25,7 +25,7 @@ fn record(round: &str, number: usize) -> Bytes {
     format!("{round} {number:06} {}", number % KEYS).into()
 }
 
-/// Sends `RECORDS` records of a round by key, and gives where each went.
+/// Sends `RECORDS` records of a round by key, and returns where each went.
 async fn publish(dev: &Dev, round: &str, ack: AckMode) -> Vec<Published> {
     let client = dev.client().await;
     let publisher = client.publisher("s").ack(ack).open().await.unwrap();
@@ -42,7 +42,7 @@ async fn publish(dev: &Dev, round: &str, ack: AckMode) -> Vec<Published> {
     published
 }
 
-/// Every record of the rounds once, each key's in the order they were sent, in the shard of the key.
+/// Asserts that every record of the rounds arrived once, in its key's shard and in send order for its key.
 fn assert_complete(read: &Read, rounds: &[&str]) {
     let mut by_key: BTreeMap<(&str, usize), Vec<usize>> = BTreeMap::new();
     for (shard, events) in &read.events {
@@ -123,7 +123,7 @@ async fn thousands_of_shards_are_published_to_and_read_by_one_client() {
     for receipt in receipts {
         shards.insert(receipt.await.unwrap().shard);
     }
-    // More than a connection to each of the four cores has streams for.
+    // More shards than four connections, one per core, have streams for.
     assert!(shards.len() > 4_000, "{}", shards.len());
     let mut read = Read::default();
     read.until(&mut events, |read| read.count == RECORDS).await;
@@ -144,7 +144,7 @@ async fn a_broker_that_dies_is_a_gap_in_every_shard_and_then_the_subscription_go
     before.until(&mut events, |read| read.count == RECORDS).await;
     assert!(before.gaps.is_empty());
     dev.restart_broker();
-    // The same publisher and subscription go on. Until the client knows, it writes to a connection that is dead.
+    // The same publisher and subscription continue. Until the client notices, it writes to a dead connection.
     let deadline = Instant::now() + DEADLINE;
     let mut acked = 0;
     for number in 0.. {
@@ -158,7 +158,7 @@ async fn a_broker_that_dies_is_a_gap_in_every_shard_and_then_the_subscription_go
         assert!(Instant::now() < deadline, "{acked} of {number} were acknowledged");
     }
     let mut after = Read::default();
-    // A record that nobody answered may be there too; it was sent before all that were answered.
+    // An unacknowledged record may be there too; it was sent before all acknowledged ones.
     after.until(&mut events, |read| read.count >= RECORDS && read.gaps.len() >= SHARDS as usize).await;
     let mut shards: Vec<u32> = after.gaps.iter().map(|gap| gap.shard).collect();
     shards.sort_unstable();
@@ -177,7 +177,7 @@ async fn publishing_and_reading_outlive_several_tokens() {
     let mut read = Read::default();
     let began = Instant::now();
     let mut sent = 0;
-    // The first token and the broker's leeway for it are over twice by then.
+    // By then the first token's lifetime, plus the broker's leeway, has passed twice.
     while began.elapsed() < Duration::from_secs(20) {
         publisher.send(record("r", sent), key(sent)).await.unwrap().await.unwrap();
         sent += 1;
@@ -195,7 +195,7 @@ async fn a_full_window_is_said_at_once_and_takes_again_when_something_is_settled
     let publisher = client.publisher("s").budget_bytes(64 << 10).open().await.unwrap();
     let mut receipts = Vec::new();
     let refused = loop {
-        // Nothing is settled as long as this task does not wait.
+        // Nothing is settled until this task yields.
         match publisher.try_publish(vec![b'x'; 1_000], None) {
             Ok(receipt) => receipts.push(receipt),
             Err(error) => break error,
@@ -211,8 +211,8 @@ async fn a_full_window_is_said_at_once_and_takes_again_when_something_is_settled
     assert_eq!(again.offset.map(|offset| offset.get()), Some(taken as u64), "what was full was not sent");
 }
 
-/// Publishes without acknowledgement until nothing has been taken for a while: everything between here and a reader that
-/// does not read is full.
+/// Publishes without acks until nothing has been accepted for a while, which means that all buffers up to a stalled
+/// reader are full.
 async fn fill(publisher: &felix_sdk::Publisher) -> usize {
     let mut sent = 0;
     let mut taken_at = Instant::now();
@@ -273,7 +273,7 @@ async fn a_reader_that_falls_behind_is_told_exactly_what_it_missed() {
         |read: &Read| read.events.get(&0).and_then(|of| of.last()).map_or(0, |e| e.offset.unwrap().get() + 1);
     let mut read = Read::default();
     let mut sent = total;
-    // What is at the end may be among what was skipped; something behind it is not.
+    // The last records may have been skipped, but a record published after them is not.
     while end(&read) < total as u64 {
         publisher.send(sized_record(sent), None).await.unwrap().await.unwrap();
         sent += 1;

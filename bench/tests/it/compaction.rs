@@ -1,5 +1,5 @@
-//! Logs of a cache, its counters and a group that a real broker rewrites for long: they stay short, and a broker that is
-//! killed keeps what was answered.
+//! Compaction of cache, counter and group logs on a real broker: the logs stay short under sustained writes, and
+//! acknowledged writes survive a kill.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,18 +15,19 @@ use tokio::task::JoinSet;
 const KEYS: usize = 1_000;
 const WRITES: usize = 200_000;
 const WRITERS: usize = 64;
-/// What a writer waits between two writes: segments have what is written in half a second, so a fast machine would have larger ones.
+/// The pause between a writer's writes. A segment holds half a second of writes, so a fast machine would otherwise have
+/// larger segments.
 const PACE: Duration = Duration::from_millis(8);
-/// Of so many writes one is followed by an add.
+/// One write in this many is followed by an add.
 const ADDS_EVERY: usize = 4;
-/// 200 MB of values alone are written. Segments count whole, those made ahead too: they are [`SEGMENT`] at most.
+/// The values alone total 200 MB. Segments count in full, including preallocated ones, and each is at most [`SEGMENT`].
 const FILES_BYTES_MAX: u64 = 96 << 20;
 const SEGMENT: &str = "segment_bytes=4MiB";
 const RECORDS: usize = 500;
 /// Rounds in which a group acks every record: 20,000 acks, over 2 MB.
 const ROUNDS: usize = 40;
 
-/// A number and what says whose it is, in 1,000 bytes.
+/// A 1,000-byte value that encodes its key and number.
 fn value(key: usize, number: usize) -> Bytes {
     let mut value = format!("{key} {number} ").into_bytes();
     value.resize(1_000, b'.');
@@ -43,7 +44,7 @@ fn felix(dev: &Dev, args: &[&str]) {
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Bytes of the files below a folder. What goes meanwhile has none.
+/// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
 fn bytes_below(folder: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
     let of = |entry: std::fs::DirEntry| match entry.file_type() {
@@ -53,14 +54,15 @@ fn bytes_below(folder: &Path) -> u64 {
     entries.flatten().map(of).sum()
 }
 
-/// What a writer was answered about its keys: the newest number of each, and adds of each counted and of unknown outcome.
+/// A writer's results for each key: the newest acknowledged number, the acknowledged adds, and the adds with an unknown
+/// outcome.
 #[derive(Default)]
 struct Wrote {
     newest: Vec<(usize, usize)>,
     adds: Vec<(usize, i64, i64)>,
 }
 
-/// Writes its share, each until it is answered: putting a value twice changes nothing.
+/// Writes this writer's share, retrying each put until it is acknowledged, since puts are idempotent.
 async fn write(client: Client, writer: usize, done: Arc<AtomicUsize>) -> Wrote {
     let (cache, counters) = (client.cache("c").unwrap(), client.counters("c").unwrap());
     let own: Vec<usize> = (writer..KEYS).step_by(WRITERS).collect();
@@ -87,7 +89,7 @@ async fn write(client: Client, writer: usize, done: Arc<AtomicUsize>) -> Wrote {
     wrote
 }
 
-/// Writes everything, kills the broker in the middle, and sees to the length of the logs meanwhile.
+/// Writes everything, kills the broker in the middle, and checks the length of the logs meanwhile.
 async fn write_all(dev: &mut Dev, files: &Path) -> Vec<Wrote> {
     let done = Arc::new(AtomicUsize::new(0));
     let mut writers = JoinSet::new();
@@ -126,7 +128,7 @@ async fn poll(group: &Group, most: usize) -> Vec<felix_sdk::Delivery> {
     got
 }
 
-/// Acks everything many times over, and a half at last. Gives what is acked then.
+/// Acks every record many times over, and finally half of them. Returns the records that are then acknowledged.
 async fn ack_all(dev: &Dev) -> Vec<Bytes> {
     let client = dev.client().await;
     let publisher = client.publisher("d").ack(AckMode::PerBatch).open().await.unwrap();

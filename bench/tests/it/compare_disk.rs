@@ -1,5 +1,5 @@
-//! `felix-bench compare-disk` as a person starts it: what it refuses, and a small run of each case on the disk below the
-//! target folder. Nothing is demanded of the figures but that they are there and clean.
+//! `felix-bench compare-disk` from the command line: what it rejects, and a small run of each case on the disk under
+//! the target directory. The figures only have to be present and clean.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// One round of a second with little to write.
 const SMALL: [&str; 8] = ["--rounds", "1", "--seconds", "1", "--history-mib", "8", "--keep-mib", "16"];
-/// Every bound at nothing.
+/// Sets every bound to zero.
 const NO_BOUNDS: [&str; 8] = [
     "--min-write-ratio",
     "0",
@@ -26,7 +26,7 @@ fn compare_disk(dir: &Path, args: &[&str]) -> Output {
     command.output().unwrap()
 }
 
-/// A folder that is not in memory.
+/// A directory that is not in memory.
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
@@ -52,7 +52,7 @@ fn small(case: &str) -> Value {
     report[case].clone()
 }
 
-/// A figure that is above nothing.
+/// A figure, which must be positive.
 fn above_nothing(value: &Value) -> f64 {
     let number = value.as_f64().unwrap_or_else(|| panic!("{value} is no number"));
     assert!(number > 0.0, "{number}");

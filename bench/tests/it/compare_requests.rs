@@ -1,4 +1,4 @@
-//! `felix-bench compare-requests` as a person starts it. Nothing is demanded of the figures but that they are there and clean.
+//! `felix-bench compare-requests` from the command line. The figures only have to be present and clean.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ fn requests_of_a_broker_and_of_a_sink_are_compared_from_the_command_line() {
     command.args(["compare-requests", "--rounds", "1", "--seconds", "0.3", "--warmup", "0.1", "--dir"]);
     let output = command.arg(folder.path()).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    // 4: a bound was not kept, which says nothing here.
+    // 4 is a missed bound, which does not matter here.
     assert!(matches!(output.status.code(), Some(0 | 4)), "{:?}\n{said}", output.status);
     let line: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(line["clean"], true, "{line}\n{said}");

@@ -1,4 +1,4 @@
-//! Durable streams of a real broker when files are damaged, streams are deleted and made again, or the volume is full.
+//! Durable streams of a real broker when files are damaged, streams are deleted and recreated, or the volume is full.
 
 mod drives;
 mod resources;
@@ -20,14 +20,14 @@ use felix_sdk::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Between two looks at a condition.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(5);
 
 fn health(stage: &Stage) -> Health {
     Health { url: stage.plane.url.clone(), token: stage.plane.operator_token.clone() }
 }
 
-/// Publishes each send once and tells the first answer.
+/// A publisher that never retries, and so reports the first response.
 async fn plain(client: &Client, stream: &str) -> Publisher {
     client
         .publisher(stream)
@@ -80,8 +80,8 @@ async fn read(client: &Client, stream: &str, count: usize) -> Result<Vec<Bytes>,
     Ok(records)
 }
 
-/// The records of a stream of one shard from `from` on, up to the end of `whole` or the damaged range that an error names.
-/// Each must be the one of `whole`.
+/// The records of a stream of one shard from `from` on, up to the end of `whole` or the damaged range that an error
+/// names. Each must match `whole`.
 async fn read_until_damage(
     client: &Client,
     stream: &str,
@@ -108,7 +108,7 @@ async fn read_until_damage(
     None
 }
 
-/// The range that the refusal of a reader names.
+/// The damaged range that a reader's error names.
 fn range_in(text: &str) -> Range<usize> {
     let numbers: Vec<usize> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
     assert!(numbers.len() == 3 && numbers[1] == numbers[2] && numbers[0] < numbers[1], "{text}");
@@ -135,8 +135,8 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
-/// The shard is not served, and everybody is told so in the same words: what is wrong and where to look, and that trying
-/// again does not help.
+/// Asserts that the shard is not served, and that every client gets the same message: what is wrong, where to look, and
+/// that retrying will not help.
 async fn assert_refused(client: &Client, stream: &str, why: &str) {
     let publisher = plain(client, stream).await;
     let error = publisher.send("more", None).await.unwrap().await.unwrap_err();
@@ -150,7 +150,7 @@ async fn assert_refused(client: &Client, stream: &str, why: &str) {
     assert!(told(&error.to_string()), "{why}: {error}");
 }
 
-/// A stopped broker's `hurt` stream is damaged in one place; `well` is another stream of it.
+/// A stopped broker's `hurt` stream is damaged in one place; `well` is an undamaged stream on the same broker.
 struct Damage {
     stage: Stage,
     hurt: Vec<Bytes>,
@@ -162,8 +162,8 @@ impl Damage {
         self.stage.path("data/log")
     }
 
-    /// Starts over what was damaged. Says whether the damage was told: the stream refused in every way, or the reading
-    /// ended; else nothing is missing.
+    /// Starts the broker on the damaged files. Returns whether the damage was reported, by refusing all access to the
+    /// stream or by ending the read. Otherwise no record may be missing.
     async fn look(&mut self, why: &str) -> bool {
         let before = self.stage.log().len();
         let mut broker = self.stage.start_well();
@@ -177,7 +177,7 @@ impl Damage {
             let log = self.stage.log();
             assert!(log[before..].contains("its shard is not served"), "{why}: {log}");
         }
-        // What was durable at the stop is not looked at before it is read.
+        // Data that was durable at shutdown is not checked until it is read.
         let mut told = refused > 0.0;
         if !told && let Some(damaged) = read_until_damage(&client, "hurt", 0, &self.hurt).await {
             told = true;
@@ -218,8 +218,8 @@ async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
     let mut own = Vec::new();
     files(&damage.log().join("shards").join(&folder), &mut own);
     own.sort();
-    // A record of the newest segment, which recovery reads; then anywhere.
-    // The last of them may wait for its first batch.
+    // Damage a record in the newest segment, which recovery reads, and then any record. The last segment may still be
+    // empty.
     let in_use = |path: &&PathBuf| fs::read(path).unwrap()[4_096..].starts_with(b"FLXB");
     let newest = own.iter().rfind(in_use).unwrap().clone();
     let mut all = own;
@@ -240,8 +240,8 @@ async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
     assert!(!damage.look("what was copied is whole").await);
 }
 
-/// A batch somewhere in the middle of the log is damaged: readers of its range are told it and how to go on, what is before
-/// and behind it is there, and publishing goes on, with numbers too.
+/// A batch in the middle of the log is damaged. Readers of its range get an error that says how to continue, the
+/// records before and after it are intact, and publishing continues, including idempotent publishing.
 #[tokio::test]
 async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_on() {
     let mut stage = Stage::set(&SMALL_FILES);
@@ -298,7 +298,7 @@ async fn a_stream_made_a_hundred_times_under_load_never_shows_an_earlier_life() 
     for life in 0..LIVES {
         stage.stream("again", 2);
         let mark = format!("life-{life}");
-        // A client that knows nothing of earlier lives.
+        // A client that knows nothing of earlier incarnations.
         let fresh = stage.client().await;
         let publisher = fresh.publisher("again").open().await.unwrap();
         let mut receipts = Vec::new();
@@ -348,7 +348,7 @@ async fn load(client: Client, stream: &'static str) {
     }
 }
 
-/// Every record up to the ends is of this life.
+/// Asserts that every record up to `ends` belongs to this incarnation.
 async fn read_life(client: &Client, mark: &str, ends: &BTreeMap<u32, u64>) {
     let mut events = client.subscribe("again").from(Start::Earliest).open().await.unwrap();
     let mut next: BTreeMap<u32, u64> = BTreeMap::new();
@@ -368,7 +368,7 @@ struct Volume {
 }
 
 impl Volume {
-    /// 64 MiB of ext4 on a loop device; nothing where that is not allowed.
+    /// 64 MiB of ext4 on a loop device; `None` where that is not allowed.
     fn mount(folder: &Path) -> Option<Volume> {
         let (image, root) = (folder.join("image"), folder.join("volume"));
         fs::create_dir_all(&root).unwrap();
@@ -379,7 +379,7 @@ impl Volume {
         ok.then_some(Volume { root })
     }
 
-    /// A tmpfs of 64 MiB; nothing where that is not allowed.
+    /// A tmpfs of 64 MiB; `None` where that is not allowed.
     fn tmpfs(root: PathBuf) -> Option<Volume> {
         fs::create_dir_all(&root).unwrap();
         let mount =
@@ -393,7 +393,7 @@ impl Volume {
         text.split_whitespace().map(|number| number.parse::<u64>().unwrap()).product()
     }
 
-    /// Takes every byte that is free.
+    /// Fills the volume completely.
     fn take_all(&self) {
         let mut filler =
             fs::File::options().create(true).append(true).open(self.root.join("filler")).unwrap();
@@ -409,12 +409,13 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Lazily: when a test fails, the broker may live a moment longer.
+        // Unmount lazily, because the broker may briefly outlive a failed test.
         let _ = Command::new("umount").arg("-l").arg(&self.root).status();
     }
 }
 
-/// Publishes records of 8 KiB one after the other until one is refused; what was acknowledged, and the refusal.
+/// Publishes 8 KiB records one at a time until one is refused. Collects the acknowledged records, and returns the
+/// refusal.
 async fn fill(client: &Client, stream: &str, acked: &mut Vec<Bytes>) -> PublishError {
     let publisher = plain(client, stream).await;
     loop {
@@ -430,7 +431,7 @@ async fn fill(client: &Client, stream: &str, acked: &mut Vec<Bytes>) -> PublishE
     }
 }
 
-/// Publishes until a record is taken again.
+/// Publishes until a record is accepted again.
 async fn writes_go_on(client: &Client, stream: &str, acked: &mut Vec<Bytes>) {
     let publisher = plain(client, stream).await;
     let end = Instant::now() + DEADLINE;
@@ -476,13 +477,13 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     let refusal = fill(&client, "kept", &mut kept).await;
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     assert!(refusal.to_string().contains("nearly full"), "{refusal}");
-    // The other stream is refused too, and both are read.
+    // The other stream is refused too, and both stay readable.
     let refusal = fill(&client, "ballast", &mut ballast).await;
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
     assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
-    // Both cores together have left what is to stay free, and each change of state is logged once. Free space is an
-    // estimate between readings, so writes may have resumed in between.
+    // Both cores together have preserved the free-space reserve, and each change of state is logged once. Free space is
+    // an estimate between readings, so writes may have resumed in between.
     let free = volume.free_bytes();
     assert!(free >= 8 << 20, "{free} bytes are free");
     let log = stage.log();
@@ -515,8 +516,8 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     broker.stop();
 }
 
-/// The whole data folder is on a drive without a free byte: the broker starts, reads and removes, and refuses writes until
-/// there is space.
+/// The whole data directory is on a drive without a free byte: the broker starts, reads and removes, and refuses writes
+/// until there is space.
 #[tokio::test]
 async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_space() {
     let mut stage = Stage::set(&[
@@ -548,8 +549,8 @@ async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_spac
         drop(broker);
         volume.take_all();
         broker = stage.start_well();
-        // The slots of the run before make room for its own; whoever else takes that room leaves it nowhere to write down
-        // that something is deleted.
+        // The previous run's slots make room for this run's. If something else takes that space, the broker has nowhere
+        // to record a deletion.
         let began = Instant::now();
         while broker.metric("felix_log_commit_slots_ready") < 2.0 {
             assert!(began.elapsed() < DEADLINE, "both cores make their slots");
@@ -590,7 +591,7 @@ fn big_records(mark: &str, count: usize) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// What is left of a stream of one shard is the end of what was acknowledged, the newest 8 MiB at least.
+/// Asserts that a single-shard stream holds a suffix of the acknowledged records, at least the newest 8 MiB.
 async fn assert_newest(client: &Client, stream: &str, acked: &[Bytes]) {
     let mut events = client.subscribe(stream).from(Start::Earliest).open().await.unwrap();
     let mut next = None;

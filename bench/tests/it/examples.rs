@@ -1,5 +1,5 @@
-//! The SDK's examples against a real broker: what they print is what was published.
-//! They are built with the SDK's tests, and looked for beside this program.
+//! The SDK's examples against a real broker: what they print is what was published. They are built with the SDK's
+//! tests, and found next to this test binary.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use crate::dev::{DEADLINE, Dev};
 /// The records that the publish example sends.
 const RECORDS: usize = 10;
 
-/// Ended with the test.
+/// Stopped with the test.
 struct Running(Child);
 
 impl Drop for Running {
@@ -51,7 +51,7 @@ fn what_the_publish_example_sends_the_subscribe_example_prints() {
     let out = BufReader::new(reading.0.stdout.take().unwrap());
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
     let mut printed: Vec<String> = (0..RECORDS).map(|_| read.recv_timeout(DEADLINE).unwrap()).collect();
-    // One more proves that it was no accident that the last one came: the example goes on reading.
+    // Publishing again shows that the example keeps reading, and did not get the last record by accident.
     assert!(example("publish", &dev, "s").output().unwrap().status.success());
     printed.extend((0..RECORDS).map(|_| read.recv_timeout(DEADLINE).unwrap()));
     let mut by_shard: BTreeMap<&str, Vec<&str>> = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! The table and the drift from the command line. Scope: real processes on loopback; the figures of such short windows are
-//! not looked at.
+//! `gate` and `drift` from the command line. Scope: real processes on loopback; the figures of such short windows are
+//! not checked.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
@@ -72,7 +72,7 @@ fn rows_of_the_table_are_measured_and_judged() {
         assert!((1 << 20..bytes("budget_bytes")).contains(&bytes("peak_bytes")), "{broker}");
     }
     assert_eq!(of("drift")["outcome"], "not_run");
-    // Whether figures are good, or near enough to each other to be judged, is not asked here; that the status says so is.
+    // This does not check that the figures are good or conclusive, only that the status reflects them.
     let unasked = of("idle-memory");
     assert_eq!(unasked["must"], "-", "{unasked}");
     assert!(unasked["outcome"] == "stated" || unasked["outcome"] == "not_judged", "{unasked}");

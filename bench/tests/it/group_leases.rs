@@ -113,7 +113,7 @@ async fn workers_share_the_shards_and_each_record_is_settled_once_while_one_join
     let c = Worker::start(&dev, "c", TERM, &handled).await;
     until_held(&group, &[("a", 3), ("b", 3), ("c", 2)]).await;
     publish(&publisher, RECORDS * 2 / 3..RECORDS - 100).await;
-    // One that is stopped gives its shards up at once, long before its term.
+    // A stopped worker releases its shards at once, long before its term ends.
     let left = Instant::now();
     let mut reports = vec![a.stop().await];
     until_held(&group, &[("b", 4), ("c", 4)]).await;
@@ -123,7 +123,7 @@ async fn workers_share_the_shards_and_each_record_is_settled_once_while_one_join
     reports.extend([b.stop().await, c.stop().await]);
     assert_eq!(holds(&group).await, []);
     let handled = handled.lock().unwrap();
-    // What somebody had fetched and not begun when it gave a shard back is delivered again.
+    // Records that a worker had fetched but not started when it released a shard are redelivered.
     let twice: Vec<_> = handled.iter().filter(|(_, times)| times.len() > 1).collect();
     assert_eq!(twice, [], "every record is handled once");
     let acked: u64 = reports.iter().map(|report| report.acked).sum();
@@ -154,11 +154,11 @@ async fn the_shards_and_claims_of_one_that_dies_come_to_the_others_within_its_te
     dying.ack(claims[0]).await.unwrap();
     let handled = Handled::default();
     let other = Worker::start(&dev, "other", TERM, &handled).await;
-    // It keeps what has unsettled records until its time is over, and then it is not heard of any more.
+    // The worker keeps the shards with unsettled records until its time is up, and then goes silent.
     drop(deliveries);
     let died = Instant::now();
     until_held(&group, &[("other", 8)]).await;
-    // Claims hold for 30 s: they would come later than this if they had to lapse.
+    // Claims last 30 s, so the records would arrive too late if they had to expire.
     until_handled(&handled, RECORDS - 1).await;
     assert!(died.elapsed() < Duration::from_secs(28), "{:?}", died.elapsed());
     let refused = dying.ack(claims[1]).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Hostile bytes over real QUIC, while a good client works beside them (reliability 7).
+//! Hostile bytes over real QUIC, while a good client runs concurrently.
 
 use std::time::{Duration, Instant};
 
@@ -207,7 +207,7 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
         assert!(began.elapsed() < Duration::from_secs(60), "{} frames read, SEED={seed}", read());
         let client = world.client().await;
         connections += 1;
-        // Each connection lives until the broker has had enough of it, or a while.
+        // Each connection lasts until the broker closes it, or for a limited time.
         for _ in 0..20 {
             let Ok((mut send, recv)) = client.conn.open_bi().await else { break };
             let mut bytes = Vec::new();

@@ -1,5 +1,5 @@
-//! Clients that try to make the broker remember too much (reliability I23). Each holds on to what it can while its
-//! memory is looked at.
+//! Clients that try to exhaust the broker's memory. Each holds on to as much as it can while the broker's memory is
+//! sampled.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,11 +18,11 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller, VarInt};
 use serde_json::json;
 
-/// Holds for a while what a busy machine and the allocator add, in MiB.
+/// An allowance for memory that a busy machine and the allocator hold temporarily, in MiB.
 const SLACK_MIB: u64 = 48;
 
-/// A socket that, once told to, loses the first large datagram it is given and everything after the burst, and hears
-/// nothing any more.
+/// A socket that, once triggered, drops its first large datagram and everything after the burst, and receives nothing
+/// more.
 #[derive(Debug)]
 struct Leaky {
     inner: Arc<dyn AsyncUdpSocket>,
@@ -30,10 +30,10 @@ struct Leaky {
     sent: AtomicUsize,
 }
 
-/// Datagrams of stream data; what is shorter is an acknowledgement.
+/// The minimum size of a datagram with stream data. Shorter ones are acknowledgements.
 const LARGE_BYTES: usize = 900;
 const STRANGERS: u64 = 1_000;
-/// Enough datagrams for the window before authentication, and no more: then they would fill the hole.
+/// Enough datagrams for the window before authentication, but no more, since later ones would fill the gap.
 const BURST: usize = 230;
 
 impl AsyncUdpSocket for Leaky {
@@ -175,7 +175,7 @@ async fn strangers_with_half_a_frame_on_every_stream_hold_one_frame_each() {
     }
     let peak = peak_memory(&world).await;
     eprintln!("memory {before} -> {peak} MiB");
-    // For each connection: itself, its window, the frame under way and the piece that was read last.
+    // Each connection may hold its own state, its window, a partial frame and the last chunk read.
     assert!(
         peak < before + CONNECTIONS * (100 + 256 + 64 + 64) / 1_024 + SLACK_MIB,
         "memory {before} -> {peak} MiB"
@@ -192,7 +192,7 @@ async fn write_and_hold(mut line: Line, bytes: Vec<u8>) {
     drop(line);
 }
 
-/// The largest of its memory until it has not grown for a second.
+/// The broker's peak memory, once it has not grown for a second.
 async fn peak_memory(world: &World) -> u64 {
     let mut peak = world.broker.memory_mib();
     let mut since = Instant::now();
@@ -207,7 +207,7 @@ async fn peak_memory(world: &World) -> u64 {
     peak
 }
 
-/// A client that takes next to nothing of what it is sent.
+/// A client that accepts almost none of the data sent to it.
 async fn deaf(world: &World) -> Raw {
     let mut transport = usual_transport();
     transport.stream_receive_window(VarInt::from_u32(2_048)).receive_window(VarInt::from_u32(4_096));
@@ -225,7 +225,7 @@ async fn answers_that_nobody_wants_are_not_kept() {
     unread_answers(true).await;
 }
 
-/// One connection asks for a hundred megabytes of answers, and reads none; or has said that it wants none.
+/// One connection requests a hundred megabytes of responses, and either never reads them or stops its streams.
 async fn unread_answers(stopped: bool) {
     let world = World::start(&[]);
     world.stream("wide", 4_096);
@@ -237,7 +237,7 @@ async fn unread_answers(stopped: bool) {
     let ask = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
         "kind": "stream", "request_id": 1});
     let ask = frame(0, &serde_json::to_vec(&ask).unwrap());
-    // The first stream authenticates the connection; the others send auth and many questions, and read nothing.
+    // The first stream authenticates the connection; the others send auth and many requests, and read nothing.
     client.authed(TENANT, &world.token).await;
     let mut held = Vec::new();
     for _ in 0..600 {
@@ -282,7 +282,7 @@ async fn subscribers_that_never_read_share_what_they_hold() {
     }
     let peak = peak_memory(&world).await;
     eprintln!("memory {before} -> {peak} MiB");
-    // The ring, the newest frames that the queues share, and what each connection has on its way.
+    // The ring, the newest frames that the queues share, and each connection's data in flight.
     assert!(peak < before + 64 + 32 + 40 + SLACK_MIB, "memory {before} -> {peak} MiB");
 }
 
@@ -351,7 +351,7 @@ async fn unfinished_frames_of_many_connections_stay_inside_the_budget() {
     let peak = peak_memory(&world).await;
     eprintln!("memory {before} -> {peak} MiB");
     assert!(peak < 512 + LOG_BUFFERS_MIB, "memory {before} -> {peak} MiB");
-    // A large frame that does arrive is still taken.
+    // A large frame that does arrive is still accepted.
     let client = world.client_of("s").await;
     let mut line = client.authed(TENANT, &world.token).await;
     let ack = line.publish((TENANT, NAMESPACE, "s"), 1, &[&vec![7; 10 << 20]]).await;
@@ -387,7 +387,7 @@ async fn queues_of_subscribers_on_many_streams_stay_inside_the_budget() {
         for name in &names {
             assert_eq!(line.publish((TENANT, NAMESPACE, name), 1, &[&record]).await.code, None);
         }
-        // One that reads gets everything all the while.
+        // A client that reads is served throughout.
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 1, &[&record]).await.code, None);
         events.records(round, 1).await;
         peak = peak.max(world.broker.memory_mib());

@@ -1,4 +1,4 @@
-//! Tokens that are wrong, or run out, against the running broker (reliability I25; architecture 7, token expiry).
+//! Invalid and expiring tokens against a running broker.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -14,7 +14,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 
 const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
-/// Number of `unauthenticated` and `forbidden` in binary answers (client-protocol 8).
+/// The numbers of `unauthenticated` and `forbidden` in binary acks.
 const UNAUTHENTICATED: u16 = 1;
 const FORBIDDEN: u16 = 2;
 /// Leeway of the broker, seconds.
@@ -80,7 +80,7 @@ async fn every_bad_token_gets_the_same_answer() {
             "{what}"
         );
         answers.push((*what, answer));
-        // The connection is not at fault: a good token is taken.
+        // The connection is not at fault: a valid token is accepted.
         client.authed(TENANT, &valid).await;
     }
     let client = issuer.client().await;
@@ -140,7 +140,7 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
         let answer = line.json().await;
         assert_eq!(answer["code"], "forbidden", "stream_shards of {tenant}/{stream}: {answer}");
         texts.push(answer["message"].as_str().unwrap().to_owned());
-        // The name is that of the request.
+        // The error names the requested stream.
         let named = format!(" on stream:{tenant}/{NAMESPACE}/{stream}");
         assert!(
             texts.iter().all(|text| text.starts_with("permission denied") && text.ends_with(&named)),
@@ -222,7 +222,7 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
         let error = client.closed().await;
         assert_eq!(application_close(&error), Some((1, "credentials expired".to_owned())), "{error:?}");
     }
-    // Where it ended it goes on, with a new token.
+    // With a new token, the subscriber resumes where it stopped.
     let again = issuer.client().await;
     let token = issuer.signer.sign(&claims("short"));
     let start = json!({"offset": delivered});
@@ -251,7 +251,7 @@ async fn a_newer_token_on_another_stream_extends_the_identity_and_replaces_its_r
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     events.records(0, usize::try_from(number).unwrap()).await;
-    // A still newer one without the right to publish.
+    // A still newer one without permission to publish.
     let narrow = vec![format!("stream.subscribe:stream:{TENANT}/*/*")];
     let narrow = Claims { perms: narrow, exp: now_s() + 7_200, ..claims("app") };
     client.authed(TENANT, &issuer.signer.sign(&narrow)).await;
@@ -269,7 +269,7 @@ async fn a_token_for_all_time_is_a_token() {
             assert_eq!(line.publish(NAME, 1, &[b"x"]).await.code, None);
         }
     }
-    // A few of the broker's looks at its deadlines later it still is.
+    // The broker still serves requests after it has checked its deadlines a few more times.
     let sweeps = issuer.broker.metric("felix_broker_turns_total").unwrap() + 20;
     let mut line = client.authed(TENANT, &issuer.signer.sign(&claims("app"))).await;
     let began = Instant::now();

@@ -1,6 +1,6 @@
-//! A broker with durable streams, synced on commit, is killed again and again: at random times and at named places
-//! (`durable::places`). Over the same folder it comes back with every acknowledged record at its offset, with the same
-//! bytes, and with nothing that was not sent.
+//! A broker with durable streams, synced on commit, is killed again and again: at random times and at failpoints
+//! (`durable::places`). It must restart from the same directory with every acknowledged record at its offset, with the
+//! same bytes, and with nothing that was not sent.
 //!
 //! `FELIX_KILLS=1000` kills that often, `SEED=n` replays the choices (not the timing).
 
@@ -17,13 +17,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 const SHARDS: u32 = 4;
-/// Deaths one stream goes through; then it is deleted and there is another.
+/// Kills per stream. The stream is then deleted and recreated.
 const DEATHS_OF_A_STREAM: u32 = 8;
-/// A place that was not reached by then is not waited for.
+/// How long to wait for a failpoint to be reached.
 const PATIENCE: Duration = Duration::from_millis(2_500);
-/// What a shard keeps of every fourth stream.
+/// The retention per shard of every fourth stream.
 const RETENTION_BYTES: u64 = 3 << 20;
-/// A death that is not at a place comes within this time.
+/// A kill at a random time comes within this period.
 const LONGEST_WRITING_MS: u64 = 600;
 
 /// What has been done so far.
@@ -31,7 +31,7 @@ const LONGEST_WRITING_MS: u64 = 600;
 struct Tally {
     kills: u32,
     orderly: u32,
-    /// Places that ended the broker, and those that were waited for in vain.
+    /// Failpoints that killed the broker, and those that were never reached.
     reached: BTreeMap<&'static str, u32>,
     missed: BTreeMap<&'static str, u32>,
     acked: usize,
@@ -45,14 +45,14 @@ struct Run {
     rng: StdRng,
     kills_wanted: u32,
     tally: Tally,
-    /// Places in the order in which their turn comes.
+    /// The position in the rotation of failpoints.
     turn: usize,
     deletions: usize,
     broker: Option<Running>,
     verbose: bool,
 }
 
-/// One stream and those who use it.
+/// One incarnation of the stream, and its clients.
 struct Life {
     name: String,
     client: Client,
@@ -97,9 +97,9 @@ async fn what_was_acknowledged_survives_every_kill_and_nothing_else_appears() {
 }
 
 impl Run {
-    /// A stream from its making to its deletion.
+    /// Runs one stream from creation to deletion.
     async fn live(&mut self, number: u64) -> Result<(), String> {
-        // Always the same: nothing of an earlier life may show.
+        // Always use the same name, to check that nothing from an earlier incarnation shows.
         let name = "s".to_owned();
         let trimmed = number.is_multiple_of(4);
         if trimmed {
@@ -111,7 +111,7 @@ impl Run {
         let numbered = number % 2 == 1;
         let ledger = Ledger::new(number, SHARDS);
         let mut writer = Writer::open(&client, &name, numbered, ledger).await;
-        // The first record comes when the stream is served, so the reader has seen all of it.
+        // The first record is published once the stream is served, so the reader sees all records.
         let live = Live::open(&client, &name, writer.ledger.clone()).await;
         let ends = writer.append_to_each().await?;
         self.only_this_life()?;
@@ -128,7 +128,7 @@ impl Run {
         self.delete(&life)
     }
 
-    /// What is on the disk are the logs of the stream that is there, and none of an earlier one.
+    /// Checks that the disk holds only the logs of the current incarnation.
     fn only_this_life(&self) -> Result<(), String> {
         let end = Instant::now() + DEADLINE;
         while self.stage.log_folders().len() != SHARDS as usize {
@@ -140,7 +140,7 @@ impl Run {
         Ok(())
     }
 
-    /// Deletes the stream, dies on the way, and comes back without it.
+    /// Deletes the stream, kills the broker during the deletion, and checks that it restarts without the stream.
     fn delete(&mut self, life: &Life) -> Result<(), String> {
         let place = &DELETING[self.deletions % DELETING.len()];
         self.deletions += 1;
@@ -166,7 +166,7 @@ impl Run {
         }
     }
 
-    /// The broker writes, dies and comes back; a third of the times it does so again before anything is written.
+    /// Writes, kills the broker and restarts it. A third of the time it is killed and restarted again before any write.
     async fn die_and_return(&mut self, life: &mut Life) -> Result<(), String> {
         let place = self.rng.random_bool(0.6).then(|| self.next_place());
         match place {
@@ -202,7 +202,7 @@ impl Run {
     /// Writes until the broker is dead: at `place` if it is reached, otherwise at a random time.
     async fn write_and_kill(&mut self, life: &mut Life, place: Option<&'static Place>) -> Result<(), String> {
         if let Some(place) = place {
-            // It has to be started with the place.
+            // The failpoint can only be set at startup.
             self.kill_now();
             self.start(Some(place));
         }
@@ -226,7 +226,7 @@ impl Run {
         self.count(place, by_itself)
     }
 
-    /// Writes a while, then stops the broker in order, and `place` ends it on the way.
+    /// Writes for a while, then starts a graceful shutdown during which `place` kills the broker.
     async fn write_and_stop(&mut self, life: &mut Life, place: &'static Place) -> Result<(), String> {
         self.kill_now();
         self.start(Some(place));
@@ -273,7 +273,7 @@ impl Run {
         }
     }
 
-    /// Starts the broker; where it dies on the way, at `place`, there is none afterwards.
+    /// Starts the broker. If `place` kills it during startup, no broker is left running.
     fn start(&mut self, place: Option<&'static Place>) {
         let failpoint =
             place.map(|place| format!("{}:{}", place.name, self.rng.random_range(1..=place.times)));
@@ -305,7 +305,8 @@ impl Life {
         let end = Instant::now() + DEADLINE;
         let content = loop {
             match read(&self.client, &self.name, &self.writer.ledger, ends).await {
-                // A broker that has just come back removes what was due, perhaps before a slow reader: that begins anew.
+                // A broker that has just restarted applies overdue retention, and may overtake a slow reader, which
+                // then starts over.
                 Err(why) if self.trimmed && why.contains("no longer available") && Instant::now() < end => {}
                 read => break read?,
             }
@@ -323,7 +324,7 @@ impl Life {
     }
 }
 
-/// Two readers found the same; where old records are removed, at least of what both still found.
+/// Checks that two readers saw the same records. With retention, only the offsets that both saw are compared.
 fn same(one: &Content, other: &Content, trimmed: bool) -> Result<(), String> {
     let none = BTreeMap::new();
     for shard in 0..SHARDS {

@@ -1,4 +1,4 @@
-//! Limits of the running broker: each is refused with its code, and nobody else notices.
+//! Limits of the running broker: each violation is refused with its code, and other clients are unaffected.
 
 use crate::support;
 
@@ -112,7 +112,7 @@ async fn the_broker_holds_so_many_connections() {
 async fn connections_that_never_authenticate_are_closed_in_time() {
     let world = World::start(&["--auth-timeout-ms=3000"]);
     let began = Instant::now();
-    // One says nothing at all, one opens streams and leaves them empty, one sends half a header, one a bad token.
+    // One sends nothing, one opens streams and leaves them empty, one sends half a header, one a bad token.
     let (silent, empty, half, bad) =
         (world.client().await, world.client().await, world.client().await, world.client().await);
     let authed = world.client().await;

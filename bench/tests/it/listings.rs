@@ -1,4 +1,4 @@
-//! What there is in streams and caches, listed by the library with a real broker: more than one answer of it has.
+//! Listings of streams and caches that span several pages, through the SDK against a real broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -164,7 +164,7 @@ async fn numbered_commits_are_made_once_through_kills_and_their_state_is_that_of
             let commit = state.commit("e", value.clone()).put("newest", value.clone());
             match commit.put(format!("key {}", number % 50), value.clone()).send().await {
                 Ok(committed) => made.push((committed.offset, value)),
-                // Its time ran out, or it was certainly not made.
+                // The commit timed out, or was certainly not applied.
                 Err(error) => {
                     eprintln!("{error:?}");
                     failed += 1;

@@ -1,4 +1,4 @@
-//! The broker as a process: how it ends, comes back, refuses to start, and changes its certificate.
+//! The broker as a process: how it exits, restarts, refuses to start, and changes its certificate.
 
 use crate::support;
 
@@ -19,7 +19,7 @@ fn name(stream: &str) -> (&str, &str, &str) {
     (TENANT, NAMESPACE, stream)
 }
 
-/// Writes a self-signed leaf for localhost and its key; the certificate.
+/// Writes a self-signed leaf for localhost and its key, and returns the certificate.
 fn write_certificate(cert: &Path, key: &Path) -> String {
     let pair = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -31,7 +31,7 @@ fn write_certificate(cert: &Path, key: &Path) -> String {
     made.pem()
 }
 
-/// A world whose broker has a certificate of its own on `bind`; the certificate and where its files are.
+/// A world whose broker listens on `bind` with its own certificate. Also returns the certificate and its directory.
 fn with_certificate(bind: &str) -> (World, tempfile::TempDir, String) {
     let folder = tempfile::tempdir().unwrap();
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
@@ -146,7 +146,7 @@ async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it(
     let again = Broker::start(&world.folder, &world.plane.url, &world.plane.node_token(NODE), &[&bind]);
     assert_eq!(again.addr, world.broker.addr);
     world.broker = again;
-    // A packet of the old connection is answered by a stateless reset, sooner than silence would end it.
+    // A packet of the old connection is answered by a stateless reset, sooner than the idle timeout would end it.
     let asked = Instant::now();
     line.write(&publish(name("s"), None, Some(2), &[b"y"])).await;
     let closed = client.closed().await;
@@ -168,7 +168,7 @@ async fn a_certificate_replaced_during_publishes_drops_no_connection() {
     let addr = world.broker.addr;
     until("the new certificate", async || Raw::connect(addr, &new).await.ok().map(drop)).await;
     assert!(Raw::connect(addr, &old).await.is_err(), "the old one is not shown any more");
-    // One that does not fit its key is not taken.
+    // A certificate that does not match its key is not loaded.
     std::fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
     until("a complaint", async || world.broker.log().contains("the old one stays").then_some(())).await;
     Raw::connect(addr, &new).await.expect("the last good one stays");
@@ -194,8 +194,8 @@ async fn one_port_serves_ipv6_and_ipv4() {
     }
 }
 
-/// Runs a broker with no control plane to reach under `shell` (which ends in `exec "$@"`), until it ends or waits for
-/// that; its status, none when it waited, and what it said.
+/// Runs a broker under `shell` (which ends in `exec "$@"`) with no reachable control plane, until it exits or starts
+/// waiting for the control plane. Returns its exit status, or `None` if it waited, and its output.
 fn fails(shell: &str, args: &[&str]) -> (Option<i32>, String) {
     let folder = tempfile::tempdir().unwrap();
     let broker = broker_command(&folder, "http://127.0.0.1:1", "any", args);
@@ -246,7 +246,7 @@ fn too_few_open_files_are_said_in_one_line_with_their_remedy() {
     assert!(said.contains("open files") && !said.contains("panicked"), "{said}");
 }
 
-/// Refuses io_uring_setup (system call 425 everywhere) to what it starts.
+/// Denies io_uring_setup (system call 425 on every architecture) to the command that it runs.
 const WITHOUT_IO_URING: &str = r#"exec python3 -c '
 import ctypes, os, struct, sys
 libc = ctypes.CDLL(None, use_errno=True)

@@ -1,4 +1,4 @@
-//! Readers and writers that do not keep up: they hold back themselves and nobody else (reliability I11, I23, I24).
+//! Slow readers and writers delay only themselves.
 
 use std::time::{Duration, Instant};
 
@@ -54,7 +54,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
             }
         }
     });
-    // It stops once the broker holds as many answers as it may.
+    // The publisher stalls once the broker has buffered as many acks as it may.
     let written = || world.broker.metric("felix_publish_written_total").unwrap();
     let mut last = 0;
     let mut since = Instant::now();
@@ -75,8 +75,8 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     writing.abort();
 }
 
-/// Starts a world in which the subscriber of stream `s` blocks its shard, and stalls it. What was acked, and the client
-/// and events of the subscriber.
+/// Starts a world in which the subscriber of stream `s` blocks its shard, and stalls it. Returns the subscriber's
+/// client and events, and the number of acked records.
 async fn stalled(world: &World, publisher: &Raw) -> (Raw, Events, u64) {
     let slow = narrow(world, 8_192).await;
     slow.until_served(TENANT, &world.token, NAMESPACE, "s").await;
@@ -150,7 +150,7 @@ async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
     let publisher = world.client().await;
     let (_slow, mut events, acked) = stalled(&world, &publisher).await;
     let mut waiting = publisher.authed(TENANT, &world.token).await;
-    // The first ones wait at the head; behind them everything is shed.
+    // The first publishes wait at the head of the queue, and all later ones are shed.
     let shed = || world.broker.metric("felix_publish_shed_total").unwrap_or(0);
     let waiting = &mut waiting;
     until("shed", async || {
@@ -162,7 +162,8 @@ async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
     assert_eq!(got.len() as u64, acked, "nothing acked was shed");
 }
 
-/// Publishes while nobody reads, then reads all there is; the offsets that came, what was published, what was counted.
+/// Publishes while the subscriber is stalled, then reads everything. Returns the offsets received, the number published
+/// and the number counted as dropped.
 async fn dropping(policy: &str) -> (Vec<u64>, u64, u64) {
     let world = World::start(&[&format!("--sub-queue-policy={policy}"), "--subscriber-queue-capacity=8"]);
     let publisher = world.client().await;
@@ -174,7 +175,7 @@ async fn dropping(policy: &str) -> (Vec<u64>, u64, u64) {
     for id in 0..published {
         assert_eq!(line.publish(name("s"), id + 1, &[&[1; 20_000]]).await.code, None);
     }
-    // The counter tells while the subscription still lives.
+    // The counter shows the drops while the subscription is still open.
     let counted = || world.broker.metric("felix_subscribe_dropped_total").unwrap_or(0);
     until("drops counted", async || (counted() > 0).then_some(())).await;
     let mut offsets = Vec::new();

@@ -12,7 +12,7 @@ use serde_json::json;
 
 const NOT_FOUND: u16 = 3;
 
-/// Width and mapping of a stream as the broker tells them.
+/// A stream's shard count and key mapping, as the broker reports them.
 async fn shape(client: &Raw, token: &str, stream: &str) -> (u32, KeyMapping) {
     let mut line = client.authed(TENANT, token).await;
     line.send(
@@ -85,7 +85,7 @@ async fn names_may_be_128_bytes_long_and_no_longer() {
     assert_eq!(&events.unwrap().records(0, 1).await[0][..], b"x");
     for stream in [too_long.as_str(), "", "no/slash", &"n".repeat(60_000)] {
         let ack = line.publish((TENANT, NAMESPACE, stream), 2, &[b"x"]).await;
-        // A name that no permission can match is as good as a missing one.
+        // A name that no permission can match is treated like a missing stream.
         assert!(matches!(ack.code, Some(NOT_FOUND | 2)), "{} bytes: {ack:?}", stream.len());
     }
     assert_eq!(line.publish((TENANT, NAMESPACE, &longest), 3, &[b"y"]).await.code, None);
@@ -138,7 +138,7 @@ async fn a_thousand_streams_are_served_by_one_connection() {
     let client = world.client_of(names.last().unwrap()).await;
     let mut line = client.authed(TENANT, &world.token).await;
     for (i, name) in names.iter().enumerate() {
-        // The catalog comes in several readings; later streams may be known a moment later.
+        // The broker reads the catalog in several pages, so it may learn of later streams a moment later.
         let mut id = (i as u64 + 1) * 1_000;
         let line = &mut line;
         until("published", async || {
@@ -194,7 +194,7 @@ async fn a_thousand_connections_at_once_are_all_served() {
         (world.broker.metric("felix_connections")? >= 1_000).then_some(())
     })
     .await;
-    // All still work while all are there.
+    // All still work while all are open.
     for (i, (_, line)) in held.iter_mut().enumerate() {
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 10_000 + i as u64, &[b"x"]).await.code, None);
     }

@@ -1,5 +1,5 @@
-//! What stands beside the broker, from the command line: an echo, and servers that may not be there. Scope: real processes
-//! on loopback; no figure is judged, and no server of others is needed.
+//! The baselines, from the command line: an echo, and third-party servers that may be missing. Scope: real processes on
+//! loopback; no figure is judged, and no third-party server is needed.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -10,7 +10,7 @@ fn on_disk() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// `felix-bench` with no server of others to be found, except those in `env`.
+/// Runs `felix-bench` so that it finds no third-party servers except those in `env`.
 fn bench(args: &[&str], env: &[(&str, &Path)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
     command.args(args);

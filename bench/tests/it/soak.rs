@@ -1,10 +1,10 @@
-//! The soak from the command line, as far as it does not run: beside other tests its cycles say nothing, and CI has a stage of
-//! its own for them.
+//! The `soak` command line, without running a soak: its cycles are meaningless alongside other tests, and CI has a
+//! separate stage for them.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
 
-/// It leads a process group, so it gets no scheduling weight of its own: other tests run beside it.
+/// It leads a process group, so it gets no scheduling weight of its own: other tests run concurrently.
 fn soak(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
     command.arg("soak").args(args).process_group(0).output().unwrap()

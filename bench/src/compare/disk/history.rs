@@ -1,6 +1,7 @@
-//! Reading a shard's history against raw sequential reads, beside a live publisher of the same shard. Scope: one case.
-//! Invariants: the live publisher is due at fixed moments, alone and beside the reader alike; reader and publisher share
-//! the client's CPU; raw reads have the disk to themselves.
+//! Compares replay of a shard's history with raw sequential reads, while a live publisher writes to the shard. Scope:
+//! one case.
+//! Invariants: the live publisher runs at a fixed rate, both alone and with the reader; reader and publisher share the
+//! client's CPU; raw reads have the disk to themselves.
 //! Not here: the bound (`verdict`), reading (`load::history`).
 
 use serde_json::json;
@@ -12,7 +13,7 @@ use crate::raw_disk::{RawFile, RawKind, RawPlan};
 use crate::shape::Shape;
 
 const STREAM: &str = "disk-history";
-/// Raw reads: sequential, so large, and so many in flight.
+/// The size and queue depth of the raw sequential reads.
 const RAW_BYTES: usize = 1 << 20;
 const RAW_DEPTH: usize = 4;
 /// The publisher begins this long before anything is counted, for the reader to get going.

@@ -1,6 +1,6 @@
 //! Small batches over many shards against one shard. Scope: one case.
-//! Invariants: the same streams with the same number of batches in flight write to one shard and to all of them; the log of
-//! every shard uses its blocks again before anything is counted.
+//! Invariants: the same streams with the same number of batches in flight write to one shard and to all of them; the
+//! log of every shard reuses its blocks before anything is counted.
 //! Not here: the bound (`verdict`).
 
 use serde_json::{Value, json};

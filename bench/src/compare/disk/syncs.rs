@@ -18,7 +18,7 @@ const COUNTERS: [&str; 4] =
 pub struct Syncs {
     /// Rounds of the commit file and direct writes to segments: each is one write with its sync.
     pub syncs: f64,
-    /// Those of them that went to segments directly.
+    /// The syncs that were direct writes to segments.
     pub direct: f64,
     pub bytes_per_sync: f64,
     /// Publishes per sync.

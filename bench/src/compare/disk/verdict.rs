@@ -1,4 +1,4 @@
-//! When a figure is good enough. Scope: plain values.
+//! The pass criteria of `compare-disk`. Scope: plain values.
 //! Not here: where the figures come from.
 
 use serde::Serialize;
@@ -23,7 +23,7 @@ pub struct Bounds {
     live_ratio_min: f64,
 }
 
-/// Whether a case kept its bounds, and by which figure.
+/// Whether a case met its bounds, and the figure that decided it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     pub passed: bool,
@@ -31,7 +31,7 @@ pub struct Verdict {
 }
 
 impl Bounds {
-    /// The disk or the core is the limit.
+    /// Passes if the disk or the core is saturated.
     #[must_use]
     pub fn of_write(&self, ratio: f64, core_busy_percent: f64) -> Verdict {
         let disk = ratio >= self.write_ratio_min;
@@ -45,7 +45,7 @@ impl Bounds {
         Verdict { passed: disk || core, because }
     }
 
-    /// Spreading costs little.
+    /// Passes if spreading over many shards costs little.
     #[must_use]
     pub fn of_shards(&self, ratio: f64) -> Verdict {
         let because = format!(
@@ -56,7 +56,7 @@ impl Bounds {
         Verdict { passed: ratio >= self.shards_ratio_min, because }
     }
 
-    /// The history comes fast, and what is live hardly notices.
+    /// Passes if replay is fast and barely slows the live publisher.
     #[must_use]
     pub fn of_history(&self, mb_per_s: f64, ratio: f64, live_ratio: f64) -> Verdict {
         let fast = ratio >= self.history_ratio_min || mb_per_s >= self.history_mb_per_s_min;

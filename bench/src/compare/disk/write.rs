@@ -13,12 +13,12 @@ use crate::raw_disk::{RawFile, RawKind, RawPlan};
 use crate::shape::Shape;
 
 const STREAM: &str = "disk-write";
-/// What a log adds to a batch at most: its head, and a head for each record.
+/// The most that a log adds to a batch: a batch header, and a header for each record.
 const HEAD_BYTES: u64 = 128;
 const RECORD_HEAD_BYTES: u64 = 16;
 const BLOCK_BYTES: u64 = felix_runtime::file::BLOCK_BYTES as u64;
 
-/// What a batch of the shape takes in a log, in whole blocks.
+/// The bytes that a batch of this shape occupies in a log, rounded up to whole blocks.
 pub(crate) fn logged_bytes(shape: &Shape) -> u64 {
     let records = u64::from(shape.batch_records) * RECORD_HEAD_BYTES;
     (shape.batch_bytes() + records + HEAD_BYTES).next_multiple_of(BLOCK_BYTES)
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn a_batch_takes_whole_blocks_with_its_heads() {
-        // 262,144 B of payload and 1,152 B of heads: one block more than the payload.
+        // 262,144 B of payload and 1,152 B of headers: one block more than the payload.
         assert_eq!(logged_bytes(&Shape::canonical()), 65 * 4_096);
     }
 }

@@ -1,8 +1,8 @@
-//! One block written for each request, so that it survives a power cut. Scope: one file, on the echo's core.
-//! Owns: the file, which write is for whom.
-//! Invariants: blocks are written over blocks that were written before, in a circle; who asked is told once, after the
-//! write was answered.
-//! Not here: making the file (`echo`), answering (`serve`).
+//! Durably writes one block for each request. Scope: one file, on the echo's core.
+//! Owns: the file, and the stream that each write belongs to.
+//! Invariants: writes cycle over previously written blocks; each request is reported once, after its write has
+//! completed.
+//! Not here: creating the file (`echo`), responding (`serve`).
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,14 +17,14 @@ use super::COMMIT_FILE_BYTES;
 use crate::sink::SinkError;
 use crate::sink::serve::StreamKey;
 
-/// Name of the file in its folder.
+/// Name of the file in its directory.
 pub const FILE: &str = "echo-commits";
 /// Memory for its one block.
 pub const POOL_BYTES: usize = 1 << 20;
-/// Writes under way at once.
+/// The limit on writes in flight.
 pub const WRITES_MAX: usize = 64;
 
-/// See the module.
+/// The echo's commit file and its writes in flight.
 pub struct Commits {
     files: Files,
     file: FileId,
@@ -37,7 +37,7 @@ impl Commits {
     /// Opens the file in `dir`.
     ///
     /// # Errors
-    /// It is not there, or the folder is not good for direct I/O.
+    /// The file is missing, or the directory does not support direct I/O.
     pub fn open(io: &mut CoreIo, dir: &Path) -> Result<Commits, SinkError> {
         // One more than the writes, for opening.
         let settings = FilesSettings { ops_max: WRITES_MAX + 1, pool_bytes: POOL_BYTES };
@@ -76,7 +76,7 @@ impl Commits {
     /// Writes a block for `who`.
     ///
     /// # Errors
-    /// There was no room.
+    /// Too many writes are in flight.
     pub fn ask(&mut self, who: StreamKey) -> Result<(), SinkError> {
         self.next += 1;
         let at = (self.next * BLOCK_BYTES as u64) % COMMIT_FILE_BYTES;
@@ -85,7 +85,7 @@ impl Commits {
         Ok(())
     }
 
-    /// Whose block is written.
+    /// The next stream whose block has been written.
     ///
     /// # Errors
     /// The disk failed.
@@ -99,12 +99,12 @@ impl Commits {
         Ok(None)
     }
 
-    /// Before the core waits.
+    /// Submits the queued writes. Call it before the core waits.
     pub fn hand_over(&mut self) {
         self.files.hand_over();
     }
 
-    /// Waits for what is under way.
+    /// Waits for the writes in flight.
     pub fn close(self) {
         self.files.close();
     }

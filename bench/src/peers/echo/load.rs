@@ -1,7 +1,7 @@
-//! One request at a time, and how long its answer takes. Scope: one run, on the calling thread.
-//! Owns: the endpoint, the connection, the request under way.
-//! Invariants: the next request is written when the answer to the last one was read; each answer carries the number of its
-//! request, or the run fails; every wait has a deadline.
+//! Measures an echo's latency with one request in flight. Scope: one run, on the calling thread.
+//! Owns: the endpoint, the connection, the request in flight.
+//! Invariants: a request is written once the previous response has been read; a response without its request's number
+//! fails the run; every wait has a deadline.
 //! Not here: answering (`serve`).
 
 use std::time::Duration;
@@ -18,16 +18,16 @@ use crate::measure::LoadReport;
 use crate::shape::{Shape, ShapeError};
 use crate::target::Target;
 
-/// Until the connection is there, and then for each answer.
+/// The timeout for connecting and for each response.
 const DEADLINE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
 
-/// Asks an echo one request after the other, each as long as a record of `shape`, for its warm-up and its window. The
-/// calling thread should stay on a CPU of its own.
+/// Sends an echo one request at a time, each the size of a record of `shape`, for the warm-up and the window. The
+/// calling thread should be pinned to its own CPU.
 ///
 /// # Errors
-/// The shape has more than one request in flight or too long ones, or the echo cannot be reached, went away or answered
-/// wrongly.
+/// The shape has more than one request in flight or oversized requests, or the echo is unreachable, disconnects or
+/// responds wrongly.
 pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, LoadError> {
     shape.check()?;
     let rule = |rule: &str| ShapeError::Rule { shape: shape.name.clone(), rule: rule.to_owned() };
@@ -56,7 +56,7 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
     run.window.report(name, shape, Sent { batches: run.asked, ..Sent::default() })
 }
 
-/// A length and as many bytes without a pattern.
+/// A length prefix followed by that many pseudorandom bytes.
 fn request(bytes: u32) -> Bytes {
     [&bytes.to_be_bytes()[..], &noise(bytes as usize)].concat().into()
 }
@@ -67,7 +67,7 @@ struct Run {
     stream: Option<StreamId>,
     request: Bytes,
     writing: Bytes,
-    /// When the request under way was written.
+    /// When the request in flight was written.
     begun: Tick,
     deadline: Tick,
     asked: u64,
@@ -76,7 +76,7 @@ struct Run {
 }
 
 impl Run {
-    /// Until the window is over and everything asked is answered.
+    /// Runs until the window is over and every request has its response.
     fn finish(&mut self, target: &Target, shape: &Shape) -> Result<(), LoadError> {
         loop {
             let now = self.endpoint.receive()?;
@@ -125,7 +125,7 @@ impl Run {
         }
     }
 
-    /// True when the answer has come.
+    /// Returns true once the response has arrived.
     fn read(&mut self, now: Tick) -> Result<bool, LoadError> {
         let Some(stream) = self.stream else { return Ok(false) };
         let mut answered = false;

@@ -1,8 +1,8 @@
-//! The echo: a server that answers each request at once, on the broker's driver. What a broker's answer takes longer is
+//! The echo: a server that answers each request at once, on the broker's driver. Any additional latency of a broker is
 //! the broker's own work. Scope: one per process, one core.
-//! Owns: its certificate, its socket, its core's thread; with a folder, a file there.
-//! Invariants: the same driver, windows, MTU and allocator as the broker; an answer is eight bytes; with a folder, each
-//! request is answered after one block was written there so that it survives a power cut.
+//! Owns: its certificate, its socket, its core's thread; with a directory, a file there.
+//! Invariants: the same driver, windows, MTU and allocator as the broker; a response is eight bytes; with a directory,
+//! each request is answered after one block has been written there durably.
 //! Not here: what a publish frame is (`sink`).
 
 mod commits;

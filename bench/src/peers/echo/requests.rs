@@ -1,5 +1,5 @@
-//! The bytes of an echo stream: requests are a length (four bytes, big endian) and that many bytes; an answer is the number
-//! of the request on its stream from 1 (eight bytes, big endian). Scope: one per stream and side.
+//! The echo protocol: requests are a length (four bytes, big endian) and that many bytes; a response is the number of
+//! the request on its stream from 1 (eight bytes, big endian). Scope: one per stream and side.
 //! Invariants: bytes are counted, not kept; bytes from the network never panic; a request is bounded.
 //! Not here: when a stream is read or written (`serve`, `load`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
@@ -8,10 +8,10 @@
 pub const HEAD_BYTES: usize = 4;
 /// The largest request, without its length.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
-/// An answer.
+/// The size of a response.
 pub const ANSWER_BYTES: usize = 8;
 
-/// A length beyond the bound.
+/// A request length above the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a request of {0} bytes exceeds the limit of {REQUEST_BYTES_MAX}")]
 pub struct TooLong(pub u32);
@@ -21,15 +21,15 @@ pub struct TooLong(pub u32);
 pub struct Requests {
     head: [u8; HEAD_BYTES],
     have: usize,
-    /// Bytes of the request that have not come, once its length has.
+    /// Bytes of the request still to come, once its length is known.
     left: Option<usize>,
 }
 
 impl Requests {
-    /// Takes the next bytes; says how many requests ended in them.
+    /// Consumes the next bytes and returns how many requests they complete.
     ///
     /// # Errors
-    /// A request that is too long. The stream is lost then.
+    /// A request is too long. The stream is then unusable.
     pub fn push(&mut self, mut bytes: &[u8]) -> Result<u64, TooLong> {
         let mut ended = 0;
         loop {
@@ -56,7 +56,7 @@ impl Requests {
     }
 }
 
-/// Reads answers.
+/// Reads responses.
 #[derive(Debug, Default)]
 pub struct Answers {
     bytes: [u8; ANSWER_BYTES],
@@ -64,7 +64,7 @@ pub struct Answers {
 }
 
 impl Answers {
-    /// Takes bytes off the front up to the end of the next answer, if that is among them.
+    /// Consumes bytes up to the end of the next response, and returns the response if it is complete.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Option<u64> {
         fill(&mut self.bytes, &mut self.have, bytes);
         if self.have < ANSWER_BYTES {
@@ -75,7 +75,7 @@ impl Answers {
     }
 }
 
-/// Moves bytes into what `target` lacks.
+/// Fills the rest of `target` from `bytes`.
 fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
     let room = target.get_mut(*have..).unwrap_or_default();
     let (now, later) = bytes.split_at(room.len().min(bytes.len()));

@@ -1,7 +1,7 @@
 //! The echo's core: the loop a broker's core has, without shards. Scope: one per echo, on its core's thread.
-//! Owns: the machine, the streams, the answers they are owed.
+//! Owns: the machine, the streams, their pending responses.
 //! Invariants: receive, run, read, send, in this order, with the broker's budgets; a request is answered once; a stream
-//! that does not read its answers is not read.
+//! that does not read its responses is not read.
 //! Not here: what a request is (`requests`), writing blocks (`commits`).
 
 use std::collections::{HashMap, VecDeque};
@@ -19,7 +19,7 @@ use crate::sink::outbox::Outbox;
 use crate::sink::serve::{READ_BYTES, Serves, StreamKey, run};
 use crate::sink::{SinkCounts, SinkError};
 
-/// Bytes of answers of a stream that may wait to be read.
+/// The limit on a stream's unsent response bytes.
 const OUT_BYTES_MAX: usize = 64 << 10;
 /// Requests of a stream that may wait for their write before more are read.
 const OWED_MAX: u64 = 64;
@@ -56,7 +56,7 @@ struct Server {
     streams: HashMap<StreamKey, EchoStream, foldhash::fast::RandomState>,
     ready: VecDeque<StreamKey>,
     commits: Option<Commits>,
-    /// Whose requests wait until there is room for a write, in the order they came.
+    /// The streams of requests that wait for a free write slot, in arrival order.
     unasked: VecDeque<StreamKey>,
     counts: SinkCounts,
 }
@@ -116,7 +116,7 @@ impl Serves for Server {
                 QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
                     self.quic.stop_sending(key, stream, VarInt::from_u32(1));
                 }
-                // One that has room again may be read again.
+                // A stream that is writable again may also be read again.
                 QuicEvent::Readable { stream } | QuicEvent::Writable { stream } => {
                     self.ready.push_back((key, stream));
                 }
@@ -137,7 +137,7 @@ impl Serves for Server {
 }
 
 impl Server {
-    /// Answers what is written.
+    /// Responds to the requests whose writes have completed.
     fn take_committed(&mut self) -> Result<(), SinkError> {
         let Some(commits) = &mut self.commits else { return Ok(()) };
         while let Some(stream_key) = commits.poll()? {
@@ -151,7 +151,7 @@ impl Server {
         Ok(())
     }
 
-    /// Asks for the writes that there is room for.
+    /// Submits as many writes as there is room for.
     fn ask_commits(&mut self) -> Result<(), SinkError> {
         let Some(commits) = &mut self.commits else { return Ok(()) };
         while commits.has_room() {
@@ -161,7 +161,7 @@ impl Server {
         Ok(())
     }
 
-    /// Reads one stream as far as it may be, and writes what it is owed.
+    /// Reads one stream as far as its limits allow, and writes its pending responses.
     fn read(&mut self, stream_key: StreamKey) {
         let (key, id) = stream_key;
         let Some(stream) = self.streams.get_mut(&stream_key) else { return };

@@ -1,4 +1,4 @@
-//! The echo and its load in one process: what one says it asked is what the other says it answered.
+//! The echo and its load in one process. Their counts must agree.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn a_publishing_load_is_no_client_of_an_echo() {
     let echo = start(&SinkOptions::default(), None).unwrap();
     let target = Target::from_ready(&echo.describe(folder.path()).unwrap(), "").unwrap();
     let plan = crate::load::LoadPlan { name: "echo".to_owned(), target, shape: shape(16) };
-    // The magic of a frame is a length beyond the bound.
+    // Read as a length, a frame's magic exceeds the limit.
     assert!(matches!(crate::load::run(&plan).unwrap_err(), LoadError::Closed(_)));
     assert_eq!(echo.stop().unwrap().broken_streams, 1);
 }

@@ -24,11 +24,11 @@ use crate::measure::LoadReport;
 use crate::peers::programs::Listener;
 use crate::shape::Shape;
 
-/// For connecting, making the stream, and each answer.
+/// The timeout for connecting, for creating the stream and for each ack.
 const DEADLINE: Duration = Duration::from_secs(15);
-/// Bytes a stream in memory keeps: what the broker keeps of a shard in memory.
+/// The retention of an in-memory stream in bytes, the same as the broker's for an in-memory shard.
 const KEPT_BYTES: i64 = 64 << 20;
-/// The window is looked at this often.
+/// The window is checked this often.
 const LOOK: Duration = Duration::from_millis(1);
 const STREAM: &str = "BENCH";
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use crate::engine::{Error, Rig};
 use crate::peers::programs::{self, Listener, NATS_SERVER, PeerServer, READY_DEADLINE, TlsFiles};
 
-/// For one look at a server that is starting.
+/// The timeout for one probe of a starting server.
 const LOOK_DEADLINE: Duration = Duration::from_millis(500);
 
-/// What becomes of a message.
+/// How a message is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keeps {
     /// It is passed on.
@@ -75,7 +75,7 @@ fn client_address(text: &str) -> Option<SocketAddr> {
     ports.get("nats")?.as_array()?.iter().find_map(|url| url.as_str()?.split_once("://")?.1.parse().ok())
 }
 
-/// Whether a server at `address` begins as NATS does.
+/// Whether the server at `address` sends a NATS greeting.
 fn speaks(address: SocketAddr) -> bool {
     let mut word = [0; 5];
     let read = TcpStream::connect_timeout(&address, LOOK_DEADLINE).and_then(|mut socket| {

@@ -26,20 +26,21 @@ use crate::shape::Shape;
 const DEADLINE: Duration = Duration::from_secs(15);
 /// Bytes written and read at once.
 const IO_BYTES: usize = 64 << 10;
-/// Bytes a stream keeps, about, and entries at least: what the broker keeps of a shard in memory.
+/// A stream's approximate retention in bytes, the same as the broker's for an in-memory shard, and its minimum in
+/// entries.
 const KEPT_BYTES: u64 = 64 << 20;
 const KEPT_ENTRIES: u64 = 1_024;
-/// A wait looks around this often.
+/// A wait wakes up this often.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// What is asked again and again.
+/// The command that the load repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
-    /// An entry of a stream with one field, and the oldest entries go.
+    /// Appends an entry with one field to a stream, trimming the oldest entries.
     Xadd,
-    /// A value over the last one.
+    /// Overwrites a value.
     Set,
-    /// The value, which is set before the run.
+    /// Reads a value that was set before the run.
     Get,
     /// A core NATS message. The publisher subscribes to the last one of each batch, which serves as the ack.
     NatsPublish,
@@ -63,7 +64,7 @@ impl Command {
         }
     }
 
-    /// Whether the command was done; the error when it was refused.
+    /// Whether the command succeeded or was refused. Any other reply is an error.
     fn check(self, reply: &Reply, record_bytes: u32) -> Result<bool, LoadError> {
         match (self, reply) {
             (_, Reply::Error(_)) => Ok(false),
@@ -90,11 +91,11 @@ fn command(words: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// Sends `what` to `server` as `shape` says: a batch is as many commands as it has records,
-/// each with a record's bytes.
+/// Sends `what` to `server` according to `shape`: a batch has one command per record.
 ///
 /// # Errors
-/// The server cannot be reached, went away or answered wrongly. Refused commands are no errors: the report counts them.
+/// The server cannot be reached, went away or answered wrongly. Refused commands are not errors: the report counts
+/// them.
 pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Result<LoadReport, LoadError> {
     shape.check()?;
     let lanes: Result<Vec<Lane>, LoadError> =
@@ -108,7 +109,7 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Resul
     run.window.report(name, shape, run.sent)
 }
 
-/// A batch without its answers.
+/// A batch awaiting its replies.
 #[derive(Debug)]
 struct Batch {
     begun: Tick,
@@ -119,10 +120,10 @@ struct Batch {
 /// One connection.
 struct Lane {
     socket: Socket,
-    /// Batches one behind the other, as many as one write takes, at least one.
+    /// Consecutive batches: as many as fit in one write, and at least one.
     batches: Vec<u8>,
     batch_bytes: usize,
-    /// Where the next write begins in `batches`, and the bytes of begun batches that were not written.
+    /// The position of the next write in `batches`, and the unwritten bytes of started batches.
     at: usize,
     unwritten: usize,
     waiting: VecDeque<Batch>,
@@ -156,7 +157,7 @@ impl Lane {
         })
     }
 
-    /// Writes until everything begun is written or the socket is full.
+    /// Writes until every started batch is written or the socket is full.
     fn write(&mut self) -> Result<(), LoadError> {
         while self.unwritten > 0 {
             let end = (self.at + self.unwritten).min(self.batches.len());
@@ -246,7 +247,7 @@ impl Run<'_> {
         }
     }
 
-    /// Begins every batch that may be begun.
+    /// Starts as many batches as allowed.
     fn begin(&mut self, now: Tick) {
         for lane in &mut self.lanes {
             while lane.waiting.len() < self.shape.inflight as usize {
@@ -259,7 +260,7 @@ impl Run<'_> {
         }
     }
 
-    /// Lanes with something to read, once there are some or it is time to look at the window.
+    /// Waits until some lanes are readable or the window needs checking, and returns the readable lanes.
     fn wait(&self, now: Tick) -> Result<Vec<usize>, LoadError> {
         let due = self.window.next_change().map_or(WAIT_MAX, |at| at.saturating_since(now)).min(WAIT_MAX);
         let timeout = Timespec { tv_sec: 0, tv_nsec: due.subsec_nanos().into() };
@@ -337,7 +338,7 @@ mod tests {
         }
     }
 
-    /// A server that answers each command with the next of `answers`, round and round, and tells how many it answered.
+    /// A server that replies to commands by cycling through `answers`, and counts its replies.
     fn server(answers: &'static [&'static str]) -> (SocketAddr, Arc<AtomicU64>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -352,7 +353,7 @@ mod tests {
         (address, answered)
     }
 
-    /// Commands of these tests are all of one length once their key is filled.
+    /// In these tests all commands have the same length once their key has been filled.
     fn answer(mut socket: TcpStream, answers: &[&str], count: &AtomicU64) {
         let length = Command::Xadd.encode("bench:0", &noise(shape().record_bytes as usize)).len();
         let (mut buffer, mut have) = (vec![0; 64 << 10], 0);

@@ -17,11 +17,11 @@ pub enum Reply {
     Error(String),
     /// `:`
     Integer(i64),
-    /// `$` or `MSG`: a value of so many bytes; none where there is no value.
+    /// `$` or `MSG`: the length of a value, or `None` for null.
     Value(Option<u64>),
 }
 
-/// What is no reply.
+/// Why the input is not a valid reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoReply {
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
@@ -35,7 +35,7 @@ pub enum NoReply {
 #[derive(Debug)]
 enum State {
     Line,
-    /// Bytes of the value and of the end behind it that have not come.
+    /// Bytes of the value and its terminator that are still to come.
     Value {
         bytes: u64,
         left: u64,
@@ -56,10 +56,10 @@ impl Default for Replies {
 }
 
 impl Replies {
-    /// Takes bytes off the front up to the end of the next reply, if that is among them.
+    /// Consumes bytes up to the end of the next reply, and returns the reply if it is complete.
     ///
     /// # Errors
-    /// What came is no reply, or an array, which nothing here asks for. The connection is lost then.
+    /// The input is not a reply, or is an array, which no command here returns. The connection is then unusable.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Reply>, NoReply> {
         loop {
             match self.state {
@@ -87,7 +87,7 @@ impl Replies {
         }
     }
 
-    /// A line without its end, once that has come.
+    /// The next complete line, without its terminator.
     fn take_line(&mut self, bytes: &mut &[u8]) -> Result<Option<Vec<u8>>, NoReply> {
         let end = bytes.iter().position(|byte| *byte == b'\n');
         let (now, later) = bytes.split_at(end.map_or(bytes.len(), |end| end + 1));
@@ -107,7 +107,7 @@ impl Replies {
     }
 }
 
-/// What is left of a value after these bytes; `None` when there are none.
+/// Skips bytes of a value and returns how many remain; `None` if `bytes` is empty.
 fn skip_value(bytes: &mut &[u8], left: u64) -> Result<Option<u64>, NoReply> {
     if bytes.is_empty() {
         return Ok(None);

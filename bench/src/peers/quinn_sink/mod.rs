@@ -1,7 +1,7 @@
-//! The sink once more, on tokio and quinn: what our driver is measured against. Scope: one per process, one thread.
+//! The sink on tokio and quinn, as a baseline for our driver. Scope: one per process, one thread.
 //! Owns: its certificate, its socket, its thread with a runtime of one thread.
-//! Invariants: the crypto, socket buffers, windows, MTU and allocator of the sink; the same frames are taken and answered
-//! by the same code; the payload is copied once into one buffer that is used again.
+//! Invariants: it has the sink's crypto, socket buffers, windows, MTU and allocator, and the same code parses and
+//! answers frames; the payload is copied once into a reused buffer.
 //! Not here: finding the ends of frames and answering them (`sink`).
 
 #[cfg(test)]
@@ -29,7 +29,7 @@ use crate::sink::{self, Sink, SinkCounts, SinkError, SinkOptions};
 
 /// Streams a client may have open; the broker's.
 const STREAMS_MAX: u32 = 1_024;
-/// The code of a stream that was given up.
+/// The error code for an abandoned stream.
 const GIVEN_UP: VarInt = VarInt::from_u32(1);
 
 /// What all streams share.
@@ -74,7 +74,7 @@ pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
     })
 }
 
-/// The settings of our driver in the words of quinn.
+/// Our driver's settings, translated for quinn.
 fn server_config(tls: Arc<rustls::ServerConfig>, mtu: u16) -> Result<ServerConfig, SinkError> {
     let crypto = QuicServerConfig::try_from(tls).map_err(|error| SinkError::Tls(error.to_string()))?;
     let window = |bytes| VarInt::from_u64(bytes).unwrap_or(VarInt::MAX);
@@ -104,7 +104,7 @@ async fn serve(
 ) -> Result<SinkCounts, SinkError> {
     let failed = |error| SinkError::Io { what: "the endpoint", error };
     let mut endpoint_config = EndpointConfig::default();
-    // What quinn sizes its receive buffer by: more than a datagram can have costs it half as much again.
+    // quinn sizes its receive buffer from this. A value above the real datagram size raises its cost by half.
     endpoint_config.max_udp_payload_size(mtu).map_err(|error| failed(io::Error::other(error.to_string())))?;
     let endpoint =
         Endpoint::new(endpoint_config, Some(config), socket, Arc::new(TokioRuntime)).map_err(failed)?;
@@ -161,7 +161,7 @@ async fn take_stream(
             taken
         };
         if taken.is_err() {
-            // It is gone already when that is refused.
+            // This fails only if the stream is already gone.
             let _ = recv.stop(GIVEN_UP);
             let _ = send.reset(GIVEN_UP);
             return;
@@ -173,11 +173,11 @@ async fn take_stream(
             return;
         }
     }
-    // A client that has gone needs no end of the stream.
+    // This fails only if the client is gone.
     let _ = send.finish();
 }
 
-/// Nothing panics while it holds this; what it guards is counts and a buffer of discarded bytes.
+/// Nothing panics while holding this lock, and it guards only counters and a buffer of discarded bytes.
 fn lock(shared: &Mutex<Shared>) -> std::sync::MutexGuard<'_, Shared> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The load generator against this sink and ours: both take and answer the same.
+//! The load generator against this sink and ours: both must receive and acknowledge the same.
 
 use super::*;
 use crate::load::{self, LoadError, LoadPlan};

@@ -1,6 +1,6 @@
-//! `redis-benchmark` as the load: what users of Redis know. Scope: one run.
-//! Invariants: it is told a number of requests that lasts about as long as the window; the server's time is taken over
-//! exactly those requests; a run that it did not end well is an error.
+//! Uses `redis-benchmark`, which Redis users know, as the load. Scope: one run.
+//! Invariants: its request count is chosen to last about as long as the window; the server's CPU time covers exactly
+//! those requests; an unsuccessful exit is an error.
 //! Not here: our own load (`pipeline`).
 
 use std::ffi::OsStr;
@@ -14,25 +14,25 @@ use crate::measure::{CpuSample, Histograms, LatencySummary, LoadReport};
 use crate::peers::programs::{Listener, REDIS_BENCHMARK, TASKSET};
 use crate::shape::Shape;
 
-/// Requests that show how fast the server is, before the run.
+/// Requests in the calibration run, which estimates the server's speed.
 const FIRST_REQUESTS: u64 = 20_000;
-/// A run has no more, however fast the server.
+/// The limit on requests per run, however fast the server is.
 const REQUESTS_MAX: u64 = 1_000_000_000;
 
 /// A line of `redis-benchmark --csv`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BenchmarkLine {
     pub requests_per_s: f64,
-    /// Of a whole pipeline, milliseconds.
+    /// The median latency of a whole pipeline, in milliseconds.
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub max_ms: f64,
 }
 
-/// The line below the names of its columns.
+/// Parses the line after the CSV header.
 ///
 /// # Errors
-/// There are no such two lines, in words.
+/// A message, if the header or the line is missing or malformed.
 pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
     let mut lines = csv.lines().filter(|line| line.starts_with('"'));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
@@ -57,11 +57,11 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
     })
 }
 
-/// Sends SETs with a client for each publishing stream of the shape, pipelines as long as the
-/// shape has records in flight.
+/// Sends SETs from one client per publishing stream of the shape, with a pipeline as deep as the shape's records in
+/// flight.
 ///
 /// # Errors
-/// There is no `redis-benchmark`, it left with an error, or what it printed is not known.
+/// `redis-benchmark` is missing, exits with an error, or prints unrecognized output.
 pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
     let first = ask(&program, server, shape, (FIRST_REQUESTS, cpu))?;
@@ -89,18 +89,18 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<L
     Ok(LoadReport {
         target: name.to_owned(),
         machine: Machine::look(),
-        // Its own clock: ours also has its start and its end.
+        // Use its own timing, because ours would include its startup and exit.
         seconds: requests as f64 / line.requests_per_s.max(f64::MIN_POSITIVE),
         batches: requests,
         payload_bytes: requests * u64::from(shape.record_bytes),
         ack_latency: latency,
         service_latency: latency,
-        // It tells neither when its window was nor more of its latencies.
+        // It reports neither the time of its window nor other latencies.
         window_unix_s: (0.0, 0.0),
         queueing_latency: LatencySummary::default(),
         histograms: Histograms::default(),
         server: Some(server),
-        // Its process has ended; nothing tells what it used.
+        // Its process has exited, so its CPU time is unknown.
         client_seconds: 0.0,
         mtu: 0,
         packets: (0, 0),

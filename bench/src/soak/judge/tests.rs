@@ -41,7 +41,7 @@ fn ledger_of_one() -> Ledger {
     ledger
 }
 
-/// Five cycles that keep every rule.
+/// Five cycles that pass every rule.
 fn sound() -> Run {
     let cycle = Cycle {
         before: held(),
@@ -58,14 +58,14 @@ fn sound() -> Run {
         quiet: Some(Quiet { before_us: 900, bound_us: 20_000, back_ms: Some(500) }),
     };
     let mut run = Run { cycles: vec![cycle; 5], appended_at_broker: 5_000, ..Run::default() };
-    // The first cycle makes what is made once and kept.
+    // The first cycle creates long-lived resources.
     run.cycles[0].before.open.by_kind.insert("socket".to_owned(), 3);
     run.cycles[0].before.gauges.insert("cache_keys".to_owned(), 0.0);
     run.cycles[0].peak_bytes = 200 * MIB;
     run
 }
 
-/// The rules that are not kept, with what became of them.
+/// The rules that do not pass, with their outcomes.
 fn broken(run: &Run) -> Vec<(String, Outcome)> {
     let table = judge(run).into_iter().filter(|verdict| verdict.outcome != Outcome::Kept);
     table.map(|verdict| (verdict.rule, verdict.outcome)).collect()
@@ -120,7 +120,7 @@ fn memory_that_grew_once_is_none_and_a_leak_goes_on() {
         run.cycles.iter_mut().zip(peaks).for_each(|(cycle, peak)| cycle.peak_bytes = peak * MIB);
         run
     };
-    // Others had the machine in the first three cycles, so the broker was given less to do.
+    // Other processes used the machine in the first three cycles, so the broker got less load.
     let once = with([400, 402, 401, 440, 441, 442, 440]);
     assert!(!looks_grown(&once));
     assert!(looks_grown(&Run { cycles: once.cycles[..5].to_vec(), more: 0, ..once.clone() }));

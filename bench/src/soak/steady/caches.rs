@@ -1,6 +1,6 @@
 //! Puts, gets, deletes and expiring values of a cache, and a watch of all its changes. Scope: one cache for one phase.
 //! Owns: what is known of each key, from phase to phase.
-//! Invariants: a key has one writer, which waits for each answer, so every answer follows from those before it.
+//! Invariants: a key has one writer, which waits for each response, so earlier responses determine the next.
 //! Not here: watches that are not read (`slow`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +19,10 @@ const WRITERS: usize = 4;
 const KEYS: usize = 32;
 const PACE: Duration = Duration::from_millis(5);
 const VALUE_BYTES: usize = 256;
-/// Life of a value that expires, and after which it is certainly over.
+/// The TTL of an expiring value, and the time after which it has certainly expired.
 const LIFE: Duration = Duration::from_millis(200);
 const OVER: Duration = Duration::from_millis(260);
-/// What the watched keys begin with; those whose values expire do not.
+/// The prefix of the watched keys. Keys with expiring values do not have it.
 const PREFIX: &str = "k/";
 
 /// The keys of all writers.
@@ -34,29 +34,29 @@ pub struct Keys(Vec<Writer>);
 struct Writer {
     number: usize,
     keys: BTreeMap<usize, Key>,
-    /// Changes whose outcome is not known, of this phase.
+    /// This phase's changes with an unknown outcome.
     excused: BTreeMap<String, BTreeSet<u64>>,
     step: usize,
-    /// A value that expires: its key, and when it is over.
+    /// An expiring value's key, and when it will have expired.
     expiring: Option<(String, Instant)>,
 }
 
 /// What is known of a key.
 #[derive(Debug, Clone, Default)]
 struct Key {
-    /// Changes so far, of the phases before this one too.
+    /// The number of changes so far, including earlier phases.
     changes: u64,
-    /// What it may have, by the number of the change; one of these.
+    /// The key's possible values, as change numbers.
     may_have: Vec<Option<u64>>,
 }
 
 impl Key {
-    /// A change is done.
+    /// Records a change that was applied.
     fn is(&mut self, value: Option<u64>) {
         self.may_have = vec![value];
     }
 
-    /// A change may be done.
+    /// Records a change that may have been applied.
     fn may_be(&mut self, value: Option<u64>) {
         if self.may_have.is_empty() {
             self.may_have.push(None);
@@ -64,7 +64,7 @@ impl Key {
         self.may_have.push(value);
     }
 
-    /// Whether a value that was read is one that the key may have; from now on it is that one.
+    /// Whether `value` is possible for the key. It then becomes the only possible value.
     fn agrees(&mut self, value: Option<u64>) -> bool {
         let agrees = if self.may_have.is_empty() { value.is_none() } else { self.may_have.contains(&value) };
         self.is(value);
@@ -86,7 +86,7 @@ fn value(number: u64) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The number of the change that a value is of; `u64::MAX` for bytes that nobody wrote.
+/// The change number in a value; `u64::MAX` for bytes that no writer produced.
 fn number(value: &[u8]) -> u64 {
     let found = value.first_chunk().map(|head| u64::from_be_bytes(*head));
     found.filter(|number| *self::value(*number) == *value).unwrap_or(u64::MAX)
@@ -95,7 +95,7 @@ fn number(value: &[u8]) -> u64 {
 /// Reads, writes and watches until `until`. Every key has a value afterwards.
 ///
 /// # Errors
-/// A client could not be made, or the cache is not there.
+/// A client could not be created, or the cache is missing.
 pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger, SoakError> {
     let (watching, client) = (site.client().await?, site.client().await?);
     let mut watch = watching.cache(site::CACHE)?.watch_prefix(PREFIX).open().await?;
@@ -191,7 +191,7 @@ impl Writer {
     async fn delete(&mut self, cache: &Cache, at: usize, ledger: &mut Ledger) {
         let key = self.keys.entry(at).or_default();
         if !key.has_value() {
-            // Deleting nothing is no change.
+            // Deleting a missing key would not be a change.
             return self.put(cache, at, ledger).await;
         }
         let change = key.changes;
@@ -218,7 +218,7 @@ impl Writer {
         }
     }
 
-    /// Looks whether the value that was to expire is over, and puts another one.
+    /// Checks that the expiring value has expired, and puts another.
     async fn expire(&mut self, cache: &Cache, ledger: &mut Ledger) {
         if let Some((key, over)) = self.expiring.take() {
             if Instant::now() < over {
@@ -238,13 +238,13 @@ impl Writer {
     }
 }
 
-/// What the watch was told, by key.
+/// The changes that the watch has received, by key.
 #[derive(Debug, Default)]
 struct Told {
     keys: BTreeMap<String, Sequence>,
     /// Changes of each key before the watch began.
     before: BTreeMap<String, u64>,
-    /// It was told that it begins anew, so what lies between was not told.
+    /// The watch restarted from a snapshot, so it missed the changes in between.
     anew: bool,
     ledger: Ledger,
 }
@@ -270,7 +270,7 @@ impl Told {
         }
         let before = self.before.get(&change.key).copied().unwrap_or(0);
         let sequence = self.keys.entry(change.key).or_default();
-        // A delete does not say which change it is: the next one.
+        // A delete carries no change number, so assume the next one.
         let number = change.value.map_or(Some(sequence.next()), |value| number(&value).checked_sub(before));
         match number {
             Some(number) if number < u64::MAX - before => sequence.told(number),

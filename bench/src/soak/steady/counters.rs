@@ -1,6 +1,6 @@
-//! Adds and gets of counters. Scope: the counters beside one cache for one phase.
-//! Owns: between which sums each counter must be, from phase to phase.
-//! Invariants: a counter has one writer, which waits for each answer, so every sum follows from those before it.
+//! Adds and gets of counters. Scope: the counters of one cache for one phase.
+//! Owns: the range of each counter's possible sums, from phase to phase.
+//! Invariants: a counter has one writer, which waits for each response, so every sum follows from those before it.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub struct Sums(Vec<[Sum; COUNTERS]>);
 /// Adds and reads until `until`.
 ///
 /// # Errors
-/// A client could not be made.
+/// A client could not be created.
 pub async fn run(site: &Site, until: Instant, sums: &mut Sums) -> Result<Ledger, SoakError> {
     let client = site.client().await?;
     sums.0.resize_with(WRITERS, Default::default);

@@ -1,9 +1,9 @@
-//! A queue: publishers, consumers that finish, give back and fail records, and the dead letters. Scope: one stream and one
+//! A queue: publishers, consumers that ack, nack and fail records, and the dead letters. Scope: one stream and one
 //! group for one phase.
 //! Owns: what is known of each record of the phase.
-//! Invariants: a record is settled once: finished, or a dead letter that is discarded, or one that is redriven and finished;
-//! what is finished never comes again.
-//! Not here: consumers that do not finish anything (`slow`).
+//! Invariants: a record is settled once: it is acknowledged, or becomes a dead letter that is either discarded or
+//! redriven and acknowledged; an acknowledged record is never redelivered.
+//! Not here: consumers that acknowledge nothing (`slow`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,22 +25,22 @@ const BATCH: u64 = 4;
 /// Longer than any pause of a machine that is busy with other things.
 const VISIBILITY: Duration = Duration::from_secs(120);
 const POLL: Poll = Poll { max_records: 32, wait: Duration::from_millis(250), reclaim: false };
-/// Of so many records one is given back once, and one always until it is a dead letter.
+/// One record in `GIVEN_BACK` is nacked once, and one in `NEVER_DONE` is nacked until it becomes a dead letter.
 const GIVEN_BACK: u64 = 20;
 const NEVER_DONE: u64 = 50;
 
 /// What is known of a record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Known {
-    /// Its number, which says what its consumers do with it.
+    /// Its number, which determines what its consumers do with it.
     number: u64,
     deliveries: u32,
-    /// Finished, or discarded.
+    /// Acknowledged or discarded.
     settled: bool,
     redriven: bool,
 }
 
-/// Where a record is.
+/// A record's shard and offset.
 type Place = (u32, u64);
 
 /// The records of a phase.
@@ -58,7 +58,7 @@ enum Settle {
 }
 
 impl Records {
-    /// A record is handed out.
+    /// Records a delivery, and returns how to settle it.
     fn delivered(&mut self, place: Place, number: u64) -> Settle {
         let known = self.known.entry(place).or_insert(Known { number, ..Known::default() });
         known.deliveries += 1;
@@ -92,11 +92,11 @@ fn lock(records: &Shared) -> std::sync::MutexGuard<'_, Records> {
 /// Publishes and consumes until `until`, then until everything is settled.
 ///
 /// # Errors
-/// A client could not be made, or the stream is not there.
+/// A client could not be created, or the stream is missing.
 pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
     let (client, consuming) = (site.client().await?, site.client().await?);
     let group = consuming.group(site::JOBS, GROUP)?.visibility(VISIBILITY);
-    // One that was there stays where it is, which is the end.
+    // An existing group keeps its position, which is already the end.
     group.create(SeekTo::Latest).await?;
     let records = Shared::default();
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -195,7 +195,7 @@ async fn settle(group: &Group, delivery: &Delivery, records: &Shared) {
 /// Settles the dead letters and waits until nothing of the group is left to do.
 ///
 /// # Errors
-/// What is left, after a deadline.
+/// A description of the remaining work, if the deadline passes.
 async fn settle_all(group: &Group, records: &Shared) -> Result<(), String> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -220,7 +220,7 @@ async fn settle_all(group: &Group, records: &Shared) -> Result<(), String> {
     }
 }
 
-/// Half of the dead letters are discarded, the others go out again.
+/// Half of the dead letters are discarded, the others are redriven.
 async fn settle_dead(group: &Group, shard: u32, records: &Shared) -> Result<(), String> {
     let letters = group.dead_letters(shard).await.map_err(|error| format!("dead letters: {error}"))?;
     for offset in letters {
@@ -235,7 +235,7 @@ async fn settle_dead(group: &Group, shard: u32, records: &Shared) -> Result<(), 
                 lock(records).settled(place);
             }
         } else {
-            // Before it is handed out again.
+            // Update the record before it is redelivered.
             if let Some(known) = lock(records).known.get_mut(&place) {
                 known.redriven = true;
             }

@@ -1,8 +1,9 @@
-//! Load over all four semantics at a fixed moderate rate, every answer checked. Scope: one phase of each cycle.
+//! A fixed, moderate load on streams, caches, counters and groups, with every response checked. Scope: one phase of
+//! each cycle.
 //! Owns: what is known of keys and counters from cycle to cycle.
-//! Invariants: a phase ends when everything it asked is answered and told, or after a deadline, and then says what is not;
-//! each phase leaves the same keys, counters and groups.
-//! Not here: what follows from the counts (`judge`).
+//! Invariants: a phase ends when every request is answered and every record delivered, or at a deadline, when it
+//! reports what is missing; each phase leaves the same keys, counters and groups.
+//! Not here: the verdict (`judge`).
 
 mod caches;
 mod counters;
@@ -21,7 +22,7 @@ pub use caches::Keys;
 pub use counters::Sums;
 pub use streams::{Checked, mixed_len, published, read, record};
 
-/// For what is still on its way when the phase is over, on a machine that is busy with other things too.
+/// How long to wait for work still in flight at the end of the phase, allowing for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What is known from cycle to cycle.
@@ -31,11 +32,11 @@ pub struct Known {
     sums: Sums,
 }
 
-/// Runs until `until` and a little longer. `cycle` is part of what records say, so that none of another cycle is taken for one
-/// of this.
+/// Runs until `until` and a little longer. Records include `cycle`, so that those of different cycles cannot be
+/// confused.
 ///
 /// # Errors
-/// A client could not be made, or what was made at the start is not there.
+/// A client could not be created, or a stream or cache created at the start is missing.
 pub async fn run(site: &Site, cycle: u32, until: Instant, known: &mut Known) -> Result<Ledger, SoakError> {
     let (durable, memory, caches, counters, groups) = tokio::join!(
         streams::run(site, site::DURABLE, Part::Durable, cycle, until),
@@ -51,7 +52,7 @@ pub async fn run(site: &Site, cycle: u32, until: Instant, known: &mut Known) -> 
     Ok(whole)
 }
 
-/// Counts the outcome of a request. True when it was done.
+/// Counts the outcome of a request. Returns true if it succeeded.
 pub fn count<T>(tally: &mut Tally, outcome: &Result<T, RequestError>) -> bool {
     tally.asked += 1;
     match outcome {

@@ -1,6 +1,6 @@
 //! Publishers of one stream and a subscriber that checks every record. Scope: one stream for one phase.
 //! Owns: the writers, the reader.
-//! Invariants: a record says who wrote it and its number, and all its bytes follow from these.
+//! Invariants: a record contains its writer and number, which determine all its bytes.
 //! Not here: readers that do not read (`slow`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +17,13 @@ use crate::soak::tally::{Ledger, Part, Sequence};
 
 /// Publishers, each with a key of its own.
 const WRITERS: u32 = 4;
-/// From one publish of a writer to the next, and records of each.
+/// The interval between a writer's publishes, and the records in each.
 const PACE: Duration = Duration::from_millis(20);
 const BATCH: u64 = 4;
 /// Cycle, writer, number.
 const HEAD_BYTES: usize = 4 + 4 + 8;
 
-/// The record `number` of a writer, `len` bytes and at least its head.
+/// The record `number` of a writer: `len` bytes, but at least its header.
 #[must_use]
 pub fn record(cycle: u32, writer: u32, number: u64, len: usize) -> Bytes {
     let mut bytes = Vec::with_capacity(len.max(HEAD_BYTES));
@@ -51,7 +51,7 @@ fn fill(number: u64) -> u8 {
     number.to_le_bytes()[0] ^ 0x5a
 }
 
-/// Cycle, writer and number; `None` for bytes that nobody wrote so.
+/// Cycle, writer and number; `None` for bytes that no writer produced.
 #[must_use]
 pub fn read(record: &[u8]) -> Option<(u32, u32, u64)> {
     let (cycle, rest) = record.split_first_chunk()?;
@@ -68,11 +68,11 @@ struct Written {
     writer: u32,
     ledger: Ledger,
     end: u64,
-    /// Of those the ones that were not answered "done".
+    /// The sent records that were not acknowledged as successful.
     excused: BTreeSet<u64>,
 }
 
-/// What a reader is told of one cycle, by writer.
+/// The records of one cycle that a reader has received, by writer.
 #[derive(Debug)]
 pub struct Checked {
     part: Part,
@@ -82,13 +82,13 @@ pub struct Checked {
 }
 
 impl Checked {
-    /// Nothing yet.
+    /// An empty checker.
     #[must_use]
     pub fn new(part: Part, cycle: u32) -> Checked {
         Checked { part, cycle, writers: BTreeMap::new(), ledger: Ledger::default() }
     }
 
-    /// The reader is handed something. Records of earlier cycles are none of this one's.
+    /// Checks an item that the reader received. Records of earlier cycles are not counted.
     pub fn told(&mut self, item: Result<Event, SubscribeError>) {
         let event = match item {
             Ok(event) => event,
@@ -105,13 +105,13 @@ impl Checked {
         }
     }
 
-    /// Records told so far, each once.
+    /// Distinct records received so far.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.writers.values().map(Sequence::count).sum()
     }
 
-    /// How many of the first `end` records of `writer` were not told.
+    /// How many of the first `end` records of `writer` were not received.
     #[must_use]
     pub fn missing(&self, writer: u32, end: u64, excused: &BTreeSet<u64>) -> u64 {
         self.writers.get(&writer).map_or_else(
@@ -120,7 +120,7 @@ impl Checked {
         )
     }
 
-    /// Counts what was told and what came again.
+    /// Counts the received and the repeated records.
     fn close(mut self, missing: u64) -> Ledger {
         let (told, repeated) = (self.count(), self.writers.values().map(|one| one.repeated).sum::<u64>());
         let tally = self.ledger.part(self.part);
@@ -154,7 +154,7 @@ impl Checked {
 /// Publishes to `stream` until `until` and reads all of it.
 ///
 /// # Errors
-/// A client could not be made, or the stream is not there.
+/// A client could not be created, or the stream is missing.
 pub async fn run(
     site: &Site,
     stream: &'static str,
@@ -217,7 +217,7 @@ async fn write(
     Ok(written)
 }
 
-/// Counts a publish of `records`. True when it was done.
+/// Counts a publish of `records`. Returns true if it succeeded.
 pub fn published(ledger: &mut Ledger, part: Part, records: u64, outcome: &Result<(), PublishError>) -> bool {
     let tally = ledger.part(part);
     tally.asked += records;

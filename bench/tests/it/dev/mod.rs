@@ -1,4 +1,4 @@
-//! A `felix dev` for one test, and the SDK's clients of it. Invariants: it is ended with the test, also when that fails.
+//! A `felix dev` for one test, and the SDK's clients of it. Invariants: it stops with the test, even if the test fails.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,17 +12,17 @@ use tempfile::TempDir;
 /// Whatever a test waits for takes less than this on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Four cores on whatever processors there are, and no spinning beside the test.
+/// Four unpinned cores that do not spin, since they share CPUs with the test.
 pub const FOUR_CORES: [&str; 4] = ["--set", "pin=false", "--set", "spin_us=0"];
 
-/// See the module.
+/// A running `felix dev` and its directory.
 pub struct Dev {
     pub broker: DevBroker,
     _folder: TempDir,
 }
 
 impl Dev {
-    /// Starts it with four unpinned cores and makes a stream `s` of `shards` shards.
+    /// Starts it with four unpinned cores and creates a stream `s` of `shards` shards.
     pub fn start(shards: u32, extra_args: &[&str]) -> Dev {
         let folder = tempfile::tempdir().unwrap();
         let args = [&FOUR_CORES[..], extra_args].concat();
@@ -69,7 +69,7 @@ pub async fn client_of(ready: &Ready, seed: SocketAddr) -> Result<Client, felix_
         .await
 }
 
-/// What a subscription gave.
+/// The items that a subscription has delivered.
 #[derive(Debug, Default)]
 pub struct Read {
     /// By shard, in the order they came.
@@ -102,7 +102,7 @@ impl Read {
         self.events.values().flatten().map(|event| &event.payload[..])
     }
 
-    /// Offsets rise by one in every shard.
+    /// Asserts that offsets are consecutive in every shard.
     pub fn assert_dense(&self) {
         for (shard, events) in &self.events {
             let offsets: Vec<u64> = events.iter().map(|e| e.offset.expect("numbered").get()).collect();

@@ -1,16 +1,16 @@
-//! What was published to one stream, and what a reader may find of it. Scope: one per stream.
-//! Owns: the fate of every send, and where the acknowledged ones are.
-//! Invariants: a record says which it is, and its bytes follow from that; whatever is read is compared with them.
+//! What was published to one stream, and what a reader may therefore see. Scope: one per stream.
+//! Owns: the outcome of every send, and the offsets of the acknowledged ones.
+//! Invariants: a record contains its identity, which determines its bytes; every record read is compared with them.
 //! Not here: sending and reading.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_sdk::{Bytes, KeyMapping, PublishError, Published, shard_for};
 
-/// Keys of the records; they fall on all shards.
+/// The number of record keys; they cover all shards.
 pub const KEYS: u32 = 24;
 
-/// One record: the how-many-th of which key.
+/// Identifies a record by its key and its sequence number within that key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     pub key: u32,
@@ -28,7 +28,7 @@ pub struct Send {
 /// What a reader found, shard by shard, offset by offset from the first one.
 pub type Content = BTreeMap<u32, BTreeMap<u64, Name>>;
 
-/// See the module.
+/// The outcome of every record sent to one stream.
 #[derive(Debug)]
 pub struct Ledger {
     life: u64,
@@ -39,12 +39,12 @@ pub struct Ledger {
     acked: BTreeMap<(u32, u64), Name>,
     not_written: BTreeSet<Name>,
     unknown: BTreeSet<Name>,
-    /// Why the first of them is.
+    /// Why the first unknown outcome occurred.
     pub why_unknown: Option<String>,
 }
 
 impl Ledger {
-    /// Nothing yet; `life` makes its records differ from those of other streams.
+    /// An empty ledger. The first argument distinguishes its records from those of other streams.
     pub fn new(life: u64, shards: u32) -> Ledger {
         let empty = BTreeMap::new();
         Ledger {
@@ -71,10 +71,10 @@ impl Ledger {
         (send, names(send).map(|name| payload(self.life, name)).collect())
     }
 
-    /// A send has got its answer.
+    /// Records the outcome of a send.
     ///
     /// # Errors
-    /// The answer cannot be.
+    /// The outcome is impossible.
     pub fn settle(&mut self, send: Send, outcome: &Result<Published, PublishError>) -> Result<(), String> {
         match outcome {
             Ok(Published { shard, offset: Some(offset) }) => {
@@ -102,15 +102,15 @@ impl Ledger {
         self.acked.len()
     }
 
-    /// Records of which nobody knows whether they were written.
+    /// Records with an unknown outcome.
     pub fn unknown(&self) -> usize {
         self.unknown.len()
     }
 
-    /// Which record these bytes are.
+    /// Identifies the record with these bytes.
     ///
     /// # Errors
-    /// They are none of this stream's.
+    /// They are not a record of this stream.
     pub fn recognize(&self, shard: u32, offset: u64, bytes: &[u8]) -> Result<Name, String> {
         let at = || format!("shard {shard}, offset {offset}");
         let mut parts = bytes.splitn(4, |byte| *byte == b' ');
@@ -128,7 +128,7 @@ impl Ledger {
         Ok(name)
     }
 
-    /// Every acknowledged record is where it was said to be; nothing is doubled, missing between others or out of order.
+    /// Checks that every acknowledged record is at its acknowledged offset, with no duplicates, gaps or reordering.
     ///
     /// # Errors
     /// The first thing that is wrong.
@@ -193,7 +193,7 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
     shard_for(Some(&key_bytes(key)), shards, KeyMapping::JumpHash).0
 }
 
-/// The bytes of a record: mostly some hundred, now and then many more.
+/// The bytes of a record: usually a few hundred, occasionally many more.
 pub fn payload(life: u64, name: Name) -> Bytes {
     let mut state = (life << 40) ^ (u64::from(name.key) << 32) ^ name.number;
     let mut draw = || {

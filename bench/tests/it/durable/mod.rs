@@ -1,6 +1,6 @@
-//! A broker with durable streams that is killed and started again over the same folder. Scope: one `Stage` per test.
-//! Owns: the control plane, the folder, and the port and certificate that every start of the broker has.
-//! Invariants: at most one broker runs; it ends with the stage. When the test fails, the folder is kept and named.
+//! A broker with durable streams that is killed and restarted on the same directory. Scope: one `Stage` per test.
+//! Owns: the control plane, the directory, and the port and certificate that every start of the broker has.
+//! Invariants: at most one broker runs; it ends with the stage. When the test fails, the directory is kept and named.
 //! Not here: what is published (`ledger`), what is asserted.
 
 pub mod ledger;
@@ -24,11 +24,11 @@ use crate::support::world::{NAMESPACE, NODE, TENANT, broker_command};
 
 /// Whatever is waited for takes less than this on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
-/// Between two looks at a process.
+/// The interval for polling a process.
 const LOOK: Duration = Duration::from_millis(2);
-/// Said by a broker that was started while the kernel, or another program, held the port of the last one.
+/// Logged by a broker that starts while the kernel, or another process, still holds its predecessor's port.
 const PORT_IN_USE: &str = "is in use by another process";
-/// Said when an operation has taken 5 s.
+/// Logged when an operation has taken 5 s.
 const DISK_IS_SLOW: &str = "the disk is not responding";
 
 /// Logs of small files, so that rolls, spills and recycling come often.
@@ -42,7 +42,7 @@ pub const SMALL_FILES: [&str; 7] = [
     "--retention-check-ms=100",
 ];
 
-/// See the module.
+/// A control plane and a data directory, on which a test starts and kills brokers.
 pub struct Stage {
     pub plane: Plane,
     /// The hard limit on open files for brokers started from now on.
@@ -68,11 +68,11 @@ impl Stage {
         Stage { plane, descriptor_limit: None, folder, args, port: 0 }
     }
 
-    /// Starts the broker and waits until it serves; `failpoint` is what ends it, as `FELIX_FAILPOINT` says. The kernel may
-    /// hold the port of a killed process for some milliseconds; then it is started again.
+    /// Starts the broker and waits until it serves. `failpoint` is its `FELIX_FAILPOINT`. The kernel may hold a killed
+    /// process's port for some milliseconds, in which case the start is retried.
     ///
     /// # Errors
-    /// It ended before it served.
+    /// The broker exited before it served.
     pub fn start(&mut self, failpoint: Option<&str>) -> Result<Running, ExitStatus> {
         let end = Instant::now() + DEADLINE;
         loop {
@@ -118,20 +118,20 @@ impl Stage {
         }
     }
 
-    /// Starts it where nothing is to end it.
+    /// Starts the broker without a failpoint.
     pub fn start_well(&mut self) -> Running {
         let started = self.start(None);
         started.unwrap_or_else(|status| panic!("the broker ended with {status}\n{}", self.log()))
     }
 
-    /// Makes a durable stream.
+    /// Creates a durable stream.
     pub fn stream(&self, name: &str, shards: u32) {
         let row = StreamCreate { durable: true, ..stream_row(name, shards) };
         let (status, body) = self.plane.try_stream_of(TENANT, NAMESPACE, &row);
         assert!(status < 300, "{status} {body}");
     }
 
-    /// Makes a durable stream that keeps at most so many bytes of each shard.
+    /// Creates a durable stream that retains at most `bytes` per shard.
     pub fn stream_of_bytes(&self, name: &str, shards: u32, bytes: u64) {
         let retention = Retention { max_size_bytes: Some(bytes), max_age_seconds: None };
         let row = StreamCreate { durable: true, retention, ..stream_row(name, shards) };
@@ -145,7 +145,7 @@ impl Stage {
         assert!(status < 300, "{status} {body}");
     }
 
-    /// Says how many bytes of each shard of a stream are kept from now on.
+    /// Sets a stream's retention in bytes per shard.
     pub fn keep_bytes(&self, name: &str, bytes: u64) {
         let retention = serde_json::json!({"retention": {"max_size_bytes": bytes}});
         let (status, body) = self.plane.patch_stream(TENANT, NAMESPACE, name, &retention);
@@ -174,12 +174,12 @@ impl Stage {
         }
     }
 
-    /// A file or folder of the stage.
+    /// A file or directory of the stage.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// Folders of logs on the disk, by name.
+    /// Directories of logs on the disk, by name.
     pub fn log_folders(&self) -> Vec<String> {
         let of =
             |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
@@ -190,13 +190,14 @@ impl Stage {
         names
     }
 
-    /// What every broker so far has said.
+    /// The output of every broker so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.path("broker.log")).unwrap_or_default()
     }
 
-    /// No broker so far has panicked or found damage. One that was started too early may have said that its port is held, and
-    /// one beside busy neighbours that its disk took long; an answer that never comes ends a test by its own deadline.
+    /// Asserts that no broker has panicked or found damage. A broker that started too early may have logged that its
+    /// port is in use, and one on a busy machine that its disk is slow. A disk that never responds still fails the
+    /// test, through the test's deadline.
     pub fn assert_no_complaint(&self) {
         let log = self.log();
         let bad = |line: &&str| line.contains("panicked") || line.contains("ERROR");
@@ -222,13 +223,13 @@ pub struct Running {
 }
 
 impl Running {
-    /// Ends it at once and waits for that.
+    /// Kills the broker and waits for it to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         self.child.wait().unwrap();
     }
 
-    /// Asks it to end.
+    /// Sends SIGTERM.
     pub fn terminate(&self) {
         let pid = Pid::from_raw(self.child.id().cast_signed()).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
@@ -240,12 +241,12 @@ impl Running {
         prlimit(Pid::from_raw(self.child.id().cast_signed()), Resource::Nofile, limit).unwrap();
     }
 
-    /// How it ended, if it has.
+    /// Its exit status, if it has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().unwrap()
     }
 
-    /// How it ended, if it does so in time.
+    /// Its exit status, if it exits within `longest`.
     pub fn wait_for(&mut self, longest: Duration) -> Option<ExitStatus> {
         let end = Instant::now() + longest;
         loop {
@@ -257,7 +258,7 @@ impl Running {
         }
     }
 
-    /// Waits for its end.
+    /// Waits for it to exit.
     pub fn wait(&mut self) -> ExitStatus {
         let end = Instant::now() + DEADLINE;
         loop {
@@ -269,7 +270,7 @@ impl Running {
         }
     }
 
-    /// Asks it to end and waits until it has, in order.
+    /// Shuts it down gracefully and waits for it to exit.
     pub fn stop(&mut self) {
         self.terminate();
         let status = self.wait();

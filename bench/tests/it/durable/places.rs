@@ -1,10 +1,10 @@
-//! The failpoints at which the kill tests end the broker. The names are made in `felix_runtime::failpoint`.
+//! The failpoints at which the kill tests kill the broker. The names are defined in `felix_runtime::failpoint`.
 
 /// A failpoint.
 pub struct Place {
     pub name: &'static str,
-    /// About how often it is reached at least while a stream is written for a second or two, or while the broker starts,
-    /// stops or deletes.
+    /// A rough lower bound on its hits while a stream is written for a second or two, or while the broker starts, stops
+    /// or deletes.
     pub times: u64,
 }
 
@@ -12,7 +12,7 @@ const fn place(name: &'static str, times: u64) -> Place {
     Place { name, times }
 }
 
-/// While a stream is written, while the broker starts, and while it stops in order.
+/// While a stream is written, while the broker starts, and while it shuts down gracefully.
 pub const PLACES: &[Place] = &[
     place("run.settled", 100),
     place("run.before.send", 300),

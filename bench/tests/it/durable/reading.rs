@@ -1,6 +1,6 @@
 //! Readers of one stream. Scope: one subscription each.
-//! Invariants: each event is recognized as it comes, in offset order without a gap; what was seen once stays seen, and a
-//! record that a broker's death took back would show as another one at its offset.
+//! Invariants: each event is identified as it arrives, in offset order without a gap; a record once seen stays
+//! recorded, so a record lost in a broker crash would show up as a different record at its offset.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,10 +12,10 @@ use tokio::task::JoinHandle;
 use super::DEADLINE;
 use super::ledger::{Content, Ledger};
 
-/// The stream's records from the oldest one up to and with the offset `ends` names of each shard.
+/// Reads each shard from its oldest record through its offset in `ends`.
 ///
 /// # Errors
-/// Something that is no record of the ledger, a gap, or no end in time.
+/// A record that is not in the ledger, a gap, or a timeout.
 pub async fn read(
     client: &Client,
     stream: &str,
@@ -62,7 +62,7 @@ async fn take(
     Ok(())
 }
 
-/// A subscription that goes on through deaths of the broker.
+/// A subscription that continues across broker crashes.
 pub struct Live {
     seen: Arc<Mutex<Content>>,
     task: JoinHandle<String>,
@@ -99,10 +99,10 @@ impl Live {
         Live { seen, task }
     }
 
-    /// Waits until it has seen the offset `ends` names of each shard; what it has seen.
+    /// Waits until it has seen each shard's offset in `ends`, and returns everything it has seen.
     ///
     /// # Errors
-    /// It ended, or does not get there.
+    /// The subscription ended or timed out.
     pub async fn reached(&mut self, ends: &BTreeMap<u32, u64>) -> Result<Content, String> {
         let end = Instant::now() + DEADLINE;
         loop {

@@ -1,6 +1,6 @@
 //! A writer with known contents and many batches in flight. Scope: one per stream.
-//! Owns: the publisher and the receipts that have not been looked at.
-//! Invariants: every send ends in the ledger, whatever became of it.
+//! Owns: the publisher and the receipts that have not been checked.
+//! Invariants: every send is recorded in the ledger, whatever its outcome.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,14 +13,14 @@ use rand::rngs::StdRng;
 use super::DEADLINE;
 use super::ledger::{KEYS, Ledger, Send, key_bytes, shard_of};
 
-/// Bytes written at full speed; after them there is one send in a while, so that a log also meets an idle core.
+/// Bytes written at full speed. After that sends are sparse, so that the log also runs on an idle core.
 const BURST_BYTES: usize = 4 << 20;
 /// Between two sends after the burst.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Sends without an answer.
+/// The limit on sends in flight.
 const IN_FLIGHT: usize = 400;
 
-/// See the module.
+/// Publishes to one stream and records every outcome in a ledger.
 pub struct Writer {
     pub ledger: Arc<Mutex<Ledger>>,
     pub burst_bytes: usize,
@@ -29,7 +29,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Publishes to a stream; `numbered` with a producer, whose sends survive the broker.
+    /// Opens a publisher to a stream, optionally an idempotent one, whose sends survive a broker restart.
     pub async fn open(client: &Client, stream: &str, numbered: bool, ledger: Ledger) -> Writer {
         let builder = client.publisher(stream);
         let builder = if numbered {
@@ -47,10 +47,10 @@ impl Writer {
         }
     }
 
-    /// Sends until `stop` is over.
+    /// Sends until `stop` completes.
     ///
     /// # Errors
-    /// An answer that cannot be.
+    /// An impossible outcome.
     pub async fn write_until(
         &mut self,
         rng: &mut StdRng,
@@ -72,7 +72,7 @@ impl Writer {
             tokio::time::sleep(PAUSE).await;
         }
         while self.open.len() >= IN_FLIGHT {
-            // Looked at in place: a cancelled wait loses nothing.
+            // Wait in place, so that cancelling loses nothing.
             let Some((send, receipt)) = self.open.front_mut() else { break };
             let (send, outcome) = (*send, receipt.await);
             self.open.pop_front();
@@ -82,7 +82,7 @@ impl Writer {
         self.publish(rng.random_range(0..KEYS), count).await
     }
 
-    /// A send that is cancelled before it was accepted has an unknown outcome, which is never that it was written.
+    /// A send that is cancelled before it is accepted is settled as an error, never as written.
     async fn publish(&mut self, key: u32, count: u32) -> Result<usize, String> {
         let (send, records) = self.ledger.lock().unwrap().make(key, count);
         let bytes = records.iter().map(|record| record.len()).sum();
@@ -94,10 +94,10 @@ impl Writer {
         Ok(bytes)
     }
 
-    /// Waits for every answer.
+    /// Waits for every ack.
     ///
     /// # Errors
-    /// An answer that cannot be, or none in time.
+    /// An impossible outcome, or a timeout.
     pub async fn settle(&mut self) -> Result<(), String> {
         while let Some((send, receipt)) = self.open.pop_front() {
             let outcome = tokio::time::timeout(2 * DEADLINE, receipt).await;
@@ -107,10 +107,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends one more record to each shard; where they are.
+    /// Appends one more record to each shard, and returns their offsets.
     ///
     /// # Errors
-    /// One is not taken.
+    /// A record is not accepted.
     pub async fn append_to_each(&mut self) -> Result<BTreeMap<u32, u64>, String> {
         let shards = self.ledger.lock().unwrap().shards;
         let mut ends = BTreeMap::new();
@@ -128,7 +128,7 @@ impl Writer {
                         ends.insert(shard, offset);
                         break;
                     }
-                    // Without a producer nothing is sent twice: the next one may be taken.
+                    // Without a producer nothing is resent, but the next record may be accepted.
                     Err(error) if tokio::time::Instant::now() > end => {
                         return Err(format!("the next append to shard {shard}: {error}"));
                     }

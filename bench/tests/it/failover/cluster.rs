@@ -25,11 +25,11 @@ pub const CACHE: &str = "keys";
 const FLAGS: &str = "--set pin=false --set segment_bytes=1MiB --set commit_slot_bytes=1MiB \
     --set group_visibility_timeout_ms=2000 --set group_max_attempts=1000";
 
-/// See the module.
+/// A multi-broker `felix dev` that a test can inject faults into.
 pub struct Cluster {
     dev: DevBroker,
     directory: TempDir,
-    /// Processes that were told to exit, and may still be in the ready file.
+    /// Processes that were signalled to exit, and may still be in the ready file.
     ended: RefCell<Vec<u32>>,
     paused: RefCell<Vec<u32>>,
     watch: Option<Watch>,

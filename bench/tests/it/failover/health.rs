@@ -22,7 +22,7 @@ use crate::dev::DEADLINE;
 pub const PROBES: &str = "probes";
 
 const GRACE: Duration = Duration::from_secs(10);
-/// A test may start its next fault as soon as one has healed, and a single look at health can fall between the two.
+/// A test may start its next fault as soon as one has healed, and a single health check can fall between the two.
 const MISSES_MAX: u32 = 3;
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -34,7 +34,7 @@ struct Workload {
     task: JoinHandle<()>,
 }
 
-/// See the module. A workload panics when it sees a violation.
+/// The running workloads. A workload panics when it sees a violation.
 pub struct Load(Vec<Workload>);
 
 impl Load {

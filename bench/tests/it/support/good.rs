@@ -1,4 +1,5 @@
-//! A client that behaves, while others do not. Scope: one publisher and one subscriber on connections of their own.
+//! A well-behaved client that runs alongside hostile ones. Scope: one publisher and one subscriber on connections of
+//! their own.
 //! Invariants: every record carries its number; the subscriber sees each number once and in order.
 
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use super::{until, within};
 const PACE: Duration = Duration::from_millis(2);
 /// An ack latency that a busy machine does not explain.
 const STARVED: Duration = Duration::from_secs(5);
-/// Records it takes for a percentile to mean something.
+/// The fewest records for a meaningful percentile.
 const RECORDS_MIN: u64 = 200;
 
-/// See the module.
+/// A background publisher and subscriber that must keep working throughout a test.
 pub struct Good {
     stop: Arc<AtomicBool>,
     acked: Arc<AtomicU64>,
@@ -77,7 +78,7 @@ impl Good {
         Good { stop, acked, publisher, subscriber }
     }
 
-    /// Ends it, once there is enough to judge by. Everything that was acked must have arrived.
+    /// Stops the client once it has enough samples. Every acked record must have arrived.
     pub async fn stop(self) -> u64 {
         let enough = || self.acked.load(Ordering::Relaxed) >= RECORDS_MIN || self.publisher.is_finished();
         until("enough records", async || enough().then_some(())).await;

@@ -1,5 +1,5 @@
-//! A control plane whose keys the test holds, so that it can sign what no real one would. Scope: one per test.
-//! Knows one tenant with one stream `s` of one shard, led by the one broker.
+//! A control plane whose keys the test holds, so that it can sign tokens that a real one would not. Scope: one per
+//! test. Knows one tenant with one stream `s` of one shard, led by the one broker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,17 +67,17 @@ pub fn claims(subject: &str) -> Claims {
     }
 }
 
-/// See the module.
+/// A fake control plane, and a broker that trusts it.
 pub struct Issuer {
     pub signer: Signer,
     pub broker: Broker,
-    /// How often the tenant's keys were asked for.
+    /// How often the tenant's keys were requested.
     pub key_fetches: Arc<AtomicU64>,
     _folder: TempDir,
 }
 
 impl Issuer {
-    /// Starts it with a broker that has served the stream.
+    /// Starts the issuer and a broker, and waits until the stream is served.
     pub async fn start() -> Issuer {
         let signer = Signer::new("k1");
         let key_fetches = Arc::new(AtomicU64::new(0));

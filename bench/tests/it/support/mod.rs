@@ -1,6 +1,6 @@
-//! What the whole-system tests stand on: a control plane and a broker as processes, and clients that speak raw frames.
+//! Fixtures for the whole-system tests: a control plane and a broker as processes, and clients that speak raw frames.
 //! Scope: one `World` per test. Owns: the processes it started; they end with it.
-//! Invariants: nothing listens but on loopback, port 0; a broker that died or panicked fails the test that ran it.
+//! Invariants: everything listens on loopback, port 0; a broker that died or panicked fails the test that ran it.
 //! Not here: what is asserted.
 
 pub mod good;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Longest any wait of a test may take.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Looks every few milliseconds until there is something.
+/// Polls every few milliseconds until there is a value.
 pub async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let end = Instant::now() + DEADLINE;
     loop {
@@ -26,7 +26,7 @@ pub async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T
     }
 }
 
-/// A future that must end in time.
+/// Awaits a future, and panics if it does not finish in time.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(DEADLINE, future).await {
         Ok(value) => value,

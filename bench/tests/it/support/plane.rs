@@ -13,7 +13,7 @@ const SECRET: &str = "a-secret-of-the-tests";
 /// The tenant that owns the operator's token.
 pub const OPERATOR: &str = "operator";
 
-/// See the module.
+/// A running `felix-ctrl`.
 pub struct Plane {
     process: Process,
     pub url: String,
@@ -22,7 +22,7 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// Starts one with rows in memory and makes the operator's tenant.
+    /// Starts a control plane with an in-memory store, and creates the operator's tenant.
     pub fn start(folder: &Path) -> Plane {
         Plane::start_at(folder, "127.0.0.1:0")
     }
@@ -78,7 +78,7 @@ impl Plane {
         assert_eq!(status, 200, "{body}");
     }
 
-    /// A token of `tenant`, good for `ttl_s` seconds.
+    /// A token of `tenant`, valid for `ttl_s` seconds.
     pub fn token(
         &self,
         tenant: &str,
@@ -107,25 +107,25 @@ impl Plane {
         self.token(tenant, "app", &[&rights[0], &rights[1]], 3_600, "felix-broker")
     }
 
-    /// Makes a stream in memory. Its status and answer.
+    /// Creates an in-memory stream. Returns the status and body.
     pub fn try_stream(&self, tenant: &str, namespace: &str, stream: &str, shards: u32) -> (u16, Value) {
         self.try_stream_of(tenant, namespace, &stream_row(stream, shards))
     }
 
-    /// Makes a stream. Its status and answer.
+    /// Creates a stream. Returns the status and body.
     pub fn try_stream_of(&self, tenant: &str, namespace: &str, row: &StreamCreate) -> (u16, Value) {
         let path = format!("{}/v1/tenants/{tenant}/namespaces/{namespace}/streams", self.url);
         let admin = self.admin(tenant);
         call("POST", &path, Some(&admin), Some(&serde_json::to_value(row).unwrap()))
     }
 
-    /// Deletes a stream. Its status and answer.
+    /// Deletes a stream. Returns the status and body.
     pub fn delete_stream(&self, tenant: &str, namespace: &str, stream: &str) -> (u16, Value) {
         let path = format!("{}/v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}", self.url);
         call("DELETE", &path, Some(&self.admin(tenant)), None)
     }
 
-    /// Changes a stream. Its status and answer.
+    /// Changes a stream. Returns the status and body.
     pub fn patch_stream(&self, tenant: &str, namespace: &str, stream: &str, patch: &Value) -> (u16, Value) {
         let path = format!("{}/v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}", self.url);
         call("PATCH", &path, Some(&self.admin(tenant)), Some(patch))
@@ -136,7 +136,7 @@ impl Plane {
         self.token(tenant, "admin", &[&manage], 3_600, "felix-controlplane")
     }
 
-    /// Ends it in order; the status it left with.
+    /// Shuts it down gracefully and returns its exit status.
     pub fn end(mut self) -> Option<i32> {
         self.process.end(DEADLINE)
     }
@@ -148,7 +148,7 @@ impl Plane {
     }
 }
 
-/// A stream in memory, to be made.
+/// The request body that creates an in-memory stream.
 pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
     StreamCreate {
         stream: stream.to_owned(),
@@ -165,7 +165,7 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
     }
 }
 
-/// One HTTP call: status, and the body as JSON (null when it is none).
+/// One HTTP call: status, and the body as JSON (null if it is not JSON).
 pub fn call(method: &str, url: &str, bearer: Option<&str>, body: Option<&Value>) -> (u16, Value) {
     let config =
         ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(DEADLINE)).build();
@@ -182,7 +182,7 @@ pub fn call(method: &str, url: &str, bearer: Option<&str>, body: Option<&Value>)
     (response.status().as_u16(), serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
-/// A ready file, once it is there; `log` is shown when it never comes.
+/// Waits for a ready file and returns it. Shows `log` if it never appears.
 pub fn wait_for_json(path: &Path, log: impl Fn() -> String) -> Value {
     let end = std::time::Instant::now() + DEADLINE;
     loop {

@@ -1,4 +1,4 @@
-//! A client that says exactly what it is told to: frames by hand over QUIC. Scope: one connection.
+//! A client that sends hand-built frames over QUIC. Scope: one connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use serde_json::{Value, json};
 
 use super::{until, within};
 
-/// What the client reads: everything the published client does, and positions.
+/// The capabilities that the client announces: those of the published client, plus positions.
 pub fn announced() -> (u32, u32) {
     (4_218_945_535, 15 | Features::POSITIONS.hi)
 }
 
-/// See the module.
+/// A QUIC connection to a broker, for sending raw frames.
 #[derive(Clone)]
 pub struct Raw {
     pub conn: Connection,
@@ -63,7 +63,7 @@ impl Raw {
         Raw::connect_with(addr, client_config(certificate, usual_transport())).await
     }
 
-    /// Connects with settings of the caller's.
+    /// Connects with the caller's settings.
     pub async fn connect_with(
         addr: SocketAddr,
         config: quinn::ClientConfig,
@@ -106,7 +106,7 @@ impl Raw {
         until("served", async || served().await).await;
     }
 
-    /// Subscribes to one shard. The answer of the broker, and the event stream when there is one.
+    /// Subscribes to one shard. Returns the broker's response, and the event stream if there is one.
     pub async fn subscribe(
         &self,
         who: (&str, &str),
@@ -195,7 +195,7 @@ impl Frames {
         Frames { recv, reader: FrameReader::new(16 << 20) }
     }
 
-    /// The next frame; nothing when the stream ended, in whatever way.
+    /// The next frame; `None` if the stream has ended for any reason.
     pub async fn next(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = self.reader.next().expect("the broker sends frames") {
@@ -230,7 +230,7 @@ impl Line {
         self.write(&frame(0, &serde_json::to_vec(message).unwrap())).await;
     }
 
-    /// Writes bytes; a stream that the broker has stopped takes them silently.
+    /// Writes bytes; a stream that the broker has stopped discards them silently.
     pub async fn write(&mut self, bytes: &[u8]) {
         let _ = within("a write", self.send.write_all(bytes)).await;
     }
@@ -239,42 +239,42 @@ impl Line {
         let _ = self.send.finish();
     }
 
-    /// The next answer as JSON.
+    /// The next response as JSON.
     pub async fn json(&mut self) -> Value {
         self.frames.json().await
     }
 
-    /// The next answer to an acked binary publish.
+    /// The next binary publish ack.
     pub async fn ack(&mut self) -> Ack {
         let frame = within("an ack", self.frames.next()).await.expect("an ack, not the end of the stream");
         Ack::of(&frame)
     }
 
-    /// Publishes acked and waits for the answer.
+    /// Sends an acked publish and waits for the ack.
     pub async fn publish(&mut self, name: (&str, &str, &str), id: u64, records: &[&[u8]]) -> Ack {
         self.write(&publish(name, None, Some(id), records)).await;
         self.ack().await
     }
 
-    /// An error, then the end.
+    /// Expects an error, then the end of the stream.
     pub async fn ends_after_error(&mut self) {
         let answer = self.json().await;
         assert_eq!(answer["type"], "error", "{answer}");
         self.ends().await;
     }
 
-    /// No more answers come; the broker has finished its half.
+    /// Expects no more responses, because the broker has finished its half.
     pub async fn ends(&mut self) {
         let next = within("the end of the stream", self.frames.next()).await;
         assert!(next.is_none(), "{next:?}");
     }
 }
 
-/// A binary answer.
+/// A binary ack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
     pub request_id: u64,
-    /// Number of the code; nothing for success.
+    /// The error code's number; `None` for success.
     pub code: Option<u16>,
     pub offset: Option<u64>,
     pub message: String,
@@ -304,7 +304,7 @@ pub struct Events {
     pub frames: Frames,
 }
 
-/// What comes on an event stream.
+/// An item on an event stream.
 #[derive(Debug)]
 pub enum Event {
     /// Offset of the first record, and the records.

@@ -1,5 +1,5 @@
 //! A control plane, a broker and what clients need to reach it. Scope: one per test.
-//! Invariants: when the world ends, the broker must still have been well, unless the test ended it itself.
+//! Invariants: when the world is dropped, the broker must still be healthy, unless the test stopped it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ pub const NODE: &str = "b";
 pub const TENANT: &str = "demo";
 pub const NAMESPACE: &str = "default";
 
-/// See the module.
+/// A control plane and a broker, with a tenant and a token for it.
 pub struct World {
     pub plane: Plane,
     pub broker: Broker,
@@ -27,7 +27,8 @@ pub struct World {
 }
 
 impl World {
-    /// A broker with `args` beside the usual ones, the tenant, a stream `s` of four shards and a stream `good` of one.
+    /// Starts a broker with `args` in addition to the usual ones, and creates the tenant, a stream `s` of four shards
+    /// and a stream `good` of one.
     pub fn start(args: &[&str]) -> World {
         let folder = tempfile::tempdir().unwrap();
         let plane = Plane::start(folder.path());
@@ -39,7 +40,7 @@ impl World {
         world
     }
 
-    /// Makes a stream of the tenant.
+    /// Creates a stream of the tenant.
     pub fn stream(&self, name: &str, shards: u32) {
         let (status, body) = self.plane.try_stream(TENANT, NAMESPACE, name, shards);
         assert!(status < 300, "{status} {body}");
@@ -92,7 +93,7 @@ impl Broker {
         broker
     }
 
-    /// What clients trust.
+    /// The certificate that clients trust.
     pub fn certificate(&self) -> String {
         std::fs::read_to_string(&self.certificate).unwrap()
     }
@@ -108,7 +109,7 @@ impl Broker {
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1_024
     }
 
-    /// The sum over all cores of a metric, by its name without labels; nothing when it is not there.
+    /// The sum over all cores of a metric, by its name without labels; `None` if it is missing.
     pub fn metric(&self, name: &str) -> Option<u64> {
         let (status, text) = super::plane::call("GET", &format!("{}/metrics", self.metrics_url), None, None);
         assert_eq!(status, 200);
@@ -127,7 +128,7 @@ impl Broker {
         assert!(Command::new("kill").args([name, &self.id().to_string()]).status().unwrap().success());
     }
 
-    /// Waits for its end.
+    /// Waits for it to exit.
     pub fn ended(&mut self) -> ExitStatus {
         self.may_end = true;
         let end = Instant::now() + DEADLINE;
@@ -144,7 +145,7 @@ impl Broker {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// It runs, and nothing in it has panicked.
+    /// Asserts that it is running and has not panicked.
     pub fn assert_well(&mut self) {
         let ended = self.child.try_wait().unwrap();
         let log = self.log();
@@ -166,7 +167,7 @@ impl Drop for Broker {
     }
 }
 
-/// The program with everything a test's broker needs; its standard error is the caller's to set.
+/// The command for a test's broker. The caller sets its standard error.
 pub fn broker_command(folder: &TempDir, plane_url: &str, node_token: &str, args: &[&str]) -> Command {
     let path = |name: &str| folder.path().join(name);
     std::fs::write(path("node.token"), node_token).unwrap();
