@@ -1,4 +1,4 @@
-//! The format matches `docs/log-format.md` and the golden files, and no input causes a panic.
+//! The format matches `docs/reference/log-format.md` and the golden files, and no input causes a panic.
 
 use std::path::PathBuf;
 

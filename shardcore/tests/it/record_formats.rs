@@ -1,4 +1,4 @@
-//! Checks that cache, counter, group and commit records match the examples in `docs/log-format.md`.
+//! Checks that cache, counter, group and commit records match the examples in `docs/reference/log-format.md`.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! The records of a cache log. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 put, 2 delete, 3 copy), key length (2); the expiry (8)
+//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 put, 2 delete, 3 copy), key length (2); the expiry (8)
 //! for a put, or expiry (8) and version (8) for a copy; the key; then the value, to the end of the payload.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what a record does to the cache (`super`).

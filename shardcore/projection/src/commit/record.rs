@@ -1,5 +1,5 @@
 //! The record of an atomic commit. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind 1, event length (4), number of changes (4), the event, then
+//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind 1, event length (4), number of changes (4), the event, then
 //! for each change: code (1 put, 2 delete), key length (2), value length (4, puts only), key, value. These records are
 //! stored in batches of kind 3 (commit) in a stream's log.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.

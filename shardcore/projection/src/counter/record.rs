@@ -1,5 +1,5 @@
 //! The records of a counter log. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers), then for an
+//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers), then for an
 //! add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for producers: their
 //! snapshot; for each answer: the offset of its add (8), sum (8).
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
