@@ -114,7 +114,7 @@ pub struct PublisherPlan {
 
 impl PublisherPlan {
     /// Small, single, acked records to stream 0, one at a time.
-    pub fn plain(publishes: u32) -> PublisherPlan {
+    pub pub fn plain(publishes: u32) -> PublisherPlan {
         PublisherPlan {
             stream: 0,
             only: None,
@@ -201,7 +201,7 @@ pub struct Plan {
 
 impl Plan {
     /// One core, one in-memory shard and no faults.
-    pub(super) fn plain(clients: Vec<ClientPlan>, heal_at: Tick) -> Plan {
+    pub fn plain(clients: Vec<ClientPlan>, heal_at: Tick) -> Plan {
         Plan {
             seed: 1,
             brokers: 1,

@@ -2,11 +2,9 @@
 
 pub mod decoders;
 
-use std::time::Instant;
-
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Ballot, Batch, Body, Content, Message, Session};
-use felix_runtime::quic::{CLIENT_ALPN, KEY_BYTES, Transmits, client_tls};
+use felix_runtime::quic::{CLIENT_ALPN, Transmits, client_tls};
 use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 

@@ -109,6 +109,8 @@ pub enum Condition {
     Version(Offset),
 }
 
+felix_wire::peer_layout!(enum Condition { 0 => Always, 1 => Absent, 2 => Version(version) });
+
 /// A write that has been decided but has no offset yet. Append its encoding, then call [`CacheCore::claimed`]. Dropping
 /// a draft changes nothing.
 #[must_use = "a write that is not claimed never happens"]

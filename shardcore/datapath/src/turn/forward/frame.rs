@@ -9,7 +9,6 @@ use felix_wire::limits::BATCH_RECORDS_MAX;
 use felix_wire::peer::{Field, Malformed, Writer};
 use felix_wire::peer_layout;
 
-use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::session::refusal::Refusal;
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Reply, Request};
@@ -129,7 +128,6 @@ peer_layout!(enum Request {
     4 => CounterGet { key },
     5 => Keys(request),
 } except Request::Group(_) | Request::Lease(_) | Request::Stream(_));
-peer_layout!(enum Condition { 0 => Always, 1 => Absent, 2 => Version(version) });
 peer_layout!(struct KeysRequest { counters, prefix, from });
 
 peer_layout!(enum FromOwner { 0 => Response { id, response }, 1 => Draining });
@@ -173,6 +171,7 @@ mod tests {
     use felix_wire::id::{ProducerId, Sequence};
 
     use super::*;
+    use crate::projection::cache::Condition;
     use crate::peer::tests::decoders::fuzz;
     use crate::store::{NotWritten, NumberRefusal};
 
