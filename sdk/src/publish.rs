@@ -98,7 +98,7 @@ struct Options {
     batch: BatchLimits,
     retry_for: Duration,
     idempotence: Idempotence,
-    retry_numbered_for: Duration,
+    retry_idempotent_for: Duration,
 }
 
 impl Options {
@@ -126,7 +126,7 @@ impl PublisherBuilder {
             batch: BatchLimits::default(),
             retry_for: limits::RETRY_REFUSED,
             idempotence: Idempotence::default(),
-            retry_numbered_for: limits::RETRY_IDEMPOTENT,
+            retry_idempotent_for: limits::RETRY_IDEMPOTENT,
         };
         Self { shared, stream, options }
     }
@@ -178,7 +178,7 @@ impl PublisherBuilder {
     /// may have been written by then, its outcome is unknown, as is that of unacknowledged sends after it on the same
     /// shard. Later sends use a new producer.
     pub fn retry_idempotent(mut self, for_at_most: Duration) -> Self {
-        self.options.retry_numbered_for = for_at_most;
+        self.options.retry_idempotent_for = for_at_most;
         self
     }
 
@@ -317,7 +317,7 @@ impl Publisher {
 
     /// Whether publishes to at least one shard are idempotent. False until the first send is in flight.
     pub fn is_idempotent(&self) -> bool {
-        self.core.is_numbered()
+        self.core.has_producer()
     }
 
     /// See [`Core::hurry`].

@@ -58,7 +58,7 @@ struct Life {
     client: Client,
     writer: Writer,
     live: Live,
-    numbered: bool,
+    idempotent: bool,
     /// Retention removes what is old.
     trimmed: bool,
 }
@@ -108,14 +108,14 @@ impl Run {
             self.stage.stream(&name, SHARDS);
         }
         let client = self.stage.client().await;
-        let numbered = number % 2 == 1;
+        let idempotent = number % 2 == 1;
         let ledger = Ledger::new(number, SHARDS);
-        let mut writer = Writer::open(&client, &name, numbered, ledger).await;
+        let mut writer = Writer::open(&client, &name, idempotent, ledger).await;
         // The first record is published once the stream is served, so the reader sees all records.
         let live = Live::open(&client, &name, writer.ledger.clone()).await;
         let ends = writer.append_to_each().await?;
         self.only_this_life()?;
-        let mut life = Life { name, client, writer, live, numbered, trimmed };
+        let mut life = Life { name, client, writer, live, idempotent, trimmed };
         life.verify(&ends).await?;
         for _ in 0..DEATHS_OF_A_STREAM {
             if self.tally.kills >= self.kills_wanted {
@@ -316,7 +316,7 @@ impl Life {
         let ledger = self.writer.ledger.lock().unwrap();
         // It has seen everything since the first record, also what retention has removed.
         ledger.check(&seen)?;
-        if self.numbered && ledger.unknown() > 0 {
+        if self.idempotent && ledger.unknown() > 0 {
             let why = ledger.why_unknown.as_deref().unwrap_or_default();
             return Err(format!("{} records of a producer have an unknown outcome: {why}", ledger.unknown()));
         }

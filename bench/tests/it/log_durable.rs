@@ -148,7 +148,7 @@ async fn of_conditional_publishes_at_one_offset_one_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn numbered_commits_are_made_once_through_kills_and_their_state_is_that_of_the_log() {
+async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the_log() {
     const KILLS: usize = 5;
     let mut stage = Stage::set(&SMALL_FILES);
     let mut broker = stage.start_well();

@@ -81,14 +81,14 @@ impl Driver {
             batch: options.batch,
             ack_timeout: core.shared().identity.deadlines.ack,
             retry_for: options.retry_for,
-            retry_numbered_for: options.retry_numbered_for,
+            retry_idempotent_for: options.retry_idempotent_for,
             unknown_for: core.shared().identity.deadlines.not_found * KNOWN_BEFORE_FACTOR,
             may_fall_back: options.idempotence == Idempotence::Auto,
         };
         let mut lane = Lane::new(rules);
         if core.leaders.is_followed() && core.durable() == Some(true) {
             // A lane that starts during a failover gets the longer retry time too.
-            lane.set_numbered(options.acked() && options.idempotence != Idempotence::Off);
+            lane.set_idempotent(options.acked() && options.idempotence != Idempotence::Off);
         }
         Self {
             core,
@@ -192,8 +192,8 @@ impl Driver {
             if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
                 return Err(Error::NotServed { what: "acknowledged binary publishes" });
             }
-            let numbered = numbered(self.core.options(), granted, self.core.durable())?;
-            self.lane.set_numbered(numbered);
+            let idempotent = idempotent(self.core.options(), granted, self.core.durable())?;
+            self.lane.set_idempotent(idempotent);
             if self.lane.wants_producer() {
                 match self.core.producer(self.producer).await {
                     Ok(producer) => {
@@ -201,7 +201,7 @@ impl Driver {
                         self.lane.start_producer(producer);
                     }
                     Err(Error::NotServed { .. }) if self.core.options().idempotence == Idempotence::Auto => {
-                        self.lane.set_numbered(false);
+                        self.lane.set_idempotent(false);
                     }
                     Err(error) => return Err(error),
                 }
@@ -500,7 +500,7 @@ fn grant(granted: &Granted, options: &Options) -> StreamGrant {
 /// Whether frames are idempotent, given the options and the broker's capabilities.
 ///
 /// # Errors [`Error::NotServed`] if idempotence is required and the broker does not support it.
-fn numbered(options: &Options, granted: &Granted, durable: Option<bool>) -> Result<bool, Error> {
+fn idempotent(options: &Options, granted: &Granted, durable: Option<bool>) -> Result<bool, Error> {
     let served = granted.features.contains(Features::IDEMPOTENT_PRODUCER)
         && granted.flags.contains(Flags::PUBLISH_IDEMPOTENT);
     match options.idempotence {

@@ -35,7 +35,7 @@ pub(crate) struct LaneRules {
     /// How long after acceptance a frame that was refused with nothing written is retried.
     pub(crate) retry_for: Duration,
     /// How long after acceptance an idempotent frame is retried, even if it may have been written.
-    pub(crate) retry_numbered_for: Duration,
+    pub(crate) retry_idempotent_for: Duration,
     /// How long `not_found` is tolerated for a stream that existed before.
     pub(crate) unknown_for: Duration,
     /// Fall back to plain frames if the stream does not track producers.
@@ -176,9 +176,9 @@ impl Lane {
 
     /// Turns idempotence on or off. A frame that loses its sequence number fails if it may have been written. Nothing
     /// may be in flight. If a producer is needed, call [`Lane::start_producer`] next.
-    pub(crate) fn set_numbered(&mut self, numbered: bool) {
-        let numbered = numbered && !self.fell_back;
-        match (&self.numbers, numbered) {
+    pub(crate) fn set_idempotent(&mut self, idempotent: bool) {
+        let idempotent = idempotent && !self.fell_back;
+        match (&self.numbers, idempotent) {
             (Numbers::Plain, true) => self.numbers = Numbers::Wanted,
             (Numbers::Plain, false) | (Numbers::Wanted | Numbers::Of(_), true) => {}
             (Numbers::Wanted | Numbers::Of(_), false) => {
@@ -208,7 +208,7 @@ impl Lane {
         let again = self.numbers.numbering().and_then(Numbering::first_again);
         let oldest = again.and_then(|batch| batch.items.accepted());
         let oldest = oldest.or_else(|| self.waiting.front().map(|item| item.accepted))?;
-        (!matches!(self.numbers, Numbers::Plain)).then(|| oldest + self.rules.retry_numbered_for)
+        (!matches!(self.numbers, Numbers::Plain)).then(|| oldest + self.rules.retry_idempotent_for)
     }
 
     /// A new stream is ready. Nothing may be in flight.
@@ -240,7 +240,7 @@ impl Lane {
         }
         let mut answer_due = now + self.rules.ack_timeout;
         if batch.number.is_some() {
-            let last = batch.items.accepted().unwrap_or(now) + self.rules.retry_numbered_for;
+            let last = batch.items.accepted().unwrap_or(now) + self.rules.retry_idempotent_for;
             answer_due = answer_due.min(last.max(now + ATTEMPT_MIN));
         }
         let producer = self.numbers.numbering().map(Numbering::producer).zip(batch.number);
@@ -401,7 +401,7 @@ impl Lane {
     fn retry_for(&self) -> Duration {
         match self.numbers {
             Numbers::Plain => self.rules.retry_for,
-            Numbers::Wanted | Numbers::Of(_) => self.rules.retry_numbered_for,
+            Numbers::Wanted | Numbers::Of(_) => self.rules.retry_idempotent_for,
         }
     }
 

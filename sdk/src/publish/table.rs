@@ -39,7 +39,7 @@ pub(crate) struct Core {
     pub(crate) unreported: Arc<Unreported>,
     /// The producer that new lanes begin with.
     producer: tokio::sync::Mutex<Option<ProducerId>>,
-    numbered: AtomicBool,
+    idempotent: AtomicBool,
     /// The number of callers waiting for accepted sends to settle.
     hurrying: AtomicUsize,
     /// A non-blocking send found the byte budget used up.
@@ -86,7 +86,7 @@ impl Core {
             lost_frames: AtomicU64::new(0),
             unreported: Arc::default(),
             producer: tokio::sync::Mutex::default(),
-            numbered: AtomicBool::new(false),
+            idempotent: AtomicBool::new(false),
             hurrying: AtomicUsize::new(0),
             full: AtomicBool::new(false),
         }))
@@ -217,13 +217,13 @@ impl Core {
         }
         let producer = self.shared.query(|link| async move { fetch_producer(&link).await }).await?;
         *current = Some(producer);
-        self.numbered.store(true, Ordering::Release);
+        self.idempotent.store(true, Ordering::Release);
         Ok(producer)
     }
 
     /// Whether a producer has been obtained.
-    pub(crate) fn is_numbered(&self) -> bool {
-        self.numbered.load(Ordering::Acquire)
+    pub(crate) fn has_producer(&self) -> bool {
+        self.idempotent.load(Ordering::Acquire)
     }
 
     /// Refreshes the route for a lane of table version `seen`. Lanes get the result through their inboxes: a new shard

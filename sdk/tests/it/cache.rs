@@ -312,7 +312,7 @@ async fn counters_tell_zero_from_never_written_and_refuse_what_does_not_fit() {
 }
 
 #[tokio::test]
-async fn numbered_adds_count_once_through_lost_answers_and_restarts() {
+async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
     let mut broker = numbering().await;
     let counters = broker.connect().await.counters("c").unwrap();
     for lost in

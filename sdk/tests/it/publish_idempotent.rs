@@ -56,7 +56,7 @@ async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
         ("no flag", |s| s.flags = Flags(s.flags.bits() & !Flags::PUBLISH_IDEMPOTENT.bits()), false),
         ("not told", |s| s.durable = None, true),
     ];
-    for (name, change, numbered) in cases {
+    for (name, change, expect_idempotent) in cases {
         let broker = durable(1).await;
         broker.state.change(change);
         let client = broker.connect().await;
@@ -64,10 +64,10 @@ async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
         for receipt in send(&publisher, 0..3).await {
             outcome(receipt).await.unwrap();
         }
-        assert_eq!(publisher.is_idempotent(), numbered, "{name}");
+        assert_eq!(publisher.is_idempotent(), expect_idempotent, "{name}");
         let state = broker.state.lock();
         let numbers: Vec<_> = state.publishes.iter().map(|p| p.number.map(|(_, n)| n)).collect();
-        let expected = if numbered { vec![Some(0), Some(1), Some(2)] } else { vec![None; 3] };
+        let expected = if expect_idempotent { vec![Some(0), Some(1), Some(2)] } else { vec![None; 3] };
         assert_eq!(numbers, expected, "{name}");
     }
 }

@@ -64,7 +64,7 @@ async fn a_commit_at_an_expected_offset_is_made_there_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_numbered_commit_is_made_once_through_lost_answers_and_another_is_unknown() {
+async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown() {
     let broker = numbering(1).await;
     let state = broker.connect().await.state("s").unwrap();
     for (made, lost) in

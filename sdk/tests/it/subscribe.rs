@@ -242,7 +242,7 @@ async fn a_shorter_stream_in_memory_after_a_restart_is_a_gap_too() {
 #[tokio::test]
 async fn without_offsets_a_lost_connection_is_an_unknown_gap() {
     let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.numbered = false);
+    broker.state.change(|s| s.reports_offsets = false);
     let client = broker.connect().await;
     let mut events = client.subscribe("s").open().await.unwrap();
     put(&broker.state, 0, 0..2);
@@ -392,7 +392,7 @@ async fn a_subscription_knows_when_it_has_everything_that_was_there() {
     assert_eq!(caught_up(&events), [false, true]);
     take(&mut events, 1).await;
     assert_eq!(caught_up(&events), [true, true]);
-    broker.state.change(|s| s.numbered = false);
+    broker.state.change(|s| s.reports_offsets = false);
     let unnumbered = client.subscribe("s").open().await.unwrap();
     assert!(unnumbered.progress().all(|shard| shard.is_caught_up().is_none()));
 }

@@ -4,7 +4,7 @@
 use std::alloc::System;
 use std::num::NonZeroU32;
 
-use felix_projection::producer::{Digest, Numbered, ProducerCore, Verdict};
+use felix_projection::producer::{Digest, IdempotentBatch, ProducerCore, Verdict};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
@@ -20,9 +20,9 @@ fn cost<T>(work: impl FnOnce() -> T) -> (usize, usize, T) {
     (change.allocations + change.reallocations, change.bytes_allocated + grown, kept)
 }
 
-fn sent(producer: u64, sequence: u64) -> Numbered {
+fn sent(producer: u64, sequence: u64) -> IdempotentBatch {
     let (producer, sequence) = (ProducerId(producer.wrapping_mul(0x9e37_79b9_7f4a_7c15)), Sequence(sequence));
-    Numbered { producer, sequence, count: NonZeroU32::MIN, digest: Digest::of([b"payload"]) }
+    IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest: Digest::of([b"payload"]) }
 }
 
 fn filled(producers: u64, batches: u64) -> ProducerCore {

@@ -28,7 +28,7 @@ pub struct Batch {
 
 /// An idempotent producer's sequence numbers and open batches.
 #[derive(Debug, Default)]
-pub struct Numbered {
+pub struct IdempotentProducer {
     pub producer: Option<ProducerId>,
     next: BTreeMap<ShardKey, u64>,
     open: VecDeque<Batch>,
@@ -40,7 +40,7 @@ pub struct Numbered {
     over: bool,
 }
 
-impl Numbered {
+impl IdempotentProducer {
     /// Whether nothing is open.
     pub fn is_settled(&self) -> bool {
         self.open.is_empty() && !self.halted
@@ -122,7 +122,7 @@ impl Numbered {
         self.sent = 0;
         self.halted = false;
         if std::mem::take(&mut self.over) {
-            *self = Numbered::default();
+            *self = IdempotentProducer::default();
         }
         true
     }
@@ -135,12 +135,12 @@ impl Numbered {
         self.sent = 0;
         self.halted = false;
         if std::mem::take(&mut self.over) {
-            *self = Numbered::default();
+            *self = IdempotentProducer::default();
         }
     }
 
     /// Drops the open batches without resending them.
     pub fn forget(&mut self) {
-        *self = Numbered::default();
+        *self = IdempotentProducer::default();
     }
 }

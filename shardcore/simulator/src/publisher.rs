@@ -20,7 +20,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
-use crate::numbered::{Batch, Numbered};
+use crate::numbered::{Batch, IdempotentProducer};
 use crate::plan::PublisherPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
@@ -54,7 +54,7 @@ pub struct Publisher {
     retry_at: Tick,
     /// Its token has expired and will not be renewed.
     over: bool,
-    numbered: Option<Numbered>,
+    numbered: Option<IdempotentProducer>,
     /// The pending request for a producer id.
     init: Option<u64>,
     /// The broker refused its sequence numbers, and has accepted none of its batches since.
@@ -68,7 +68,7 @@ impl Publisher {
     pub fn new(plan: PublisherPlan) -> Publisher {
         Publisher {
             left: plan.publishes,
-            numbered: plan.numbered.then(Numbered::default),
+            numbered: plan.numbered.then(IdempotentProducer::default),
             init: None,
             stuck: false,
             redirected: false,
@@ -122,7 +122,7 @@ impl Publisher {
 
     /// Whether nothing is left to send or resend.
     fn is_done(&self) -> bool {
-        self.left == 0 && self.numbered.as_ref().is_none_or(Numbered::is_settled)
+        self.left == 0 && self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled)
     }
 
     /// Notes that its stream has authenticated.
@@ -137,7 +137,7 @@ impl Publisher {
 
     /// The stream to finish, if nothing is left to send or to wait for.
     pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
-        let settled = self.numbered.as_ref().is_none_or(Numbered::is_settled) && self.init.is_none();
+        let settled = self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
         let done = (self.left == 0 || around.now >= around.heal_at) && self.unanswered.is_empty() && settled;
         self.wire.filter(|_| self.is_ready && (done || self.redirected && self.unanswered.is_empty()))
     }
@@ -151,7 +151,7 @@ impl Publisher {
         let due = around.now >= self.next_at && self.init.is_none();
         let wants = match &self.numbered {
             None => self.left > 0,
-            Some(Numbered { producer: None, .. }) => self.left > 0,
+            Some(IdempotentProducer { producer: None, .. }) => self.left > 0,
             Some(numbered) => numbered.has_unsent() || (self.left > 0 && numbered.has_room()),
         };
         self.wire.filter(|_| self.is_ready && !self.redirected && room && due && wants)
@@ -181,13 +181,13 @@ impl Publisher {
                     "publish again",
                     [u64::from(batch.first.lane), u64::from(batch.shard.1), batch.sequence.0],
                 );
-                self.send_numbered(producer, &batch, shards)
+                self.send_idempotent(producer, &batch, shards)
             }
             None => self.publish(shards, around),
         }
     }
 
-    fn send_numbered(&mut self, producer: ProducerId, batch: &Batch, shards: u32) -> BytesMut {
+    fn send_idempotent(&mut self, producer: ProducerId, batch: &Batch, shards: u32) -> BytesMut {
         let Batch { shard, sequence, first, json, .. } = *batch;
         self.next_request += 1;
         let request_id = self.next_request;
@@ -225,7 +225,7 @@ impl Publisher {
             && let Some(producer) = numbered.producer
         {
             let batch = numbered.push(shard, first, lens, json);
-            return self.send_numbered(producer, &batch, shards);
+            return self.send_idempotent(producer, &batch, shards);
         }
         let id = |at: usize| RecordId { lane: first.lane, seq: first.seq + at as u64 };
         let payloads: Vec<_> = lens.iter().enumerate().map(|(at, len)| record(id(at), shard, *len)).collect();
@@ -274,7 +274,7 @@ impl Publisher {
         };
         let fate = self.take_fate(&due, fate);
         around.model.settle(around.now, (due.shard, due.first, due.count), fate, offset);
-        if self.unanswered.is_empty() && self.numbered.as_mut().is_some_and(Numbered::answered) {
+        if self.unanswered.is_empty() && self.numbered.as_mut().is_some_and(IdempotentProducer::answered) {
             self.next_at = around.now + RETRY;
             if self.numbered.as_ref().is_some_and(|numbered| numbered.producer.is_none()) {
                 self.lane = around.model.lane();

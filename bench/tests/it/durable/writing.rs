@@ -30,9 +30,9 @@ pub struct Writer {
 
 impl Writer {
     /// Opens a publisher to a stream, optionally an idempotent one, whose sends survive a broker restart.
-    pub async fn open(client: &Client, stream: &str, numbered: bool, ledger: Ledger) -> Writer {
+    pub async fn open(client: &Client, stream: &str, is_idempotent: bool, ledger: Ledger) -> Writer {
         let builder = client.publisher(stream);
-        let builder = if numbered {
+        let builder = if is_idempotent {
             builder.idempotent(Idempotence::On)
         } else {
             builder.idempotent(Idempotence::Off).retry_refused(Duration::ZERO)

@@ -112,11 +112,11 @@ impl Lane {
     fn comes_back(&mut self, batch: &Batch, refusal: &Refusal, now: Instant) -> bool {
         let first = batch.items.as_slice().first();
         let retry_for = self.retry_for();
-        let numbered = batch.number.is_some();
+        let idempotent = batch.number.is_some();
         let young = first.is_some_and(|item| now < item.accepted + retry_for);
         let returns = first.map_or(0, |item| item.returns);
         let elsewhere = [ErrorCode::NotLeader, ErrorCode::ShardUnavailable, ErrorCode::Draining];
-        if numbered && self.rules.may_fall_back && refusal.reason.as_deref() == Some(NOT_DURABLE) {
+        if idempotent && self.rules.may_fall_back && refusal.reason.as_deref() == Some(NOT_DURABLE) {
             self.fell_back = true;
             self.numbers_after = Some(Numbers::Plain);
             return true;
@@ -130,7 +130,7 @@ impl Lane {
             return returns == 0;
         }
         if refusal.is(&ErrorCode::NotFound) {
-            if !numbered {
+            if !idempotent {
                 return false;
             }
             self.relook = true;
@@ -138,7 +138,7 @@ impl Lane {
             return young && now < since + self.rules.unknown_for;
         }
         self.relook |= elsewhere.iter().any(|code| refusal.is(code));
-        let unknown = numbered && refusal.retry == RetryClass::OutcomeUnknown;
+        let unknown = idempotent && refusal.retry == RetryClass::OutcomeUnknown;
         (unknown || refusal.is_retryable()) && young
     }
 

@@ -48,7 +48,7 @@ impl Rig {
             batch,
             ack_timeout: Duration::from_secs(30),
             retry_for: Duration::from_secs(5),
-            retry_numbered_for: Duration::from_secs(60),
+            retry_idempotent_for: Duration::from_secs(60),
             unknown_for: Duration::from_secs(30),
             may_fall_back: true,
         };

@@ -117,7 +117,7 @@ pub struct State {
     /// Set for a stream in memory.
     pub boot: Option<u64>,
     /// Offsets are reported.
-    pub numbered: bool,
+    pub reports_offsets: bool,
     pub answers: Answers,
     pub refuse_next: VecDeque<ErrorCode>,
     /// For the publishes that come next, in order.
@@ -177,7 +177,7 @@ impl State {
             records: vec![Vec::new(); shards as usize],
             held_from: 0,
             boot: None,
-            numbered: true,
+            reports_offsets: true,
             answers: Answers::Prompt,
             refuse_next: VecDeque::new(),
             tricks: VecDeque::new(),

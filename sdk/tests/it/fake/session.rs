@@ -255,7 +255,7 @@ impl Session {
             Err(no) => return no.say(request, send).await,
             Ok(base) => base,
         };
-        let offset = self.state.lock().numbered.then_some(base);
+        let offset = self.state.lock().reports_offsets.then_some(base);
         match trick {
             Some(Trick::StoreAndCut) => return self.cut(),
             Some(Trick::Swallow) => return Ok(()),
@@ -333,8 +333,8 @@ impl Session {
             let s = self.state.lock();
             let answer = Subscribed {
                 subscription_id: id,
-                start_offset: (s.boot.is_none() && s.numbered).then_some(Offset(start)),
-                live_offset: s.numbered.then_some(Offset(s.records[shard as usize].len() as u64)),
+                start_offset: (s.boot.is_none() && s.reports_offsets).then_some(Offset(start)),
+                live_offset: s.reports_offsets.then_some(Offset(s.records[shard as usize].len() as u64)),
                 queue_capacity: None,
                 boot: s.boot,
             };
@@ -491,8 +491,8 @@ async fn deliver(
             let end = (next as usize + s.event_frame_records).min(full);
             let ending = s.ending.clone().filter(|(before, _)| id.get() < *before);
             let records = log.get(next as usize..end).unwrap_or_default().to_vec();
-            let numbered = s.numbered;
-            ((!records.is_empty()).then_some((records, numbered)), ending)
+            let reports_offsets = s.reports_offsets;
+            ((!records.is_empty()).then_some((records, reports_offsets)), ending)
         };
         if let Some((_, ending)) = ending {
             return end_stream(&mut events, ending, id, next).await;
@@ -511,7 +511,7 @@ async fn deliver(
             next = end;
             continue;
         }
-        let Some((records, numbered)) = batch else {
+        let Some((records, reports_offsets)) = batch else {
             tokio::select! {
                 changed = changes.changed() => changed?,
                 _ = events.stopped() => return Ok(()),
@@ -519,7 +519,7 @@ async fn deliver(
             continue;
         };
         let mut batch = EventBatch::new(Records::from_payloads(records.iter().map(|record| &**record)));
-        batch.base_offset = numbered.then_some(Offset(next));
+        batch.base_offset = reports_offsets.then_some(Offset(next));
         next += records.len() as u64;
         let mut out = BytesMut::new();
         batch.encode_frame(&mut out);

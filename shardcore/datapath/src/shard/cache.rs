@@ -27,7 +27,7 @@ use crate::id::{LogRole, Requester, ShardId};
 use crate::logging::log;
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
-use crate::projection::counter::{self, AddRefused, CounterCore, NumberedAdd};
+use crate::projection::counter::{self, AddRefused, CounterCore, IdempotentAdd};
 use crate::projection::producer::Verdict;
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
@@ -399,13 +399,13 @@ impl CacheShard {
         cx: &mut ShardCx<'_>,
     ) -> Result<(), NotMade> {
         let decided = match number {
-            None => self.counters.add(key, delta).map(NumberedAdd::Append),
+            None => self.counters.add(key, delta).map(IdempotentAdd::Append),
             Some(number) => self.counters.add_numbered(number, key, delta),
         };
         let draft = match decided {
-            Ok(NumberedAdd::Append(draft)) => draft,
-            Ok(NumberedAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
-            Ok(NumberedAdd::Again { sum, after }) => {
+            Ok(IdempotentAdd::Append(draft)) => draft,
+            Ok(IdempotentAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
+            Ok(IdempotentAdd::Again { sum, after }) => {
                 self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
                 return Ok(());
             }

@@ -34,7 +34,7 @@ use smallvec::SmallVec;
 
 use crate::count::load::append_work;
 use crate::id::{Requester, ShardId, SubToken};
-use crate::projection::producer::Numbered;
+use crate::projection::producer::IdempotentBatch;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, PageReader, Store};
 use durable::{Claimed, Gap};
@@ -79,7 +79,7 @@ struct Sender {
 
 /// The result of checking a publish's sequence number.
 enum Checked {
-    Append(Option<Numbered>),
+    Append(Option<IdempotentBatch>),
     /// The producer state is not loaded yet.
     Wait,
     Answered,
@@ -216,8 +216,8 @@ impl Shard {
         // A bounce undoes this.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
-        let numbered = match self.check_sequence(Writer::Publish(from, job.token), sent, cx) {
-            Checked::Append(numbered) => numbered,
+        let idempotent = match self.check_sequence(Writer::Publish(from, job.token), sent, cx) {
+            Checked::Append(idempotent) => idempotent,
             Checked::Wait => return self.bounce(from, job, cx.out),
             Checked::Answered => return,
         };
@@ -225,8 +225,8 @@ impl Shard {
             true => self.append_logged(from, job, cx),
             false => self.append(from, job, cx),
         };
-        if let Some((numbered, base)) = numbered.zip(base) {
-            self.numbers.claimed(&numbered, base);
+        if let Some((idempotent, base)) = idempotent.zip(base) {
+            self.numbers.claimed(&idempotent, base);
         }
     }
 
@@ -280,7 +280,7 @@ impl Shard {
         }
         let readable = self.local_start(cx.store.as_deref())..self.ring.end();
         match self.numbers.check(cx.now, sent, readable) {
-            Numbering::Append(numbered) => return Checked::Append(Some(numbered)),
+            Numbering::Append(idempotent) => return Checked::Append(Some(idempotent)),
             waits @ (Numbering::Read | Numbering::Wait) => {
                 self.wait_for_producers(&waits, cx);
                 return Checked::Wait;

@@ -17,7 +17,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
-use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Strangers, Verdict};
+use crate::projection::producer::{Digest, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
 /// How far a shard's producer state has loaded.
@@ -98,7 +98,7 @@ pub struct Sent<'a> {
 #[derive(Debug)]
 pub enum Numbering {
     /// Append it as this batch of its producer.
-    Append(Numbered),
+    Append(IdempotentBatch),
     /// The log has to be read first, starting with its snapshot.
     Read,
     /// The log is still being read.
@@ -162,7 +162,7 @@ impl Numbers {
                 return self.check(now, job, readable);
             }
         };
-        let sent = Numbered::new((producer, sequence), count, || job.content.digest());
+        let sent = IdempotentBatch::new((producer, sequence), count, || job.content.digest());
         let mut verdict = producers.check(&sent, readable.end);
         if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
             verdict = Verdict::Append;
@@ -224,7 +224,7 @@ impl Numbers {
     }
 
     /// Records that the batch was claimed at `base`.
-    pub fn claimed(&mut self, sent: &Numbered, base: Offset) {
+    pub fn claimed(&mut self, sent: &IdempotentBatch, base: Offset) {
         if let State::Known(producers) = &mut self.state {
             producers.claimed(sent, base);
         }
@@ -237,8 +237,8 @@ impl Numbers {
     pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
         let State::Reading { producers, at, until } = &mut self.state else { return None };
         for batch in batches.iter().filter(|batch| batch.head().base < *until) {
-            if let Some((numbered, base)) = Numbered::from_log(batch) {
-                producers.replay(&numbered, base);
+            if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
+                producers.replay(&idempotent, base);
             }
         }
         *at = (*at).max(next);

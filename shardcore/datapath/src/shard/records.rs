@@ -145,8 +145,8 @@ impl Shard {
         };
         let writer = Writer::Request(parked.asker);
         let content = write.commit.as_ref().map_or(Content::Records(&write.records), Content::Commit);
-        let numbered = match self.check_sequence(writer, Sent { producer: write.producer, content }, cx) {
-            Checked::Append(numbered) => numbered,
+        let idempotent = match self.check_sequence(writer, Sent { producer: write.producer, content }, cx) {
+            Checked::Append(idempotent) => idempotent,
             Checked::Wait => return Some(parked),
             Checked::Answered => return None,
         };
@@ -164,8 +164,8 @@ impl Shard {
                 if write.commit.is_some() {
                     self.track_state(cx);
                 }
-                if let Some(numbered) = numbered {
-                    self.numbers.claimed(&numbered, base);
+                if let Some(idempotent) = idempotent {
+                    self.numbers.claimed(&idempotent, base);
                 }
             }
             Err(NoClaim::Full) => return Some(parked),

@@ -22,7 +22,7 @@ use crate::projection::cache::{CacheCore, Keeping};
 use crate::projection::commit::StateCore;
 use crate::projection::counter::{self, CounterCore};
 use crate::projection::group::{GroupSettings, GroupsCore};
-use crate::projection::producer::{Numbered, ProducerCore};
+use crate::projection::producer::{IdempotentBatch, ProducerCore};
 use crate::store::{LogAt, PageReader, Store};
 
 /// Bytes read and applied in one step.
@@ -71,8 +71,8 @@ impl Projection {
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {
                     *records_end = batch.head().end();
                 }
-                if let Some((numbered, base)) = Numbered::from_log(batch) {
-                    producers.replay(&numbered, base);
+                if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
+                    producers.replay(&idempotent, base);
                 }
                 true
             }

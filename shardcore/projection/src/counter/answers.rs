@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use felix_wire::id::Offset;
 
 use super::record::{AnswerBytes, answer_bytes, answer_of};
-use crate::producer::{Numbered, ProducerCore};
+use crate::producer::{IdempotentBatch, ProducerCore};
 
 /// The sum that each remembered idempotent add returned.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Answers {
     }
 
     /// Records an add claimed at `at` that resulted in `sum`.
-    pub fn claimed(&mut self, producers: &mut ProducerCore, number: &Numbered, (at, sum): (Offset, i64)) {
+    pub fn claimed(&mut self, producers: &mut ProducerCore, number: &IdempotentBatch, (at, sum): (Offset, i64)) {
         let sums = &mut self.sums;
         producers.claimed_for(number, at, |base| {
             sums.remove(&base);
@@ -39,7 +39,7 @@ impl Answers {
     }
 
     /// Replays an add at `at` that resulted in `sum`.
-    pub fn replay(&mut self, producers: &mut ProducerCore, number: &Numbered, (at, sum): (Offset, i64)) {
+    pub fn replay(&mut self, producers: &mut ProducerCore, number: &IdempotentBatch, (at, sum): (Offset, i64)) {
         let sums = &mut self.sums;
         let new = producers.replay_for(number, at, |base| {
             sums.remove(&base);

@@ -20,7 +20,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
-use crate::producer::{Numbered, PRODUCER_BYTES_MAX, ProducerCore, Verdict};
+use crate::producer::{IdempotentBatch, PRODUCER_BYTES_MAX, ProducerCore, Verdict};
 use crate::record::{BadRecord, KEY_BYTES_MAX, RecordFault};
 use answers::Answers;
 use checkpoint::Checkpointing;
@@ -60,7 +60,7 @@ const _: () = assert!(size_of::<Sum>() == 32, "the cost of a counter is stated")
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Draft {
     change: Change,
-    number: Option<Numbered>,
+    number: Option<IdempotentBatch>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,7 +120,7 @@ pub enum AddRefused {
 
 /// What to do with an idempotent add.
 #[derive(Debug, PartialEq, Eq)]
-pub enum NumberedAdd {
+pub enum IdempotentAdd {
     Append(Draft),
     /// A retry of an add that returned `sum`. Answer once the settled end reaches `after`. If `sum` is `None`, refuse
     /// the add as expired: a version that dropped answers compacted the log.
@@ -250,18 +250,18 @@ impl CounterCore {
         (producer, sequence): (ProducerId, Sequence),
         key: &[u8],
         delta: i64,
-    ) -> Result<NumberedAdd, AddRefused> {
-        let number = Numbered { producer, sequence, count: NonZeroU32::MIN, digest: digest(key, delta) };
+    ) -> Result<IdempotentAdd, AddRefused> {
+        let number = IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest: digest(key, delta) };
         match self.producers.check(&number, self.settled_end) {
             Verdict::Append => {
                 let draft = self.add(key, delta)?;
-                Ok(NumberedAdd::Append(Draft { number: Some(number), ..draft }))
+                Ok(IdempotentAdd::Append(Draft { number: Some(number), ..draft }))
             }
             Verdict::Duplicate { .. } if planted::is(Defect::AddCountedTwice) => {
-                self.add(key, delta).map(NumberedAdd::Append)
+                self.add(key, delta).map(IdempotentAdd::Append)
             }
             Verdict::Duplicate { base, end, .. } => {
-                Ok(NumberedAdd::Again { sum: self.answers.get(base), after: end })
+                Ok(IdempotentAdd::Again { sum: self.answers.get(base), after: end })
             }
             refused => Err(AddRefused::Number(refused)),
         }
@@ -396,7 +396,7 @@ impl CounterCore {
         }
         if let Some((producer, sequence)) = producer {
             let digest = digest(key, delta);
-            let number = Numbered { producer, sequence, count: NonZeroU32::MIN, digest };
+            let number = IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest };
             self.answers.replay(&mut self.producers, &number, (at, sum));
         }
         Ok(())

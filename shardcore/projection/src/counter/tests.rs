@@ -52,13 +52,13 @@ impl Logged {
     ) -> Result<(i64, bool), AddRefused> {
         let number = (ProducerId(number.0), Sequence(number.1));
         match self.core.add_numbered(number, key, delta)? {
-            NumberedAdd::Append(draft) => {
+            IdempotentAdd::Append(draft) => {
                 let sum = draft.sum();
                 self.claim(draft);
                 self.settle();
                 Ok((sum, true))
             }
-            NumberedAdd::Again { sum, .. } => Ok((sum.expect("its answer is known"), false)),
+            IdempotentAdd::Again { sum, .. } => Ok((sum.expect("its answer is known"), false)),
         }
     }
 
@@ -137,7 +137,7 @@ fn a_sum_that_does_not_fit_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_numbered_add_counts_once_and_is_answered_as_the_first_time_also_after_compaction() {
+fn a_retried_add_counts_once_and_keeps_its_answer_across_compaction() {
     let mut counters = Logged::new();
     assert_eq!(counters.add_numbered((1, 0), b"k", 5), Ok((5, true)));
     counters.add(b"k", 100).unwrap();
@@ -163,11 +163,11 @@ fn a_numbered_add_counts_once_and_is_answered_as_the_first_time_also_after_compa
 fn an_add_in_flight_that_is_sent_again_waits_for_the_first() {
     let mut counters = Logged::new();
     let number = (ProducerId(9), Sequence(0));
-    let Ok(NumberedAdd::Append(draft)) = counters.core.add_numbered(number, b"k", 5) else {
+    let Ok(IdempotentAdd::Append(draft)) = counters.core.add_numbered(number, b"k", 5) else {
         panic!("the first")
     };
     let at = counters.claim(draft);
-    let again = NumberedAdd::Again { sum: Some(5), after: Offset(at.0 + 1) };
+    let again = IdempotentAdd::Again { sum: Some(5), after: Offset(at.0 + 1) };
     assert_eq!(counters.core.add_numbered(number, b"k", 5), Ok(again));
 }
 
@@ -228,7 +228,7 @@ fn an_add_whose_answer_an_older_version_let_go_is_not_counted_again() {
     }
     let counters = Logged { core: CounterCore::new(Keeping::Logged, Offset(0)), log }.rebuilt();
     let again = counters.core.add_numbered((ProducerId(1), Sequence(0)), b"k", 5);
-    assert_eq!(again, Ok(NumberedAdd::Again { sum: None, after: Offset(1) }));
+    assert_eq!(again, Ok(IdempotentAdd::Again { sum: None, after: Offset(1) }));
 }
 
 #[test]

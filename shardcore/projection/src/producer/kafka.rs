@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use felix_wire::id::{ProducerId, Sequence};
 
-use super::{Numbered, PRODUCERS_MAX};
+use super::{IdempotentBatch, PRODUCERS_MAX};
 
 const MARK: u64 = 1 << 63;
 const EPOCH: u64 = 0x7fff << 32;
@@ -46,7 +46,7 @@ pub struct Strangers(BTreeMap<ProducerId, Sequence>);
 
 impl Strangers {
     /// Whether `sent` is the retry of the lowest batch that was refused before.
-    pub fn is_oldest_unacked(&mut self, sent: &Numbered) -> bool {
+    pub fn is_oldest_unacked(&mut self, sent: &IdempotentBatch) -> bool {
         let lowest = self.0.get(&sent.producer).copied();
         let lowest = lowest.filter(|lowest| epoch_start(*lowest) == epoch_start(sent.sequence));
         if lowest.is_none() && self.0.len() >= PRODUCERS_MAX {

@@ -106,7 +106,7 @@ const fn inverse(odd: u64) -> u64 {
 
 /// An idempotent batch's producer, sequence and contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Numbered {
+pub struct IdempotentBatch {
     pub producer: ProducerId,
     /// Counted from 0 per producer and shard.
     pub sequence: Sequence,
@@ -116,14 +116,14 @@ pub struct Numbered {
     pub digest: Digest,
 }
 
-impl Numbered {
+impl IdempotentBatch {
     /// A batch, whose `digest` is computed only for a native producer. Kafka identifies a retry by its sequence alone.
     pub fn new(
         (producer, sequence): (ProducerId, Sequence),
         count: NonZeroU32,
         digest: impl FnOnce() -> Digest,
-    ) -> Numbered {
-        Numbered { producer, sequence, count, digest: if is_kafka(sequence) { Digest(0) } else { digest() } }
+    ) -> IdempotentBatch {
+        IdempotentBatch { producer, sequence, count, digest: if is_kafka(sequence) { Digest(0) } else { digest() } }
     }
 
     /// Whether it comes from a Kafka producer.
@@ -132,13 +132,13 @@ impl Numbered {
     }
 
     /// The identity and base offset of a logged batch, or `None` if it names no producer. Reads every payload.
-    pub fn from_log(batch: &Batch) -> Option<(Numbered, Offset)> {
+    pub fn from_log(batch: &Batch) -> Option<(IdempotentBatch, Offset)> {
         let head = batch.head();
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
         let digest = || Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record)));
-        Some((Numbered::new((producer, sequence), count, digest), head.base))
+        Some((IdempotentBatch::new((producer, sequence), count, digest), head.base))
     }
 }
 
@@ -229,7 +229,7 @@ impl ProducerCore {
 
     /// Decides what to do with `sent`, given that everything below `settled_end` is settled. Claimed batches count even
     /// if unsettled. Changes nothing.
-    pub fn check(&self, sent: &Numbered, settled_end: Offset) -> Verdict {
+    pub fn check(&self, sent: &IdempotentBatch, settled_end: Offset) -> Verdict {
         if sent.is_kafka() {
             return self.check_kafka(sent, settled_end);
         }
@@ -251,7 +251,7 @@ impl ProducerCore {
         }
     }
 
-    fn check_kafka(&self, sent: &Numbered, settled_end: Offset) -> Verdict {
+    fn check_kafka(&self, sent: &IdempotentBatch, settled_end: Offset) -> Verdict {
         let epoch = epoch_start(sent.sequence);
         let Some(history) =
             self.producers.get(&sent.producer).filter(|history| epoch_start(history.last()) >= epoch)
@@ -278,7 +278,7 @@ impl ProducerCore {
     ///
     /// # Panics
     /// If `check` would not return `Append`, or `base` is below the end of an earlier claim.
-    pub fn claimed(&mut self, sent: &Numbered, base: Offset) {
+    pub fn claimed(&mut self, sent: &IdempotentBatch, base: Offset) {
         self.claimed_for(sent, base, |_| {});
     }
 
@@ -286,7 +286,7 @@ impl ProducerCore {
     ///
     /// # Panics
     /// As [`Self::claimed`].
-    pub fn claimed_for(&mut self, sent: &Numbered, base: Offset, forgets: impl FnMut(Offset)) {
+    pub fn claimed_for(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) {
         let next = match self.producers.get(&sent.producer) {
             Some(history) => history.is_next(sent.sequence),
             None => sent.sequence == Sequence(0),
@@ -301,13 +301,13 @@ impl ProducerCore {
     /// is trusted: a producer's first batch is accepted with any sequence, and a batch that does not follow its
     /// predecessor restarts the producer's history. Batches below [`Self::end`] are ignored, so replay may start below
     /// a snapshot's offset.
-    pub fn replay(&mut self, sent: &Numbered, base: Offset) {
+    pub fn replay(&mut self, sent: &IdempotentBatch, base: Offset) {
         self.replay_for(sent, base, |_| {});
     }
 
     /// Like `replay`, and calls `forgets` with the first offset of each evicted batch. Returns false if the batch was
     /// ignored.
-    pub fn replay_for(&mut self, sent: &Numbered, base: Offset, forgets: impl FnMut(Offset)) -> bool {
+    pub fn replay_for(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) -> bool {
         let fits = base.0.checked_add(u64::from(sent.count.get())).is_some();
         let new = fits && base >= self.end();
         if new {
@@ -360,7 +360,7 @@ impl ProducerCore {
         self.producers.get(producer).map(History::newest)
     }
 
-    fn remember(&mut self, sent: &Numbered, base: Offset, forgets: impl FnMut(Offset)) {
+    fn remember(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) {
         let batch = Remembered { base, digest: sent.digest, count: sent.count };
         let displaces = match self.producers.get_mut(&sent.producer) {
             Some(history) => {

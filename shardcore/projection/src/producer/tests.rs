@@ -13,8 +13,8 @@ use super::*;
 const SETTLED: Offset = Offset(u64::MAX);
 
 /// A batch of `count` records whose digest follows from producer and sequence.
-fn sent(producer: u64, sequence: u64, count: u32) -> Numbered {
-    Numbered {
+fn sent(producer: u64, sequence: u64, count: u32) -> IdempotentBatch {
+    IdempotentBatch {
         producer: ProducerId(producer),
         sequence: Sequence(sequence),
         count: NonZeroU32::new(count).unwrap(),
@@ -23,8 +23,8 @@ fn sent(producer: u64, sequence: u64, count: u32) -> Numbered {
 }
 
 /// The same sequence with different payloads.
-fn other(batch: Numbered) -> Numbered {
-    Numbered { digest: Digest(!batch.digest.0), ..batch }
+fn other(batch: IdempotentBatch) -> IdempotentBatch {
+    IdempotentBatch { digest: Digest(!batch.digest.0), ..batch }
 }
 
 /// One-record batches of `producer` with the sequences 0 to `count`, at the offsets from `base` on.
@@ -261,19 +261,19 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         payloads.iter().for_each(|payload| encoder.push(5, payload));
         encoder.finish()
     };
-    let (found, base) = Numbered::from_log(&batch(head)).unwrap();
+    let (found, base) = IdempotentBatch::from_log(&batch(head)).unwrap();
     let count = NonZeroU32::new(3).unwrap();
     let digest = Digest::of(payloads);
     assert_eq!(
         found,
-        Numbered { producer: ProducerId(u64::MAX), sequence: Sequence(9), count, digest },
+        IdempotentBatch { producer: ProducerId(u64::MAX), sequence: Sequence(9), count, digest },
         "as the client's own batch"
     );
     assert_eq!(base, Offset(40));
     let commit = batch(BatchHead { kind: BatchKind::Commit, ..head });
-    assert_eq!(Numbered::from_log(&commit), Some((found, base)), "a commit is numbered like records");
-    assert_eq!(Numbered::from_log(&batch(BatchHead { producer: None, ..head })), None);
-    assert_eq!(Numbered::from_log(&batch(BatchHead { kind: BatchKind::GenerationStart, ..head })), None);
+    assert_eq!(IdempotentBatch::from_log(&commit), Some((found, base)), "a commit is numbered like records");
+    assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { producer: None, ..head })), None);
+    assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { kind: BatchKind::GenerationStart, ..head })), None);
 }
 
 #[test]

@@ -10,20 +10,20 @@ type Sent = (u64, ProducerId, u64, Vec<String>);
 
 impl Rig {
     /// A lane with a producer, one send per frame.
-    fn numbered() -> Self {
-        Self::numbered_in(BatchLimits::one_send_per_frame())
+    fn idempotent() -> Self {
+        Self::idempotent_in(BatchLimits::one_send_per_frame())
     }
 
-    fn numbered_in(batch: BatchLimits) -> Self {
+    fn idempotent_in(batch: BatchLimits) -> Self {
         let grant = StreamGrant { window: 1_024, ordered: true, merge_keys: true, metadata: true };
         let mut rig = Self::new(true, batch, grant);
-        rig.lane.set_numbered(true);
+        rig.lane.set_idempotent(true);
         rig.lane.start_producer(P1);
         rig
     }
 
     /// Starts every frame that may be sent, and has the transport take `whole` of them.
-    fn send_numbered_of(&mut self, whole: usize) -> Vec<Sent> {
+    fn send_idempotent_of(&mut self, whole: usize) -> Vec<Sent> {
         let mut sent = Vec::new();
         while let Some(frame) = self.lane.start_frame(self.now) {
             let records = frame.items.iter().flat_map(|item| item.payloads.as_slice());
@@ -36,8 +36,8 @@ impl Rig {
         sent
     }
 
-    fn send_numbered(&mut self) -> Vec<Sent> {
-        self.send_numbered_of(usize::MAX)
+    fn send_idempotent(&mut self) -> Vec<Sent> {
+        self.send_idempotent_of(usize::MAX)
     }
 
     fn offer_all(&mut self, records: &[&str]) {
@@ -75,9 +75,9 @@ fn sequences(sent: &[Sent]) -> Vec<(u64, &str)> {
 
 #[test]
 fn frames_are_numbered_from_nought_in_order() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b", "c"]);
-    let sent = rig.send_numbered();
+    let sent = rig.send_idempotent();
     assert_eq!(sequences(&sent), [(0, "a"), (1, "b"), (2, "c")]);
     assert!(sent.iter().all(|(_, producer, _, _)| *producer == P1));
     for (request, offset) in [(1, 10), (2, 11), (3, 12)] {
@@ -89,14 +89,14 @@ fn frames_are_numbered_from_nought_in_order() {
 #[test]
 fn a_lost_connection_sends_the_same_frames_again_in_order_and_new_ones_behind_them() {
     let batch = BatchLimits { max_records: 2, max_bytes: 1 << 20, linger: Duration::ZERO };
-    let mut rig = Rig::numbered_in(batch);
+    let mut rig = Rig::idempotent_in(batch);
     rig.offer_all(&["a", "b", "c"]);
-    let before = rig.send_numbered_of(1);
+    let before = rig.send_idempotent_of(1);
     rig.lane.stream_lost("cable cut");
     assert!((0..3).all(|index| rig.result(index).is_none()), "nothing is settled by a loss");
     rig.offer_all(&["d", "e"]);
     rig.reopen();
-    let after = rig.send_numbered();
+    let after = rig.send_idempotent();
     assert_eq!(after[..2], before[..], "the same records under the same numbers");
     assert_eq!(after[2], (3, P1, 2, vec!["d".to_owned(), "e".to_owned()]));
     // The first had been written, the second not.
@@ -108,50 +108,50 @@ fn a_lost_connection_sends_the_same_frames_again_in_order_and_new_ones_behind_th
 
 #[test]
 fn no_more_frames_are_open_than_the_shard_remembers() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     for number in 0..100 {
         rig.offer(&number.to_string());
     }
-    assert_eq!(rig.send_numbered().len(), 64);
+    assert_eq!(rig.send_idempotent().len(), 64);
     rig.answer(1, stored(0)).unwrap();
-    assert_eq!(rig.send_numbered().len(), 1);
+    assert_eq!(rig.send_idempotent().len(), 1);
     // With unordered responses, the oldest unanswered frame sets the limit.
     rig.lane.stream_lost("lost");
     rig.lane.stream_opened(StreamGrant { window: 1_024, ordered: false, merge_keys: true, metadata: true });
-    assert_eq!(rig.send_numbered().len(), 64);
+    assert_eq!(rig.send_idempotent().len(), 64);
     for request in 2..=64 {
         rig.answer(request, stored(request)).unwrap();
     }
-    assert!(rig.send_numbered().is_empty());
+    assert!(rig.send_idempotent().is_empty());
     rig.answer(1, stored(1)).unwrap();
-    assert_eq!(rig.send_numbered().len(), 35);
+    assert_eq!(rig.send_idempotent().len(), 35);
 }
 
 #[test]
 fn what_was_refused_for_now_and_what_came_behind_it_goes_again_in_order() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b", "c"]);
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, refuse(ErrorCode::Overloaded)).unwrap();
-    assert!(rig.send_numbered().is_empty(), "nothing may pass what came back");
+    assert!(rig.send_idempotent().is_empty(), "nothing may pass what came back");
     rig.answer(2, gap(0)).unwrap();
     // A shard does not know a producer until it accepts one of its frames.
     rig.answer(3, Answer::Ended(ProducerEnd::UnknownProducer)).unwrap();
     rig.later();
-    assert_eq!(sequences(&rig.send_numbered()), [(0, "a"), (1, "b"), (2, "c")]);
+    assert_eq!(sequences(&rig.send_idempotent()), [(0, "a"), (1, "b"), (2, "c")]);
 }
 
 #[test]
 fn an_unknown_outcome_is_asked_again_under_the_same_number() {
     for code in [ErrorCode::QuorumTimeout, ErrorCode::Storage, ErrorCode::Unacknowledged] {
-        let mut rig = Rig::numbered();
+        let mut rig = Rig::idempotent();
         rig.offer_all(&["a", "b"]);
-        rig.send_numbered();
+        rig.send_idempotent();
         rig.answer(1, refuse(code.clone())).unwrap();
         rig.answer(2, stored(1)).unwrap();
         assert_eq!(rig.result(0), None, "{code}");
         rig.later();
-        assert_eq!(sequences(&rig.send_numbered()), [(0, "a")]);
+        assert_eq!(sequences(&rig.send_idempotent()), [(0, "a")]);
         // This offset precedes records acknowledged since, so it is impossible.
         let contradiction = Err(UnexpectedAnswer::Contradiction(RequestId(3)));
         assert_eq!(rig.answer(3, stored(1)), contradiction, "{code}");
@@ -162,27 +162,27 @@ fn an_unknown_outcome_is_asked_again_under_the_same_number() {
 
 #[test]
 fn a_final_refusal_leaves_its_number_to_what_is_behind_it() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b", "c"]);
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, stored(0)).unwrap();
     rig.answer(2, refuse(ErrorCode::LimitExceeded)).unwrap();
     let error = rig.error(1);
     assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&ErrorCode::LimitExceeded), false));
     rig.offer("d");
-    assert!(rig.send_numbered().is_empty());
+    assert!(rig.send_idempotent().is_empty());
     rig.answer(3, gap(1)).unwrap();
-    assert_eq!(sequences(&rig.send_numbered()), [(1, "c"), (2, "d")]);
+    assert_eq!(sequences(&rig.send_idempotent()), [(1, "c"), (2, "d")]);
 }
 
 #[test]
 fn a_final_refusal_of_what_may_be_written_is_unknown_and_takes_the_producer_with_it() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b"]);
-    rig.send_numbered_of(1);
+    rig.send_idempotent_of(1);
     rig.lane.stream_lost("lost");
     rig.reopen();
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, refuse(ErrorCode::Forbidden)).unwrap();
     let error = rig.error(0);
     assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&ErrorCode::Forbidden), true));
@@ -190,7 +190,7 @@ fn a_final_refusal_of_what_may_be_written_is_unknown_and_takes_the_producer_with
     assert!(rig.lane.needs_relook() && rig.lane.wants_producer());
     rig.lane.start_producer(P2);
     rig.reopen();
-    assert_eq!(rig.send_numbered(), [(1, P2, 0, vec!["b".to_owned()])]);
+    assert_eq!(rig.send_idempotent(), [(1, P2, 0, vec!["b".to_owned()])]);
 }
 
 #[test]
@@ -202,14 +202,14 @@ fn each_end_of_a_producer_is_typed_and_says_what_is_unknown() {
         ProducerEnd::SequenceReused,
     ];
     for reason in ends {
-        let mut rig = Rig::numbered();
+        let mut rig = Rig::idempotent();
         rig.offer_all(&["a", "b", "c", "d", "e"]);
         // When resent, b may have been written; the rest have not.
-        rig.send_numbered_of(2);
+        rig.send_idempotent_of(2);
         rig.answer(1, stored(0)).unwrap();
         rig.lane.stream_lost("lost");
         rig.reopen();
-        rig.send_numbered_of(3);
+        rig.send_idempotent_of(3);
         rig.offer("f");
         rig.answer(1, Answer::Ended(reason)).unwrap();
         let ended = |outcome_unknown| PublishError::ProducerEnded { reason, outcome_unknown };
@@ -231,9 +231,9 @@ fn each_end_of_a_producer_is_typed_and_says_what_is_unknown() {
 
 #[test]
 fn answers_that_contradict_themselves_are_violations_and_change_nothing() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b"]);
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, stored(50)).unwrap();
     let contradiction = Err(UnexpectedAnswer::Contradiction(RequestId(2)));
     assert_eq!(rig.answer(2, stored(50)), contradiction, "an offset that is taken");
@@ -245,7 +245,7 @@ fn answers_that_contradict_themselves_are_violations_and_change_nothing() {
     assert_eq!(rig.result(1), None);
     rig.lane.stream_lost("a violation");
     rig.reopen();
-    assert_eq!(sequences(&rig.send_numbered()), [(1, "b")]);
+    assert_eq!(sequences(&rig.send_idempotent()), [(1, "b")]);
     rig.answer(1, stored(51)).unwrap();
     assert_eq!(rig.offset(1), 51);
     let mut plain = Rig::acked(8, true);
@@ -257,20 +257,20 @@ fn answers_that_contradict_themselves_are_violations_and_change_nothing() {
 
 #[test]
 fn a_stream_that_keeps_no_producers_gets_the_same_records_without_numbers() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b"]);
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.offer("c");
     rig.answer(1, not_durable()).unwrap();
     rig.answer(2, not_durable()).unwrap();
     assert_eq!(names(&rig.send_whole()), ["a", "b", "c"]);
-    rig.lane.set_numbered(true);
+    rig.lane.set_idempotent(true);
     assert!(!rig.lane.wants_producer(), "it is not asked again");
     // If idempotence is required, the refusal is reported.
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.lane.rules.may_fall_back = false;
     rig.offer("a");
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, not_durable()).unwrap();
     assert_eq!(rig.error(0).code(), Some(&ErrorCode::InvalidRequest));
 }
@@ -278,9 +278,9 @@ fn a_stream_that_keeps_no_producers_gets_the_same_records_without_numbers() {
 #[test]
 fn at_the_deadline_what_may_be_written_is_unknown_and_the_rest_goes_on_with_another_producer() {
     let away = Error::Unreachable { broker: "b:1".into(), message: "silence".into() };
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer_all(&["a", "b"]);
-    rig.send_numbered_of(1);
+    rig.send_idempotent_of(1);
     rig.now += Duration::from_secs(40);
     rig.offer("c");
     rig.lane.stream_lost("lost");
@@ -296,46 +296,46 @@ fn at_the_deadline_what_may_be_written_is_unknown_and_the_rest_goes_on_with_anot
     rig.lane.start_producer(P2);
     rig.reopen();
     rig.later();
-    assert_eq!(rig.send_numbered(), [(1, P2, 0, vec!["c".to_owned()])]);
+    assert_eq!(rig.send_idempotent(), [(1, P2, 0, vec!["c".to_owned()])]);
 }
 
 #[test]
 fn at_the_deadline_what_was_never_sent_leaves_no_hole() {
     let away = Error::Unreachable { broker: "b:1".into(), message: "silence".into() };
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer("a");
     rig.now += Duration::from_secs(30);
     rig.offer("b");
-    assert_eq!(rig.send_numbered_of(0).len(), 2);
+    assert_eq!(rig.send_idempotent_of(0).len(), 2);
     rig.lane.stream_lost("lost");
     rig.now += Duration::from_secs(30);
     rig.lane.cannot_send_or_wait(rig.now, &away, 0);
     assert_eq!(rig.error(0), PublishError::Unavailable(away));
     rig.reopen();
     rig.later();
-    assert_eq!(rig.send_numbered(), [(1, P1, 0, vec!["b".to_owned()])]);
+    assert_eq!(rig.send_idempotent(), [(1, P1, 0, vec!["b".to_owned()])]);
 }
 
 #[test]
 fn an_answer_is_not_waited_for_beyond_the_deadline() {
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer("a");
     rig.now += Duration::from_secs(50);
-    rig.send_numbered();
+    rig.send_idempotent();
     assert_eq!(rig.lane.next_timeout(), Some(rig.now + Duration::from_secs(10)));
     rig.lane.stream_lost("lost");
     rig.now += Duration::from_secs(12);
     rig.reopen();
-    rig.send_numbered();
+    rig.send_idempotent();
     assert_eq!(rig.lane.next_timeout(), Some(rig.now + ATTEMPT_MIN));
 }
 
 #[test]
 fn a_stream_that_a_starting_broker_does_not_know_yet_is_waited_for() {
     let gone = PublishError::Refused(crate::topology::unknown_name(felix_wire::client::ShardKind::Stream));
-    let mut rig = Rig::numbered();
+    let mut rig = Rig::idempotent();
     rig.offer("a");
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.lane.stream_lost("lost");
     rig.lane.stream_gone(rig.now, &gone, 0);
     rig.now += Duration::from_secs(29);
@@ -343,7 +343,7 @@ fn a_stream_that_a_starting_broker_does_not_know_yet_is_waited_for() {
     assert_eq!(rig.result(0), None);
     rig.reopen();
     rig.later();
-    rig.send_numbered();
+    rig.send_idempotent();
     rig.answer(1, refuse(ErrorCode::NotFound)).unwrap();
     assert_eq!(rig.result(0), None);
     rig.now += Duration::from_secs(1);
@@ -354,13 +354,13 @@ fn a_stream_that_a_starting_broker_does_not_know_yet_is_waited_for() {
 #[test]
 fn other_shards_or_a_broker_without_producers_leave_unknown_only_what_may_be_written() {
     for plain in [false, true] {
-        let mut rig = Rig::numbered();
+        let mut rig = Rig::idempotent();
         rig.offer_all(&["a", "b"]);
-        rig.send_numbered_of(1);
+        rig.send_idempotent_of(1);
         rig.offer("c");
         rig.lane.stream_lost("lost");
         if plain {
-            rig.lane.set_numbered(false);
+            rig.lane.set_idempotent(false);
             rig.reopen();
             assert_eq!(names(&rig.send_whole()), ["b", "c"]);
         } else {
@@ -425,11 +425,11 @@ fn act(shard: &mut Shard, random: &mut Xorshift, (_, producer, sequence, records
 }
 
 #[test]
-fn arbitrary_answers_and_losses_store_every_numbered_send_at_most_once_and_in_order() {
+fn arbitrary_acks_and_losses_store_idempotent_sends_at_most_once_and_in_order() {
     for seed in 1..=400u64 {
         let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let batch = BatchLimits { max_records: 3, max_bytes: 1 << 20, linger: Duration::ZERO };
-        let mut rig = Rig::numbered_in(batch);
+        let mut rig = Rig::idempotent_in(batch);
         let mut shard = Shard::default();
         let mut outstanding: VecDeque<Sent> = VecDeque::new();
         let (mut offered, mut producers) = (0, 100);
@@ -455,7 +455,7 @@ fn arbitrary_answers_and_losses_store_every_numbered_send_at_most_once_and_in_or
                 }
                 _ => {
                     let whole = if random.below(8) == 0 { 1 } else { usize::MAX };
-                    let sent = rig.send_numbered_of(whole);
+                    let sent = rig.send_idempotent_of(whole);
                     outstanding.extend(sent.into_iter().take(whole));
                     if whole == 1 {
                         rig.lane.stream_lost("lost in a frame");

@@ -82,7 +82,7 @@ impl History {
         let sequence = last.map_or(0, |last| last.sequence + 1);
         let (key, delta) = (self.key(), self.delta());
         let number = (ProducerId(producer), Sequence(sequence));
-        if let Ok(NumberedAdd::Append(draft)) = self.counters.core.add_numbered(number, &key, delta) {
+        if let Ok(IdempotentAdd::Append(draft)) = self.counters.core.add_numbered(number, &key, delta) {
             let sum = draft.sum();
             let sent = Sent { sequence, key: key.clone(), delta, sum };
             self.sent.entry(producer).or_default().push(sent);

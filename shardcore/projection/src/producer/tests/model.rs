@@ -13,13 +13,13 @@ const STEPS: usize = 10_000;
 /// A log of idempotent batches, from which the expected verdicts are derived directly.
 struct Model {
     /// The retained batches in offset order.
-    log: Vec<(Numbered, u64)>,
+    log: Vec<(IdempotentBatch, u64)>,
     start: u64,
     settled: u64,
     end: u64,
 }
 
-fn end_of((batch, base): &(Numbered, u64)) -> u64 {
+fn end_of((batch, base): &(IdempotentBatch, u64)) -> u64 {
     base + u64::from(batch.count.get())
 }
 
@@ -29,8 +29,8 @@ impl Model {
     }
 
     /// Batches of the producer that the shard remembers, oldest first. Walks the log.
-    fn remembered(&self, producer: ProducerId) -> Vec<(Numbered, u64)> {
-        let mut life: Vec<(usize, (Numbered, u64))> = Vec::new();
+    fn remembered(&self, producer: ProducerId) -> Vec<(IdempotentBatch, u64)> {
+        let mut life: Vec<(usize, (IdempotentBatch, u64))> = Vec::new();
         for (at, entry) in self.log.iter().enumerate().filter(|(_, entry)| entry.0.producer == producer) {
             if life.last().is_some_and(|(before, _)| self.evicted_between(*before + 1, at)) {
                 life.clear();
@@ -52,7 +52,7 @@ impl Model {
         }
     }
 
-    fn check(&self, sent: &Numbered) -> Verdict {
+    fn check(&self, sent: &IdempotentBatch) -> Verdict {
         let remembered = self.remembered(sent.producer);
         let Some((last, _)) = remembered.last() else {
             return if sent.sequence.0 == 0 { Verdict::Append } else { Verdict::Unknown };
@@ -120,7 +120,7 @@ impl History {
         *self.met.entry(what).or_default() += 1;
     }
 
-    fn one_of_the_log(&mut self) -> Option<(Numbered, u64)> {
+    fn one_of_the_log(&mut self) -> Option<(IdempotentBatch, u64)> {
         let len = self.model.log.len();
         // Half of the time a recent one.
         let newest = if self.rng.random() { len } else { len.min(100) };
@@ -128,7 +128,7 @@ impl History {
     }
 
     /// Sends a batch, and appends it if both the model and the machine accept it.
-    fn offer(&mut self, batch: Numbered) {
+    fn offer(&mut self, batch: IdempotentBatch) {
         let verdict = self.core.check(&batch, Offset(self.model.settled));
         assert_eq!(verdict, self.model.check(&batch), "{batch:?}");
         self.meet(match verdict {

@@ -249,7 +249,7 @@ fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them
 }
 
 #[test]
-fn a_numbered_add_is_answered_as_the_first_time_and_a_number_that_does_not_fit_by_its_reason() {
+fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = client(&mut pair);
     let add = |request, producer: Option<u64>, sequence: Option<u64>| {

@@ -478,39 +478,39 @@ fn a_deleted_cache_takes_its_logs_along_and_answers_what_it_owes() {
     assert_eq!(answers(&mut world), [(10, None)]);
 }
 
-fn numbered(producer: u64, sequence: u64, delta: i64) -> Request {
+fn idempotent_add(producer: u64, sequence: u64, delta: i64) -> Request {
     let number = Some((ProducerId(producer), Sequence(sequence)));
     Request::CounterAdd { key: key(1), delta, number }
 }
 
 #[test]
-fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
+fn a_repeated_idempotent_add_counts_once_even_after_a_kill() {
     let mut world = open(Fsync::OnCommit);
     // The duplicate arrives while the original is in flight. Both are answered once the original is durable.
-    send(&mut world, 1, numbered(7, 0, 5));
-    send(&mut world, 2, numbered(7, 0, 5));
+    send(&mut world, 1, idempotent_add(7, 0, 5));
+    send(&mut world, 2, idempotent_add(7, 0, 5));
     world.turn_once();
     assert_eq!(answers(&mut world), [], "nothing is durable yet");
     world.run(Duration::from_millis(20));
     let five = || Some(Reply::Sum(Some(5)));
     assert_eq!(answers(&mut world), [(1, five()), (2, five())]);
-    assert_eq!(ask(&mut world, numbered(7, 1, 10)), Reply::Sum(Some(15)));
+    assert_eq!(ask(&mut world, idempotent_add(7, 1, 10)), Reply::Sum(Some(15)));
     let refused = |why| Reply::Refused(RequestRefused::NotWritten(NotWritten::Number(why)));
-    assert_eq!(ask(&mut world, numbered(7, 5, 1)), refused(NumberRefusal::Gap { expected: Sequence(2) }));
-    assert_eq!(ask(&mut world, numbered(7, 0, 6)), refused(NumberRefusal::Reused));
-    assert_eq!(ask(&mut world, numbered(9, 3, 1)), refused(NumberRefusal::Unknown));
+    assert_eq!(ask(&mut world, idempotent_add(7, 5, 1)), refused(NumberRefusal::Gap { expected: Sequence(2) }));
+    assert_eq!(ask(&mut world, idempotent_add(7, 0, 6)), refused(NumberRefusal::Reused));
+    assert_eq!(ask(&mut world, idempotent_add(9, 3, 1)), refused(NumberRefusal::Unknown));
     let mut world = restart(world, Fsync::OnCommit);
-    assert_eq!(ask(&mut world, numbered(7, 0, 5)), Reply::Sum(Some(5)), "as the first time");
-    assert_eq!(ask(&mut world, numbered(7, 2, -5)), Reply::Sum(Some(10)));
+    assert_eq!(ask(&mut world, idempotent_add(7, 0, 5)), Reply::Sum(Some(5)), "as the first time");
+    assert_eq!(ask(&mut world, idempotent_add(7, 2, -5)), Reply::Sum(Some(10)));
     // Results that were evicted from memory are read from the log, as long as it has them.
     world.keeps_logs();
     for first in (0..17_000).step_by(1_000) {
-        (first..first + 1_000).for_each(|sequence| send(&mut world, sequence, numbered(8, sequence, 1)));
+        (first..first + 1_000).for_each(|sequence| send(&mut world, sequence, idempotent_add(8, sequence, 1)));
         world.run(Duration::from_millis(50));
         assert_eq!(answers(&mut world).len(), 1_000);
     }
-    assert_eq!(ask(&mut world, numbered(7, 1, 10)), Reply::Sum(Some(15)));
-    assert_eq!(ask(&mut world, numbered(8, 0, 1)), refused(NumberRefusal::Expired));
+    assert_eq!(ask(&mut world, idempotent_add(7, 1, 10)), Reply::Sum(Some(15)));
+    assert_eq!(ask(&mut world, idempotent_add(8, 0, 1)), refused(NumberRefusal::Expired));
     assert_eq!(ask(&mut world, Request::CounterGet { key: key(1) }), Reply::Sum(Some(17_010)));
 }
 

@@ -13,7 +13,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 const POLICY: Fsync = Fsync::Periodic;
 const RECORD_BYTES: usize = 100_000;
 
-fn numbered(producer: u64, sequence: u64) -> Option<(ProducerId, Sequence)> {
+fn idempotent(producer: u64, sequence: u64) -> Option<(ProducerId, Sequence)> {
     Some((ProducerId(producer), Sequence(sequence)))
 }
 
@@ -31,7 +31,7 @@ fn fill(world: &mut World, count: u64) {
 fn filled(count: u64) -> World {
     let mut world = World::new(POLICY);
     world.serve(0, LogSource::New);
-    assert_eq!(world.stored(0, numbered(1, 0)), 0);
+    assert_eq!(world.stored(0, idempotent(1, 0)), 0);
     fill(&mut world, count);
     world
 }
@@ -72,11 +72,11 @@ fn the_first_publish_reads_no_more_from_a_log_ten_times_as_long() {
             if killed {
                 world.run(PAUSE);
             }
-            assert_eq!(world.stored(1, numbered(2, 0)), count + 1);
+            assert_eq!(world.stored(1, idempotent(2, 0)), count + 1);
             let (mut world, recovery_bytes) = start(if killed { kill(world) } else { stop(world) });
-            assert_eq!(world.stored(2, numbered(1, 1)), count + 2);
-            assert_eq!(world.stored(0, numbered(1, 0)), 0, "a duplicate from before the snapshot");
-            assert_eq!(world.stored(1, numbered(2, 0)), count + 1, "a duplicate from the end of the log");
+            assert_eq!(world.stored(2, idempotent(1, 1)), count + 2);
+            assert_eq!(world.stored(0, idempotent(1, 0)), 0, "a duplicate from before the snapshot");
+            assert_eq!(world.stored(1, idempotent(2, 0)), count + 1, "a duplicate from the end of the log");
             let replayed = read_bytes(&world) - recovery_bytes;
             assert!(replayed < 3 * RECORD_BYTES as u64, "replayed {replayed} bytes of {count} records");
             read_bytes(&world)
@@ -91,7 +91,7 @@ fn a_damaged_snapshot_falls_back_to_replay_and_is_replaced() {
     image.flip_bit(&file(&image, ".producers"), 100 * 8).unwrap();
     for replays in [true, false] {
         let (mut world, recovery_bytes) = start(image);
-        assert_eq!(world.stored(0, numbered(1, 0)), 0);
+        assert_eq!(world.stored(0, idempotent(1, 0)), 0);
         assert_eq!(read_bytes(&world) - recovery_bytes > RECORD_BYTES as u64, replays);
         image = stop(world);
     }
@@ -101,7 +101,7 @@ fn a_damaged_snapshot_falls_back_to_replay_and_is_replaced() {
 fn a_snapshot_remembers_that_the_log_is_damaged() {
     let world = filled(5).restart_damaged(POLICY, 0);
     let (mut world, recovery_bytes) = start(stop(world));
-    let answer = world.answer(0, numbered(1, 0));
+    let answer = world.answer(0, idempotent(1, 0));
     assert!(matches!(answer, ShardOutput::Refused { why: NotWritten::Damaged { .. }, .. }), "{answer:?}");
     assert!(read_bytes(&world) - recovery_bytes < RECORD_BYTES as u64);
 }

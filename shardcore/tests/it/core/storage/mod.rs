@@ -488,26 +488,26 @@ fn a_reader_below_the_ring_is_served_from_the_log() {
 }
 
 #[test]
-fn a_numbered_publish_sent_again_is_stored_once_also_after_a_kill() {
+fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
-    let numbered = |sequence| Some((ProducerId(7), Sequence(sequence)));
-    world.publish(0, 10, numbered(0));
+    let idempotent = |sequence| Some((ProducerId(7), Sequence(sequence)));
+    world.publish(0, 10, idempotent(0));
     world.turn();
     // Resend while the first attempt is in flight.
     let again = Records::from_payloads([10u64.to_be_bytes()]);
-    world.send(0, Job { token: JobToken(99), records: again, producer: numbered(0) });
+    world.send(0, Job { token: JobToken(99), records: again, producer: idempotent(0) });
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(10, Some(0)), (99, Some(0))]);
-    world.publish(0, 11, numbered(1));
+    world.publish(0, 11, idempotent(1));
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(11, Some(1))]);
     let mut world = world.restart(Fsync::OnCommit);
-    world.publish(0, 11, numbered(1));
+    world.publish(0, 11, idempotent(1));
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(11, Some(1))], "after the log was read");
-    world.publish(0, 13, numbered(3));
-    world.publish(0, 12, numbered(2));
+    world.publish(0, 13, idempotent(3));
+    world.publish(0, 12, idempotent(2));
     world.run(Duration::from_millis(20));
     let gap = NotWritten::Number(NumberRefusal::Gap { expected: Sequence(2) });
     let answers = std::mem::take(&mut world.answers);
@@ -523,7 +523,7 @@ fn a_numbered_publish_sent_again_is_stored_once_also_after_a_kill() {
 
 /// Loading producers must skip the offset gap after the last record, or the core's turn would never end.
 #[test]
-fn a_numbered_publish_right_after_a_power_loss_is_decided() {
+fn an_idempotent_publish_right_after_a_power_loss_is_decided() {
     let mut world = World::new(Fsync::None);
     world.serve(0, LogSource::New);
     world.publish(0, 0, Some((ProducerId(7), Sequence(0))));
@@ -569,13 +569,13 @@ fn a_log_moves_to_another_core_with_all_it_holds() {
 fn answers_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardOutput> {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
-    let numbered = |sequence| Some((ProducerId(5), Sequence(sequence)));
-    world.publish(0, 0, numbered(0));
+    let idempotent = |sequence| Some((ProducerId(5), Sequence(sequence)));
+    world.publish(0, 0, idempotent(0));
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(0, Some(0))]);
     for token in [1, 2] {
         let records = Records::from_payloads([b"the same"]);
-        world.send(0, Job { token: JobToken(token), records, producer: numbered(1) });
+        world.send(0, Job { token: JobToken(token), records, producer: idempotent(1) });
     }
     world.turn();
     let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
@@ -758,7 +758,7 @@ fn a_damaged_batch_ends_reading_with_its_range_and_what_is_behind_is_served() {
 }
 
 #[test]
-fn a_numbered_publish_to_a_damaged_log_is_refused_only_where_its_batches_may_be_in_the_damage() {
+fn an_idempotent_publish_is_refused_only_if_its_batches_may_be_in_the_damage() {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
     let of = |producer, sequence| Some((ProducerId(producer), Sequence(sequence)));

@@ -36,7 +36,7 @@ fn at(mut ask: StreamRequest, offset: u64) -> StreamRequest {
     ask
 }
 
-fn numbered(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
+fn idempotent(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
     if let StreamRequest::Commit { number, .. } = &mut ask {
         *number = Some((ProducerId(9), Sequence(sequence)));
     }
@@ -207,15 +207,15 @@ fn the_next_offset_of_a_log_that_skips_is_the_one_behind() {
 }
 
 #[test]
-fn a_numbered_commit_is_made_once_however_often_it_comes_also_after_a_kill() {
+fn a_repeated_idempotent_commit_applies_once_even_after_a_kill() {
     let mut world = world(3);
-    let first = numbered(commit(3, &[put("k", "1")]), 0);
+    let first = idempotent(commit(3, &[put("k", "1")]), 0);
     send(&mut world, 1, first.clone());
     send(&mut world, 2, first.clone());
     world.run(MS * 60);
     // The log is read first, to load the producer's state.
     assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
-    let other = numbered(commit(3, &[put("k", "2")]), 0);
+    let other = idempotent(commit(3, &[put("k", "2")]), 0);
     let number = |why| refused(RequestRefused::NotWritten(NotWritten::Number(why)));
     assert_eq!(ask(&mut world, other), number(NumberRefusal::Reused));
     let mut world = world.restart(Fsync::OnCommit);
@@ -223,10 +223,10 @@ fn a_numbered_commit_is_made_once_however_often_it_comes_also_after_a_kill() {
     world.run(MS * 60);
     assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3)))]);
     let gap = NumberRefusal::Gap { expected: Sequence(1) };
-    assert_eq!(ask(&mut world, numbered(commit(5, &[]), 2)), number(gap));
+    assert_eq!(ask(&mut world, idempotent(commit(5, &[]), 2)), number(gap));
     // A retry of an applied publish gets the original reply, whatever the next offset is.
     assert_eq!(ask(&mut world, at(first, 3)), Reply::Placed(Offset(3)));
-    let second = numbered(commit(4, &[put("k", "2")]), 1);
+    let second = idempotent(commit(4, &[put("k", "2")]), 1);
     assert!(matches!(ask(&mut world, second), Reply::Placed(offset) if offset >= Offset(4)));
     assert_eq!(state(&mut world, "k").0.as_deref(), Some("2"));
 }
