@@ -111,7 +111,7 @@ impl Credential {
         let cached = read_text(self.sibling(audience.as_str())).ok();
         let token = cached.and_then(|text| Some(text.strip_prefix(&owner)?.to_owned()));
         let token = token.filter(|token| Some(token.as_str()) != spent);
-        Ok(Stored { left: token.as_deref().and_then(life_left).unwrap_or(0.0), secret, owner, token })
+        Ok(Stored { left: token.as_deref().and_then(lifetime_left).unwrap_or(0.0), secret, owner, token })
     }
 
     /// With `waits`, it gives a control plane time to start or to elect an active instance.
@@ -204,7 +204,7 @@ impl Credential {
 }
 
 /// The remaining fraction of a token's lifetime.
-fn life_left(token: &str) -> Option<f64> {
+fn lifetime_left(token: &str) -> Option<f64> {
     let claims: Claims =
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
     let left = claims.exp as f64 - UNIX_EPOCH.elapsed().ok()?.as_secs_f64();

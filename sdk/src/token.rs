@@ -201,11 +201,11 @@ enum Plan {
 struct Held {
     token: Arc<str>,
     /// `None`: kept until refused.
-    life: Option<Life>,
+    lifetime: Option<Lifetime>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Life {
+struct Lifetime {
     refresh_at_ms: u64,
     expires_at_ms: u64,
 }
@@ -225,25 +225,25 @@ impl TokenCell {
 
     fn plan(&self, now_ms: u64) -> Plan {
         let Some(held) = &self.held else { return Plan::Ask { fallback: None } };
-        let Some(life) = held.life else { return Plan::Use(held.token.clone()) };
-        if now_ms >= life.expires_at_ms {
+        let Some(lifetime) = held.lifetime else { return Plan::Use(held.token.clone()) };
+        if now_ms >= lifetime.expires_at_ms {
             return Plan::Ask { fallback: None };
         }
-        if now_ms < life.refresh_at_ms.max(self.ask_not_before_ms) {
+        if now_ms < lifetime.refresh_at_ms.max(self.ask_not_before_ms) {
             return Plan::Use(held.token.clone());
         }
         Plan::Ask { fallback: Some(held.token.clone()) }
     }
 
     fn obtained(&mut self, token: Arc<str>, now_ms: u64) {
-        let life = expiry_ms(&token).map(|expires_at_ms| {
+        let lifetime = expiry_ms(&token).map(|expires_at_ms| {
             let left = expires_at_ms.saturating_sub(now_ms);
-            Life { refresh_at_ms: now_ms + left / 3 * 2, expires_at_ms }
+            Lifetime { refresh_at_ms: now_ms + left / 3 * 2, expires_at_ms }
         });
         // Pause if the source returned the same token (a file not yet rewritten), to avoid a busy loop.
         let unchanged = self.held.as_ref().is_some_and(|held| held.token == token);
         self.ask_not_before_ms = if unchanged { now_ms + pause_ms() } else { 0 };
-        self.held = Some(Held { token, life });
+        self.held = Some(Held { token, lifetime });
     }
 
     fn failed(&mut self, now_ms: u64) {
@@ -251,8 +251,8 @@ impl TokenCell {
     }
 
     fn renewal_in(&self, now_ms: u64) -> Option<Duration> {
-        let life = self.held.as_ref()?.life?;
-        let due = life.refresh_at_ms.max(self.ask_not_before_ms);
+        let lifetime = self.held.as_ref()?.lifetime?;
+        let due = lifetime.refresh_at_ms.max(self.ask_not_before_ms);
         Some(Duration::from_millis(due.saturating_sub(now_ms)))
     }
 }

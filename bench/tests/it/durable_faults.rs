@@ -287,17 +287,17 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
 }
 
 #[tokio::test]
-async fn a_stream_made_a_hundred_times_under_load_never_shows_an_earlier_life() {
-    const LIVES: u32 = 100;
+async fn a_stream_recreated_100_times_under_load_never_shows_an_earlier_incarnation() {
+    const INCARNATIONS: u32 = 100;
     let mut stage = Stage::set(&[&SMALL_FILES[..], &["--controlplane-sync-interval-ms=50"]].concat());
     let mut broker = stage.start_well();
     let client = stage.client().await;
     stage.stream("steady", 2);
     let steady = tokio::spawn(load(client.clone(), "steady"));
     let mut folders_before = Vec::new();
-    for life in 0..LIVES {
+    for incarnation in 0..INCARNATIONS {
         stage.stream("again", 2);
-        let mark = format!("life-{life}");
+        let mark = format!("life-{incarnation}");
         // A client that knows nothing of earlier incarnations.
         let fresh = stage.client().await;
         let publisher = fresh.publisher("again").open().await.unwrap();
@@ -312,18 +312,18 @@ async fn a_stream_made_a_hundred_times_under_load_never_shows_an_earlier_life() 
             let end = ends.entry(published.shard).or_default();
             *end = (*end).max(published.offset.unwrap().get() + 1);
         }
-        assert_eq!(ends.values().sum::<u64>(), 60, "life {life} begins at offset 0: {ends:?}");
-        read_life(&fresh, &mark, &ends).await;
+        assert_eq!(ends.values().sum::<u64>(), 60, "life {incarnation} begins at offset 0: {ends:?}");
+        read_incarnation(&fresh, &mark, &ends).await;
         let mut folders = stage.log_folders();
-        assert_eq!(folders.len(), 4, "life {life}: {folders:?}");
+        assert_eq!(folders.len(), 4, "life {incarnation}: {folders:?}");
         folders.retain(|folder| !folders_before.contains(folder));
         folders_before = stage.log_folders();
-        assert!(life == 0 || folders.len() == 2, "life {life} has folders of its own: {folders:?}");
+        assert!(incarnation == 0 || folders.len() == 2, "life {incarnation} has folders of its own: {folders:?}");
         let loading = tokio::spawn(load(fresh.clone(), "again"));
         stage.delete("again");
         let end = Instant::now() + DEADLINE;
         while stage.log_folders().len() > 2 {
-            assert!(Instant::now() < end, "life {life}: {:?} are left", stage.log_folders());
+            assert!(Instant::now() < end, "life {incarnation}: {:?} are left", stage.log_folders());
             tokio::time::sleep(LOOK).await;
         }
         loading.abort();
@@ -349,7 +349,7 @@ async fn load(client: Client, stream: &'static str) {
 }
 
 /// Asserts that every record up to `ends` belongs to this incarnation.
-async fn read_life(client: &Client, mark: &str, ends: &BTreeMap<u32, u64>) {
+async fn read_incarnation(client: &Client, mark: &str, ends: &BTreeMap<u32, u64>) {
     let mut events = client.subscribe("again").from(Start::Earliest).open().await.unwrap();
     let mut next: BTreeMap<u32, u64> = BTreeMap::new();
     while next != *ends {

@@ -53,7 +53,7 @@ struct Run {
 }
 
 /// One incarnation of the stream, and its clients.
-struct Life {
+struct Incarnation {
     name: String,
     client: Client,
     writer: Writer,
@@ -81,11 +81,11 @@ async fn what_was_acknowledged_survives_every_kill_and_nothing_else_appears() {
         verbose: number("FELIX_KILLS_VERBOSE").is_some(),
     };
     run.start(None);
-    let mut life = 0;
+    let mut incarnation = 0;
     while run.tally.kills < kills_wanted {
-        life += 1;
-        if let Err(why) = run.live(life).await {
-            panic!("SEED={seed}, stream {life}, after {} kills: {why}", run.tally.kills);
+        incarnation += 1;
+        if let Err(why) = run.live(incarnation).await {
+            panic!("SEED={seed}, stream {incarnation}, after {} kills: {why}", run.tally.kills);
         }
     }
     run.broker.take().unwrap().stop();
@@ -114,22 +114,22 @@ impl Run {
         // The first record is published once the stream is served, so the reader sees all records.
         let live = Live::open(&client, &name, writer.ledger.clone()).await;
         let ends = writer.append_to_each().await?;
-        self.only_this_life()?;
-        let mut life = Life { name, client, writer, live, idempotent, trimmed };
-        life.verify(&ends).await?;
+        self.only_this_incarnation()?;
+        let mut incarnation = Incarnation { name, client, writer, live, idempotent, trimmed };
+        incarnation.verify(&ends).await?;
         for _ in 0..DEATHS_OF_A_STREAM {
             if self.tally.kills >= self.kills_wanted {
                 break;
             }
-            self.die_and_return(&mut life).await?;
+            self.die_and_return(&mut incarnation).await?;
         }
-        self.tally.acked += life.writer.ledger.lock().unwrap().acked();
-        self.tally.unknown += life.writer.ledger.lock().unwrap().unknown();
-        self.delete(&life)
+        self.tally.acked += incarnation.writer.ledger.lock().unwrap().acked();
+        self.tally.unknown += incarnation.writer.ledger.lock().unwrap().unknown();
+        self.delete(&incarnation)
     }
 
     /// Checks that the disk holds only the logs of the current incarnation.
-    fn only_this_life(&self) -> Result<(), String> {
+    fn only_this_incarnation(&self) -> Result<(), String> {
         let end = Instant::now() + DEADLINE;
         while self.stage.log_folders().len() != SHARDS as usize {
             if Instant::now() > end {
@@ -141,12 +141,12 @@ impl Run {
     }
 
     /// Deletes the stream, kills the broker during the deletion, and checks that it restarts without the stream.
-    fn delete(&mut self, life: &Life) -> Result<(), String> {
+    fn delete(&mut self, incarnation: &Incarnation) -> Result<(), String> {
         let place = &DELETING[self.deletions % DELETING.len()];
         self.deletions += 1;
         self.kill_now();
         self.start(Some(place));
-        self.stage.delete(&life.name);
+        self.stage.delete(&incarnation.name);
         if let Some(mut broker) = self.broker.take() {
             let status = broker.wait_for(PATIENCE);
             broker.kill();
@@ -167,28 +167,28 @@ impl Run {
     }
 
     /// Writes, kills the broker and restarts it. A third of the time it is killed and restarted again before any write.
-    async fn die_and_return(&mut self, life: &mut Life) -> Result<(), String> {
+    async fn die_and_return(&mut self, incarnation: &mut Incarnation) -> Result<(), String> {
         let place = self.rng.random_bool(0.6).then(|| self.next_place());
         match place {
             Some(place) if place.name.starts_with("recovery.") => {
-                self.write_and_kill(life, None).await?;
+                self.write_and_kill(incarnation, None).await?;
                 self.start(Some(place));
             }
-            Some(place) if place.name.starts_with("stop.") => self.write_and_stop(life, place).await?,
-            _ => self.write_and_kill(life, place).await?,
+            Some(place) if place.name.starts_with("stop.") => self.write_and_stop(incarnation, place).await?,
+            _ => self.write_and_kill(incarnation, place).await?,
         }
         if self.broker.is_none() {
             self.start(None);
         }
-        life.writer.settle().await?;
-        let ends = life.writer.append_to_each().await?;
-        let content = life.verify(&ends).await?;
+        incarnation.writer.settle().await?;
+        let ends = incarnation.writer.append_to_each().await?;
+        let content = incarnation.verify(&ends).await?;
         if self.rng.random_bool(0.3) {
             // Nothing has changed since: the second start finds what the first found.
             self.kill_now();
             self.start(None);
-            let again = life.verify(&ends).await?;
-            same(&again, &content, life.trimmed).map_err(|why| format!("a second start: {why}"))?;
+            let again = incarnation.verify(&ends).await?;
+            same(&again, &content, incarnation.trimmed).map_err(|why| format!("a second start: {why}"))?;
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl Run {
     }
 
     /// Writes until the broker is dead: at `place` if it is reached, otherwise at a random time.
-    async fn write_and_kill(&mut self, life: &mut Life, place: Option<&'static Place>) -> Result<(), String> {
+    async fn write_and_kill(&mut self, incarnation: &mut Incarnation, place: Option<&'static Place>) -> Result<(), String> {
         if let Some(place) = place {
             // The failpoint can only be set at startup.
             self.kill_now();
@@ -221,22 +221,22 @@ impl Run {
         });
         let mut ended = None;
         let over = async { ended = Some(killing.await) };
-        life.writer.write_until(&mut self.rng, over).await?;
+        incarnation.writer.write_until(&mut self.rng, over).await?;
         let by_itself = ended.and_then(Result::ok).flatten();
         self.count(place, by_itself)
     }
 
     /// Writes for a while, then starts a graceful shutdown during which `place` kills the broker.
-    async fn write_and_stop(&mut self, life: &mut Life, place: &'static Place) -> Result<(), String> {
+    async fn write_and_stop(&mut self, incarnation: &mut Incarnation, place: &'static Place) -> Result<(), String> {
         self.kill_now();
         self.start(Some(place));
         let Some(mut broker) = self.broker.take() else { return Ok(()) };
         let wait = tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..200)));
-        life.writer.write_until(&mut self.rng, wait).await?;
+        incarnation.writer.write_until(&mut self.rng, wait).await?;
         broker.terminate();
         let waiting = tokio::task::spawn_blocking(move || broker.wait());
         let mut ended = None;
-        life.writer.write_until(&mut self.rng, async { ended = Some(waiting.await) }).await?;
+        incarnation.writer.write_until(&mut self.rng, async { ended = Some(waiting.await) }).await?;
         let status = ended.and_then(Result::ok).ok_or("the broker was not waited for")?;
         if was_killed(status) {
             return self.count(Some(place), Some(status));
@@ -299,7 +299,7 @@ impl Run {
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Reads everything there is, compares it with what was published and with what the live reader saw.
     async fn verify(&mut self, ends: &BTreeMap<u32, u64>) -> Result<Content, String> {
         let end = Instant::now() + DEADLINE;

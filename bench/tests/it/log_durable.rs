@@ -52,9 +52,9 @@ async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
         // Records have whole milliseconds.
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
-    for life in ["before", "after"] {
+    for phase in ["before", "after"] {
         let whole = pages(&client, 0, PageLimits::default()).await;
-        assert_eq!(whole.len(), 3_000, "{life} the kill");
+        assert_eq!(whole.len(), 3_000, "{phase} the kill");
         for (number, found) in whole.iter().enumerate() {
             assert_eq!(found.offset, Offset(number as u64));
             assert!(found.payload.starts_with(&record(number as u64)), "{found:?}");
@@ -68,7 +68,7 @@ async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
             let floor = time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
             let due = whole.iter().find(|found| found.appended_at.unwrap() >= *time).unwrap();
             let got = log.offset_for_time(0, *time).await.unwrap();
-            assert_eq!(got, Some(due.offset), "{life} the kill, round {round}, {floor}");
+            assert_eq!(got, Some(due.offset), "{phase} the kill, round {round}, {floor}");
         }
         let later = SystemTime::now() + Duration::from_secs(60);
         assert_eq!(log.offset_for_time(0, later).await, Ok(None));
@@ -80,7 +80,7 @@ async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
             ),
             "{beyond:?}"
         );
-        if life == "before" {
+        if phase == "before" {
             broker.kill();
             broker = stage.start_well();
         }

@@ -134,7 +134,7 @@ async fn a_plan_of_an_earlier_placer_is_refused() {
 }
 
 #[tokio::test]
-async fn a_seat_for_an_earlier_life_of_the_name_is_not_written() {
+async fn a_placement_for_an_earlier_incarnation_is_not_written() {
     let ledger = world().await;
     let token = ledger.write(take_over).await.unwrap();
     let first = create(&ledger).await;

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 const WRITERS: u32 = 4;
 const NAMES: u32 = 5;
-const LIFE_MS: std::ops::RangeInclusive<u64> = 1..=160;
+const UPTIME_MS: std::ops::RangeInclusive<u64> = 1..=160;
 
 /// A stream's state as its writer knows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -183,7 +183,7 @@ fn kills_during_writes_lose_nothing_acknowledged() {
             })
             .collect();
         // The time of the kill is the random input.
-        thread::sleep(Duration::from_millis(rng.random_range(LIFE_MS)));
+        thread::sleep(Duration::from_millis(rng.random_range(UPTIME_MS)));
         running.signal("KILL");
         stop.store(true, Ordering::Relaxed);
         models = writers.into_iter().map(|writer| writer.join().unwrap()).collect();

@@ -11,7 +11,7 @@ use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
 use felix_wire::id::{Generation, Offset};
 
-const LIVES: u64 = 100;
+const INCARNATIONS: u64 = 100;
 /// One in this many incarnations ends with a power loss.
 const CRASH_EVERY: u64 = 7;
 
@@ -83,27 +83,27 @@ fn try_publish(world: &mut World, log: LogId, payloads: &[Vec<u8>]) -> bool {
 }
 
 /// A record that starts with its incarnation and its number.
-fn of_life(life: u64, number: u64, len: usize) -> Vec<u8> {
-    let mut bytes = vec![life as u8; len.max(16)];
-    bytes[..8].copy_from_slice(&life.to_le_bytes());
+fn record_of(incarnation: u64, number: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![incarnation as u8; len.max(16)];
+    bytes[..8].copy_from_slice(&incarnation.to_le_bytes());
     bytes[8..16].copy_from_slice(&number.to_le_bytes());
     bytes
 }
 
-/// Asserts that every readable record belongs to incarnation `life` and is at its own offset.
-fn only_this_life(world: &mut World, log: LogId, life: u64) -> u64 {
+/// Asserts that every readable record belongs to incarnation `incarnation` and is at its own offset.
+fn assert_only_incarnation(world: &mut World, log: LogId, incarnation: u64) -> u64 {
     let records = world.read_log(log).expect("readable");
     for (offset, record) in &records {
         // Offsets that were skipped after a power loss have no record.
         let Some(record) = record else { continue };
-        assert_eq!(record[..8], life.to_le_bytes(), "a record of another life at {offset} of life {life}");
-        assert_eq!(record[8..16], offset.to_le_bytes(), "life {life}");
+        assert_eq!(record[..8], incarnation.to_le_bytes(), "a record of another life at {offset} of life {incarnation}");
+        assert_eq!(record[8..16], offset.to_le_bytes(), "life {incarnation}");
     }
     records.len() as u64
 }
 
-fn policy_of(life: u64) -> Fsync {
-    [Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic][(life % 3) as usize]
+fn policy_of(incarnation: u64) -> Fsync {
+    [Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic][(incarnation % 3) as usize]
 }
 
 fn is_deleted(world: &World, log: LogId) -> bool {
@@ -111,13 +111,13 @@ fn is_deleted(world: &World, log: LogId) -> bool {
 }
 
 /// Creates and writes one incarnation, reading in between. Returns the log and its settled end.
-fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, life: u64) -> (LogId, u64) {
-    let log = world.create(key(1, life), policy_of(life));
-    assert_eq!(world.engine.log(log).expect("there").claimed_end(), Offset(0), "life {life} begins anew");
+fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, incarnation: u64) -> (LogId, u64) {
+    let log = world.create(key(1, incarnation), policy_of(incarnation));
+    assert_eq!(world.engine.log(log).expect("there").claimed_end(), Offset(0), "life {incarnation} begins anew");
     let mut number = 0;
     for _ in 0..5 + rng.below(20) {
         let len = [20, 2_000, 70_000][rng.below(3) as usize];
-        if try_publish(world, log, &[of_life(life, number, len)]) {
+        if try_publish(world, log, &[record_of(incarnation, number, len)]) {
             number += 1;
         }
         others.write(world, rng);
@@ -125,20 +125,20 @@ fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, life: u64) -> 
             world.step();
         }
         if rng.below(10) == 0 {
-            only_this_life(world, log, life);
+            assert_only_incarnation(world, log, incarnation);
         }
     }
-    if life.is_multiple_of(2) {
+    if incarnation.is_multiple_of(2) {
         world.settle(log);
-        assert_eq!(only_this_life(world, log, life), number);
+        assert_eq!(assert_only_incarnation(world, log, incarnation), number);
     }
     let settled = world.engine.log(log).expect("there").settled_end().0;
     (log, settled)
 }
 
 /// Cuts the power somewhere between the last write and the end of the deletion.
-fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, life: u64, settled: u64) -> World {
-    let log = world.engine.find(key(1, life));
+fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, incarnation: u64, settled: u64) -> World {
+    let log = world.engine.find(key(1, incarnation));
     let asked = rng.below(3) > 0;
     if let (true, Some(log)) = (asked, log) {
         world.engine.delete(log);
@@ -149,60 +149,60 @@ fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, life: u64, set
     let deleted = log.is_some_and(|log| is_deleted(&world, log));
     others.note(&world);
     world.disk.sim().crash(rng);
-    let mut world = World::start(world.disk, life as u8 + 1);
-    assert!(world.recovered.refused.is_empty(), "life {life}: {:?}", world.recovered.refused);
-    for gone in 1..life {
-        assert!(world.engine.find(key(1, gone)).is_none(), "life {gone} is back in life {life}");
+    let mut world = World::start(world.disk, incarnation as u8 + 1);
+    assert!(world.recovered.refused.is_empty(), "life {incarnation}: {:?}", world.recovered.refused);
+    for gone in 1..incarnation {
+        assert!(world.engine.find(key(1, gone)).is_none(), "life {gone} is back in life {incarnation}");
     }
     others.check(&mut world);
-    match world.engine.find(key(1, life)) {
+    match world.engine.find(key(1, incarnation)) {
         Some(log) => {
-            assert!(!deleted, "life {life} was deleted and is back");
-            let records = only_this_life(&mut world, log, life);
-            let kept = records >= settled || policy_of(life) != Fsync::OnCommit;
-            assert!(kept, "life {life}: {records} of {settled} settled");
+            assert!(!deleted, "life {incarnation} was deleted and is back");
+            let records = assert_only_incarnation(&mut world, log, incarnation);
+            let kept = records >= settled || policy_of(incarnation) != Fsync::OnCommit;
+            assert!(kept, "life {incarnation}: {records} of {settled} settled");
             world.engine.delete(log);
             world.run_until(|world| is_deleted(world, log));
         }
-        None => assert!(asked, "life {life} is gone and nobody asked for that"),
+        None => assert!(asked, "life {incarnation} is gone and nobody asked for that"),
     }
     world
 }
 
 #[test]
-fn a_hundred_lives_of_a_stream_under_load_never_show_a_record_of_another() {
+fn a_recreated_stream_never_shows_records_of_another_incarnation() {
     for seed in 0..3 {
         let mut world = World::empty(seed);
         let mut rng = SimRng::new(seed ^ 0x11fe);
         let mut others = Others::new(&mut world);
         let (mut crashes, mut recycled) = (0, 0);
         let mut leaving = None;
-        for life in 1..=LIVES {
-            let (log, settled) = live(&mut world, &mut others, &mut rng, life);
+        for incarnation in 1..=INCARNATIONS {
+            let (log, settled) = live(&mut world, &mut others, &mut rng, incarnation);
             if let Some(before) = leaving.take() {
                 world.run_until(|world| is_deleted(world, before));
             }
             recycled += world.engine.gauges().pooled;
-            if life % 4 == 0 {
+            if incarnation % 4 == 0 {
                 others.retire(&mut world);
             }
-            if life % CRASH_EVERY == 0 {
-                world = crash(world, &mut others, &mut rng, life, settled);
+            if incarnation % CRASH_EVERY == 0 {
+                world = crash(world, &mut others, &mut rng, incarnation, settled);
                 crashes += 1;
                 continue;
             }
             world.events.clear();
             world.engine.delete(log);
-            if life % 5 == 0 {
+            if incarnation % 5 == 0 {
                 // The next incarnation starts while this one is still being deleted.
                 leaving = Some(log);
                 continue;
             }
             world.run_until(|world| is_deleted(world, log));
-            assert!(world.engine.find(key(1, life)).is_none());
+            assert!(world.engine.find(key(1, incarnation)).is_none());
         }
-        assert_eq!(crashes, LIVES / CRASH_EVERY);
+        assert_eq!(crashes, INCARNATIONS / CRASH_EVERY);
         assert!(recycled > 0, "segments were used again");
-        println!("seed {seed}: {LIVES} lives, {crashes} crashes");
+        println!("seed {seed}: {INCARNATIONS} lives, {crashes} crashes");
     }
 }

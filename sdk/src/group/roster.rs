@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_extended_at_half_of_its_life_and_once_at_a_time() {
+    fn a_claim_is_extended_at_half_its_timeout_and_once_at_a_time() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut roster = Roster::new(VISIBILITY, false);

@@ -87,9 +87,9 @@ impl Cursor {
         let continued = self.resumed;
         self.resumed = true;
         self.fresh = true;
-        let other_life = self.next.is_some() && answer.boot != self.boot;
+        let other_incarnation = self.next.is_some() && answer.boot != self.boot;
         self.boot = answer.boot;
-        if other_life {
+        if other_incarnation {
             // The requested offset belongs to an earlier incarnation. Only the new one's records remain.
             self.next = None;
             self.start = StartPosition::Earliest;

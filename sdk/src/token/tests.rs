@@ -29,7 +29,7 @@ fn a_text_is_a_token_or_says_why_not() {
 }
 
 #[test]
-fn a_token_is_kept_until_two_thirds_of_its_life() {
+fn a_token_is_kept_for_two_thirds_of_its_lifetime() {
     let mut cell = TokenCell::default();
     assert_eq!(cell.plan(0), Plan::Ask { fallback: None });
     let token = jwt(90, "a");
@@ -75,12 +75,12 @@ async fn a_refused_token_is_replaced_once_and_a_fixed_one_never() {
 }
 
 #[tokio::test]
-async fn a_failed_refresh_uses_the_old_token_while_it_lives() {
+async fn a_failed_refresh_uses_the_old_token_until_it_expires() {
     let now_s = unix_millis() / 1_000;
     // Already past two thirds when obtained, so the next use fetches again.
     let (tokens, calls) = provider(vec![Ok(jwt(now_s + 1_000, "a")), Err("down")]);
     let token = tokens.current().await.unwrap();
-    tokens.cell().held.as_mut().unwrap().life.as_mut().unwrap().refresh_at_ms = 0;
+    tokens.cell().held.as_mut().unwrap().lifetime.as_mut().unwrap().refresh_at_ms = 0;
     assert_eq!(tokens.current().await.unwrap(), token);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
     // No fetch happens during the pause after the failure.
@@ -89,7 +89,7 @@ async fn a_failed_refresh_uses_the_old_token_while_it_lives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_renewal_holds_up_nobody_while_the_token_lives() {
+async fn a_hanging_renewal_blocks_no_caller_while_the_token_is_valid() {
     let tokens = Tokens::new(TokenSource::Provider(Arc::new(|| Box::pin(std::future::pending()))));
     let token = jwt(unix_millis() / 1_000 + 1_000, "a");
     tokens.cell().obtained(token.clone(), 0);

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use crate::cli::{Done, Ended, Place, lives, wait_for};
+use crate::cli::{Done, Ended, Place, is_running, wait_for};
 
 /// Lines whose first column is one of 101 keys.
 fn keyed(numbers: std::ops::Range<u32>) -> Vec<String> {
@@ -53,7 +53,7 @@ fn the_ready_file_says_everything_is_private_and_is_gone_after_an_ordered_end() 
     let mode = std::fs::metadata(place.ready_file()).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
     let (ctrl, broker) = (dev.pid("ctrl"), dev.pid("broker"));
-    assert!(lives(ctrl) && lives(broker));
+    assert!(is_running(ctrl) && is_running(broker));
     let context = place.contexts().join("dev.json");
     let saved = std::fs::read(&context).unwrap();
     // README.md names this file, so it is written whatever other ready file was requested.
@@ -66,7 +66,7 @@ fn the_ready_file_says_everything_is_private_and_is_gone_after_an_ordered_end() 
     assert_eq!(std::fs::read(&context).unwrap(), saved);
     dev.stop();
     assert!(!place.ready_file().exists() && !context.exists() && !in_folder.exists());
-    assert!(!lives(ctrl) && !lives(broker));
+    assert!(!is_running(ctrl) && !is_running(broker));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn no_server_outlives_a_felix_dev_that_is_killed() {
     let (ctrl, broker) = (dev.pid("ctrl"), dev.pid("broker"));
     dev.process.0.kill().unwrap();
     dev.process.0.wait().unwrap();
-    wait_for("the end of both servers", || (!lives(ctrl) && !lives(broker)).then_some(()));
+    wait_for("the end of both servers", || (!is_running(ctrl) && !is_running(broker)).then_some(()));
     // And the directory is no longer locked.
     place.start(&[]).stop();
 }
@@ -264,7 +264,7 @@ fn a_second_signal_ends_at_once_what_does_not_drain() {
     wait_for("the beginning of the end", || (!place.ready_file().exists()).then_some(()));
     dev.process.signal("INT");
     assert_eq!(dev.process.status(), 1);
-    wait_for("the end of the broker", || (!lives(broker)).then_some(()));
+    wait_for("the end of the broker", || (!is_running(broker)).then_some(()));
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn described(place: &Place, group: &str, member: &str) -> u64 {
 }
 
 #[test]
-fn values_have_lives_and_conditions_and_outlive_a_killed_broker() {
+fn values_have_ttls_and_conditions_and_survive_a_killed_broker() {
     let place = Place::new();
     let dev = place.start(&[]);
     let made = place.run(&["cache", "create", "sessions", "--shards", "3"]);

@@ -335,13 +335,13 @@ impl Client {
     /// The token to use now. If the client renews tokens, it does so after two thirds of their lifetime.
     fn token(&mut self, now: Tick) -> Arc<str> {
         let now_s = UNIX_S + now.as_micros() / 1_000_000;
-        let life = self.plan.token_life_s;
-        let fresh = self.token.0 > now_s + life / 3;
+        let lifetime_s = self.plan.token_life_s;
+        let fresh = self.token.0 > now_s + lifetime_s / 3;
         if self.token.0 == 0 || (self.plan.renews && !fresh) {
-            let expires = now_s + life;
+            let expires = now_s + lifetime_s;
             let subject = format!("client-{}", self.index);
             self.token = (expires, self.rights(&subject, expires).into());
-            self.renew_at = self.plan.renews.then(|| now + Duration::from_millis(life * 600));
+            self.renew_at = self.plan.renews.then(|| now + Duration::from_millis(lifetime_s * 600));
         }
         Arc::clone(&self.token.1)
     }

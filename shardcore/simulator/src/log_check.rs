@@ -13,7 +13,7 @@ use crate::check::{Fate, Kept, Model, RecordId, Seen, ShardKey};
 
 /// One incarnation of a stream.
 #[derive(Clone, Copy, Debug)]
-pub struct Life {
+pub struct StreamIncarnation {
     pub number: u64,
     pub created: Tick,
     /// When every core had learned of it.
@@ -30,7 +30,7 @@ pub struct Facts<'a> {
     /// When power was lost, or a new leader took over under `leader` consistency.
     pub losses: &'a [Tick],
     /// By stream, oldest first.
-    pub lives: &'a [Vec<Life>],
+    pub lives: &'a [Vec<StreamIncarnation>],
 }
 
 /// A record whose offset was reported to a client.
@@ -63,11 +63,11 @@ pub fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
     let mut looked = 0;
     for (_, reader) in model.readers() {
         let Some(kept) = &reader.kept else { continue };
-        let life = facts.lives[reader.shard.0].last().ok_or("a stream without a life")?;
-        let Some(agreed) = life.agreed else { return Err("a stream that no core knows".to_owned()) };
-        check_held(model, reader.shard, kept, (life, agreed))?;
+        let incarnation = facts.lives[reader.shard.0].last().ok_or("a stream without a life")?;
+        let Some(agreed) = incarnation.agreed else { return Err("a stream that no core knows".to_owned()) };
+        check_held(model, reader.shard, kept, (incarnation, agreed))?;
         check_start(model, reader.shard, kept, (agreed, facts))?;
-        check_promised(promises(model, reader.shard, (life, agreed)), reader.shard, kept, facts)?;
+        check_promised(promises(model, reader.shard, (incarnation, agreed)), reader.shard, kept, facts)?;
         check_given(model, reader.shard, kept, (agreed, facts))?;
         looked += 1;
     }
@@ -79,7 +79,7 @@ fn check_held(
     model: &Model,
     shard: ShardKey,
     kept: &Kept,
-    (life, agreed): (&Life, Tick),
+    (incarnation, agreed): (&StreamIncarnation, Tick),
 ) -> Result<(), String> {
     for (offset, record) in &kept.records {
         let sent = model.sent_one(shard, *record).ok_or_else(|| format!("{record:?} was never sent"))?;
@@ -87,8 +87,8 @@ fn check_held(
         if sent.fate == Fate::Refused {
             return Err(format!("{told}: it was refused as not written"));
         }
-        if sent.fate == Fate::Acked && sent.answered.is_some_and(|at| at < life.created) {
-            return Err(format!("{told}: that was in an earlier life, which ended before {}", life.created));
+        if sent.fate == Fate::Acked && sent.answered.is_some_and(|at| at < incarnation.created) {
+            return Err(format!("{told}: that was in an earlier life, which ended before {}", incarnation.created));
         }
         if sent.fate == Fate::Acked && sent.at > agreed && sent.offset != Some(*offset) {
             return Err(format!("{told}: it was told to lie elsewhere"));
@@ -122,13 +122,13 @@ fn check_start(
 }
 
 /// Every record that was reported at an offset of this incarnation, sorted by offset.
-fn promises(model: &Model, shard: ShardKey, (life, agreed): (&Life, Tick)) -> Vec<Promise> {
+fn promises(model: &Model, shard: ShardKey, (incarnation, agreed): (&StreamIncarnation, Tick)) -> Vec<Promise> {
     let acked = model.sent().filter_map(|(of, record, sent)| {
         let counts = of == shard && sent.fate == Fate::Acked && sent.at > agreed;
         let (offset, at) = sent.offset.zip(sent.answered).filter(|_| counts)?;
         Some(Promise { record, offset, sent: sent.at, at })
     });
-    let seen = model.seen(shard, life.number);
+    let seen = model.seen(shard, incarnation.number);
     let seen = seen.filter_map(|(offset, Seen { record, at })| {
         Some(Promise { record, offset, sent: model.sent_one(shard, record)?.at, at })
     });

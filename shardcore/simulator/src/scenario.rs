@@ -244,7 +244,7 @@ impl Scenario {
         } else {
             self.shared.model.agreed(self.now);
             self.shared.histories.agreed(self.now);
-            self.lives_agreed();
+            self.incarnations_agreed();
         }
         for client in
             self.clients.iter_mut().filter(|client| step_all || client.wake.is_some_and(|at| at <= self.now))
@@ -336,8 +336,8 @@ impl Scenario {
 
     /// Whether unacked publishes must arrive too.
     fn unacked_count(&self) -> bool {
-        let lives = !self.shared.excuses.durable;
-        lives && self.plan.clients.iter().all(|c| c.renews || c.token_life_s >= 1_000)
+        let in_memory = !self.shared.excuses.durable;
+        in_memory && self.plan.clients.iter().all(|c| c.renews || c.token_life_s >= 1_000)
     }
 
     /// Describes the work that is still outstanding, if any.

@@ -30,13 +30,13 @@ pub struct Watcher {
     from: Option<u64>,
     run: Option<usize>,
     /// The cache's incarnation, if known.
-    life: Option<u64>,
+    cache_incarnation: Option<u64>,
 }
 
 impl Watcher {
     /// A watch that has not been requested yet.
     pub fn new(plan: WatchPlan) -> Watcher {
-        Watcher { state: State::Idle { until: plan.begins }, plan, from: None, run: None, life: None }
+        Watcher { state: State::Idle { until: plan.begins }, plan, from: None, run: None, cache_incarnation: None }
     }
 
     /// Whether it reads its events.
@@ -46,7 +46,7 @@ impl Watcher {
     }
 
     /// The incarnation of its cache, if every core knows it.
-    fn life(&self, around: &Surroundings<'_>) -> Option<u64> {
+    fn cache_incarnation(&self, around: &Surroundings<'_>) -> Option<u64> {
         (!around.moving && !around.catalog.caches[self.plan.cache].gone)
             .then(|| around.catalog.caches[self.plan.cache].incarnation)
     }
@@ -54,7 +54,7 @@ impl Watcher {
     /// Writes the watch request, once the stream has authenticated.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         if let State::Asking { on, .. } = self.state {
-            self.state = State::Asking { on, epoch: self.life(around) };
+            self.state = State::Asking { on, epoch: self.cache_incarnation(around) };
         }
         let WatchPlan { cache, shard, key, retained, history, .. } = self.plan;
         let from = self.from.or((history && !retained).then_some(0));
@@ -77,13 +77,13 @@ impl Watcher {
     /// # Errors
     /// It is not a valid response to this request.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let State::Asking { on, epoch: life } = self.state else {
+        let State::Asking { on, epoch: cache_incarnation } = self.state else {
             return Err("a second answer to a watch".to_owned());
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
         match message {
             Message::CacheWatchStarted(started) => {
-                let known = self.life(around).filter(|now| Some(*now) == life);
+                let known = self.cache_incarnation(around).filter(|now| Some(*now) == cache_incarnation);
                 self.begin(&started, known, around)?;
                 self.state = State::Live { id: started.subscription_id.0, conn: on.0 };
             }
@@ -135,15 +135,15 @@ impl Watcher {
             return Err(format!("{started:?} to one that begins at {asked:?}"));
         }
         watches.lagged += u64::from(values == Values::Instead);
-        let same = known.is_some() && known == self.life;
+        let same = known.is_some() && known == self.cache_incarnation;
         match self.run.filter(|_| same && self.from.is_some() && values == Values::None) {
             Some(run) => watches.goes_on(run),
             None => {
-                let of = known.map(|life| (self.plan.cache, life, self.plan.shard));
+                let of = known.map(|cache_incarnation| (self.plan.cache, cache_incarnation, self.plan.shard));
                 self.run = Some(watches.begin(of, self.plan.key, resume, values));
             }
         }
-        (self.life, self.from) = (known, None);
+        (self.cache_incarnation, self.from) = (known, None);
         Ok(())
     }
 
@@ -232,7 +232,7 @@ impl Watcher {
 
     /// Starts over as if it had received nothing.
     fn begin_anew(&mut self, at: Tick) {
-        (self.run, self.from, self.life) = (None, None, None);
+        (self.run, self.from, self.cache_incarnation) = (None, None, None);
         self.state = State::Idle { until: at };
     }
 }

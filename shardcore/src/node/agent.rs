@@ -606,13 +606,13 @@ impl Agent {
             self.routes.moves.follow(&routes, self.process.cores, links);
             for stream in self.catalog.take_ended_streams() {
                 let name = [&*stream.tenant_id, &*stream.namespace, &*stream.stream];
-                let life = (Incarnation(stream.incarnation), stream.shards);
-                logs.ended(Resource::Stream, &stream_name(name), life, links);
+                let deleted_incarnation = (Incarnation(stream.incarnation), stream.shards);
+                logs.ended(Resource::Stream, &stream_name(name), deleted_incarnation, links);
             }
             for cache in self.catalog.take_ended_caches() {
                 let name = [&*cache.tenant_id, &*cache.namespace, &*cache.cache];
-                let life = (Incarnation(cache.incarnation), cache.shards);
-                logs.ended(Resource::Cache, &stream_name(name), life, links);
+                let deleted_incarnation = (Incarnation(cache.incarnation), cache.shards);
+                logs.ended(Resource::Cache, &stream_name(name), deleted_incarnation, links);
             }
             self.status.routes_version.store(routes.version, Relaxed);
             links.routes(&routes);

@@ -20,7 +20,7 @@ const KEYS: usize = 32;
 const PACE: Duration = Duration::from_millis(5);
 const VALUE_BYTES: usize = 256;
 /// The TTL of an expiring value, and the time after which it has certainly expired.
-const LIFE: Duration = Duration::from_millis(200);
+const TTL: Duration = Duration::from_millis(200);
 const OVER: Duration = Duration::from_millis(260);
 /// The prefix of the watched keys. Keys with expiring values do not have it.
 const PREFIX: &str = "k/";
@@ -232,7 +232,7 @@ impl Writer {
             }
         }
         let key = format!("t/{}/{}", self.number, self.step % KEYS);
-        let outcome = cache.put(&key, value(0), LIFE).await;
+        let outcome = cache.put(&key, value(0), TTL).await;
         count(ledger.part(Part::Cache), &outcome);
         self.expiring = Some((key, Instant::now() + OVER));
     }

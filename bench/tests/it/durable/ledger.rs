@@ -31,7 +31,7 @@ pub type Content = BTreeMap<u32, BTreeMap<u64, Name>>;
 /// The outcome of every record sent to one stream.
 #[derive(Debug)]
 pub struct Ledger {
-    life: u64,
+    incarnation: u64,
     pub shards: u32,
     /// Each new leader takes an offset that holds no record.
     pub replicated: bool,
@@ -45,10 +45,10 @@ pub struct Ledger {
 
 impl Ledger {
     /// An empty ledger. The first argument distinguishes its records from those of other streams.
-    pub fn new(life: u64, shards: u32) -> Ledger {
+    pub fn new(incarnation: u64, shards: u32) -> Ledger {
         let empty = BTreeMap::new();
         Ledger {
-            life,
+            incarnation,
             shards,
             replicated: false,
             next: BTreeMap::new(),
@@ -68,7 +68,7 @@ impl Ledger {
         let next = self.next.entry(key).or_default();
         let send = Send { key, first: *next, count };
         *next += u64::from(count);
-        (send, names(send).map(|name| payload(self.life, name)).collect())
+        (send, names(send).map(|name| payload(self.incarnation, name)).collect())
     }
 
     /// Records the outcome of a send.
@@ -115,14 +115,14 @@ impl Ledger {
         let at = || format!("shard {shard}, offset {offset}");
         let mut parts = bytes.splitn(4, |byte| *byte == b' ');
         let mut part = || std::str::from_utf8(parts.next()?).ok()?.parse::<u64>().ok();
-        let (Some(life), Some(key), Some(number)) = (part(), part(), part()) else {
+        let (Some(incarnation), Some(key), Some(number)) = (part(), part(), part()) else {
             return Err(format!("{}: no record of ours: {:?}", at(), &bytes[..bytes.len().min(40)]));
         };
         let name = Name { key: u32::try_from(key).unwrap_or(u32::MAX), number };
-        if life != self.life || self.next.get(&name.key).is_none_or(|next| number >= *next) {
-            return Err(format!("{}: {name:?} of {life} was never sent to {}", at(), self.life));
+        if incarnation != self.incarnation || self.next.get(&name.key).is_none_or(|next| number >= *next) {
+            return Err(format!("{}: {name:?} of {incarnation} was never sent to {}", at(), self.incarnation));
         }
-        if payload(life, name) != bytes {
+        if payload(incarnation, name) != bytes {
             return Err(format!("{}: {name:?} has other bytes", at()));
         }
         Ok(name)
@@ -194,8 +194,8 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
 }
 
 /// The bytes of a record: usually a few hundred, occasionally many more.
-pub fn payload(life: u64, name: Name) -> Bytes {
-    let mut state = (life << 40) ^ (u64::from(name.key) << 32) ^ name.number;
+pub fn payload(incarnation: u64, name: Name) -> Bytes {
+    let mut state = (incarnation << 40) ^ (u64::from(name.key) << 32) ^ name.number;
     let mut draw = || {
         // splitmix64
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -209,7 +209,7 @@ pub fn payload(life: u64, name: Name) -> Bytes {
         10..=14 => 0,
         _ => draw() % 500,
     };
-    let mut bytes = format!("{life} {} {} ", name.key, name.number).into_bytes();
+    let mut bytes = format!("{incarnation} {} {} ", name.key, name.number).into_bytes();
     let end = bytes.len() + len as usize;
     while bytes.len() < end {
         bytes.extend_from_slice(&draw().to_le_bytes());

@@ -85,7 +85,7 @@ fn a_jump_in_memory_is_told_at_once() {
 }
 
 #[test]
-fn a_stream_in_memory_is_resumed_only_in_the_same_life() {
+fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&answer(Some(0), Some(1)));
     cursor.batch(at(0), 0, 10);
@@ -146,7 +146,7 @@ fn a_cursor_error_on_a_log_ends_the_shard() {
 }
 
 #[test]
-fn a_position_of_another_life_is_not_taken_for_one_of_this() {
+fn a_position_from_another_incarnation_is_not_reused() {
     let saved = Position { next: Offset(40), boot: Some(1) };
     let mut cursor = Cursor::at(SHARD, saved);
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(40)));

@@ -133,7 +133,7 @@ pub fn signal(pid: u64, name: &str) {
 }
 
 /// Whether the process exists and is not a zombie. Avoids `/proc`, which may belong to another PID namespace.
-pub fn lives(pid: u64) -> bool {
+pub fn is_running(pid: u64) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");
     let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
     // The descriptor is readable once the process exits, whether or not it was reaped.

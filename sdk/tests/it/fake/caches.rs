@@ -70,12 +70,12 @@ impl Caches {
         self.put_for(key, value.into(), None)
     }
 
-    fn put_for(&mut self, key: &str, value: Bytes, life: Option<u64>) -> u64 {
+    fn put_for(&mut self, key: &str, value: Bytes, ttl: Option<u64>) -> u64 {
         let shard = self.shard(key) as usize;
         let log = &mut self.log[shard];
         let version = log.len() as u64;
         log.push(Write { key: key.to_owned(), value: Some(value.clone()) });
-        self.values.insert(key.to_owned(), (value, version, life));
+        self.values.insert(key.to_owned(), (value, version, ttl));
         version
     }
 

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_deletes_and_lives_are_told_as_the_protocol_says() {
+    fn puts_deletes_and_expiries_are_encoded_as_the_protocol_specifies() {
         let put = KeyEvent::new((*b"k\"").into(), Some(Bytes::from_static(b"v")), Offset(7), Expiry::NEVER);
         let text = decoded(&put);
         assert_eq!(

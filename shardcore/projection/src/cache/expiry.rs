@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_life_of_zero_is_over_at_once_and_none_never_is() {
+    fn a_zero_ttl_expires_at_once_and_no_ttl_never_does() {
         for now in [0, 1, 1_700_000_000_000, u64::MAX] {
             assert!(Expiry::after(now, Some(0)).unwrap().is_past(now), "{now}");
             assert!(!Expiry::after(now, None).unwrap().is_past(u64::MAX));
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn lives_that_cannot_be_are_refused_with_their_reason() {
+    fn invalid_ttls_are_refused_with_their_reason() {
         assert_eq!(
             Expiry::after(1, Some(u64::MAX)),
             Err(TtlError::TooLong { ttl_ms: u64::MAX }),

@@ -263,7 +263,7 @@ fn values_end_at_their_time_also_after_a_restart_and_when_the_clock_is_set_back(
 }
 
 #[test]
-fn a_put_without_a_life_clears_the_one_before() {
+fn a_put_without_a_ttl_clears_the_previous_ttl() {
     let mut cache = Logged::new(1 << 20);
     cache.put_if(b"k", b"v", Some(10), Condition::Always).unwrap();
     cache.put(b"k", b"w");

@@ -148,7 +148,7 @@ fn a_claim_below_another_is_our_mistake() {
 }
 
 #[test]
-fn a_replay_may_begin_in_the_middle_of_a_producers_life() {
+fn a_replay_may_begin_in_the_middle_of_a_producers_history() {
     let mut core = ProducerCore::new();
     core.replay(&sent(7, 41, 2), Offset(1_000));
     assert_eq!(core.check(&sent(7, 40, 2), SETTLED), Verdict::Expired);

@@ -89,11 +89,11 @@ pub type SumHistory = Vec<Entry<SumAsk, SumTold>>;
 impl KeyAsk {
     /// Whether it writes a value with a TTL.
     pub fn ends(self) -> bool {
-        self.life().is_some_and(|life| life.is_some())
+        self.ttl().is_some_and(|ttl| ttl.is_some())
     }
 
     /// The TTL of the value that it writes, or `None` if it writes no value.
-    fn life(self) -> Option<Option<u64>> {
+    fn ttl(self) -> Option<Option<u64>> {
         match self {
             KeyAsk::Put { ttl_ms } | KeyAsk::PutIfAbsent { ttl_ms } | KeyAsk::PutIf { ttl_ms, .. } => {
                 Some(ttl_ms)
@@ -225,7 +225,7 @@ fn states(
 ) -> Vec<Option<usize>> {
     let Some(put) = held else { return vec![None] };
     let wrote = &history[put];
-    let Some(Some(ttl_ms)) = wrote.what.life() else { return vec![held] };
+    let Some(Some(ttl_ms)) = wrote.what.ttl() else { return vec![held] };
     let ret = |entry: &Entry<KeyAsk, KeyTold>| match entry.outcome {
         Outcome::Told(at, _) => floor_ms(at),
         _ => u64::MAX / 2,
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_with_its_life_and_stays_away() {
+    fn a_value_expires_with_its_ttl_and_never_returns() {
         let put = KeyAsk::Put { ttl_ms: Some(5_000) };
         let ops =
             |at: u64, told| key(&[(0, 1, put, Some(KeyTold::Written)), (at, at + 1, KeyAsk::Get, told)]);

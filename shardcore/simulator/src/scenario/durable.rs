@@ -13,7 +13,7 @@ use super::Scenario;
 use crate::ask_plan::last_askers;
 use crate::catalog::Change;
 use crate::client::Client;
-use crate::log_check::{self, Facts, Life};
+use crate::log_check::{self, Facts, StreamIncarnation};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
 use crate::storage_plan::{End, ReadFaults, StorageHappening};
 use felix_datapath::count::counters::Counter;
@@ -52,7 +52,7 @@ pub struct Excuses {
 pub struct Durable {
     next: usize,
     /// Every incarnation of every stream.
-    pub lives: Vec<Vec<Life>>,
+    pub lives: Vec<Vec<StreamIncarnation>>,
     /// When acked records may have been lost.
     pub losses: Vec<Tick>,
     lost_power: BTreeSet<usize>,
@@ -71,7 +71,7 @@ struct Replies {
 impl Durable {
     /// Before anything has happened.
     pub fn new(plan: &Plan) -> Durable {
-        let first = Life { number: 1, created: Tick::ZERO, agreed: None };
+        let first = StreamIncarnation { number: 1, created: Tick::ZERO, agreed: None };
         Durable { lives: vec![vec![first]; plan.shards.len()], ..Durable::default() }
     }
 }
@@ -121,7 +121,7 @@ impl Scenario {
                 if self.change(Resource::Stream, stream, Change::Recreate) {
                     let number = self.brokers[0].catalog.streams[stream].incarnation;
                     self.shared.trace.note(now, "create", [stream as u64, number, 0]);
-                    self.durable.lives[stream].push(Life { number, created: now, agreed: None });
+                    self.durable.lives[stream].push(StreamIncarnation { number, created: now, agreed: None });
                 }
             }
             StorageHappening::Size { bytes } => {
@@ -168,9 +168,9 @@ impl Scenario {
     }
 
     /// Every core knows of every stream.
-    pub(super) fn lives_agreed(&mut self) {
-        for life in self.durable.lives.iter_mut().filter_map(|lives| lives.last_mut()) {
-            life.agreed.get_or_insert(self.now);
+    pub(super) fn incarnations_agreed(&mut self) {
+        for latest in self.durable.lives.iter_mut().filter_map(|lives| lives.last_mut()) {
+            latest.agreed.get_or_insert(self.now);
         }
     }
 

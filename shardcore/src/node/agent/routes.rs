@@ -34,7 +34,7 @@ pub(super) const VACANT: ReplicaId = ReplicaId(0);
 
 /// The parts of a catalog stream or cache that determine its route.
 struct Spec {
-    key: LifeKey,
+    key: IncarnationKey,
     shards: u32,
     incarnation: u64,
     mapping: KeyMapping,
@@ -43,7 +43,7 @@ struct Spec {
 }
 
 type Replicas = BTreeMap<ShardId, Arc<ReplicaRoute>>;
-type LifeKey = (Resource, StreamKey);
+type IncarnationKey = (Resource, StreamKey);
 
 impl Spec {
     fn of_stream(stream: &Stream) -> Spec {
@@ -88,7 +88,7 @@ impl Spec {
 }
 
 /// One incarnation of a stream or cache.
-struct Life {
+struct IncarnationState {
     incarnation: u64,
     uid: StreamUid,
     name: StreamName,
@@ -103,7 +103,7 @@ struct Life {
 pub struct RouteMaker {
     node: NodeId,
     plan: CorePlan,
-    lives: BTreeMap<LifeKey, Life>,
+    incarnations: BTreeMap<IncarnationKey, IncarnationState>,
     next_uid: u64,
     pub memberships: Memberships,
     pub id_mask: u64,
@@ -125,7 +125,7 @@ impl RouteMaker {
         RouteMaker {
             node,
             plan: CorePlan::new(cores, shards_per_core),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             next_uid: 1,
             memberships: Memberships::default(),
             id_mask: 0,
@@ -145,32 +145,32 @@ impl RouteMaker {
         let caches = catalog.caches().map(|cache| Spec::of_cache(cache, logs));
         let specs: Vec<Spec> =
             streams.chain(caches).filter(|spec| (1..=SHARDS_MAX).contains(&spec.shards)).collect();
-        self.follow_lives(&specs);
+        self.follow_incarnations(&specs);
         self.follow_plan(catalog, &specs);
         let replica_sets = self.replica_sets(catalog, &specs);
         let mut shared = Vec::with_capacity(specs.len());
         let (mut barred, mut by_region) = (BTreeMap::new(), BTreeMap::new());
         for spec in specs {
-            let Some(life) = self.lives.get(&spec.key) else { continue };
+            let Some(known) = self.incarnations.get(&spec.key) else { continue };
             if let Some(home) = &spec.region {
                 let nodes = by_region.entry(home.clone()).or_insert_with(|| catalog.barred_from(home));
-                barred.insert(life.uid, Arc::clone(nodes));
+                barred.insert(known.uid, Arc::clone(nodes));
             }
-            let mut replicas = self.replicas(catalog, &spec, life);
+            let mut replicas = self.replicas(catalog, &spec, known);
             for (id, replica) in &mut replicas {
                 let pin = self.moves.pin(*id, replica.pin, |pin| replica.core_with(pin, self.plan.cores()));
                 if pin != replica.pin {
                     Arc::make_mut(replica).pin = pin;
                 }
             }
-            let route = self.route((catalog, logs), &spec, life, &replicas);
-            let Some(life) = self.lives.get_mut(&spec.key) else { continue };
-            let route = match &life.route {
+            let route = self.route((catalog, logs), &spec, known, &replicas);
+            let Some(known) = self.incarnations.get_mut(&spec.key) else { continue };
+            let route = match &known.route {
                 Some(held) if **held == route => Arc::clone(held),
                 _ => Arc::new(route),
             };
-            life.route = Some(Arc::clone(&route));
-            life.replicas = replicas;
+            known.route = Some(Arc::clone(&route));
+            known.replicas = replicas;
             shared.push(route);
         }
         let mut routes = Routes::new(
@@ -178,12 +178,12 @@ impl RouteMaker {
             shared,
             catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())),
         );
-        routes.keys = self.lives.values().map(|life| (life.uid, Arc::clone(&life.keys))).collect();
+        routes.keys = self.incarnations.values().map(|known| (known.uid, Arc::clone(&known.keys))).collect();
         let record_metadata = catalog.has_feature(RECORD_METADATA_FEATURE);
         routes.cluster = Cluster {
             node: Some(self.node.clone()),
             brokers: catalog.brokers().clone(),
-            replicas: self.lives.values().flat_map(|life| life.replicas.clone()).collect(),
+            replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
             barred,
             record_metadata,
@@ -201,7 +201,7 @@ impl RouteMaker {
 
     /// Renumbers the in-memory streams after a lapse, so that subscribers notice that their shards start empty.
     pub fn restart_in_memory(&mut self) {
-        self.lives.retain(|_, life| !life.route.as_deref().is_some_and(is_in_memory));
+        self.incarnations.retain(|_, known| !known.route.as_deref().is_some_and(is_in_memory));
     }
 
     fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
@@ -213,7 +213,7 @@ impl RouteMaker {
             })
         };
         let tier = stream.tier.clone().or_else(default).filter(|_| stream.durable)?;
-        let uid = self.lives.get(&Spec::of_stream(stream).key)?.uid;
+        let uid = self.incarnations.get(&Spec::of_stream(stream).key)?.uid;
         let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();
         let id = tier.directory_id(&self.cluster_id, stream.incarnation);
         Some((uid, held.unwrap_or_else(|| Arc::new(TierRoute { stream: stream.clone(), tier, id }))))
@@ -223,22 +223,22 @@ impl RouteMaker {
     fn replica_sets(&self, catalog: &Catalog, specs: &[Spec]) -> BTreeMap<ShardId, Arc<[NodeId]>> {
         let mut sets = BTreeMap::new();
         for spec in specs.iter().filter(|spec| self.serves_kafka && spec.key.0 == Resource::Stream) {
-            let Some(life) = self.lives.get(&spec.key) else { continue };
+            let Some(known) = self.incarnations.get(&spec.key) else { continue };
             let rows = (0..spec.shards).filter_map(|shard| current(catalog, spec, shard));
             for row in rows.filter(|row| row.quorum.is_some()) {
-                let id = ShardId { stream: life.uid, shard: ShardIndex(row.key.shard) };
+                let id = ShardId { stream: known.uid, shard: ShardIndex(row.key.shard) };
                 sets.insert(id, row.members().filter_map(|name| name.parse().ok()).collect());
             }
         }
         sets
     }
 
-    fn follow_lives(&mut self, specs: &[Spec]) {
-        let named: BTreeMap<&LifeKey, u64> = specs.iter().map(|s| (&s.key, s.incarnation)).collect();
-        self.lives.retain(|key, life| named.get(key) == Some(&life.incarnation));
+    fn follow_incarnations(&mut self, specs: &[Spec]) {
+        let named: BTreeMap<&IncarnationKey, u64> = specs.iter().map(|s| (&s.key, s.incarnation)).collect();
+        self.incarnations.retain(|key, known| named.get(key) == Some(&known.incarnation));
         for spec in specs {
             let next_uid = &mut self.next_uid;
-            let life = self.lives.entry(spec.key.clone()).or_insert_with(|| {
+            let known = self.incarnations.entry(spec.key.clone()).or_insert_with(|| {
                 let uid = StreamUid(*next_uid);
                 *next_uid += 1;
                 let name = StreamName {
@@ -246,7 +246,7 @@ impl RouteMaker {
                     namespace: spec.key.1.namespace.as_str().into(),
                     stream: spec.key.1.stream.as_str().into(),
                 };
-                Life {
+                IncarnationState {
                     incarnation: spec.incarnation,
                     uid,
                     name,
@@ -255,11 +255,11 @@ impl RouteMaker {
                     keys: Arc::default(),
                 }
             });
-            if spec.log.is_some() && life.keys.is_empty() {
+            if spec.log.is_some() && known.keys.is_empty() {
                 let (roles, incarnation) = (LogRole::of(spec.key.0), Incarnation(spec.incarnation));
                 let keys =
-                    |shard| std::array::from_fn(|log| log_key(roles[log], &life.name, incarnation, shard));
-                life.keys = (0..spec.shards).map(ShardIndex).map(keys).collect();
+                    |shard| std::array::from_fn(|log| log_key(roles[log], &known.name, incarnation, shard));
+                known.keys = (0..spec.shards).map(ShardIndex).map(keys).collect();
             }
         }
     }
@@ -269,10 +269,10 @@ impl RouteMaker {
         let led: Vec<Led<'_>> = specs
             .iter()
             .filter_map(|spec| {
-                let life = self.lives.get(&spec.key)?;
+                let known = self.incarnations.get(&spec.key)?;
                 let mut shards = Vec::new();
                 for row in (0..spec.shards).filter_map(|shard| current(catalog, spec, shard)) {
-                    let id = ShardId { stream: life.uid, shard: ShardIndex(row.key.shard) };
+                    let id = ShardId { stream: known.uid, shard: ShardIndex(row.key.shard) };
                     if row.leader == node && row.quorum.is_none() {
                         // A shard whose pin is removed stays where it is.
                         let (cores, current) =
@@ -284,38 +284,38 @@ impl RouteMaker {
                         shards.push(id.shard);
                     }
                 }
-                Some(Led { uid: life.uid, name: &life.name, shards })
+                Some(Led { uid: known.uid, name: &known.name, shards })
             })
             .collect();
         self.plan.lead(&led);
     }
 
     /// The replicas of a stream or cache that this node holds. Unchanged ones are shared with the last snapshot.
-    fn replicas(&self, catalog: &Catalog, spec: &Spec, life: &Life) -> Replicas {
-        let seed = name_hash(&life.name);
+    fn replicas(&self, catalog: &Catalog, spec: &Spec, known: &IncarnationState) -> Replicas {
+        let seed = name_hash(&known.name);
         let replica = |(shard, logs): (u32, &[ShardKey; LOGS])| {
             let row = current(catalog, spec, shard)
                 .filter(|row| row.has_member(self.node.as_str()) && !self.memberships.is_outdated(row))?;
             let route = replica_route(row, &self.node, *logs, seed.wrapping_add(shard.into()))?;
-            let id = ShardId { stream: life.uid, shard: ShardIndex(shard) };
-            let unchanged = life.replicas.get(&id).filter(|held| ***held == route).cloned();
+            let id = ShardId { stream: known.uid, shard: ShardIndex(shard) };
+            let unchanged = known.replicas.get(&id).filter(|held| ***held == route).cloned();
             Some((id, unchanged.unwrap_or_else(|| Arc::new(route))))
         };
-        (0..).zip(life.keys.iter().filter(|_| spec.log.is_some())).filter_map(replica).collect()
+        (0..).zip(known.keys.iter().filter(|_| spec.log.is_some())).filter_map(replica).collect()
     }
 
     fn route(
         &self,
         (catalog, logs): (&Catalog, &LogBook),
         spec: &Spec,
-        life: &Life,
+        known: &IncarnationState,
         replicas: &Replicas,
     ) -> StreamRoute {
         let incarnation = Incarnation(spec.incarnation);
         let resource = spec.key.0;
         let owners = (0..spec.shards)
             .map(|shard| {
-                let id = ShardId { stream: life.uid, shard: ShardIndex(shard) };
+                let id = ShardId { stream: known.uid, shard: ShardIndex(shard) };
                 let replica_core = replicas.get(&id).map(|replica| replica.core(self.plan.cores()));
                 let owner = self.owner(
                     catalog,
@@ -330,7 +330,7 @@ impl RouteMaker {
                 if spec.log.is_none() || replica_core.is_some() || !matches!(owner, Owner::Here { .. }) {
                     return owner;
                 }
-                let keys = life.keys[shard as usize];
+                let keys = known.keys[shard as usize];
                 if keys.iter().any(|key| logs.is_replica(key)) {
                     return Owner::NoLog {
                         why: "it is a replica, but the catalog has lost its voters".into(),
@@ -346,8 +346,8 @@ impl RouteMaker {
             .collect();
         StreamRoute {
             resource,
-            uid: life.uid,
-            name: life.name.clone(),
+            uid: known.uid,
+            name: known.name.clone(),
             incarnation,
             mapping: spec.mapping,
             log: spec.log,

@@ -69,7 +69,7 @@ fn compacted_history_is_told_and_its_values_come_before_the_changes() {
 }
 
 #[test]
-fn another_life_of_a_cache_in_memory_begins_anew_and_a_wrong_offset_fails() {
+fn a_new_in_memory_incarnation_restarts_and_a_wrong_offset_fails() {
     let mut cursor = Cursor::new(WatchStart::Offset(Offset(3)));
     assert_eq!(cursor.missed(CursorErrorReason::InFuture), Missed::Fail);
     cursor.started(&answer(50, None, false));

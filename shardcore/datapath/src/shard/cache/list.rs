@@ -15,9 +15,9 @@ const BYTES_MAX: usize = 64 << 10;
 impl CacheShard {
     pub(super) fn list(&mut self, request: &KeysRequest, cx: &ShardCx<'_>) -> Reply {
         // Slots are valid only in this incarnation, which the millisecond of its first page identifies.
-        let life = *self.listed_ms.get_or_insert(cx.unix_ms);
+        let incarnation = *self.listed_ms.get_or_insert(cx.unix_ms);
         let from = match request.from {
-            Some((of, _)) if of != life => {
+            Some((of, _)) if of != incarnation => {
                 let why = "the shard restarted during the listing; list again";
                 return Reply::Refused(RequestRefused::Invalid(why.into()));
             }
@@ -39,6 +39,6 @@ impl CacheShard {
             }
             slot += 1;
         }
-        Reply::Keys(KeysPage { keys, next: (slot < end).then_some((life, slot)) })
+        Reply::Keys(KeysPage { keys, next: (slot < end).then_some((incarnation, slot)) })
     }
 }

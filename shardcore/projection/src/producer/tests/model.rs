@@ -30,18 +30,18 @@ impl Model {
 
     /// Batches of the producer that the shard remembers, oldest first. Walks the log.
     fn remembered(&self, producer: ProducerId) -> Vec<(IdempotentBatch, u64)> {
-        let mut life: Vec<(usize, (IdempotentBatch, u64))> = Vec::new();
+        let mut batches: Vec<(usize, (IdempotentBatch, u64))> = Vec::new();
         for (at, entry) in self.log.iter().enumerate().filter(|(_, entry)| entry.0.producer == producer) {
-            if life.last().is_some_and(|(before, _)| self.evicted_between(*before + 1, at)) {
-                life.clear();
+            if batches.last().is_some_and(|(before, _)| self.evicted_between(*before + 1, at)) {
+                batches.clear();
             }
-            life.push((at, *entry));
+            batches.push((at, *entry));
         }
-        if life.last().is_some_and(|(before, _)| self.evicted_between(before + 1, self.log.len())) {
-            life.clear();
+        if batches.last().is_some_and(|(before, _)| self.evicted_between(before + 1, self.log.len())) {
+            batches.clear();
         }
-        let oldest = life.len().saturating_sub(BATCHES_PER_PRODUCER_MAX);
-        life.split_off(oldest).into_iter().map(|(_, entry)| entry).collect()
+        let oldest = batches.len().saturating_sub(BATCHES_PER_PRODUCER_MAX);
+        batches.split_off(oldest).into_iter().map(|(_, entry)| entry).collect()
     }
 
     /// Whether enough other producers appended in this part of the log to evict one that did not.
@@ -273,7 +273,7 @@ const EVERYTHING: &[&str] = &[
 ];
 
 #[test]
-fn a_few_producers_with_long_lives_are_remembered_as_the_log_says() {
+fn a_few_producers_with_long_histories_match_the_log() {
     run(3, false, 0..6, EVERYTHING);
 }
 

@@ -107,7 +107,7 @@ fn a_shard_is_here_elsewhere_or_nowhere_as_its_assignment_says() {
 }
 
 #[test]
-fn an_assignment_of_another_life_of_the_name_does_not_count() {
+fn an_assignment_of_another_incarnation_is_ignored() {
     let mut world = World::new(1);
     let routes = world.say(vec![stream("s", 1, 2)], vec![assignment("s", 0, "me", 9, 1)]);
     assert_eq!(route(&routes, "s").owners, [Owner::Nobody { reason: "not_assigned" }]);

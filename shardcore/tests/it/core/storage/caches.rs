@@ -352,17 +352,17 @@ fn values_that_are_only_in_the_log_are_read_from_there() {
 #[test]
 fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     let mut world = open(Fsync::OnCommit);
-    let lives = |ttl_ms| Request::CachePut {
+    let put_with_ttl = |ttl_ms| Request::CachePut {
         key: key(1),
         value: Bytes::from_static(b"v"),
         ttl_ms: Some(ttl_ms),
         condition: Condition::Always,
     };
-    assert_eq!(ask(&mut world, lives(0)), Reply::Written);
+    assert_eq!(ask(&mut world, put_with_ttl(0)), Reply::Written);
     assert_eq!(value(&mut world, 1), None, "it was over at once");
-    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, lives(u64::MAX)) else { panic!() };
+    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, put_with_ttl(u64::MAX)) else { panic!() };
     assert!(why.contains("is too long"), "{why}");
-    assert_eq!(ask(&mut world, lives(1_000_000)), Reply::Written);
+    assert_eq!(ask(&mut world, put_with_ttl(1_000_000)), Reply::Written);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
     let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
     assert_eq!(ask(&mut world, add(i64::MAX)), Reply::Sum(Some(i64::MAX)));
@@ -377,7 +377,7 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
 
 /// A request of another core comes before the first turn after a long sleep.
 #[test]
-fn a_life_begins_when_its_put_arrives_also_on_a_core_that_had_nothing_to_do() {
+fn a_ttl_starts_when_its_put_arrives_even_on_an_idle_core() {
     let mut world = open(Fsync::OnCommit);
     world.turn();
     world.unix_ms += 60_000;

@@ -619,7 +619,7 @@ fn what_was_on_its_way_when_its_shard_moved_has_an_unknown_outcome_and_no_log_fa
 }
 
 #[test]
-fn a_deleted_life_is_gone_and_the_next_one_begins_empty() {
+fn a_deleted_incarnation_is_gone_and_the_next_begins_empty() {
     let mut world = World::new(Fsync::OnCommit);
     for incarnation in 1..=20 {
         world.incarnation = incarnation;
