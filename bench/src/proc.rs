@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn resident_memory_is_told_in_bytes() {
+    fn resident_memory_is_reported_in_bytes() {
         let resident = |status| parse_bytes(status, "VmRSS:");
         assert_eq!(resident("Name:\tx\nVmRSS:\t    1532 kB\nRssAnon:\t 1 kB\n"), Some(1_568_768));
         assert_eq!((resident("VmRSS: many kB"), resident("Name:\tx\n")), (None, None));

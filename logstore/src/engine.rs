@@ -92,7 +92,7 @@ struct Shard {
     trimming: bool,
     /// A change that waits until the log has nothing in flight.
     change: Option<changes::Change>,
-    told_stopped: bool,
+    stop_reported: bool,
     /// A retired segment file, kept for reuse as the log's next segment.
     kept: pool::Kept,
     /// The recovery slot or another core's slots may name it, so its end must be remembered.
@@ -288,7 +288,7 @@ impl Engine {
             flushing: false,
             trimming: false,
             change: None,
-            told_stopped: false,
+            stop_reported: false,
             kept: pool::Kept::None,
             known_elsewhere,
         };
@@ -478,7 +478,7 @@ impl Engine {
         self.tend_fill(now);
         self.tend_waits(now);
         self.tend_closing();
-        self.tell_room();
+        self.notify_room();
     }
 
     /// Closes the open slot if a claim is waiting for memory, so that the slot's data spills to segments and leaves
@@ -644,7 +644,7 @@ impl Engine {
             }
             Ended::Page { read, log, page } => self.page_read(read, log, *page),
             Ended::CutFound { log, point } => self.cut_found(log, point),
-            Ended::Space { free_bytes, made } => self.space_told(free_bytes, made),
+            Ended::Space { free_bytes, made } => self.space_checked(free_bytes, made),
             Ended::Trimmed { log, seq, result } => self.trimmed(log, seq, result),
             Ended::PoolEmptied => self.pool_emptied(),
             Ended::FillBegun { result } => self.fill_begun(result, now),
@@ -671,9 +671,9 @@ impl Engine {
         self.with(log, |log| log.stop(reason));
         self.jobs.cancel(log);
         if let Some(shard) = self.logs.get_mut(&log)
-            && !shard.told_stopped
+            && !shard.stop_reported
         {
-            shard.told_stopped = true;
+            shard.stop_reported = true;
             let unknown_from = shard.log.settled_end();
             self.events.push_back(Event::Stopped { log, reason, unknown_from });
             if shard.log.durable_end() < unknown_from {
@@ -684,7 +684,7 @@ impl Engine {
     }
 
     /// Sends `Event::Room` for each waiting log whose claim would now either succeed or be refused for lack of space.
-    fn tell_room(&mut self) {
+    fn notify_room(&mut self) {
         let max = self.config.memory_bytes_max;
         let refused = !self.has_space();
         let coming = self.slots.ways() == Ways::Coming;

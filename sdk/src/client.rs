@@ -94,7 +94,7 @@ impl Client {
         }
         // A closed connection sends nothing but its close frame. There is no need to wait out the drain period (three
         // probe timeouts), which only repeats that frame to a peer that keeps sending.
-        let all_told = async {
+        let all_notified = async {
             loop {
                 // Sleep before the first check too: another packet may have left between the count and the close.
                 tokio::time::sleep(CLOSE_LOOK).await;
@@ -103,7 +103,7 @@ impl Client {
                 }
             }
         };
-        drop(tokio::time::timeout(CLOSE_PATIENCE, all_told).await);
+        drop(tokio::time::timeout(CLOSE_PATIENCE, all_notified).await);
     }
 }
 

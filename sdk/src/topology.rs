@@ -152,15 +152,15 @@ pub(crate) async fn fetch_route(
         ShardKind::Stream => fetch_shards(link, tenant, name).await?,
         ShardKind::Cache => (fetch_cache_shards(link, tenant, name).await?, None),
     };
-    let told = link.granted().features.contains(Features::SHARD_OWNERS);
-    let mut owners = match told && shards.is_none_or(|shards| shards.shards > 0) {
+    let reports_owners = link.granted().features.contains(Features::SHARD_OWNERS);
+    let mut owners = match reports_owners && shards.is_none_or(|shards| shards.shards > 0) {
         true => fetch_owners(link, tenant, name, kind).await?,
         false => Vec::new(),
     };
     let shards = shards.unwrap_or_else(|| {
         // Without a shard count, count the owners: there is one per shard, and none for an unknown name.
         let counted = u32::try_from(owners.len()).unwrap_or(0);
-        StreamShards { shards: if told { counted } else { 1 }, mapping: KeyMapping::Modulo }
+        StreamShards { shards: if reports_owners { counted } else { 1 }, mapping: KeyMapping::Modulo }
     });
     let complete = owners.len() == shards.shards as usize;
     if !complete || owners.iter().zip(0..).any(|(owner, shard)| owner.shard != shard) {

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_whole_result_is_told_apart() {
+    fn a_directory_without_a_complete_result_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let open = || RunFolder::open(folder.path()).unwrap_err();
         assert!(matches!(open(), FolderError::Io { .. }));

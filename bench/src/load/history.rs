@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     /// The progress of a pass that has learned where its history begins and ends.
-    fn told(start: u64, end: u64) -> Result<Progress, LoadError> {
+    fn subscribed_progress(start: u64, end: u64) -> Result<Progress, LoadError> {
         let mut progress = Progress { next: Offset(0), until: None };
         let answer = Subscribed {
             subscription_id: SubscriptionId(1),
@@ -366,8 +366,8 @@ mod tests {
     }
 
     #[test]
-    fn offsets_that_were_told_as_skipped_are_not_missing() {
-        let mut reading = told(5, 23).unwrap();
+    fn offsets_reported_as_skipped_are_not_missing() {
+        let mut reading = subscribed_progress(5, 23).unwrap();
         let came = |missing| Came { payload_bytes: 30, missing };
         assert_eq!(reading.take(&frame(Some(5), 0)).unwrap(), came(0));
         assert_eq!(reading.take(&frame(Some(10), 2)).unwrap(), came(0));
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn what_comes_again_or_without_its_offset_fails_the_run() {
-        let mut reading = told(0, 100).unwrap();
+        let mut reading = subscribed_progress(0, 100).unwrap();
         reading.take(&frame(Some(0), 0)).unwrap();
         assert!(reading.take(&frame(Some(2), 0)).is_err());
         assert!(reading.take(&frame(None, 0)).is_err());
@@ -386,6 +386,6 @@ mod tests {
 
     #[test]
     fn a_shard_without_records_has_no_history() {
-        assert!(matches!(told(7, 7), Err(LoadError::Refused { .. })));
+        assert!(matches!(subscribed_progress(7, 7), Err(LoadError::Refused { .. })));
     }
 }

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cpu_that_is_not_there_is_told() {
+    fn a_missing_cpu_is_reported() {
         assert!(!spin(100_000, Duration::from_millis(1)).pinned);
     }
 }

@@ -51,7 +51,7 @@ const SAME_LOOKS: u32 = 5;
 /// How far a phase may overrun.
 const PHASE_SLACK: Duration = Duration::from_secs(180);
 /// How long to wait for the tenants' totals of appended records, which the broker publishes every second.
-const TOLD: Duration = Duration::from_millis(2_500);
+const TOTALS_DELAY: Duration = Duration::from_millis(2_500);
 const TENANT_PUBLISHED: &str = "tenant_published_messages_total";
 
 /// What is run, and where.
@@ -114,7 +114,7 @@ const MORE_CYCLES: u32 = 2;
 ///
 /// # Errors
 /// The broker could not be started, sampled or used at all. All started processes are still stopped.
-pub fn run(plan: &SoakPlan, told: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakReport, SoakError> {
+pub fn run(plan: &SoakPlan, on_cycle: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakReport, SoakError> {
     if plan.cycles < CYCLES_MIN {
         return Err(SoakError::Cycles { found: plan.cycles });
     }
@@ -125,7 +125,7 @@ pub fn run(plan: &SoakPlan, told: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakRep
     let (mut broker, site) = site::start(folder.path(), &plan.cores)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let began = Instant::now();
-    let outcome = runtime.block_on(cycles(plan, &site, &data, told));
+    let outcome = runtime.block_on(cycles(plan, &site, &data, on_cycle));
     let outcome = check_not_restarted(&mut broker, &site).and(outcome).and_then(|mut run| {
         if plan.restarts > 0 {
             let phase = runtime.block_on(restarts::run(&mut broker, &site, plan.restarts));
@@ -150,7 +150,7 @@ async fn cycles(
     plan: &SoakPlan,
     site: &Site,
     data: &Path,
-    told: &mut dyn FnMut(u32, &Cycle),
+    on_cycle: &mut dyn FnMut(u32, &Cycle),
 ) -> Result<Run, SoakError> {
     let peak = Peak::start(site.pid());
     let mut known = Known::default();
@@ -165,14 +165,14 @@ async fn cycles(
         phases(plan, site, number, &mut known, &mut cycle).await?;
         let (after, rest_ms) = rest(site, data).await?;
         (cycle.after, cycle.rest_ms, cycle.peak_bytes) = (after, rest_ms, peak.take());
-        told(number, &cycle);
+        on_cycle(number, &cycle);
         before = cycle.after.clone();
         run.cycles.push(cycle);
         if number == plan.cycles && judge::looks_grown(&run) {
             run.more = MORE_CYCLES;
         }
     }
-    tokio::time::sleep(TOLD).await;
+    tokio::time::sleep(TOTALS_DELAY).await;
     run.appended_at_broker = (Page::read(site.metrics())?.total(TENANT_PUBLISHED) - appended) as u64;
     Ok(run)
 }

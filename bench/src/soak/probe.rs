@@ -110,23 +110,23 @@ impl Probe {
         let bound_us = (TIMES * before_us).max(FLOOR_US);
         let mut quiet = Quiet { before_us, bound_us, back_ms: None };
         let mut waited_ms = 0;
-        let mut told = None;
+        let mut recovery = None;
         for _ in 0..WINDOWS_MAX {
             let Some(seen) = self.window(&publisher).await? else { continue };
             if seen <= bound_us {
                 quiet.back_ms = Some(waited_ms);
-                told = Some(quiet);
+                recovery = Some(quiet);
                 break;
             }
             waited_ms += WINDOW.as_millis() as u64;
             if waited_ms > QUIET_MAX_MS {
-                told = Some(quiet);
+                recovery = Some(quiet);
                 break;
             }
         }
         publisher.close().await?;
         client.close().await;
-        Ok(told)
+        Ok(recovery)
     }
 
     /// The percentile of one window, microseconds; `None` when this process was delayed in it.

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_are_told_by_what_they_are() {
+    fn descriptors_are_grouped_by_kind() {
         let links = [
             "socket:[17]",
             "socket:[18]",

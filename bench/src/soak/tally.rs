@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_twice_or_late_is_repeated() {
+    fn a_duplicate_or_late_number_counts_as_repeated() {
         let mut sequence = Sequence::default();
         [0, 1, 1].into_iter().for_each(|number| sequence.told(number));
         assert_eq!((sequence.repeated, sequence.count()), (1, 2));

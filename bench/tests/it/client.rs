@@ -91,11 +91,11 @@ async fn every_way_to_publish_arrives_once_and_in_order_for_readers_from_either_
         }
     }
     let deadline = Instant::now() + DEADLINE;
-    let told = |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
+    let tenant_metric = |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
     let bytes: usize = first.payloads().map(<[u8]>::len).sum();
     loop {
         let metrics = dev.metrics();
-        let value = |name: &str| metrics.get(&told(name)).map_or(0, |value| *value as usize);
+        let value = |name: &str| metrics.get(&tenant_metric(name)).map_or(0, |value| *value as usize);
         let seen =
             ["published_messages", "published_bytes", "delivered_messages", "delivered_bytes"].map(value);
         if seen == [all, bytes, 2 * all, 2 * bytes] {
@@ -260,7 +260,7 @@ async fn a_reader_that_does_not_read_holds_the_publisher_and_then_gets_everythin
 }
 
 #[tokio::test]
-async fn a_reader_that_falls_behind_is_told_exactly_what_it_missed() {
+async fn a_reader_that_falls_behind_learns_exactly_what_it_missed() {
     let dev = Dev::start(1, &[&SMALL[..], &["--set", "sub_queue_policy=drop_new"]].concat());
     let client = dev.client().await;
     let mut events = client.subscribe("s").buffer_bytes(1).open().await.unwrap();

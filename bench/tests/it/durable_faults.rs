@@ -140,14 +140,14 @@ fn copy(from: &Path, to: &Path) {
 async fn assert_refused(client: &Client, stream: &str, why: &str) {
     let publisher = plain(client, stream).await;
     let error = publisher.send("more", None).await.unwrap().await.unwrap_err();
-    let told = |text: &str| text.contains("volume 0:/") && text.contains("felix-broker inspect log");
+    let reported = |text: &str| text.contains("volume 0:/") && text.contains("felix-broker inspect log");
     assert_eq!(error.code(), Some(&ErrorCode::Storage), "{why}: {error}");
     assert_eq!(error.retry_class(), RetryClass::Fatal, "{why}: {error}");
-    assert!(told(&error.to_string()), "{why}: {error}");
+    assert!(reported(&error.to_string()), "{why}: {error}");
     let error = read(client, stream, 1).await.unwrap_err();
     assert_eq!(error.code(), Some(&ErrorCode::Storage), "{why}: {error}");
     assert_eq!(error.retry_class(), RetryClass::Fatal, "{why}: {error}");
-    assert!(told(&error.to_string()), "{why}: {error}");
+    assert!(reported(&error.to_string()), "{why}: {error}");
 }
 
 /// A stopped broker's `hurt` stream is damaged in one place; `well` is an undamaged stream on the same broker.
@@ -178,9 +178,9 @@ impl Damage {
             assert!(log[before..].contains("its shard is not served"), "{why}: {log}");
         }
         // Data that was durable at shutdown is not checked until it is read.
-        let mut told = refused > 0.0;
-        if !told && let Some(damaged) = read_until_damage(&client, "hurt", 0, &self.hurt).await {
-            told = true;
+        let mut reported = refused > 0.0;
+        if !reported && let Some(damaged) = read_until_damage(&client, "hurt", 0, &self.hurt).await {
+            reported = true;
             health(&self.stage).reports("hurt", 0, "log_damaged").await;
             let next = damaged.end;
             assert_eq!(
@@ -189,12 +189,12 @@ impl Damage {
                 "{why}: {damaged:?}"
             );
         }
-        if !told {
+        if !reported {
             health(&self.stage).recovers().await;
         }
         client.close().await;
         broker.stop();
-        told
+        reported
     }
 }
 

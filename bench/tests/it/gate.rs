@@ -109,7 +109,7 @@ fn a_row_that_is_not_in_the_table_is_refused_with_those_that_are() {
 }
 
 #[test]
-fn a_drift_is_told_over_equal_windows() {
+fn drift_is_reported_over_equal_windows() {
     let folder = on_disk();
     let dir = folder.path().to_str().unwrap();
     let args =

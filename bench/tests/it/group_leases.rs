@@ -173,7 +173,7 @@ async fn the_shards_and_claims_of_one_that_dies_come_to_the_others_within_its_te
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_starts_again_takes_its_place_at_once_and_the_old_one_is_told() {
+async fn a_restarted_member_takes_over_at_once_and_the_old_one_is_notified() {
     let dev = start();
     let client = dev.client().await;
     let group = client.group(STREAM, "g").unwrap();

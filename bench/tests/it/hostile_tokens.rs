@@ -118,7 +118,7 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
     let perms = vec![format!("stream.publish:stream:{TENANT}/{NAMESPACE}/p")];
     let token = issuer.signer.sign(&Claims { perms, ..claims("narrow") });
     let client = issuer.client().await;
-    let mut told = Vec::new();
+    let mut refusal_texts = Vec::new();
     for (tenant, stream) in [(TENANT, "s"), (TENANT, "missing"), ("other", "s")] {
         let mut texts = Vec::new();
         let mut line = client.authed(TENANT, &token).await;
@@ -146,10 +146,10 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
             texts.iter().all(|text| text.starts_with("permission denied") && text.ends_with(&named)),
             "{texts:?}"
         );
-        told.push(texts.iter().map(|text| text.replace(&named, "")).collect::<Vec<_>>());
+        refusal_texts.push(texts.iter().map(|text| text.replace(&named, "")).collect::<Vec<_>>());
     }
-    told.dedup();
-    assert_eq!(told.len(), 1, "{told:?}");
+    refusal_texts.dedup();
+    assert_eq!(refusal_texts.len(), 1, "{refusal_texts:?}");
 }
 
 /// How a run of publishes ended.

@@ -58,20 +58,20 @@ async fn every_key_and_counter_is_listed_once() {
     while let Some(written) = writing.join_next().await {
         written.unwrap();
     }
-    let (mut listing, mut keys, mut told) = (cache.keys(""), BTreeSet::new(), 0);
+    let (mut listing, mut keys, mut listed_count) = (cache.keys(""), BTreeSet::new(), 0);
     while let Some(found) = listing.next().await.unwrap() {
-        told += 1;
+        listed_count += 1;
         keys.insert(found.key);
     }
-    assert_eq!((told, keys), (KEYS, (0..KEYS).map(|number| format!("k{number}")).collect()));
-    let (mut listing, mut sums, mut told) = (counters.list("n1"), BTreeMap::new(), 0);
+    assert_eq!((listed_count, keys), (KEYS, (0..KEYS).map(|number| format!("k{number}")).collect()));
+    let (mut listing, mut sums, mut listed_count) = (counters.list("n1"), BTreeMap::new(), 0);
     while let Some(found) = listing.next().await.unwrap() {
-        told += 1;
+        listed_count += 1;
         sums.insert(found.key, found.sum);
     }
     let expected: BTreeMap<String, i64> = (0..KEYS)
         .map(|number| (format!("n{number}"), number as i64))
         .filter(|(key, _)| key.starts_with("n1"))
         .collect();
-    assert_eq!((told, sums), (expected.len(), expected));
+    assert_eq!((listed_count, sums), (expected.len(), expected));
 }

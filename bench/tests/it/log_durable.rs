@@ -154,7 +154,7 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
     let mut broker = stage.start_well();
     stage.stream(STREAM, 1);
     let client = stage.client().await;
-    let (tell, mut told) = tokio::sync::watch::channel(0_usize);
+    let (progress_sender, mut progress) = tokio::sync::watch::channel(0_usize);
     let committing = client.clone();
     let committer = tokio::spawn(async move {
         let state = committing.state(STREAM).unwrap();
@@ -170,19 +170,19 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
                     failed += 1;
                 }
             }
-            if tell.is_closed() || tell.send(made.len()).is_err() {
+            if progress_sender.is_closed() || progress_sender.send(made.len()).is_err() {
                 break;
             }
         }
         (made, failed)
     });
     for _ in 0..KILLS {
-        let due = *told.borrow() + 30;
-        tokio::time::timeout(durable::DEADLINE, told.wait_for(|made| *made >= due)).await.unwrap().unwrap();
+        let due = *progress.borrow() + 30;
+        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|made| *made >= due)).await.unwrap().unwrap();
         broker.kill();
         broker = stage.start_well();
     }
-    drop(told);
+    drop(progress);
     let (made, failed) = tokio::time::timeout(durable::DEADLINE, committer).await.unwrap().unwrap();
     broker.kill();
     broker = stage.start_well();

@@ -311,7 +311,7 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn a_control_plane_ends_when_told() {
+fn a_control_plane_exits_when_signalled() {
     let folder = tempfile::tempdir().unwrap();
     let plane = Plane::start(folder.path());
     assert_eq!(plane.end(), Some(0));

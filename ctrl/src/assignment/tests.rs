@@ -158,10 +158,10 @@ async fn generations_of_one_shard_only_rise_also_over_a_deletion() {
     apply_one(&ledger, token, seat("a", second, None)).await.unwrap();
     assert_eq!(now(&ledger), Some(("a".into(), 3)));
     let changes: Changes<AssignmentChange> = feed::changes(&ledger, Feed::Assignments, 1, 9).unwrap();
-    let told: Vec<_> = changes.items.iter().map(|c| (c.op, c.generation, c.incarnation)).collect();
+    let reported: Vec<_> = changes.items.iter().map(|c| (c.op, c.generation, c.incarnation)).collect();
     use AssignmentOp::{Assigned, Unassigned, Updated};
     assert_eq!(
-        told,
+        reported,
         [(Assigned, 1, first), (Updated, 2, first), (Unassigned, 2, first), (Assigned, 3, second)]
     );
 }

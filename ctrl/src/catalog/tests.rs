@@ -142,7 +142,7 @@ async fn a_reused_name_is_a_greater_incarnation() {
 }
 
 #[tokio::test]
-async fn a_patch_changes_what_it_names_and_is_told_once() {
+async fn a_patch_changes_the_named_fields_and_is_announced_once() {
     let world = World::with_namespace().await;
     let before = created(world.create(stream("s")).await.unwrap());
     let patch = StreamPatch { consistency: Some(Consistency::Quorum), ..StreamPatch::default() };
@@ -162,7 +162,7 @@ async fn a_patch_changes_what_it_names_and_is_told_once() {
 }
 
 #[tokio::test]
-async fn deleting_a_tenant_leaves_no_row_of_it_and_tells_every_feed() {
+async fn deleting_a_tenant_leaves_no_row_and_updates_every_feed() {
     let world = World::with_namespace().await;
     world.run(|tx| create_tenant(tx, &tenant("t2"), &SigningKeys::generate().unwrap())).await.unwrap();
     world.run(|tx| create_namespace(tx, "t2", &namespace("n"))).await.unwrap();

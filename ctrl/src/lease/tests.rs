@@ -46,7 +46,7 @@ fn a_node_is_condemned_only_after_lease_and_margin_of_silence() {
 }
 
 #[test]
-fn a_heartbeat_that_crosses_the_sweep_is_told_to_register_anew() {
+fn a_heartbeat_that_races_with_the_sweep_must_register_again() {
     let mut leases = Leases::new(RULES, secs(0));
     leases.registered("n", 1, secs(0), 0);
     assert!(leases.condemn(&node(1, Lifecycle::Live), secs(19)));

@@ -116,7 +116,7 @@ async fn catalog_feeds_give_a_snapshot_and_then_every_change() {
 }
 
 #[tokio::test]
-async fn a_follower_that_was_away_too_long_is_told_so() {
+async fn a_feed_reader_that_fell_too_far_behind_can_detect_it() {
     let settings = Settings { change_retention_rows: 3, changes_limit: 2, ..Settings::default() };
     let world = World::over(Arc::new(MemoryStore::default()), settings).await;
     let start = next_seq(&world, "streams").await;
@@ -331,7 +331,7 @@ async fn a_restarted_control_plane_knows_everything_and_waits_before_it_judges()
 }
 
 #[tokio::test]
-async fn a_stream_of_4096_shards_is_placed_told_and_deleted() {
+async fn a_stream_of_4096_shards_is_placed_announced_and_deleted() {
     let world = World::new().await;
     world.start_loops();
     world.register("b", 7_000).await;

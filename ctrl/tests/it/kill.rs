@@ -120,23 +120,23 @@ fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<Str
         found.insert(row["stream"].as_str().unwrap().to_owned(), State::Present { incarnation, shards });
     }
     // The newest change of each name in the feed matches its row, and sequences have no gaps.
-    let (changes, told_next) =
+    let (changes, reported_next) =
         items(program, &format!("/v1/streams/changes?since={}", next_seq - 100), token);
-    assert_eq!(told_next, next_seq);
+    assert_eq!(reported_next, next_seq);
     let mut newest = BTreeMap::new();
     for (n, change) in changes.iter().rev().enumerate() {
         assert_eq!(change["seq"].as_u64(), Some(next_seq - 1 - n as u64), "life {life}: a hole in the feed");
         newest.entry(change["key"]["stream"].as_str().unwrap().to_owned()).or_insert(change.clone());
     }
     for (name, change) in newest {
-        let told = match change["stream"]["shards"].as_u64() {
+        let from_feed = match change["stream"]["shards"].as_u64() {
             Some(shards) => {
                 let incarnation = change["incarnation"].as_u64().unwrap();
                 Some(State::Present { incarnation, shards })
             }
             None => None,
         };
-        assert_eq!(told.as_ref(), found.get(&name), "life {life}: row and feed of {name} differ");
+        assert_eq!(from_feed.as_ref(), found.get(&name), "life {life}: row and feed of {name} differ");
     }
     found
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 #[test]
-fn it_starts_on_free_ports_and_tells_where() {
+fn it_starts_on_free_ports_and_reports_them() {
     let folder = tempfile::tempdir().unwrap();
     let mut program = Program::start(folder.path(), Start::default());
     let ready_file = folder.path().join("ready.json");

@@ -90,7 +90,7 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
 }
 
 #[tokio::test]
-async fn unknown_members_are_ignored_and_defaults_are_told() {
+async fn unknown_fields_are_ignored_and_defaults_are_returned() {
     let world = World::new().await;
     let mut body = stream("s");
     body["a_later_member"] = json!({"deep": [1, 2]});

@@ -297,7 +297,7 @@ async fn a_restore_under_another_name_needs_permission_to_read_its_source() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn problems_and_failed_backup_steps_tell_tenants_no_location() {
+async fn problems_and_failed_backup_steps_hide_locations_from_tenants() {
     let world = World::with_stores().await;
     let directory =
         world.directory(&world.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");

@@ -143,7 +143,7 @@ impl Pool {
     }
 
     /// Called when a space check that reflects the removal has completed.
-    pub fn told(&mut self) {
+    pub fn finish_emptying(&mut self) {
         (self.emptying, self.emptied) = (false, false);
     }
 

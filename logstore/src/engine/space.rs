@@ -149,10 +149,10 @@ impl Engine {
         self.sweep();
     }
 
-    pub(super) fn space_told(&mut self, free_bytes: Result<u64, DiskError>, made: u64) {
+    pub(super) fn space_checked(&mut self, free_bytes: Result<u64, DiskError>, made: u64) {
         self.space.asking = false;
         if std::mem::take(&mut self.space.without_pool) {
-            self.pool.told();
+            self.pool.finish_emptying();
         }
         if std::mem::take(&mut self.space.waiting) {
             self.due.extend(self.logs.keys().copied());

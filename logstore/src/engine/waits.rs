@@ -16,7 +16,7 @@ use super::{Engine, Event};
 /// A working disk completes any operation sooner than this.
 pub const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
 /// The interval between reports about the same kind of operation.
-const TOLD_EVERY: Duration = Duration::from_secs(30);
+const REPORT_EVERY: Duration = Duration::from_secs(30);
 
 /// The disk operations in flight, with their start times.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct Waits {
     /// The last operation that was counted as overdue.
     counted: Option<Token>,
     /// When the next report is due, by kind.
-    told: BTreeMap<&'static str, Tick>,
+    next_report: BTreeMap<&'static str, Tick>,
 }
 
 /// The overdue operations of one kind.
@@ -64,7 +64,7 @@ impl Waits {
         let from = self.counted.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.asked.range((from, Bound::Unbounded)).next();
         let due = next.map(|(_, (since, _))| *since + UNANSWERED_AFTER);
-        due.into_iter().chain(self.told.values().copied()).min()
+        due.into_iter().chain(self.next_report.values().copied()).min()
     }
 
     /// The reports that are due now, and the number of newly overdue operations.
@@ -83,12 +83,12 @@ impl Waits {
             }
         }
         self.counted = last;
-        self.told.retain(|kind, _| kinds.contains_key(kind));
+        self.next_report.retain(|kind, _| kinds.contains_key(kind));
         let due: Vec<Overdue> = kinds
             .into_values()
-            .filter(|overdue| self.told.get(overdue.kind).is_none_or(|at| *at <= now))
+            .filter(|overdue| self.next_report.get(overdue.kind).is_none_or(|at| *at <= now))
             .collect();
-        self.told.extend(due.iter().map(|overdue| (overdue.kind, now + TOLD_EVERY)));
+        self.next_report.extend(due.iter().map(|overdue| (overdue.kind, now + REPORT_EVERY)));
         (due, more)
     }
 }

@@ -117,34 +117,34 @@ fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64],
     let mut due =
         rounds.iter().map(At::number).find(|number| *number >= live_from).unwrap_or(0).min(live_from);
     let mut before: Option<At<'_>> = None;
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for at in &rounds {
         if at.number() >= live_from {
             if let Some(count) = live.get_mut(at.slot) {
                 *count += 1;
             }
             if at.number() > due {
-                told.extend(tell_gap(slots, (before, *at), due, &policies, sink));
+                reported.extend(report_gap(slots, (before, *at), due, &policies, sink));
             }
             let may_be_torn = at.number() == last || !policies.is_synced(&at.read.round);
-            tell_torn(slots, at, may_be_torn, sink);
+            report_torn_piece(slots, at, may_be_torn, sink);
             due = at.number().saturating_add(1);
         }
         before = Some(*at);
     }
     // Look only after the last round. Other unreadable rounds are not needed, or were reported as a gap.
-    let Some(newest) = before else { return tell_only(slots, group, sink) };
+    let Some(newest) = before else { return report_without_rounds(slots, group, sink) };
     let Some(slot) = slots.get(newest.slot) else { return };
     let behind = slot.bad.iter().find(|bad| bad.byte == newest.place.end);
-    if let Some(bad) = behind.filter(|bad| !told.contains(&(newest.slot, bad.byte))) {
+    if let Some(bad) = behind.filter(|bad| !reported.contains(&(newest.slot, bad.byte))) {
         let what = What::TornRound { fault: bad.fault };
         sink.note(Finding::of_slot(&slot.read.path, bad.byte, what));
     }
-    tell_first(slots, group, newest, &told, sink);
+    report_torn_first(slots, group, newest, &reported, sink);
 }
 
 /// Reports the torn rounds of a core that has no readable round.
-fn tell_only(slots: &[Slot], group: &[usize], sink: &mut Sink<'_>) {
+fn report_without_rounds(slots: &[Slot], group: &[usize], sink: &mut Sink<'_>) {
     for slot in group.iter().filter_map(|index| slots.get(*index)) {
         if let Some(bad) = slot.bad.iter().find(|bad| bad.byte == ROUNDS_AT) {
             let what = What::TornRound { fault: bad.fault };
@@ -154,18 +154,18 @@ fn tell_only(slots: &[Slot], group: &[usize], sink: &mut Sink<'_>) {
 }
 
 /// Reports a torn first round in any slot that is newer than the slot of the last readable round.
-fn tell_first(
+fn report_torn_first(
     slots: &[Slot],
     group: &[usize],
     newest: At<'_>,
-    told: &BTreeSet<(usize, u64)>,
+    reported: &BTreeSet<(usize, u64)>,
     sink: &mut Sink<'_>,
 ) {
     let number = |index: usize| slots.get(index).and_then(|slot| slot.read.head).map(|head| head.number);
     for index in group.iter().filter(|index| number(**index) > number(newest.slot)) {
         let Some(slot) = slots.get(*index) else { continue };
         let bad = slot.bad.iter().find(|bad| bad.byte == ROUNDS_AT && slot.read.rounds.is_empty());
-        if let Some(bad) = bad.filter(|bad| !told.contains(&(*index, bad.byte))) {
+        if let Some(bad) = bad.filter(|bad| !reported.contains(&(*index, bad.byte))) {
             let what = What::TornRound { fault: bad.fault };
             sink.note(Finding::of_slot(&slot.read.path, bad.byte, what));
         }
@@ -173,7 +173,7 @@ fn tell_first(
 }
 
 /// Reports that the rounds from `from` up to `after` are missing. Returns the slot and position that were reported.
-fn tell_gap(
+fn report_gap(
     slots: &[Slot],
     (before, after): (Option<At<'_>>, At<'_>),
     from: u64,
@@ -201,7 +201,7 @@ fn bad_at(slots: &[Slot], slot: usize, byte: u64) -> Option<RoundFault> {
     slots.get(slot)?.bad.iter().find(|bad| bad.byte == byte).map(|bad| bad.fault)
 }
 
-fn tell_torn(slots: &[Slot], at: &At<'_>, may_be: bool, sink: &mut Sink<'_>) {
+fn report_torn_piece(slots: &[Slot], at: &At<'_>, may_be: bool, sink: &mut Sink<'_>) {
     let (Some((byte, index)), Some(slot)) = (at.place.torn_at, slots.get(at.slot)) else { return };
     let Some(piece) = at.read.round.pieces.get(index) else { return };
     let (round, key) = (at.number(), piece.key);

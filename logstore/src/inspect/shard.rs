@@ -54,12 +54,12 @@ pub(super) fn inspect(
     }
     let mut lost = Vec::new();
     let chain = picture.chain(&mut lost);
-    shard.tell_lost(&lost, sink);
+    shard.report_lost(&lost, sink);
     let mut rows = Vec::with_capacity(shard.lengths.len());
     for (index, link) in chain.iter().enumerate() {
         rows.push(shard.read(link, index + 1 == chain.len(), sink)?);
     }
-    shard.tell_gaps(&rows, sink);
+    shard.report_gaps(&rows, sink);
     let skip = chain.iter().map(|link| link.head.seq).chain(lost.iter().filter_map(seq_of)).collect();
     let others = shard.others(&skip, None, sink);
     let lost_rows = lost.iter().filter_map(seq_of).filter(|seq| shard.lengths.contains_key(seq));
@@ -121,7 +121,7 @@ impl Shard<'_> {
     }
 
     /// Reports required segments that are missing or have no valid header.
-    fn tell_lost(&mut self, lost: &[Refused], sink: &mut Sink<'_>) {
+    fn report_lost(&mut self, lost: &[Refused], sink: &mut Sink<'_>) {
         for refused in lost.iter().rev() {
             let Some(seq) = seq_of(refused) else { continue };
             let what = match (refused.why, self.picture.foreign.get(&seq)) {
@@ -202,7 +202,7 @@ impl Shard<'_> {
     }
 
     /// Reports the offsets that are missing between segments because a segment is lost.
-    fn tell_gaps(&mut self, rows: &[SegmentRow], sink: &mut Sink<'_>) {
+    fn report_gaps(&mut self, rows: &[SegmentRow], sink: &mut Sink<'_>) {
         for (before, after) in rows.iter().zip(rows.iter().skip(1)) {
             let start = self.picture.known.start.max(before.end);
             if start < after.base {

@@ -90,7 +90,7 @@ fn assert_only_holes_are_missing(
 }
 
 /// Recovers and checks a damaged image. Returns true if the damage was reported.
-fn is_told(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
+fn is_reported(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
     let mut disk = from_image(seed, image);
     let Some(result) = recover_some(&mut disk, 1, None) else { panic!("{what}: recovery did not end") };
     if result.is_err() {
@@ -98,22 +98,22 @@ fn is_told(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
     }
     disk.sim().kill();
     let mut world = World::start(disk, 1);
-    let mut told = false;
+    let mut reported = false;
     assert!(world.engine.find(key(9, 1)).is_none(), "{what}: a deleted log is back");
     for key in keys() {
         if world.recovered.refused.iter().any(|refused| refused.key == key) {
-            told = true;
+            reported = true;
             continue;
         }
         let log = world.engine.find(key).unwrap_or_else(|| panic!("{what}: log {key} is gone"));
         let (records, holes) = world.read_around(log);
-        told |= !holes.is_empty();
+        reported |= !holes.is_empty();
         let whole = &held.contents[&key];
         let end = world.engine.log(log).expect("there").settled_end().0;
         assert!(end >= held.durable[&key], "{what}: log {key} ends at {end}");
         assert_only_holes_are_missing(whole, end, &records, &holes, &format!("{what}: log {key}"));
     }
-    told
+    reported
 }
 
 /// A copy of `stopped` with one fault, and a description of it. `None` if the randomly chosen file is empty.
@@ -139,14 +139,14 @@ fn damaged(stopped: &DiskImage, number: u64, rng: &mut SimRng) -> Option<(DiskIm
 /// Checks `count` damaged copies of `stopped`. Returns how many had their damage reported.
 fn flips(stopped: &DiskImage, held: &Held, seed: u64, count: u64) -> u64 {
     let mut rng = SimRng::new(seed);
-    let mut told = 0;
+    let mut reported = 0;
     let mut number = 0;
     while number < count {
         let Some((image, what)) = damaged(stopped, number, &mut rng) else { continue };
         number += 1;
-        told += u64::from(is_told(image, number, held, &format!("seed {seed}: {what}")));
+        reported += u64::from(is_reported(image, number, held, &format!("seed {seed}: {what}")));
     }
-    told
+    reported
 }
 
 fn flips_after_a_clean_stop(seed: u64) {
@@ -155,23 +155,23 @@ fn flips_after_a_clean_stop(seed: u64) {
     let held = Held::of(&mut world).all_durable();
     let mut disk = world.close();
     let stopped = disk.sim().image();
-    let told = flips(&stopped, &held, seed, count);
-    println!("seed {seed}: {told} of {count} told, the others changed nothing");
-    assert!(told > count / 20, "{told} of {count} told: most of the bytes are records");
+    let reported = flips(&stopped, &held, seed, count);
+    println!("seed {seed}: {reported} of {count} told, the others changed nothing");
+    assert!(reported > count / 20, "{reported} of {count} told: most of the bytes are records");
 }
 
 #[test]
-fn any_damage_after_a_clean_stop_is_told_or_changes_nothing() {
+fn damage_after_a_clean_stop_is_reported_or_harmless() {
     flips_after_a_clean_stop(11);
 }
 
 #[test]
-fn any_damage_after_another_clean_stop_is_told_or_changes_nothing() {
+fn damage_after_another_clean_stop_is_reported_or_harmless() {
     flips_after_a_clean_stop(21);
 }
 
 #[test]
-fn any_damage_after_an_idle_round_and_a_kill_is_told_or_changes_nothing() {
+fn damage_after_an_idle_round_and_a_kill_is_reported_or_harmless() {
     let mut world = written(12);
     world.pass(std::time::Duration::from_millis(600));
     let held = Held::of(&mut world);
@@ -247,7 +247,7 @@ fn killed(seed: u64) -> Killed {
 /// flight when its newest batch was appended. Everything below it is intact, or its loss is reported.
 #[test]
 fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
-    let (mut lost, mut told) = (0, 0);
+    let (mut lost, mut reported) = (0, 0);
     for seed in 40..50 {
         let killed = killed(seed);
         let mut rng = SimRng::new(seed);
@@ -259,11 +259,11 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
                 let Some(log) = world.engine.find(key) else {
                     let named = world.recovered.refused.iter().any(|refused| refused.key == key);
                     assert!(named, "seed {seed}: {what}: log {key} is gone without a word");
-                    told += 1;
+                    reported += 1;
                     continue;
                 };
                 let (records, holes) = world.read_around(log);
-                told += u64::from(!holes.is_empty());
+                reported += u64::from(!holes.is_empty());
                 let before = &killed.settled[&key];
                 let proven = killed.proven.get(&key).copied().unwrap_or(0);
                 let end = world.engine.log(log).expect("there").settled_end().0;
@@ -274,8 +274,8 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
             }
         }
     }
-    println!("{lost} logs lost a part of the window, {told} told their damage");
-    assert!(told > 0 && lost > 0, "both happen: {told} told, {lost} within the window");
+    println!("{lost} logs lost a part of the window, {reported} told their damage");
+    assert!(reported > 0 && lost > 0, "both happen: {reported} told, {lost} within the window");
 }
 
 /// A segment of small batches, many per block, with their positions. One payload contains an exact copy of an earlier

@@ -169,7 +169,7 @@ fn retention_removes_whole_segments_recycles_them_and_keeps_the_end() {
     assert_eq!(world.read_log(log).expect("readable").len() as u64, 60 - start.0);
     let too_old = world.read(log, Offset(0), 1_000);
     assert!(
-        matches!(too_old, Err(felix_logstore::engine::ReadError::TooOld { start: told }) if told == start)
+        matches!(too_old, Err(felix_logstore::engine::ReadError::TooOld { start: reported }) if reported == start)
     );
     for _ in 0..40 {
         world.publish(log, &[vec![9; 20_000]]);

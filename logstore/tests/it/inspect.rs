@@ -318,14 +318,14 @@ fn compare(image: &DiskImage, contents: Option<&Contents>, what: &str) -> Option
     };
     let recovered = recovered.expect("checked");
     let refused: BTreeSet<ShardKey> = recovered.refused.iter().map(|refused| refused.key).collect();
-    let told: BTreeSet<ShardKey> = report
+    let reported: BTreeSet<ShardKey> = report
         .findings
         .iter()
         .filter(|finding| finding.what == What::DirectoryMissing)
         .filter_map(|finding| finding.shard)
         .chain(report.shards.iter().filter(|shard| shard.state == ShardState::Refused).map(|shard| shard.key))
         .collect();
-    assert_eq!(told, refused, "{what}: {:?} against {:?}", report.findings, recovered.refused);
+    assert_eq!(reported, refused, "{what}: {:?} against {:?}", report.findings, recovered.refused);
     for log in &recovered.logs {
         let row = report.shards.iter().find(|shard| shard.key == log.key).expect("a row");
         assert_eq!((row.start, row.end), (log.start, log.end), "{what}: {:?}", report.findings);

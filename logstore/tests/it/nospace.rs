@@ -113,7 +113,7 @@ fn small(config: &mut EngineConfig) {
     config.space_every = Duration::from_millis(20);
 }
 
-async fn become_full(mut core: Core, tell: Sender<Vec<(Offset, Offset)>>) -> Core {
+async fn become_full(mut core: Core, sender: Sender<Vec<(Offset, Offset)>>) -> Core {
     let (mut engine, _) = core.engine_with(small, &logs_config()).await;
     let mut logs = Vec::new();
     for name in 1..=3 {
@@ -146,7 +146,7 @@ async fn become_full(mut core: Core, tell: Sender<Vec<(Offset, Offset)>>) -> Cor
         let machine = engine.log(*log).expect("there");
         (machine.start(), machine.settled_end())
     });
-    tell.send(bounds.collect()).expect("somebody waits");
+    sender.send(bounds.collect()).expect("somebody waits");
     core
 }
 
@@ -167,9 +167,9 @@ async fn find_again(mut core: Core, bounds: Vec<(Offset, Offset)>) -> Core {
 }
 
 fn whole_story(root: &Path, quota_bytes: Option<u64>) {
-    let (tell, told) = std::sync::mpsc::channel();
-    on_volume(root, quota_bytes, move |core| become_full(core, tell));
-    let bounds = told.recv().expect("it came to its end");
+    let (sender, received) = std::sync::mpsc::channel();
+    on_volume(root, quota_bytes, move |core| become_full(core, sender));
+    let bounds = received.recv().expect("it came to its end");
     on_volume(root, None, move |core| find_again(core, bounds));
 }
 
@@ -194,9 +194,9 @@ fn a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing() {
     let dir = Dir::new("nospace");
     match on_tmpfs(&dir.0) {
         Some(output) => {
-            let told = String::from_utf8_lossy(&output.stdout);
-            print!("{told}{}", String::from_utf8_lossy(&output.stderr));
-            assert!(output.status.success() && told.contains("ran on a tmpfs"), "{}", output.status);
+            let received = String::from_utf8_lossy(&output.stdout);
+            print!("{received}{}", String::from_utf8_lossy(&output.stderr));
+            assert!(output.status.success() && received.contains("ran on a tmpfs"), "{}", output.status);
         }
         None => {
             println!("no space: no tmpfs can be mounted here, running behind a quota of 64 MiB");

@@ -206,7 +206,7 @@ fn a_slot_that_another_has_followed_is_used_again_also_when_the_open_one_fails_a
 }
 
 #[test]
-fn a_claim_made_before_the_first_slot_is_there_is_told_when_there_is_room() {
+fn a_claim_before_the_first_slot_exists_gets_a_room_event() {
     let mut disk = fresh_disk(3);
     disk.sim().choose_faults(|asked| {
         let slow = asked.kind == OpKind::Presize && asked.path?.as_str().starts_with("slots/");
@@ -217,7 +217,7 @@ fn a_claim_made_before_the_first_slot_is_there_is_told_when_there_is_room() {
     let refused = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoRoom));
     world.run_until(|world| {
-        world.events.iter().any(|event| matches!(event, Event::Room { log: told } if *told == log))
+        world.events.iter().any(|event| matches!(event, Event::Room { log: notified } if *notified == log))
     });
     assert!(try_publish(&mut world, log, &[1; 100]));
     world.settle(log);

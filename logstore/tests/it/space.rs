@@ -23,7 +23,7 @@ struct Cores {
     disk: SimDisk,
     engines: Vec<Engine>,
     logs: Vec<(usize, LogId)>,
-    told: Vec<VecDeque<Event>>,
+    events: Vec<VecDeque<Event>>,
 }
 
 impl Cores {
@@ -34,7 +34,7 @@ impl Cores {
         let recovered = recover(&mut disk, 1);
         let AnyDisk::Plain(disk) = disk else { unreachable!("it is plain") };
         let reservations = Reservations::default();
-        let mut cores = Cores { disk, engines: Vec::new(), logs: Vec::new(), told: Vec::new() };
+        let mut cores = Cores { disk, engines: Vec::new(), logs: Vec::new(), events: Vec::new() };
         for core in 0..CORES {
             let mut config = engine_config(&recovered, 1);
             config.core = CoreId(core);
@@ -47,7 +47,7 @@ impl Cores {
             config.reservations = reservations.clone();
             let now = cores.disk.now();
             cores.engines.push(Engine::new(config, pool(), now).expect("a sound configuration"));
-            cores.told.push(VecDeque::new());
+            cores.events.push(VecDeque::new());
         }
         cores
     }
@@ -68,7 +68,7 @@ impl Cores {
                 }
                 while let Some(event) = engine.poll_event() {
                     assert!(!matches!(event, Event::DiskTrouble { .. } | Event::Stopped { .. }), "{event:?}");
-                    self.told[core].push_back(event);
+                    self.events[core].push_back(event);
                 }
             }
             if !any {

@@ -139,7 +139,7 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         (1..).zip(policies).map(|(name, policy)| world.create(key(name, 1), policy)).collect();
     let count = Rc::new(Cell::new(0));
     let failed = Rc::new(Cell::new(None));
-    let (counted, told) = (count.clone(), failed.clone());
+    let (counted, reported) = (count.clone(), failed.clone());
     world.disk.sim().choose_faults(move |asked| {
         if asked.kind != kind {
             return None;
@@ -147,7 +147,7 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         counted.set(counted.get() + 1);
         let hit = counted.get() == nth;
         if hit {
-            told.set(asked.path.cloned());
+            reported.set(asked.path.cloned());
         }
         hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
@@ -239,7 +239,7 @@ fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
 
 /// An operation that never completes must not go unnoticed.
 #[test]
-fn operations_without_an_answer_are_told_after_5_s_and_every_30_s_and_counted() {
+fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
     let mut world = World::empty(11);
     let log = world.create(key(1, 1), Fsync::OnCommit);
     world.publish(log, &[vec![1; 100]]);
@@ -254,19 +254,19 @@ fn operations_without_an_answer_are_told_after_5_s_and_every_30_s_and_counted() 
     });
     let began = world.now();
     world.publish(log, &[vec![2; 100]]);
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     while world.now().saturating_since(began) < Duration::from_secs(69) {
         world.step();
         let after = world.now().saturating_since(began).as_secs();
         for event in world.events.drain(..) {
             if let Event::Unanswered { kind, count, oldest } = event {
                 assert_eq!((kind, count, oldest.as_secs()), ("write", 1, after));
-                told.push(after);
+                reported.push(after);
             }
         }
         assert_eq!(world.engine.gauges().unanswered, usize::from(after >= 5));
     }
-    assert_eq!(told, [5, 35, 65]);
+    assert_eq!(reported, [5, 35, 65]);
     assert_eq!((counted.get(), world.engine.counts().unanswered), (1, 1));
     world.disk.sim().choose_faults(|_| None);
     world.settle(log);

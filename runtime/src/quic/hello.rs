@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_tells_whether_it_offers_alpn() {
+    fn alpn_is_detected_in_a_hello() {
         assert_eq!(inspect(&hello(&[(43, &[2, 3, 4])])), Hello::Whole { alpn: false });
         assert_eq!(inspect(&hello(&[])), Hello::Whole { alpn: false });
         let with = hello(&[(43, &[2, 3, 4]), (16, b"\x00\x08\x07felix/1"), (51, &[0; 40])]);

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_moves_only_forward_and_only_when_told() {
+    fn time_moves_only_forward_and_only_when_advanced() {
         let mut clock = SimClock::new(1_000);
         assert_eq!(clock.now(), Tick::ZERO);
         clock.advance_to(Tick(5_000));

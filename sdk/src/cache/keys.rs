@@ -36,7 +36,7 @@ pub struct CounterSum {
 /// An unordered listing of keys or counters, fetched shard by shard.
 pub struct KeyListing<T> {
     pages: Pages,
-    told: fn(Listed) -> T,
+    convert: fn(Listed) -> T,
 }
 
 debug_fields!(KeyListing<T> {  });
@@ -44,8 +44,8 @@ debug_fields!(KeyListing<T> {  });
 impl Cache {
     /// Lists the keys that start with `prefix`, which may be empty. No request is sent until the listing is read.
     pub fn keys(&self, prefix: &str) -> KeyListing<CacheKey> {
-        let told = |listed: Listed| CacheKey { key: listed.key, version: listed.version };
-        KeyListing { pages: Pages::new(&self.place, false, prefix), told }
+        let convert = |listed: Listed| CacheKey { key: listed.key, version: listed.version };
+        KeyListing { pages: Pages::new(&self.place, false, prefix), convert }
     }
 }
 
@@ -53,8 +53,8 @@ impl Counters {
     /// Lists the counters whose keys start with `prefix`, which may be empty. No request is sent until the listing is
     /// read.
     pub fn list(&self, prefix: &str) -> KeyListing<CounterSum> {
-        let told = |listed: Listed| CounterSum { key: listed.key, sum: listed.sum };
-        KeyListing { pages: Pages::new(&self.place, true, prefix), told }
+        let convert = |listed: Listed| CounterSum { key: listed.key, sum: listed.sum };
+        KeyListing { pages: Pages::new(&self.place, true, prefix), convert }
     }
 }
 
@@ -65,7 +65,7 @@ impl<T> KeyListing<T> {
     /// See [`RequestError`]. The code is `invalid_request` if the shard restarted since the previous page; start a
     /// new listing.
     pub async fn next(&mut self) -> Result<Option<T>, RequestError> {
-        Ok(self.pages.next().await?.map(self.told))
+        Ok(self.pages.next().await?.map(self.convert))
     }
 }
 

@@ -94,9 +94,9 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
     let in_folder = cluster.own_file();
     let needs_flag = context.is_none().then(|| ready_file.clone().unwrap_or_else(|| in_folder.clone()));
     // The ready file comes last, so that a process waiting for it may use any of the files.
-    let told = running.into_iter().chain([in_folder]).chain(ready_file).collect();
+    let ready_files = running.into_iter().chain([in_folder]).chain(ready_file).collect();
     tokio::select! {
-        started = cluster.start(told, context) => started?,
+        started = cluster.start(ready_files, context) => started?,
         () = signals.next() => return Err(Failure::other("stopped before it was ready")),
     }
     let file = cluster.dev_file()?;

@@ -156,10 +156,10 @@ pub fn pass_on(path: &Path, data_dir: &Path) {
 
 /// The most recently started running cluster registered next to `context`, other than the one in `except`.
 fn last_running(context: &Path, except: Option<&Path>) -> Option<DevFile> {
-    let mut told = files_in(&running_folder(context));
-    told.sort_by_key(|(_, written)| std::cmp::Reverse(*written));
-    let mut told = told.into_iter().filter_map(|(path, _)| DevFile::read(&path).ok());
-    told.find(|file| Some(file.data_dir.as_path()) != except && file.runs())
+    let mut candidates = files_in(&running_folder(context));
+    candidates.sort_by_key(|(_, written)| std::cmp::Reverse(*written));
+    let mut candidates = candidates.into_iter().filter_map(|(path, _)| DevFile::read(&path).ok());
+    candidates.find(|file| Some(file.data_dir.as_path()) != except && file.runs())
 }
 
 fn running_folder(context: &Path) -> PathBuf {

@@ -47,9 +47,9 @@ impl Holdings {
     }
 
     /// Applies the response to a request, given the leases that it released and a time no later than its sending.
-    pub(crate) fn answered(&mut self, view: &GroupLeases, told: &[ShardLease], asked: Instant) -> Vec<Step> {
+    pub(crate) fn answered(&mut self, view: &GroupLeases, sent_releases: &[ShardLease], asked: Instant) -> Vec<Step> {
         let mut steps = Vec::new();
-        self.released.retain(|lease| !told.contains(lease));
+        self.released.retain(|lease| !sent_releases.contains(lease));
         let stands = |shard: u32, lease: LeaseId| {
             view.leases.iter().any(|of| of.shard.get() == shard && of.lease == lease)
         };
@@ -179,13 +179,13 @@ mod tests {
         assert_eq!(holdings.answered(&both, &[], at(13)), []);
         assert_eq!(holdings.released(), [of(0, 5), of(1, 6)]);
         let next = view(&[(0, 7, false)]);
-        let told = holdings.released().to_vec();
-        assert_eq!(holdings.answered(&next, &told, at(14)), [Step::Begin(of(0, 7))]);
+        let sent_releases = holdings.released().to_vec();
+        assert_eq!(holdings.answered(&next, &sent_releases, at(14)), [Step::Begin(of(0, 7))]);
         assert_eq!(holdings.released(), []);
     }
 
     #[test]
-    fn what_is_asked_back_is_not_renewed_and_is_told_until_it_is_heard() {
+    fn a_recalled_lease_is_not_renewed_and_its_release_is_resent_until_acked() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut holdings = Holdings::default();

@@ -45,7 +45,7 @@ struct Polled {
 /// The result of a join or heartbeat.
 struct Answer {
     asked: Instant,
-    told: Vec<ShardLease>,
+    sent_releases: Vec<ShardLease>,
     seen: Option<u64>,
     said: Result<GroupLeases, RequestError>,
 }
@@ -176,18 +176,18 @@ impl Keeper {
     /// Sends a join or a heartbeat after the delay `after`.
     fn request(&self, after: Duration) -> Request {
         let (group, member, instance) = (self.group.clone(), Arc::clone(&self.member), self.instance);
-        let told = self.holdings.released().to_vec();
+        let sent_releases = self.holdings.released().to_vec();
         let (membership, asked_term, term) = (self.membership, self.asked_term, self.term);
         Box::pin(async move {
             group.place.leaders.back_off(after).await;
             let asked = Instant::now();
             let Some(Membership { session, version }) = membership else {
                 let said = group.join(&member, instance, asked_term).await;
-                return Answer { asked, told: Vec::new(), seen: None, said };
+                return Answer { asked, sent_releases: Vec::new(), seen: None, said };
             };
             let seen = Some(version);
             let stay = Stay { member: &member, session };
-            let beat = group.heartbeat(stay, &told, (seen, term / 3));
+            let beat = group.heartbeat(stay, &sent_releases, (seen, term / 3));
             let said = match tokio::time::timeout(term * 2 / 3, beat).await {
                 Ok(said) => said,
                 Err(_) => {
@@ -195,7 +195,7 @@ impl Keeper {
                     Err(RequestError::Unavailable(Error::TimedOut { what: "group_heartbeat", waited }))
                 }
             };
-            Answer { asked, told, seen, said }
+            Answer { asked, sent_releases, seen, said }
         })
     }
 
@@ -203,14 +203,14 @@ impl Keeper {
     ///
     /// # Errors An error that ends the membership permanently.
     fn answered(&mut self, answer: Answer) -> Result<Duration, RequestError> {
-        let Answer { asked, told, seen, said } = answer;
+        let Answer { asked, sent_releases, seen, said } = answer;
         let error = match said {
             Ok(view) => {
                 self.failing = None;
                 self.backoff.reset();
                 self.term = Duration::from_millis(view.term_ms);
                 self.membership = Some(Membership { session: view.session, version: view.version });
-                let steps = self.holdings.answered(&view, &told, asked);
+                let steps = self.holdings.answered(&view, &sent_releases, asked);
                 self.carry_out(steps);
                 // Avoid a busy loop if the broker does not hold the heartbeat, as during shutdown.
                 let hurried = seen == Some(view.version) && asked.elapsed() < self.term / 12;

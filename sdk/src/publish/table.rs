@@ -237,14 +237,14 @@ impl Core {
         }
         let route = match self.leaders.refresh(since).await {
             Ok(route) => route,
-            Err(error) => return old.tell(&Look::Failed(error)),
+            Err(error) => return old.broadcast(&Look::Failed(error)),
         };
         if route.shards.shards == 0 {
-            return old.tell(&Look::Gone(PublishError::Refused(unknown_name(ShardKind::Stream))));
+            return old.broadcast(&Look::Gone(PublishError::Refused(unknown_name(ShardKind::Stream))));
         }
         if route.shards == old.shards {
             *old.durable() = route.durable;
-            return old.tell(&Look::SameShards);
+            return old.broadcast(&Look::SameShards);
         }
         self.change_table(&old, &route).await;
     }
@@ -299,7 +299,7 @@ impl Table {
         self.durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, look: &Look) {
+    fn broadcast(&self, look: &Look) {
         for inbox in &self.lanes {
             inbox.set_look(look.clone());
         }

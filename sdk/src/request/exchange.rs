@@ -89,22 +89,22 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     if bytes > FRAME_PAYLOAD_MAX as usize + HEADER_LEN {
         return Err(Failed::TooLarge { bytes });
     }
-    let (tell, told) = oneshot::channel();
-    let tell = Box::new(move |answer: Result<&Frame, NoAnswer>| {
+    let (reply, response) = oneshot::channel();
+    let reply = Box::new(move |answer: Result<&Frame, NoAnswer>| {
         let (said, outcome) = match answer.map(|frame| understand(frame, (what, shard), id, read)) {
             Ok(Ok((said, keep))) => (Ok(said), Ok(keep)),
             Ok(Err(error)) => (Err(NoAnswer { error: error.clone(), sent: true }), Err(error)),
             Err(none) => (Err(none), Ok(Keep::Yes)),
         };
         // A caller that has gone away is no error.
-        drop(tell.send(said));
+        drop(reply.send(said));
         outcome
     });
-    lane.send(Request { what, frame: frame.freeze(), tail, due, tell, room });
+    lane.send(Request { what, frame: frame.freeze(), tail, due, reply, room });
     let gone = || NoAnswer { error: Error::lost("the client was shut down"), sent: true };
     tokio::select! {
         biased;
-        said = told => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoAnswer),
+        said = response => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoAnswer),
         error = deposed => Err(Failed::NoAnswer(NoAnswer { error, sent: true })),
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::connection::AuthedStream;
 use crate::error::Error;
 use crate::limits::{REQUEST_STREAM_IDLE, WRITE_AHEAD_BYTES};
-use crate::request::pipe::{NoAnswer, Pipe, Tell};
+use crate::request::pipe::{NoAnswer, Pipe, ReplyFn};
 
 /// One request, encoded.
 pub(crate) struct Request {
@@ -26,13 +26,13 @@ pub(crate) struct Request {
     /// The end of the frame, passed to the transport without a copy.
     pub(crate) tail: Bytes,
     pub(crate) due: Instant,
-    pub(crate) tell: Tell,
+    pub(crate) reply: ReplyFn,
     pub(crate) room: Room,
 }
 
 impl Request {
     fn unsent(self, error: &Error) {
-        drop((self.tell)(Err(NoAnswer { error: error.clone(), sent: false })));
+        drop((self.reply)(Err(NoAnswer { error: error.clone(), sent: false })));
     }
 }
 
@@ -161,14 +161,14 @@ async fn serve(
                 out_bytes -= written.bytes;
             }
             request = requests.recv(), if takes => match request {
-                Some(Request { what, frame, tail, due, tell, room }) => {
+                Some(Request { what, frame, tail, due, reply, room }) => {
                     busy = Instant::now();
                     for part in [frame, tail] {
                         out_bytes += part.len();
                         // An empty chunk is never written, so it would block the queue forever.
                         out.extend((!part.is_empty()).then_some(part));
                     }
-                    pipe.sent((what, busy, due), tell, room);
+                    pipe.sent((what, busy, due), reply, room);
                 }
                 None => closing = true,
             },

@@ -29,13 +29,13 @@ pub(crate) enum Keep {
 }
 
 /// Delivers the result to the caller. An error means that the stream is unusable.
-pub(crate) type Tell = Box<dyn FnOnce(Result<&Frame, NoAnswer>) -> Result<Keep, Error> + Send>;
+pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Frame, NoAnswer>) -> Result<Keep, Error> + Send>;
 
 struct Owed<R> {
     asked: Instant,
     due: Instant,
     what: &'static str,
-    tell: Tell,
+    reply: ReplyFn,
     /// Released when the response arrives.
     room: R,
 }
@@ -52,20 +52,20 @@ impl<R> Pipe<R> {
     }
 
     /// Records a request that was handed to the transport, with its name, send time and deadline.
-    pub(crate) fn sent(&mut self, (what, asked, due): (&'static str, Instant, Instant), tell: Tell, room: R) {
-        self.owed.push_back(Owed { asked, due, what, tell, room });
+    pub(crate) fn sent(&mut self, (what, asked, due): (&'static str, Instant, Instant), reply: ReplyFn, room: R) {
+        self.owed.push_back(Owed { asked, due, what, reply, room });
     }
 
     /// Delivers the next response.
     ///
     /// # Errors The response is unsolicited or invalid, so nothing after it can be trusted.
     pub(crate) fn answered(&mut self, frame: &Frame) -> Result<(), Error> {
-        let Some(Owed { tell, room, .. }) = self.owed.pop_front() else {
+        let Some(Owed { reply, room, .. }) = self.owed.pop_front() else {
             return Err(Error::protocol("unsolicited response"));
         };
         // Free the slot before waking the caller, which may have its next request ready.
         drop(room);
-        if tell(Ok(frame))? == Keep::Retire {
+        if reply(Ok(frame))? == Keep::Retire {
             self.retired = true;
         }
         Ok(())
@@ -95,7 +95,7 @@ impl<R> Pipe<R> {
     pub(crate) fn lost(&mut self, error: &Error) {
         for owed in self.owed.drain(..) {
             // The stream has already ended, so the callback's verdict on it is irrelevant.
-            drop((owed.tell)(Err(NoAnswer { error: error.clone(), sent: true })));
+            drop((owed.reply)(Err(NoAnswer { error: error.clone(), sent: true })));
         }
     }
 }
@@ -108,28 +108,28 @@ mod tests {
 
     use super::*;
 
-    type Told = (u32, Result<Bytes, NoAnswer>);
+    type Delivered = (u32, Result<Bytes, NoAnswer>);
 
     fn frame(text: &'static str) -> Frame {
         Frame { flags: 0, payload: Bytes::from_static(text.as_bytes()) }
     }
 
-    fn send(pipe: &mut Pipe<()>, (number, due): (u32, Instant), told: &mpsc::Sender<Told>) {
-        let told = told.clone();
-        let tell: Tell = Box::new(move |answer| {
+    fn send(pipe: &mut Pipe<()>, (number, due): (u32, Instant), results: &mpsc::Sender<Delivered>) {
+        let results = results.clone();
+        let reply: ReplyFn = Box::new(move |answer| {
             let keep = match &answer {
                 Ok(frame) if frame.payload == "wrong" => return Err(Error::protocol("wrong")),
                 Ok(frame) if frame.payload == "going" => Keep::Retire,
                 _ => Keep::Yes,
             };
-            told.send((number, answer.map(|frame| frame.payload.clone()))).unwrap();
+            results.send((number, answer.map(|frame| frame.payload.clone()))).unwrap();
             Ok(keep)
         });
-        pipe.sent(("x", due - Duration::from_secs(1), due), tell, ());
+        pipe.sent(("x", due - Duration::from_secs(1), due), reply, ());
     }
 
     #[test]
-    fn answers_go_to_the_oldest_and_a_lost_stream_tells_the_rest_once() {
+    fn responses_go_to_the_oldest_and_a_lost_stream_fails_the_rest_once() {
         let (tx, rx) = mpsc::channel();
         let mut pipe = Pipe::new();
         let due = Instant::now();
@@ -142,8 +142,8 @@ mod tests {
         pipe.lost(&Error::Closed);
         pipe.lost(&Error::Closed);
         let gone = |number| (number, Err(NoAnswer { error: Error::Closed, sent: true }));
-        let told: Vec<Told> = rx.try_iter().collect();
-        assert_eq!(told, [(0, Ok("a".into())), (1, Ok("going".into())), gone(2), gone(3)]);
+        let results: Vec<Delivered> = rx.try_iter().collect();
+        assert_eq!(results, [(0, Ok("a".into())), (1, Ok("going".into())), gone(2), gone(3)]);
         assert!(pipe.answered(&frame("b")).is_err(), "nobody waits for it");
     }
 

@@ -138,7 +138,7 @@ impl Reader {
         loop {
             let (owner, away) = match self.read(&mut source).await {
                 End::Gone => return,
-                End::Over(error) => return drop(self.tell(error).await),
+                End::Over(error) => return drop(self.report(error).await),
                 End::Again(owner) => (owner.map(|owner| *owner), None),
                 End::Lost(error) => (None, Some((Instant::now(), error))),
             };
@@ -159,7 +159,7 @@ impl Reader {
             let patience = Patience { any: None, identity, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
-                Err(error) => return drop(self.tell(error).await),
+                Err(error) => return drop(self.report(error).await),
             };
             if let Some(since) = since {
                 self.resumed(since, source.live).await;
@@ -200,11 +200,11 @@ impl Reader {
                 }
                 Ok(Reply::Subscribed(answer, source)) => match self.cursor.subscribed(&answer) {
                     Joined::Read { gap } => {
-                        self.tell_gap(gap).await;
+                        self.report_gap(gap).await;
                         return Ok(*source);
                     }
                     Joined::Again { gap } => {
-                        self.tell_gap(Some(gap)).await;
+                        self.report_gap(Some(gap)).await;
                         continue;
                     }
                 },
@@ -212,7 +212,7 @@ impl Reader {
                     Missed::Fail => return Err(self.cursor_error(&error)),
                     Missed::Again => {
                         let gap = self.cursor.missed_gap(asked);
-                        self.tell_gap(Some(gap)).await;
+                        self.report_gap(Some(gap)).await;
                         continue;
                     }
                 },
@@ -335,7 +335,7 @@ impl Reader {
                 Take::ReadAgain => return End::Again(None),
                 Take::Deliver { duplicates, gap } => {
                     self.backoff.reset();
-                    self.tell_gap(gap).await;
+                    self.report_gap(gap).await;
                     // An empty batch may still advance the position past unused offsets.
                     let news = duplicates < batch.count() || self.cursor.position() != before;
                     if news && self.deliver(batch, duplicates, &frame).await.is_err() {
@@ -410,13 +410,13 @@ impl Reader {
         self.hand_on(Content::Batch(batch)).await
     }
 
-    async fn tell_gap(&self, gap: Option<Gap>) {
+    async fn report_gap(&self, gap: Option<Gap>) {
         if let Some(gap) = gap {
-            drop(self.tell(SubscribeError::Gap(gap)).await);
+            drop(self.report(SubscribeError::Gap(gap)).await);
         }
     }
 
-    async fn tell(&self, error: SubscribeError) -> Result<(), Gone> {
+    async fn report(&self, error: SubscribeError) -> Result<(), Gone> {
         self.hand_on(Content::Error(error)).await
     }
 

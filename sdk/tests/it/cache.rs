@@ -267,7 +267,7 @@ async fn requests_go_over_a_connection_to_the_core_of_their_shard() {
 }
 
 #[tokio::test]
-async fn what_the_broker_does_not_serve_or_know_is_told() {
+async fn unsupported_requests_and_unknown_names_are_reported() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
         s.features = s
@@ -465,7 +465,7 @@ fn of(
 }
 
 #[tokio::test]
-async fn a_watch_is_told_changes_of_its_keys_with_their_time() {
+async fn a_watch_receives_changes_of_its_keys_with_their_time() {
     let broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
     let mut one = cache.watch("mortal").open().await.unwrap();
@@ -493,15 +493,15 @@ async fn a_prefix_watch_follows_all_shards_with_the_current_values_first() {
     }
     let mut watch = cache.watch_prefix("k").from(WatchStart::Current).open().await.unwrap();
     assert_eq!(watch.live_shards(), 3);
-    let (mut told, mut current) = (0, 0);
+    let (mut announced, mut current) = (0, 0);
     while current < 30 {
         match item(&mut watch).await {
-            WatchItem::Notice(WatchNotice::Current { values, .. }) => told += values,
+            WatchItem::Notice(WatchNotice::Current { values, .. }) => announced += values,
             WatchItem::Change(change) if change.current => current += 1,
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(told, 30);
+    assert_eq!(announced, 30);
     cache.put("k7", "w", None).await.unwrap();
     let next = change(&mut watch).await;
     assert_eq!((next.key.as_str(), next.current), ("k7", false));
@@ -549,7 +549,7 @@ async fn a_watch_goes_on_through_restarts_moves_and_lag_without_loss_or_repetiti
 }
 
 #[tokio::test]
-async fn history_that_is_gone_is_told_and_the_current_values_follow() {
+async fn lost_history_is_reported_and_the_current_values_follow() {
     let mut broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
     broker.state.change(|s| (s.caches.put("a", "0"), s.caches.put("b", "1")));

@@ -84,12 +84,12 @@ async fn pub_gives_up_a_broker_that_stays_away_when_its_time_is_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sub_tells_when_its_broker_goes_and_comes_back_and_repeats_and_loses_nothing() {
+async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
     let mut rig = Rig::start(1).await;
     rig.put(0..30);
     let mut child = rig.felix(&["sub", "s", "--from", "earliest", "--count", "60"]);
     let out = BufReader::new(child.stdout.take().unwrap());
-    let told = BufReader::new(child.stderr.take().unwrap());
+    let messages = BufReader::new(child.stderr.take().unwrap());
     let mut child = Ended(child);
     let all = tokio::task::spawn_blocking(move || {
         let mut text = String::new();
@@ -97,21 +97,21 @@ async fn sub_tells_when_its_broker_goes_and_comes_back_and_repeats_and_loses_not
         out.read_to_string(&mut text).unwrap();
         text
     });
-    let (told, reading) = line(told).await;
+    let (messages, reading) = line(messages).await;
     assert!(reading.starts_with("reading `s`"), "{reading}");
     rig.broker.stop().await;
-    let (told, away) = line(told).await;
+    let (messages, away) = line(messages).await;
     assert!(away.starts_with("the broker is unreachable"), "{away}");
     rig.put(30..45);
     rig.broker.restart().await;
-    let (mut told, back) = line(told).await;
+    let (mut messages, back) = line(messages).await;
     assert!(back.starts_with("the broker is back after"), "{back}");
     assert!(back.trim_end().ends_with("resuming every shard"), "{back}");
     rig.put(45..60);
     assert_eq!(tokio::time::timeout(cli::DEADLINE, all).await.unwrap().unwrap(), lines(0..60));
     assert_eq!(child.status(), 0);
     let mut rest = String::new();
-    told.read_to_string(&mut rest).unwrap();
+    messages.read_to_string(&mut rest).unwrap();
     assert_eq!(rest, "");
 }
 

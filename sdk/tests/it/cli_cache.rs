@@ -85,10 +85,10 @@ async fn watch_prints_current_values_then_changes_and_goes_on_through_a_restart(
     let arguments = ["cache", "watch", "c", "--prefix", "k", "--from", "current", "--count", "4"];
     let mut child = Ended(rig.felix(&arguments));
     let out = BufReader::new(child.0.stdout.take().unwrap());
-    let told = BufReader::new(child.0.stderr.take().unwrap());
-    let (told, first) = line(told).await;
+    let messages = BufReader::new(child.0.stderr.take().unwrap());
+    let (messages, first) = line(messages).await;
     assert_eq!(first, "watching `c`, 1 shard(s)\n");
-    let (told, second) = line(told).await;
+    let (messages, second) = line(messages).await;
     assert_eq!(second, "shard 0: 1 current value(s) first\n");
     let (out, put) = line(out).await;
     assert_eq!(put, "put\tk1\tone\n");
@@ -96,13 +96,13 @@ async fn watch_prints_current_values_then_changes_and_goes_on_through_a_restart(
     let (mut out, deleted) = line(out).await;
     assert_eq!(deleted, "delete\tk1\n");
     rig.broker.stop().await;
-    let (told, away) = line(told).await;
+    let (messages, away) = line(messages).await;
     assert!(away.starts_with("shard 0: the broker is unreachable"), "{away}");
     rig.broker
         .state
         .change(|s| (s.caches.put("k2", "two"), s.caches.put("other", ""), s.caches.put("k3", "")));
     rig.broker.restart().await;
-    let (_told, back) = line(told).await;
+    let (_messages, back) = line(messages).await;
     assert!(back.starts_with("shard 0: the broker is back"), "{back}");
     let rest = tokio::task::spawn_blocking(move || {
         let mut rest = String::new();

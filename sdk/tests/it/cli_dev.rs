@@ -293,7 +293,7 @@ fn a_setting_that_the_broker_refuses_is_wrong_usage_in_one_line() {
 }
 
 #[test]
-fn a_broker_that_does_not_start_is_told_with_the_end_of_its_log() {
+fn a_broker_that_fails_to_start_is_reported_with_its_log_tail() {
     let place = Place::new();
     // A file occupies the path of the broker's directory.
     std::fs::create_dir(place.data()).unwrap();

@@ -99,8 +99,8 @@ async fn poll_with_ack_is_a_consumer_that_finishes_what_it_has_printed() {
 async fn a_consumer_that_is_stopped_leaves_nothing_claimed() {
     let rig = Rig::start(1).await;
     let mut child = Ended(rig.felix(&["group", "poll", "s", "g", "--ack", "--wait", "50ms"]));
-    let told = BufReader::new(child.0.stderr.take().unwrap());
-    let (_told, begun) = line(told).await;
+    let messages = BufReader::new(child.0.stderr.take().unwrap());
+    let (_messages, begun) = line(messages).await;
     assert_eq!(begun, "consuming `s` as `g`\n");
     rig.put(0..3);
     rig.broker.state.when("three acks", |s| (s.groups.acked.len() == 3).then_some(())).await;
@@ -200,8 +200,8 @@ async fn commits_are_made_once_and_their_state_is_read() {
 async fn a_consumer_whose_reader_is_gone_gives_back_what_nobody_read() {
     let rig = Rig::start(1).await;
     let mut child = rig.felix(&["group", "poll", "s", "g", "--ack", "--wait", "50ms"]);
-    let told = BufReader::new(child.stderr.take().unwrap());
-    let (_told, begun) = line(told).await;
+    let messages = BufReader::new(child.stderr.take().unwrap());
+    let (_messages, begun) = line(messages).await;
     assert!(begun.starts_with("consuming"), "{begun}");
     drop(child.stdout.take());
     rig.put(0..3);

@@ -67,7 +67,7 @@ async fn a_provider_is_asked_again_once_when_its_token_is_refused() {
 }
 
 #[tokio::test]
-async fn a_provider_that_fails_is_told_as_such() {
+async fn a_provider_failure_is_reported_as_such() {
     let broker = FakeBroker::start(1).await;
     let client = broker.client().token_provider(|| async { Err("no identity here".into()) });
     let error = client.connect().await.err().unwrap();
@@ -188,7 +188,7 @@ async fn a_close_is_over_when_it_was_sent() {
 }
 
 #[tokio::test]
-async fn owners_are_told_with_their_cores() {
+async fn owners_are_reported_with_their_cores() {
     let broker = FakeBroker::start(3).await;
     broker.state.change(|s| s.cores = Some(2));
     let client = broker.connect().await;

@@ -88,7 +88,7 @@ async fn every_request_is_binary_at_a_broker_that_reads_it_and_json_at_one_that_
 
 #[tokio::test]
 async fn refusals_in_either_form_say_the_same() {
-    let mut told = Vec::new();
+    let mut outcomes = Vec::new();
     for binary in [true, false] {
         let broker = broker(binary).await;
         let client = broker.connect().await;
@@ -113,9 +113,9 @@ async fn refusals_in_either_form_say_the_same() {
         assert!(matches!(huge, RequestError::TooLarge { .. }), "{huge:?}");
         let (all, of_them) = seen(&broker);
         assert_eq!(of_them, if binary { all } else { 0 });
-        told.push((refusal, all));
+        outcomes.push((refusal, all));
     }
-    assert_eq!(told[0], told[1]);
+    assert_eq!(outcomes[0], outcomes[1]);
 }
 
 #[tokio::test]

@@ -144,13 +144,13 @@ async fn groups_are_listed_once_by_name_with_the_shards_that_know_them() {
     c.ack(claimed[0].claim).await.unwrap();
     c.dead_letter(2, Offset(1)).await.unwrap();
     let mut listing = client.groups("s").unwrap();
-    let mut told = Vec::new();
+    let mut listed_groups = Vec::new();
     while let Some(group) = listing.next().await.unwrap() {
         let shards: Vec<u32> = group.shards.iter().map(|info| info.shard).collect();
         if group.name == "c" {
             assert_eq!((group.shards[0].in_flight, group.shards[1].dead_letters), (1, 1));
         }
-        told.push((group.name, shards, group.lag));
+        listed_groups.push((group.name, shards, group.lag));
     }
     let expected = [
         ("a", vec![0, 1, 2], 6),
@@ -159,7 +159,7 @@ async fn groups_are_listed_once_by_name_with_the_shards_that_know_them() {
         ("d", vec![1], 0),
         ("e", vec![0], 4),
     ];
-    assert_eq!(told, expected.map(|(name, shards, lag)| (name.to_owned(), shards, lag)));
+    assert_eq!(listed_groups, expected.map(|(name, shards, lag)| (name.to_owned(), shards, lag)));
     assert_eq!(listing.next().await, Ok(None), "it stays at its end");
     broker.state.change(|s| s.features = s.features.without(Features::LISTINGS));
     let client = broker.connect().await;

@@ -200,7 +200,7 @@ async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
 }
 
 #[tokio::test]
-async fn refusals_with_nothing_written_are_sent_again_and_final_ones_are_told() {
+async fn transient_refusals_are_retried_and_final_ones_are_reported() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -219,7 +219,7 @@ async fn refusals_with_nothing_written_are_sent_again_and_final_ones_are_told() 
 }
 
 #[tokio::test]
-async fn without_retries_an_overloaded_broker_is_told_at_once() {
+async fn without_retries_an_overloaded_broker_is_reported_at_once() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").retry_refused(Duration::ZERO).open().await.unwrap();
@@ -250,7 +250,7 @@ async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_
 }
 
 #[tokio::test]
-async fn an_unreachable_broker_is_told_with_nothing_written() {
+async fn an_unreachable_broker_is_reported_with_nothing_written() {
     let mut broker = FakeBroker::start(1).await;
     let deadlines = Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
@@ -454,7 +454,7 @@ async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
 }
 
 #[tokio::test]
-async fn unacknowledged_records_on_a_lost_connection_are_told_by_the_flush() {
+async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
     let mut broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").ack(AckMode::None).open().await.unwrap();

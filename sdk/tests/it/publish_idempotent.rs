@@ -97,7 +97,7 @@ async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought()
 }
 
 #[tokio::test]
-async fn who_does_not_want_numbers_gets_none_and_who_insists_is_told_why_not() {
+async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
     let broker = durable(1).await;
     let client = broker.connect().await;
     let off = one_by_one(&client).idempotent(Idempotence::Off).open().await.unwrap();

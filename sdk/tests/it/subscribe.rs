@@ -335,7 +335,7 @@ fn only(subscription: &Subscription) -> ShardProgress {
 }
 
 #[tokio::test]
-async fn a_broker_that_goes_and_comes_back_is_told_around_the_records_and_none_is_missing() {
+async fn an_outage_is_reported_in_order_and_loses_no_records() {
     let mut broker = FakeBroker::start(1).await;
     put(&broker.state, 0, 0..5);
     let client = broker.connect().await;
@@ -360,7 +360,7 @@ async fn a_broker_that_goes_and_comes_back_is_told_around_the_records_and_none_i
 }
 
 #[tokio::test]
-async fn a_slow_reader_and_a_move_are_told_and_lose_nothing() {
+async fn a_slow_reader_and_a_move_are_reported_and_lose_nothing() {
     let broker = FakeBroker::start(1).await;
     put(&broker.state, 0, 0..3);
     let client = broker.connect().await;

@@ -97,7 +97,7 @@ pub struct Model {
     given: BTreeMap<(ShardKey, RecordId), Tick>,
     durable: bool,
     /// The base offsets in acks, each with the record that belongs there.
-    told: Vec<(ShardKey, u64, RecordId)>,
+    acked_offsets: Vec<(ShardKey, u64, RecordId)>,
     pub acked: u64,
     pub refused: u64,
     /// Subscriptions that ended and resumed exactly where the broker directed.
@@ -171,7 +171,7 @@ impl Model {
             sent.offset = offset.map(|offset| offset + at);
         }
         if let Some(offset) = offset {
-            self.told.push((shard, offset, first));
+            self.acked_offsets.push((shard, offset, first));
         }
     }
 
@@ -330,7 +330,7 @@ impl Model {
     /// Finds an acked offset at which a subscription saw a different record. Valid only if no shard had a second
     /// incarnation.
     pub fn mistold(&self) -> Option<String> {
-        self.told.iter().find_map(|(shard, offset, record)| {
+        self.acked_offsets.iter().find_map(|(shard, offset, record)| {
             let seen = &self.log.get(&(*shard, 1))?.get(offset)?.record;
             (seen != record)
                 .then(|| format!("{shard:?} offset {offset} was told for {record:?} and is {seen:?}"))

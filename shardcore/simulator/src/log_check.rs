@@ -83,15 +83,15 @@ fn check_held(
 ) -> Result<(), String> {
     for (offset, record) in &kept.records {
         let sent = model.sent_one(shard, *record).ok_or_else(|| format!("{record:?} was never sent"))?;
-        let told = format!("{shard:?} offset {offset} is {record:?}, {sent:?}");
+        let description = format!("{shard:?} offset {offset} is {record:?}, {sent:?}");
         if sent.fate == Fate::Refused {
-            return Err(format!("{told}: it was refused as not written"));
+            return Err(format!("{description}: it was refused as not written"));
         }
         if sent.fate == Fate::Acked && sent.answered.is_some_and(|at| at < incarnation.created) {
-            return Err(format!("{told}: that was in an earlier life, which ended before {}", incarnation.created));
+            return Err(format!("{description}: that was in an earlier life, which ended before {}", incarnation.created));
         }
         if sent.fate == Fate::Acked && sent.at > agreed && sent.offset != Some(*offset) {
-            return Err(format!("{told}: it was told to lie elsewhere"));
+            return Err(format!("{description}: it was told to lie elsewhere"));
         }
     }
     Ok(())
@@ -155,12 +155,12 @@ fn check_promised(
             }
             continue;
         }
-        let told = format!("{shard:?}: {promise:?} is not there, but {found:?}");
+        let description = format!("{shard:?}: {promise:?} is not there, but {found:?}");
         match promise.loss(facts.losses) {
-            _ if !facts.early_acks => return Err(format!("{told}; acks wait for the sync")),
-            None => return Err(format!("{told}; no power was lost since")),
+            _ if !facts.early_acks => return Err(format!("{description}; acks wait for the sync")),
+            None => return Err(format!("{description}; no power was lost since")),
             // An offset that a client has seen must not be reused for another record.
-            Some(_) if found.is_some() => return Err(told),
+            Some(_) if found.is_some() => return Err(description),
             Some(loss) if promise.is_of(loss, facts.losses) => {
                 gone.entry(loss).or_insert(promise);
             }

@@ -108,7 +108,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         let mut was_ready = false;
         let mut ready_file_due = None;
         let mut count_due = Tick::ZERO;
-        let mut told = Step::Run;
+        let mut entered_step = Step::Run;
         while self.shutdown.step() < Step::Done {
             let now = self.clock.now();
             self.publish_times(now);
@@ -149,9 +149,9 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             self.take(event)?;
             self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), self.clock.now());
             self.shutdown.advance(self.clock.now());
-            if self.shutdown.step() != told {
-                told = self.shutdown.step();
-                self.enter(told);
+            if self.shutdown.step() != entered_step {
+                entered_step = self.shutdown.step();
+                self.enter(entered_step);
                 if let Some(file) = ready_file.take() {
                     file.remove();
                 }

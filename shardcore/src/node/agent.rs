@@ -139,7 +139,7 @@ pub struct Agent {
     early: BTreeSet<(Arc<str>, Arc<str>)>,
     /// A core waits for a key snapshot that no call will bring.
     answer_keys: bool,
-    keys_told_at: Tick,
+    keys_sent_at: Tick,
     catalog_trouble: Trouble,
     membership_trouble: Trouble,
     keys_trouble: Trouble,
@@ -193,7 +193,7 @@ impl Agent {
             calls: JoinSet::new(),
             early: BTreeSet::new(),
             answer_keys: false,
-            keys_told_at: Tick::ZERO,
+            keys_sent_at: Tick::ZERO,
             catalog_trouble: Trouble::new("reading the catalog"),
             membership_trouble: Trouble::new("registration or heartbeat"),
             keys_trouble: Trouble::new("fetching verification keys"),
@@ -633,9 +633,9 @@ impl Agent {
             links.allowances(&shares);
         }
         self.answer_keys |= self.keys.take_changed();
-        if self.answer_keys && now >= self.keys_told_at + KEYS_GAP {
+        if self.answer_keys && now >= self.keys_sent_at + KEYS_GAP {
             self.answer_keys = false;
-            self.keys_told_at = now;
+            self.keys_sent_at = now;
             links.keys(&Arc::new(self.keys.snapshot()));
         }
     }
@@ -650,7 +650,7 @@ impl Agent {
 
     /// When `ask` or `tell` next has work, unless a call completes first.
     pub fn next_due(&self) -> Option<Tick> {
-        let told = self.answer_keys.then(|| self.keys_told_at + KEYS_GAP);
+        let keys_due = self.answer_keys.then(|| self.keys_sent_at + KEYS_GAP);
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
         let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
         let report = self.reporter.next_due().filter(|_| self.sends_reports());
@@ -664,7 +664,7 @@ impl Agent {
             self.auth.next_due().filter(|_| self.phase == Phase::Joined),
             self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
             self.load.next_due().filter(|_| self.routes.last.is_known()),
-            told,
+            keys_due,
         ]
         .into_iter()
         .flatten()

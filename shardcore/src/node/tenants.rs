@@ -124,7 +124,7 @@ mod tests {
         TenantReport { core: CoreId(core), rows: rows.iter().map(row).collect(), overflowed: 2 }
     }
 
-    fn told(totals: &TenantTotals) -> Vec<(String, u64)> {
+    fn exported(totals: &TenantTotals) -> Vec<(String, u64)> {
         totals.totals().into_iter().map(|t| (t.tenant.to_string(), t.counts[0])).collect()
     }
 
@@ -134,7 +134,7 @@ mod tests {
         totals.take(report(0, &[("_overflow", 1), ("a", 5)]));
         totals.take(report(1, &[("_overflow", 2), ("b", 7), ("a", 1)]));
         totals.take(report(0, &[("_overflow", 1), ("a", 9)]));
-        assert_eq!(told(&totals), [("_overflow".into(), 3), ("a".into(), 10), ("b".into(), 7)]);
+        assert_eq!(exported(&totals), [("_overflow".into(), 3), ("a".into(), 10), ("b".into(), 7)]);
         assert_eq!(totals.overflowed(), 4);
     }
 
@@ -143,9 +143,9 @@ mod tests {
         let mut totals = TenantTotals::new(2, 2);
         totals.take(report(0, &[("_overflow", 0), ("a", 5), ("b", 6)]));
         totals.take(report(1, &[("_overflow", 0), ("c", 7), ("b", 1)]));
-        assert_eq!(told(&totals), [("_overflow".into(), 7), ("a".into(), 5), ("b".into(), 7)]);
+        assert_eq!(exported(&totals), [("_overflow".into(), 7), ("a".into(), 5), ("b".into(), 7)]);
         totals.take(report(1, &[("_overflow", 1), ("c", 8), ("b", 1)]));
-        assert_eq!(told(&totals), [("_overflow".into(), 9), ("a".into(), 5), ("b".into(), 7)]);
+        assert_eq!(exported(&totals), [("_overflow".into(), 9), ("a".into(), 5), ("b".into(), 7)]);
         assert_eq!(totals.overflowed(), 1 + 4);
     }
 
@@ -153,6 +153,6 @@ mod tests {
     fn a_report_of_a_core_that_does_not_exist_is_nothing() {
         let mut totals = TenantTotals::new(1, 2);
         totals.take(report(1, &[("_overflow", 9)]));
-        assert_eq!(told(&totals), [("_overflow".into(), 0)]);
+        assert_eq!(exported(&totals), [("_overflow".into(), 0)]);
     }
 }

@@ -103,7 +103,7 @@ fn every_kind_of_the_schema_has_a_vector() {
 }
 
 #[test]
-fn a_head_cut_short_is_refused_and_a_tail_cut_short_is_refused_where_its_length_is_told() {
+fn a_truncated_head_or_a_truncated_tail_of_declared_length_is_refused() {
     for vector in vectors() {
         let (payload, tail) = (vector.payload(), vector.tail_at());
         for end in 0..tail {
@@ -465,7 +465,7 @@ fn values_and_payloads_are_slices_of_the_frame_and_a_value_is_sent_as_it_is() {
 }
 
 #[test]
-fn a_reader_takes_such_frames_only_when_told_and_only_with_no_other_flag() {
+fn a_reader_accepts_binary_frames_only_if_enabled_and_with_no_other_flag() {
     let frame = written(&put(Bytes::from_static(b"v"))).freeze();
     let with_flags = |flags: u16| {
         let mut bytes = frame.to_vec();

@@ -176,12 +176,12 @@ fn a_gauge_that_stays_up_is_a_leak() {
 }
 
 #[test]
-fn a_broker_that_does_not_come_to_rest_is_told() {
+fn a_broker_that_does_not_come_to_rest_is_reported() {
     breaks("rest after each cycle", |run| run.cycles[0].rest_ms = None);
 }
 
 #[test]
-fn what_is_lost_told_twice_or_contradicted_is_told() {
+fn losses_duplicates_and_inconsistencies_are_reported() {
     for part in PARTS {
         let rule = format!("{}: nothing lost", part.name());
         breaks(&rule, |run| run.cycles[1].ledger.part(part).missing = 1);

@@ -100,7 +100,7 @@ pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger,
     let (watching, client) = (site.client().await?, site.client().await?);
     let mut watch = watching.cache(site::CACHE)?.watch_prefix(PREFIX).open().await?;
     keys.0.resize_with(WRITERS, Writer::default);
-    let mut told = Told::default();
+    let mut told = WatchChecker::default();
     let mut working = JoinSet::new();
     for (number, mut writer) in std::mem::take(&mut keys.0).into_iter().enumerate() {
         writer.number = number;
@@ -240,7 +240,7 @@ impl Writer {
 
 /// The changes that the watch has received, by key.
 #[derive(Debug, Default)]
-struct Told {
+struct WatchChecker {
     keys: BTreeMap<String, Sequence>,
     /// Changes of each key before the watch began.
     before: BTreeMap<String, u64>,
@@ -249,7 +249,7 @@ struct Told {
     ledger: Ledger,
 }
 
-impl Told {
+impl WatchChecker {
     fn begins(&mut self, writer: &Writer) {
         for (key, known) in &writer.keys {
             self.before.insert(name(writer.number, *key), known.changes);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_must_be_told_each_change_of_the_phase_once() {
+    fn a_watch_must_receive_each_change_of_the_phase_once() {
         let writer = |changes| Writer {
             keys: [(0, Key { changes, may_have: vec![Some(changes - 1)] })].into(),
             ..Writer::default()
@@ -359,7 +359,7 @@ mod tests {
                 current: false,
             })
         };
-        let mut told = Told::default();
+        let mut told = WatchChecker::default();
         told.begins(&writer(10));
         told.told(change(Some(value(10))));
         told.told(change(None));

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_that_comes_again_after_its_end_is_told() {
+    fn a_record_redelivered_after_it_was_settled_is_reported() {
         let mut records = Records::default();
         assert_eq!(records.delivered((0, 7), 5), Settle::Finish);
         records.settled((0, 7));

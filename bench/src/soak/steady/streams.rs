@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_told_by_its_bytes() {
+    fn a_record_is_identified_by_its_bytes() {
         assert_eq!(read(&record(3, 1, 700, 512)), Some((3, 1, 700)));
         assert_eq!(read(&record(3, 1, 700, 0)), Some((3, 1, 700)));
         let mut spoiled = record(3, 1, 700, 64).to_vec();

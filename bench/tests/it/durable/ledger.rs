@@ -87,7 +87,7 @@ impl Ledger {
                     }
                 }
             }
-            Ok(told) => return Err(format!("{send:?} was answered {told:?}")),
+            Ok(response) => return Err(format!("{send:?} was answered {response:?}")),
             Err(error) if error.is_outcome_unknown() => {
                 self.why_unknown.get_or_insert_with(|| format!("{send:?}: {error}"));
                 self.unknown.extend(names(send));

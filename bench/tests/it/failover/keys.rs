@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use felix_runtime::clock::Clock;
 use felix_sdk::{Cache, Client, Counters, KeyMapping, RequestError, shard_for};
 use felix_simulator::register::{
-    Entry, KeyAsk, KeyHistory, KeyTold, Outcome, SumAsk, SumHistory, SumTold, check_key, check_sums,
+    Entry, KeyAsk, KeyHistory, KeyOpReply, Outcome, SumAsk, SumHistory, SumOpReply, check_key, check_sums,
 };
 
 use super::cluster::{CACHE, SHARDS};
@@ -51,13 +51,13 @@ impl Register {
         let get = |_| async {
             let entry = cache.get(key).await?;
             let put = entry.as_ref().map(|entry| str::from_utf8(&entry.value).unwrap().parse().unwrap());
-            Ok(KeyTold::Value(put, entry.and_then(|entry| entry.version)))
+            Ok(KeyOpReply::Value(put, entry.and_then(|entry| entry.version)))
         };
         let put = |index: usize| async move {
-            cache.put(key, index.to_string(), None).await.map(|_| KeyTold::Written)
+            cache.put(key, index.to_string(), None).await.map(|_| KeyOpReply::Written)
         };
-        let add = |_| async { counters.add(key, 1).await.map(|sum| SumTold::Sum(Some(sum))) };
-        let sum = |_| async { counters.get(key).await.map(SumTold::Sum) };
+        let add = |_| async { counters.add(key, 1).await.map(|sum| SumOpReply::Sum(Some(sum))) };
+        let sum = |_| async { counters.get(key).await.map(SumOpReply::Sum) };
         retry(|| self.record(&self.values, KeyAsk::Get, get)).await;
         retry(|| self.record(&self.values, KeyAsk::Put { ttl_ms: None }, put)).await;
         retry(|| self.record(&self.sums, SumAsk::Add(1), add)).await;

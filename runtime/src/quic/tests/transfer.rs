@@ -197,7 +197,7 @@ fn a_stream_the_reader_stops_is_reset_with_its_code_and_returns_its_credit() {
 }
 
 #[test]
-fn a_reset_stream_tells_its_reader_the_code_once() {
+fn a_reset_stream_returns_its_code_to_the_reader_once() {
     let mut pair = Pair::new();
     let (ours, theirs) = pair.connected();
     let stream = pair.client.quic.open_uni(ours).unwrap();

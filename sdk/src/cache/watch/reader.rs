@@ -116,7 +116,7 @@ impl Reader {
         loop {
             let (owner, away) = match self.read(&mut source).await {
                 End::Gone => return,
-                End::Over(error) => return drop(self.tell(error).await),
+                End::Over(error) => return drop(self.report(error).await),
                 End::Again(owner) => (owner.map(|owner| *owner), None),
                 End::Lost(error) => (None, Some((Instant::now(), error))),
             };
@@ -132,7 +132,7 @@ impl Reader {
             let patience = Patience { any: None, identity, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
-                Err(error) => return drop(self.tell(error).await),
+                Err(error) => return drop(self.report(error).await),
             };
             if let Some(since) = since {
                 self.notify(WatchNotice::Back { shard: self.shard, away: since.elapsed() }).await;
@@ -156,7 +156,7 @@ impl Reader {
                     }
                     let begun = self.cursor.started(&answer);
                     if begun.anew {
-                        drop(self.tell(WatchError::BeginsAnew { shard: self.shard }).await);
+                        drop(self.report(WatchError::BeginsAnew { shard: self.shard }).await);
                     }
                     if let Some(values) = begun.values {
                         self.notify(WatchNotice::Current { shard: self.shard, values }).await;
@@ -348,7 +348,7 @@ impl Reader {
         self.outlet.queue.send(parcel).await.map_err(|_| Gone)
     }
 
-    async fn tell(&self, error: WatchError) -> Result<(), Gone> {
+    async fn report(&self, error: WatchError) -> Result<(), Gone> {
         let parcel = Parcel { item: WatchItem::Error(error), _budget: None };
         self.outlet.queue.send(parcel).await.map_err(|_| Gone)
     }

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_authority_is_told_with_what_to_do() {
+    fn a_broken_ca_is_reported_with_a_remedy() {
         let temporary = tempfile::tempdir().unwrap();
         let folder = Folder::open(temporary.path()).unwrap();
         let files = Certificates::prepare(&folder).unwrap();

@@ -102,7 +102,7 @@ pub struct Cluster {
     /// One per broker, or none for a single broker.
     peers: Vec<PeerListener>,
     /// The ready files, in the order they are written.
-    told: Vec<PathBuf>,
+    ready_files: Vec<PathBuf>,
     /// The context, which another cluster may take over.
     context: Option<PathBuf>,
     killer: BrokerKiller,
@@ -144,7 +144,7 @@ impl Cluster {
             folder,
             certificates,
             leaf_due: SystemTime::now() + Certificates::renew_after(),
-            told: Vec::new(),
+            ready_files: Vec::new(),
             context: None,
             killer: BrokerKiller(killer),
             kills,
@@ -166,8 +166,8 @@ impl Cluster {
     ///
     /// # Errors
     /// `Other` with the end of the log of the server that did not start.
-    pub async fn start(&mut self, told: Vec<PathBuf>, context: Option<PathBuf>) -> Outcome {
-        self.told = told;
+    pub async fn start(&mut self, ready_files: Vec<PathBuf>, context: Option<PathBuf>) -> Outcome {
+        self.ready_files = ready_files;
         self.context = context;
         self.ctrl.start(&self.ctrl_launch()?)?;
         self.ctrl.until_ready().await?;
@@ -188,7 +188,7 @@ impl Cluster {
         if let Some(path) = &self.context {
             write(&self.dev_file()?, path)?;
         }
-        self.tell()
+        self.write_ready_files()
     }
 
     /// Adopts the broker's logs if asked to, and creates the first streams that are still missing.
@@ -232,7 +232,7 @@ impl Cluster {
         tokio::select! {
             change = self.ctrl.next_change() => match change {
                 Change::Due => self.ctrl.restart(self.ctrl_launch()),
-                Change::Ready => report(self.tell()),
+                Change::Ready => report(self.write_ready_files()),
                 Change::Failing(failure) => return Err(failure),
             },
             (index, change) = next_change(&mut self.brokers) => match change {
@@ -240,7 +240,7 @@ impl Cluster {
                     let launch = self.broker_launch(index);
                     self.brokers[index].restart(launch);
                 }
-                Change::Ready => report(self.tell()),
+                Change::Ready => report(self.write_ready_files()),
                 Change::Failing(failure) if self.plan.nodes == 1 => return Err(failure),
                 Change::Failing(failure) => remark(&format!("{failure}; the other brokers keep running")),
             },
@@ -459,10 +459,10 @@ impl Cluster {
     }
 
     /// Writes the ready files atomically, and the context if it still belongs to this cluster.
-    fn tell(&self) -> Outcome {
+    fn write_ready_files(&self) -> Outcome {
         let file = self.dev_file()?;
         let context = self.context.iter().filter(|path| self.is_own(path));
-        self.told.iter().chain(context).try_for_each(|path| write(&file, path))
+        self.ready_files.iter().chain(context).try_for_each(|path| write(&file, path))
     }
 
     /// The data directory identifies a file's cluster, since no two clusters share one.
@@ -473,7 +473,7 @@ impl Cluster {
     /// Stops all servers gracefully. Returns true if each exited by itself within its budget.
     pub async fn stop(mut self) -> bool {
         // The cluster is no longer ready. A missing file is fine.
-        for path in &self.told {
+        for path in &self.ready_files {
             if self.plan.ready_file.as_ref() == Some(path) || self.is_own(path) {
                 let _ = std::fs::remove_file(path);
             }

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_broker_refuses_is_told_in_a_line() {
+    fn a_rejected_setting_is_reported_in_one_line() {
         assert_eq!(
             refusal_in("warning: w\nfelix-broker: cannot be used:\n  a is 1\n  b is 2\n"),
             "a is 1; b is 2"

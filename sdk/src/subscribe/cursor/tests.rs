@@ -62,7 +62,7 @@ fn declared_empty_offsets_are_no_gap() {
 }
 
 #[test]
-fn a_jump_on_a_log_is_read_again_and_told_when_it_is_still_there() {
+fn a_jump_on_a_log_is_reread_and_reported_if_it_persists() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&answer(Some(0), None));
     cursor.batch(at(0), 0, 2);
@@ -74,7 +74,7 @@ fn a_jump_on_a_log_is_read_again_and_told_when_it_is_still_there() {
 }
 
 #[test]
-fn a_jump_in_memory_is_told_at_once() {
+fn a_jump_in_memory_is_reported_at_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     cursor.subscribed(&answer(None, Some(9)));
     assert_eq!(cursor.batch(at(100), 0, 1), clean());
@@ -103,7 +103,7 @@ fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
 }
 
 #[test]
-fn an_offset_a_ring_has_dropped_is_told_as_a_gap_and_one_it_never_had_starts_over() {
+fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&answer(Some(0), Some(1)));
     cursor.batch(at(0), 0, 10);

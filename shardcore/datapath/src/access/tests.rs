@@ -183,7 +183,7 @@ fn a_missing_right_is_named_as_a_permission_spells_it() {
     });
     let name = ("t", "n", "s");
     let read = Action::CacheRead;
-    let told = [
+    let denials = [
         nobody.stream(Action::StreamPublish, name, ()).unwrap_err(),
         nobody.stream(Action::StreamPublish, ("other", "n", "s"), ()).unwrap_err(),
         nobody.cache_key(read, name, b"k/1", ()).unwrap_err(),
@@ -203,7 +203,7 @@ fn a_missing_right_is_named_as_a_permission_spells_it() {
         "group.manage on stream:t/n/s",
         "any permission on stream:t/n/s",
     ];
-    assert_eq!(told.map(|missing| missing.to_string()), expected);
+    assert_eq!(denials.map(|missing| missing.to_string()), expected);
 }
 
 #[test]

@@ -75,7 +75,7 @@ pub struct Tenants {
     rows: Vec<TenantRow>,
     overflowed: u64,
     /// Some counts have not been reported yet.
-    untold: bool,
+    unreported: bool,
     next_report: Tick,
     due: bool,
 }
@@ -90,7 +90,7 @@ impl Tenants {
             slots: HashMap::default(),
             rows: vec![shared],
             overflowed: 0,
-            untold: false,
+            unreported: false,
             next_report: Tick::ZERO,
             due: false,
         }
@@ -103,7 +103,7 @@ impl Tenants {
         }
         if self.slots.len() >= self.labels_max || **tenant == *SHARED_LABEL {
             self.overflowed += 1;
-            self.untold = true;
+            self.unreported = true;
             return TenantSlot::SHARED;
         }
         let slot = TenantSlot(u32::try_from(self.rows.len()).unwrap_or(0));
@@ -116,7 +116,7 @@ impl Tenants {
     pub fn add(&mut self, slot: TenantSlot, count: TenantCount, by: u64) {
         if let Some(row) = self.rows.get_mut(slot.0 as usize) {
             row.counts[count as usize] += by;
-            self.untold |= by > 0;
+            self.unreported |= by > 0;
         }
     }
 
@@ -128,12 +128,12 @@ impl Tenants {
 
     /// Whether some counts are unreported, so that `handle_timeout` must be called.
     pub fn is_untold(&self) -> bool {
-        self.untold
+        self.unreported
     }
 
     /// Makes a report due if there are unreported counts and the last report is old enough.
     pub fn handle_timeout(&mut self, now: Tick) {
-        if self.untold && now >= self.next_report {
+        if self.unreported && now >= self.next_report {
             self.next_report = now + REPORT_EVERY;
             self.due = true;
         }
@@ -144,7 +144,7 @@ impl Tenants {
         if !std::mem::take(&mut self.due) {
             return None;
         }
-        self.untold = false;
+        self.unreported = false;
         Some(TenantReport { core, rows: self.rows.as_slice().into(), overflowed: self.overflowed })
     }
 }
@@ -168,8 +168,8 @@ mod tests {
         }
         tenants.handle_timeout(Tick::ZERO);
         let report = tenants.poll_report(CoreId(3)).unwrap();
-        let told: Vec<(&str, u64)> = report.rows.iter().map(|r| (&*r.tenant, r.counts[0])).collect();
-        assert_eq!(told, [("_overflow", 12 + 13 + 14), ("t0", 10), ("t1", 11)]);
+        let reported: Vec<(&str, u64)> = report.rows.iter().map(|r| (&*r.tenant, r.counts[0])).collect();
+        assert_eq!(reported, [("_overflow", 12 + 13 + 14), ("t0", 10), ("t1", 11)]);
         assert_eq!((report.core, report.overflowed), (CoreId(3), 3));
     }
 

@@ -19,7 +19,7 @@ use crate::projection::cache::Condition;
 use crate::projection::group::GroupRefused;
 use crate::route::Place;
 use crate::shard::Shard;
-use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchTold};
+use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchReply};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
@@ -296,10 +296,10 @@ fn denial(denied: Admission<'_>, input: ShardInput) -> Option<ShardOutput> {
         }
         (ShardInput::Ask { token, ask }, _) => ShardOutput::AskBack { token, ask },
         (ShardInput::Watch { token, ask: WatchRequest::Begin { .. } }, Admission::Broken(why)) => {
-            ShardOutput::Watch { token, told: WatchTold::Refused(WatchNo::Broken(why)) }
+            ShardOutput::Watch { token, told: WatchReply::Refused(WatchNo::Broken(why)) }
         }
         (ShardInput::Watch { token, ask: begin @ WatchRequest::Begin { .. } }, _) => {
-            ShardOutput::Watch { token, told: WatchTold::Back(begin) }
+            ShardOutput::Watch { token, told: WatchReply::Back(begin) }
         }
         _ => return None,
     })

@@ -142,8 +142,8 @@ fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out:
     }
     match (outcome, entry.form) {
         (Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. }, form) => {
-            let told = (*logged || dialect.positions) && dialect.flags.contains(Flags::ACK_OFFSET);
-            let offset = told.then_some(*base);
+            let sends_offset = (*logged || dialect.positions) && dialect.flags.contains(Flags::ACK_OFFSET);
+            let offset = sends_offset.then_some(*base);
             match (form, outcome) {
                 (AckForm::Binary, Outcome::Forwarded { owner, .. })
                     if dialect.flags.contains(Flags::ACK_OWNER) =>

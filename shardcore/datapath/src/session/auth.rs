@@ -267,12 +267,12 @@ impl Session {
         let served = if cx.limits.has_logs { SERVER_FEATURES.union(LOGGED) } else { SERVER_FEATURES };
         let served =
             if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
-        let told = if words.features.intersection(PRIVATE) == Features::NONE {
+        let offered_features = if words.features.intersection(PRIVATE) == Features::NONE {
             served.without(PRIVATE)
         } else {
             served
         };
-        let (lo, hi) = told.words(words.extended);
+        let (lo, hi) = offered_features.words(words.extended);
         let answer = AuthOk {
             server_flags: SERVER_FLAGS,
             server_features: Some(lo),

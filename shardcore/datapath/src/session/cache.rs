@@ -17,7 +17,7 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{HEADER_LEN, whole_frame};
 use felix_wire::id::{Offset, RequestId};
 
-use super::group::{RecordTold, group_answer, write_polled, write_status};
+use super::group::{RecordFields, group_answer, write_polled, write_status};
 use super::lease::lease_answer;
 use super::log::{LogAnswer, write_log_answer, write_log_refusal};
 use super::refusal::Refusal;
@@ -60,7 +60,7 @@ pub enum Answering {
     },
     Polled {
         request_id: RequestId,
-        told: RecordTold,
+        told: RecordFields,
     },
     GroupStatus {
         request_id: RequestId,

@@ -40,7 +40,7 @@ struct Wanted<'m> {
 
 /// The optional record fields that a poll response includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordTold {
+pub struct RecordFields {
     skipped: bool,
     times: bool,
     view: View,
@@ -237,7 +237,7 @@ fn hand_on(
         }
         Err(error) => return write_error(stream, &Refusal::from_route(&error)),
     };
-    let told = RecordTold {
+    let told = RecordFields {
         skipped: stream.features.contains(Features::GROUP_SKIPPED),
         times: stream.features.contains(Features::RECORD_TIMESTAMPS),
         view: metadata::view(stream.features, stream.features.contains(Features::GROUP_PUBLISHER)),
@@ -275,7 +275,7 @@ pub(super) fn write_status(
 /// Writes the response to a poll.
 pub(super) fn write_polled(
     records: &[PolledRecord],
-    (request_id, told): (RequestId, RecordTold),
+    (request_id, told): (RequestId, RecordFields),
     form: Form,
     out: &mut BytesMut,
 ) {
@@ -299,7 +299,7 @@ pub(super) fn write_polled(
     Message::GroupRecords(GroupRecords { records, annotated, request_id }).encode_frame_as(form, out);
 }
 
-fn page_record(record: &PolledRecord, told: RecordTold) -> PageRecord<'_> {
+fn page_record(record: &PolledRecord, told: RecordFields) -> PageRecord<'_> {
     PageRecord {
         offset: record.handed.offset,
         attempts: record.handed.attempts,

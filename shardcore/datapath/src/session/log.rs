@@ -240,10 +240,10 @@ fn publish_if(m: &PublishIf<'_>) -> Result<StreamRequest, Refusal> {
 }
 
 /// Writes a refusal, as `publish_refused` if it concerns a producer's sequence number.
-pub(super) fn write_log_refusal(told: LogAnswer, refusal: &Refusal, codes: bool, out: &mut BytesMut) {
-    match refusal.told_number(told.reads_reused) {
+pub(super) fn write_log_refusal(log_answer: LogAnswer, refusal: &Refusal, codes: bool, out: &mut BytesMut) {
+    match refusal.told_number(log_answer.reads_reused) {
         Some(reason) => {
-            write_refused(told.request_id, reason.clone(), refusal.message.as_ref(), out);
+            write_refused(log_answer.request_id, reason.clone(), refusal.message.as_ref(), out);
         }
         None => {
             refusal.to_message(codes).encode_frame(out);
@@ -309,9 +309,9 @@ fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
 }
 
 /// Writes the response to a log request. Returns false if `reply` belongs to another kind of request.
-pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
-    let request_id = told.request_id;
-    let message = match (told.of, reply) {
+pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
+    let request_id = log_answer.request_id;
+    let message = match (log_answer.of, reply) {
         (Answered::Commit, Reply::Placed(offset)) => {
             Message::CommitOk(CommitOk { request_id, offset: *offset })
         }

@@ -398,8 +398,8 @@ mod tests {
         answer(&mut stream, 4);
         leave(&mut stream);
         assert_eq!((stream.out_bytes(), stream.out.capacity()), (0, 0));
-        let told: Vec<u8> = left.iter().flat_map(|piece| piece.iter().copied()).collect();
+        let sent: Vec<u8> = left.iter().flat_map(|piece| piece.iter().copied()).collect();
         let wanted: Vec<u8> = (0..6).flat_map(|at| vec![at; 40 << 10]).collect();
-        assert!(told == wanted && left.len() == 3, "{} pieces", left.len());
+        assert!(sent == wanted && left.len() == 3, "{} pieces", left.len());
     }
 }

@@ -5,7 +5,7 @@
 use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
-use super::cache::watch::{WatchRequest, WatchTold};
+use super::cache::watch::{WatchRequest, WatchReply};
 use super::request::{Reply, Request, RequestRefused};
 use crate::id::{RequestToken, ShardId};
 use crate::projection::stream::ring::Page;
@@ -235,7 +235,7 @@ pub enum ShardOutput {
     },
     Watch {
         token: SubToken,
-        told: WatchTold,
+        told: WatchReply,
     },
     /// `rest` holds the records not yet sent to the core, and those held for its subscriptions. It is empty if the
     /// stream was deleted.

@@ -302,7 +302,7 @@ fn a_pull_waits_for_records_and_is_answered_once() {
 }
 
 #[test]
-fn a_closed_shard_tells_each_linked_core_once_with_what_it_was_not_sent() {
+fn a_closed_shard_sends_each_linked_core_its_remaining_records_once() {
     for why in [Ending::Moved, Ending::Deleted] {
         let mut shard = shard(LIMITS);
         subscribe(&mut shard, HERE, Start::Latest, false);
@@ -312,7 +312,7 @@ fn a_closed_shard_tells_each_linked_core_once_with_what_it_was_not_sent() {
         publish(&mut shard, HERE, 0, 1).unwrap();
         let mut out = Vec::new();
         shard.close(why, &mut cx(0, &mut out));
-        let told: Vec<_> = out
+        let ended: Vec<_> = out
             .iter()
             .map(|(core, o)| match &o.what {
                 ShardOutput::Ended { rest, .. } => (*core, offsets(rest)),
@@ -321,7 +321,7 @@ fn a_closed_shard_tells_each_linked_core_once_with_what_it_was_not_sent() {
             .collect();
         let moved = [(HERE, vec![0, 1, 2]), (THERE, vec![2])];
         let gone = [(HERE, vec![]), (THERE, vec![])];
-        assert_eq!(told, if why == Ending::Moved { moved } else { gone });
+        assert_eq!(ended, if why == Ending::Moved { moved } else { gone });
     }
 }
 

@@ -148,10 +148,10 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
                 Ok((open, recovered)) => {
                     disks = Some(open);
                     if let Some(recovered) = recovered {
-                        links.tell(FromCore::Recovered(recovered));
+                        links.notify_admin(FromCore::Recovered(recovered));
                     }
                 }
-                Err(why) => links.tell(FromCore::StoreFailed { core, why }),
+                Err(why) => links.notify_admin(FromCore::StoreFailed { core, why }),
             }
         }
         let mut core = Core::new(parts);
@@ -179,7 +179,7 @@ struct Links {
 }
 
 impl Links {
-    fn tell(&mut self, message: FromCore) {
+    fn notify_admin(&mut self, message: FromCore) {
         self.unsent.push_back(message);
         self.flush();
     }
@@ -203,7 +203,7 @@ impl Links {
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
                 if let Err(why) = disks.open_store(core, volumes, now) {
                     let failed = FromCore::StoreFailed { core: disks.core, why: why.to_owned() };
-                    self.tell(failed);
+                    self.notify_admin(failed);
                 }
                 continue;
             }
@@ -245,7 +245,7 @@ impl Links {
         self.flush();
         while self.unsent.is_empty() {
             let Some(message) = core.poll_admin() else { break };
-            self.tell(message);
+            self.notify_admin(message);
         }
     }
 }

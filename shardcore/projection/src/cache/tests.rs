@@ -172,7 +172,7 @@ fn a_put_is_read_when_it_is_settled_and_has_its_offset_as_version() {
 }
 
 #[test]
-fn conditions_see_what_is_claimed_and_tell_when_their_answer_is_sure() {
+fn conditions_see_claimed_writes_and_report_when_they_settle() {
     let mut cache = Logged::new(1 << 20);
     let first = cache.put_if(b"k", b"one", None, Condition::Absent).unwrap();
     let unmet = Unmet { version: Some(first), after: Offset(first.0 + 1) };
@@ -218,7 +218,7 @@ fn a_value_that_expired_while_a_write_was_decided_by_it_is_not_seen_gone_before_
 }
 
 #[test]
-fn a_value_that_only_the_log_holds_is_read_for_a_delete_that_tells_it() {
+fn a_delete_that_returns_its_value_reads_it_from_the_log() {
     let mut cache = Logged::new(0);
     cache.put(b"k", b"value");
     assert!(matches!(cache.core.get(b"k", 0), Found::InLog { at: Offset(0), .. }));
@@ -290,7 +290,7 @@ fn expired_keys_leave_memory_without_being_asked_for() {
 }
 
 #[test]
-fn keys_are_any_bytes_of_any_length_and_limits_are_told() {
+fn keys_are_any_bytes_of_any_length_and_limits_are_reported() {
     let mut cache = Logged::new(1 << 20);
     let long = vec![0xfe; KEY_BYTES_MAX];
     for key in [b"".as_slice(), &[0xff, 0, 0xc0], &long] {
@@ -353,7 +353,7 @@ fn a_stopped_log_leaves_what_was_settled() {
 }
 
 #[test]
-fn a_watch_is_told_every_change_of_its_keys_in_order() {
+fn a_watch_gets_every_change_to_its_keys_in_order() {
     let mut cache = Logged::new(1 << 20);
     cache.put(b"a1", b"before");
     let key = cache.core.watch(Interest::Key((*b"a1").into()), WatchFrom::Now, LIMITS).unwrap();
@@ -527,7 +527,7 @@ fn a_write_claimed_while_its_key_is_compacted_wins() {
 }
 
 #[test]
-fn a_watch_below_the_compacted_log_begins_with_the_current_values_or_is_told_where_it_ended() {
+fn a_watch_below_the_log_start_gets_current_values_or_a_resume_offset() {
     let mut cache = Logged::new(0);
     let slow = cache.core.watch(Interest::Prefix(Box::default()), WatchFrom::Now, LIMITS).unwrap();
     for number in 0..2_000_u64 {
@@ -550,7 +550,7 @@ fn a_watch_below_the_compacted_log_begins_with_the_current_values_or_is_told_whe
 }
 
 #[test]
-fn a_watch_of_a_cache_in_memory_is_told_when_it_lags() {
+fn a_lagging_watch_on_an_in_memory_cache_gets_a_lag_notice() {
     let mut core = CacheCore::new(Keeping::Memory { bytes_max: 64 << 20 }, Offset(0));
     let id = core.watch(Interest::Prefix(Box::default()), WatchFrom::Now, LIMITS).unwrap();
     let value = Bytes::from(vec![0; 10_000]);

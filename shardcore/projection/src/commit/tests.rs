@@ -84,7 +84,7 @@ fn the_event_is_what_subscribers_see_of_a_commit() {
 }
 
 #[test]
-fn limits_are_told_before_anything_is_claimed() {
+fn limits_are_reported_before_anything_is_claimed() {
     let long = vec![0; KEY_BYTES_MAX + 1];
     let commit = |key, value, bytes_max| {
         CommitRecord { event: b"", changes: vec![put(key, value)] }.encode(bytes_max).map(|_| ())

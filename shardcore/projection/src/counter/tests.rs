@@ -102,7 +102,7 @@ impl Logged {
 }
 
 #[test]
-fn an_add_answers_the_sum_and_a_get_tells_zero_from_never_written() {
+fn an_add_returns_the_sum_and_a_get_distinguishes_zero_from_absent() {
     let mut counters = Logged::new();
     assert_eq!(counters.core.get(b"k"), None);
     assert_eq!(counters.add(b"k", 5), Ok(5));

@@ -317,7 +317,7 @@ fn the_digest_sees_every_bit_and_where_payloads_begin() {
 }
 
 #[test]
-fn own_ids_are_told_from_those_of_other_processes() {
+fn own_ids_are_distinguished_from_those_of_other_processes() {
     let own = OwnIds::new(11, 3);
     for core in 0..3 {
         let mut ids = ProducerIds::new(11, CoreId(core));

@@ -99,7 +99,7 @@ pub struct Subscription {
     ended: bool,
     dropped: u64,
     /// How many of the dropped records `take_dropped` has reported.
-    dropped_told: u64,
+    dropped_reported: u64,
     /// Totals since the last `take_delivered`.
     delivered: Delivered,
 }
@@ -123,7 +123,7 @@ impl Subscription {
             ending: None,
             ended: false,
             dropped: 0,
-            dropped_told: 0,
+            dropped_reported: 0,
             delivered: Delivered::default(),
         }
     }
@@ -140,7 +140,7 @@ impl Subscription {
 
     /// The number of records dropped since the last call.
     pub fn take_dropped(&mut self) -> u64 {
-        self.dropped - std::mem::replace(&mut self.dropped_told, self.dropped)
+        self.dropped - std::mem::replace(&mut self.dropped_reported, self.dropped)
     }
 
     /// Frames queued.
@@ -365,8 +365,8 @@ impl Subscription {
 
     fn push(&mut self, frame: Arc<Frame>) {
         let gap = std::mem::take(&mut self.gap);
-        let told = gap > 0 && self.kind.offsets && self.kind.skips && !planted::is(Defect::GapUntold);
-        let frame = if told { Arc::new(frame.behind_gap(gap)) } else { frame };
+        let reports_gap = gap > 0 && self.kind.offsets && self.kind.skips && !planted::is(Defect::GapUntold);
+        let frame = if reports_gap { Arc::new(frame.behind_gap(gap)) } else { frame };
         self.queue_bytes += frame.cost();
         self.queue.push_back(frame);
     }

@@ -136,7 +136,7 @@ fn a_feed_asks_once_and_ignores_an_answer_it_did_not_ask_for() {
 }
 
 #[test]
-fn what_went_to_the_stream_is_told_once_in_frames_records_and_bytes() {
+fn delivered_frames_records_and_bytes_are_reported_once() {
     let limits = QueueLimits { frames_max: 4, bytes_max: 600 };
     let hello = Bytes::from_static(b"hello");
     let mut sub = Subscription::new(Offset(0), Offset(0), kind(limits, SlowSubscriber::DropNew), hello);
@@ -429,7 +429,7 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
 }
 
 #[test]
-fn offsets_without_records_are_told_as_skipped_and_not_as_lost() {
+fn offsets_without_records_are_reported_as_skipped_not_lost() {
     let mut sub = logged(0, 9);
     assert_eq!(asks(&mut sub), Some(Offset(0)));
     let page = Page { slots: vec![slot(0, 1, 8)], next: Offset(9) };

@@ -14,7 +14,7 @@ use super::{Refused, Ticket};
 use crate::ask_plan::CachePlan;
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
-use crate::history::register::{KeyAsk, KeyTold, Outcome};
+use crate::history::register::{KeyAsk, KeyOpReply, Outcome};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The bytes of a value that identify its put.
@@ -124,25 +124,25 @@ impl CacheErrand {
         around: &mut Surroundings<'_>,
     ) -> Result<(), String> {
         let Ticket::Key(key, op) = ticket else { return Err(format!("{ticket:?} of a cache")) };
-        let told = match message {
+        let key_reply = match message {
             Message::CacheValue(m) => {
                 let put = m.value.as_ref().map(|value| put_of(key, value)).transpose()?;
                 if let Some(version) = m.version {
                     self.versions.insert(key, version);
                 }
-                KeyTold::Value(put, m.version)
+                KeyOpReply::Value(put, m.version)
             }
-            Message::CacheOk(_) => KeyTold::Written,
+            Message::CacheOk(_) => KeyOpReply::Written,
             Message::CacheConditionResult(m) => {
                 match m.version {
                     Some(version) => self.versions.insert(key, version),
                     None => self.versions.remove(&key),
                 };
-                KeyTold::Condition { applied: m.applied, version: m.version }
+                KeyOpReply::Condition { applied: m.applied, version: m.version }
             }
             other => return Err(format!("{} is no answer about a key", other.type_name())),
         };
-        around.histories.key_done((self.plan.cache, key), op, Outcome::Told(around.now, told));
+        around.histories.key_done((self.plan.cache, key), op, Outcome::Told(around.now, key_reply));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::ask_plan::CommitPlan;
 use crate::catalog::stream_name;
 use crate::check::{Fate, RecordId, ShardKey};
 use crate::client::Surroundings;
-use crate::history::commit::{Changes, Told};
+use crate::history::commit::{Changes, StateRead};
 use crate::publisher::{RECORD_HEAD, read_record, record};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
@@ -121,7 +121,7 @@ impl CommitErrand {
                         return Err(format!("a value without its version: {value:?} {version:?}"));
                     }
                 };
-                around.histories.commits.told(Told { shard, key, call, value, as_of: state.as_of });
+                around.histories.commits.told(StateRead { shard, key, call, value, as_of: state.as_of });
             }
             (ticket, other) => return Err(format!("{} is no answer to {ticket:?}", other.type_name())),
         }

@@ -16,7 +16,7 @@ use super::{Refused, Ticket};
 use crate::ask_plan::{CounterPlan, shard_of};
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
-use crate::history::register::{Outcome, SumAsk, SumTold};
+use crate::history::register::{Outcome, SumAsk, SumOpReply};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// An idempotent add whose outcome is not known yet.
@@ -175,8 +175,8 @@ impl CounterErrand {
                     around.histories.ask_sum((self.plan.cache, key), open.call, SumAsk::Add(open.delta));
                 }
                 self.settled(key, op);
-                let told = Outcome::Told(around.now, SumTold::Sum(value.value));
-                around.histories.sum_done((self.plan.cache, key), op, told);
+                let sum_outcome = Outcome::Told(around.now, SumOpReply::Sum(value.value));
+                around.histories.sum_done((self.plan.cache, key), op, sum_outcome);
             }
             // A recreated cache does not know the producers of its previous incarnation.
             (Ticket::Sum(key, op), Message::PublishRefused(_))
@@ -222,8 +222,8 @@ impl CounterErrand {
         if refused.code == ErrorCode::InvalidRequest {
             // Nothing was added, so the sequence number can be reused.
             self.open.take_if(|open| open.is(key, op));
-            let told = Outcome::Told(around.now, SumTold::Overflow);
-            return around.histories.sum_done(history, op, told);
+            let sum_outcome = Outcome::Told(around.now, SumOpReply::Overflow);
+            return around.histories.sum_done(history, op, sum_outcome);
         }
         match self.open.as_mut().filter(|open| open.is(key, op)) {
             Some(open) => open.sent = false,

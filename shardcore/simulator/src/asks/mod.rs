@@ -234,10 +234,10 @@ impl Asker {
         if let Message::Error(error) = &message {
             let code = error.code.clone().ok_or("a refusal without a code")?;
             let retry = error.retry.unwrap_or(RetryClass::Fatal);
-            let told = format!("{due:?} was refused with {code} ({retry:?}): {}", error.message);
+            let description = format!("{due:?} was refused with {code} ({retry:?}): {}", error.message);
             let fatal = code == ErrorCode::Storage && retry == RetryClass::Fatal;
             self.stuck = fatal.then(|| error.message.clone().into_owned());
-            return self.refused(due, (code, retry), around).map_err(|why| format!("{told}; {why}"));
+            return self.refused(due, (code, retry), around).map_err(|why| format!("{description}; {why}"));
         }
         self.stuck = None;
         if around.excuses.cluster && matches!(message, Message::NotLeader(_)) {

@@ -21,7 +21,7 @@ struct Made {
 
 /// The response to a read of a key.
 #[derive(Clone, Copy, Debug)]
-pub struct Told {
+pub struct StateRead {
     pub shard: ShardKey,
     pub key: u32,
     pub call: Tick,
@@ -35,7 +35,7 @@ pub struct Told {
 #[derive(Debug, Default)]
 pub struct CommitHistory {
     made: BTreeMap<(ShardKey, RecordId), Made>,
-    told: Vec<Told>,
+    told: Vec<StateRead>,
 }
 
 impl CommitHistory {
@@ -52,7 +52,7 @@ impl CommitHistory {
     }
 
     /// Records the response to a read of a key.
-    pub fn told(&mut self, told: Told) {
+    pub fn told(&mut self, told: StateRead) {
         self.told.push(told);
     }
 
@@ -79,7 +79,7 @@ impl CommitHistory {
         Ok(())
     }
 
-    fn check_one(&self, told: &Told, log: &BTreeMap<u64, RecordId>) -> Result<(), String> {
+    fn check_one(&self, told: &StateRead, log: &BTreeMap<u64, RecordId>) -> Result<(), String> {
         let commits = || {
             log.iter().filter_map(|(offset, record)| {
                 Some((*offset, *record, self.made.get(&(told.shard, *record))?))
@@ -125,7 +125,7 @@ mod tests {
             log.insert(*offset, record(*offset));
         }
         let value = value.map(|offset| (record(offset), offset));
-        history.told(Told { shard: SHARD, key: 1, call: Tick(100), value, as_of });
+        history.told(StateRead { shard: SHARD, key: 1, call: Tick(100), value, as_of });
         history.check(|_| Some(&log))
     }
 

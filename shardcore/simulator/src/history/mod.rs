@@ -15,7 +15,7 @@ use felix_runtime::clock::Tick;
 
 use self::commit::CommitHistory;
 use self::queue::{QueueHistory, Rules};
-use self::register::{Entry, KeyAsk, KeyHistory, KeyTold, Outcome, SumAsk, SumHistory, SumTold};
+use self::register::{Entry, KeyAsk, KeyHistory, KeyOpReply, Outcome, SumAsk, SumHistory, SumOpReply};
 use self::watch::{Change, WatchHistory};
 use super::ask_plan::shard_of;
 use super::check::{Model, Reader, ShardKey};
@@ -59,9 +59,9 @@ impl Histories {
         for (cache, call) in std::mem::take(&mut self.wiping) {
             for key in (0..self.keys_max).map(|key| (cache, key)) {
                 let op = self.ask_key(key, call, KeyAsk::Wipe);
-                self.key_done(key, op, Outcome::Told(now, KeyTold::Written));
+                self.key_done(key, op, Outcome::Told(now, KeyOpReply::Written));
                 let op = self.ask_sum(key, call, SumAsk::Wipe);
-                self.sum_done(key, op, Outcome::Told(now, SumTold::Sum(None)));
+                self.sum_done(key, op, Outcome::Told(now, SumOpReply::Sum(None)));
             }
         }
     }
@@ -74,7 +74,7 @@ impl Histories {
     }
 
     /// Records the outcome of a key request.
-    pub fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyTold>) {
+    pub fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyOpReply>) {
         if let Some(entry) = self.keys.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
@@ -88,7 +88,7 @@ impl Histories {
     }
 
     /// Records the outcome of a counter request.
-    pub fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumTold>) {
+    pub fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumOpReply>) {
         if let Some(entry) = self.sums.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
@@ -136,8 +136,8 @@ impl Histories {
             let of = (*cache, 1, shard_of(*key, self.caches[*cache]));
             for (at, entry) in history.iter().enumerate() {
                 let (put, version) = match entry.outcome {
-                    Outcome::Told(_, KeyTold::Value(Some(put), Some(version))) => (put, version),
-                    Outcome::Told(_, KeyTold::Condition { applied: true, version: Some(version) }) => {
+                    Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => (put, version),
+                    Outcome::Told(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
                         (at, version)
                     }
                     _ => continue,
@@ -154,20 +154,20 @@ impl Histories {
 
     /// Named counts of what the histories contain.
     pub fn met(&self) -> Vec<(&'static str, u64)> {
-        let told = |history: &KeyHistory| {
+        let count_replies = |history: &KeyHistory| {
             history.iter().filter(|entry| matches!(entry.outcome, Outcome::Told(..))).count() as u64
         };
         let open = |history: &KeyHistory| {
             history.iter().filter(|entry| entry.outcome == Outcome::Open && entry.what != KeyAsk::Get).count()
         };
         let conditions = |applied: bool| {
-            let of = |entry: &Entry<KeyAsk, KeyTold>| match entry.outcome {
-                Outcome::Told(_, KeyTold::Condition { applied: was, .. }) => was == applied,
+            let of = |entry: &Entry<KeyAsk, KeyOpReply>| match entry.outcome {
+                Outcome::Told(_, KeyOpReply::Condition { applied: was, .. }) => was == applied,
                 _ => false,
             };
             self.keys.values().flatten().filter(|entry| of(entry)).count() as u64
         };
-        let sums = |pick: fn(&Entry<SumAsk, SumTold>) -> bool| {
+        let sums = |pick: fn(&Entry<SumAsk, SumOpReply>) -> bool| {
             self.sums.values().flatten().filter(|entry| pick(entry)).count() as u64
         };
         let queues = self.queues.values().map(QueueHistory::counts);
@@ -181,13 +181,13 @@ impl Histories {
             ("histories of keys", self.keys.len() as u64),
             ("histories of counters", self.sums.len() as u64),
             ("histories of groups", self.queues.len() as u64),
-            ("answers about keys", self.keys.values().map(told).sum()),
+            ("answers about keys", self.keys.values().map(count_replies).sum()),
             ("unknown writes of keys", self.keys.values().map(|history| open(history) as u64).sum()),
             ("conditions that held", conditions(true)),
             ("conditions that did not", conditions(false)),
-            ("adds", sums(|entry| matches!(entry.outcome, Outcome::Told(_, SumTold::Sum(Some(_)))))),
+            ("adds", sums(|entry| matches!(entry.outcome, Outcome::Told(_, SumOpReply::Sum(Some(_)))))),
             ("unknown adds", sums(|entry| entry.outcome == Outcome::Open && entry.what != SumAsk::Get)),
-            ("sums that do not fit", sums(|e| matches!(e.outcome, Outcome::Told(_, SumTold::Overflow)))),
+            ("sums that do not fit", sums(|e| matches!(e.outcome, Outcome::Told(_, SumOpReply::Overflow)))),
             ("records handed out", handed),
             ("records acknowledged", acked),
             ("dead letters", self.queues.values().map(dead).sum()),

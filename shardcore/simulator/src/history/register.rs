@@ -56,7 +56,7 @@ pub enum KeyAsk {
 
 /// The response to a key request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyTold {
+pub enum KeyOpReply {
     /// The key's value, or its value before a delete, and the version if the response had one.
     Value(Option<usize>, Option<u64>),
     Written,
@@ -77,14 +77,14 @@ pub enum SumAsk {
 
 /// The response to a counter request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SumTold {
+pub enum SumOpReply {
     Sum(Option<i64>),
     /// The sum would not fit: nothing was added.
     Overflow,
 }
 
-pub type KeyHistory = Vec<Entry<KeyAsk, KeyTold>>;
-pub type SumHistory = Vec<Entry<SumAsk, SumTold>>;
+pub type KeyHistory = Vec<Entry<KeyAsk, KeyOpReply>>;
+pub type SumHistory = Vec<Entry<SumAsk, SumOpReply>>;
 
 impl KeyAsk {
     /// Whether it writes a value with a TTL.
@@ -146,20 +146,20 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
 ///
 /// # Errors
 /// No valid order exists, or none was found in time.
-pub fn check_sums(history: &[Entry<SumAsk, SumTold>]) -> Result<(), String> {
+pub fn check_sums(history: &[Entry<SumAsk, SumOpReply>]) -> Result<(), String> {
     let (kept, spans) = placed(history, |entry| entry.what == SumAsk::Get);
     let verdict = search(&spans, None, |state: &Option<i64>, at| {
         let entry = &history[kept[at]];
-        let told = if let Outcome::Told(_, told) = entry.outcome { Some(told) } else { None };
+        let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
         let after = match entry.what {
             SumAsk::Get => Some(*state),
             SumAsk::Wipe => Some(None),
             SumAsk::Add(delta) => state.unwrap_or(0).checked_add(delta).map(Some),
         };
-        match (after, told) {
+        match (after, reply) {
             (Some(after), None) => vec![after],
-            (Some(after), Some(SumTold::Sum(sum))) if after == sum => vec![after],
-            (None, None | Some(SumTold::Overflow)) => vec![*state],
+            (Some(after), Some(SumOpReply::Sum(sum))) if after == sum => vec![after],
+            (None, None | Some(SumOpReply::Overflow)) => vec![*state],
             _ => Vec::new(),
         }
     });
@@ -184,13 +184,13 @@ impl Versions {
         Err(format!("the value of put {put} has version {of} and {version}, which put {owner} has"))
     }
 
-    fn gather(history: &[Entry<KeyAsk, KeyTold>]) -> Result<Versions, String> {
+    fn gather(history: &[Entry<KeyAsk, KeyOpReply>]) -> Result<Versions, String> {
         let again = history.iter().any(|entry| entry.what == KeyAsk::Wipe);
         let mut versions = Versions { again, ..Versions::default() };
         for (at, entry) in history.iter().enumerate() {
             match entry.outcome {
-                Outcome::Told(_, KeyTold::Value(Some(put), Some(version))) => versions.learn(put, version)?,
-                Outcome::Told(_, KeyTold::Condition { applied: true, version: Some(version) }) => {
+                Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => versions.learn(put, version)?,
+                Outcome::Told(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
                     versions.learn(at, version)?;
                 }
                 _ => {}
@@ -219,14 +219,14 @@ fn floor_ms(at: Tick) -> u64 {
 
 /// The states that a key may be in when an operation runs: its value may still be present, or may have expired.
 fn states(
-    history: &[Entry<KeyAsk, KeyTold>],
+    history: &[Entry<KeyAsk, KeyOpReply>],
     held: Option<usize>,
-    entry: &Entry<KeyAsk, KeyTold>,
+    entry: &Entry<KeyAsk, KeyOpReply>,
 ) -> Vec<Option<usize>> {
     let Some(put) = held else { return vec![None] };
     let wrote = &history[put];
     let Some(Some(ttl_ms)) = wrote.what.ttl() else { return vec![held] };
-    let ret = |entry: &Entry<KeyAsk, KeyTold>| match entry.outcome {
+    let ret = |entry: &Entry<KeyAsk, KeyOpReply>| match entry.outcome {
         Outcome::Told(at, _) => floor_ms(at),
         _ => u64::MAX / 2,
     };
@@ -246,10 +246,10 @@ fn states(
 /// in that state.
 fn step(
     versions: &Versions,
-    (number, entry): (usize, &Entry<KeyAsk, KeyTold>),
+    (number, entry): (usize, &Entry<KeyAsk, KeyOpReply>),
     held: Option<usize>,
 ) -> Vec<Option<usize>> {
-    let told = if let Outcome::Told(_, told) = entry.outcome { Some(told) } else { None };
+    let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
     // Whether the condition can hold, and can fail, in that state.
     let (holds, fails) = match entry.what {
         KeyAsk::Get | KeyAsk::Put { .. } | KeyAsk::Delete | KeyAsk::Wipe => (true, false),
@@ -268,12 +268,12 @@ fn step(
         (Some(put), Some(version)) => versions.may_be(put, version),
         (held, version) => held.is_none() && version.is_none(),
     };
-    match told {
+    match reply {
         None if holds => vec![after],
-        Some(KeyTold::Value(value, _)) if value == held => vec![after],
-        Some(KeyTold::Written) => vec![after],
-        Some(KeyTold::Condition { applied: true, .. }) if holds => vec![after],
-        Some(KeyTold::Condition { applied: false, version }) if fails && now_is(version) => vec![held],
+        Some(KeyOpReply::Value(value, _)) if value == held => vec![after],
+        Some(KeyOpReply::Written) => vec![after],
+        Some(KeyOpReply::Condition { applied: true, .. }) if holds => vec![after],
+        Some(KeyOpReply::Condition { applied: false, version }) if fails && now_is(version) => vec![held],
         _ => Vec::new(),
     }
 }
@@ -282,17 +282,17 @@ fn step(
 ///
 /// # Errors
 /// No valid order exists, none was found in time, or the versions are inconsistent.
-pub fn check_key(history: &[Entry<KeyAsk, KeyTold>]) -> Result<(), String> {
+pub fn check_key(history: &[Entry<KeyAsk, KeyOpReply>]) -> Result<(), String> {
     let versions = Versions::gather(history)?;
     let (kept, spans) = placed(history, |entry| {
         entry.what == KeyAsk::Get
             || matches!(
                 entry.outcome,
-                Outcome::Told(_, KeyTold::Value(None, _) | KeyTold::Condition { applied: false, .. })
+                Outcome::Told(_, KeyOpReply::Value(None, _) | KeyOpReply::Condition { applied: false, .. })
             )
     });
     let observed = |(reader, at): (usize, &usize)| match history[*at].outcome {
-        Outcome::Told(_, KeyTold::Value(Some(put), _)) => Some((reader, kept.binary_search(&put).ok()?)),
+        Outcome::Told(_, KeyOpReply::Value(Some(put), _)) => Some((reader, kept.binary_search(&put).ok()?)),
         _ => None,
     };
     let observations: Vec<(usize, usize)> = kept.iter().enumerate().filter_map(observed).collect();
@@ -314,26 +314,26 @@ mod tests {
 
     const S: u64 = 1_000_000_000;
 
-    fn key(ops: &[(u64, u64, KeyAsk, Option<KeyTold>)]) -> Result<(), String> {
-        let entry = |(call, ret, what, told): &(u64, u64, KeyAsk, Option<KeyTold>)| {
-            let outcome = told.map_or(Outcome::Open, |told| Outcome::Told(Tick(*ret), told));
+    fn key(ops: &[(u64, u64, KeyAsk, Option<KeyOpReply>)]) -> Result<(), String> {
+        let entry = |(call, ret, what, reply): &(u64, u64, KeyAsk, Option<KeyOpReply>)| {
+            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(*ret), reply));
             Entry { call: Tick(*call), what: *what, outcome }
         };
         check_key(&ops.iter().map(entry).collect::<Vec<_>>())
     }
 
     const PUT: KeyAsk = KeyAsk::Put { ttl_ms: None };
-    const GOT_NONE: Option<KeyTold> = Some(KeyTold::Value(None, None));
+    const GOT_NONE: Option<KeyOpReply> = Some(KeyOpReply::Value(None, None));
 
-    fn got(put: usize) -> Option<KeyTold> {
-        Some(KeyTold::Value(Some(put), Some(put as u64 + 100)))
+    fn got(put: usize) -> Option<KeyOpReply> {
+        Some(KeyOpReply::Value(Some(put), Some(put as u64 + 100)))
     }
 
     #[test]
     fn a_deleted_value_that_comes_back_has_no_order() {
-        let deleted = Some(KeyTold::Value(Some(0), None));
+        let deleted = Some(KeyOpReply::Value(Some(0), None));
         let ops = [
-            (0, 1, PUT, Some(KeyTold::Written)),
+            (0, 1, PUT, Some(KeyOpReply::Written)),
             (2, 3, KeyAsk::Delete, deleted),
             (4, 5, KeyAsk::Get, GOT_NONE),
         ];
@@ -345,8 +345,8 @@ mod tests {
 
     #[test]
     fn a_put_that_was_answered_and_is_gone_has_no_order_and_one_that_was_not_has() {
-        let ops = |told| [(0, 1, PUT, told), (2, 3, KeyAsk::Get, GOT_NONE)];
-        assert!(key(&ops(Some(KeyTold::Written))).is_err());
+        let ops = |reply| [(0, 1, PUT, reply), (2, 3, KeyAsk::Get, GOT_NONE)];
+        assert!(key(&ops(Some(KeyOpReply::Written))).is_err());
         assert_eq!(key(&ops(None)), Ok(()));
     }
 
@@ -354,12 +354,12 @@ mod tests {
     fn a_value_expires_with_its_ttl_and_never_returns() {
         let put = KeyAsk::Put { ttl_ms: Some(5_000) };
         let ops =
-            |at: u64, told| key(&[(0, 1, put, Some(KeyTold::Written)), (at, at + 1, KeyAsk::Get, told)]);
+            |at: u64, reply| key(&[(0, 1, put, Some(KeyOpReply::Written)), (at, at + 1, KeyAsk::Get, reply)]);
         assert!(ops(S, GOT_NONE).is_err(), "before its time");
         assert_eq!((ops(S, got(0)), ops(20 * S, GOT_NONE)), (Ok(()), Ok(())));
         assert!(ops(20 * S, got(0)).is_err(), "after its time");
         let again = [
-            (0, 1, put, Some(KeyTold::Written)),
+            (0, 1, put, Some(KeyOpReply::Written)),
             (4 * S, 4 * S + 1, KeyAsk::Get, GOT_NONE),
             (5 * S, 5 * S + 1, KeyAsk::Get, got(0)),
         ];
@@ -368,21 +368,21 @@ mod tests {
 
     #[test]
     fn conditions_hold_for_the_version_that_is_there() {
-        let told = |applied, version| Some(KeyTold::Condition { applied, version });
+        let reply = |applied, version| Some(KeyOpReply::Condition { applied, version });
         let put_if = KeyAsk::PutIf { version: 100, ttl_ms: None };
-        let begin = [(0, 1, PUT, Some(KeyTold::Written)), (2, 3, KeyAsk::Get, got(0))];
-        let with = |ops: &[(u64, u64, KeyAsk, Option<KeyTold>)]| key(&[&begin, ops].concat());
-        assert_eq!(with(&[(4, 5, put_if, told(true, Some(102)))]), Ok(()));
-        assert!(with(&[(4, 5, put_if, told(false, Some(100)))]).is_err());
-        assert!(with(&[(4, 5, KeyAsk::PutIfAbsent { ttl_ms: None }, told(true, Some(102)))]).is_err());
-        let twice = [(4, 5, put_if, told(true, Some(102))), (6, 7, put_if, told(true, Some(103)))];
+        let begin = [(0, 1, PUT, Some(KeyOpReply::Written)), (2, 3, KeyAsk::Get, got(0))];
+        let with = |ops: &[(u64, u64, KeyAsk, Option<KeyOpReply>)]| key(&[&begin, ops].concat());
+        assert_eq!(with(&[(4, 5, put_if, reply(true, Some(102)))]), Ok(()));
+        assert!(with(&[(4, 5, put_if, reply(false, Some(100)))]).is_err());
+        assert!(with(&[(4, 5, KeyAsk::PutIfAbsent { ttl_ms: None }, reply(true, Some(102)))]).is_err());
+        let twice = [(4, 5, put_if, reply(true, Some(102))), (6, 7, put_if, reply(true, Some(103)))];
         assert!(with(&twice).is_err(), "one version is replaced once");
-        assert_eq!(with(&[(4, 5, KeyAsk::DeleteIf { version: 100 }, told(true, None))]), Ok(()));
+        assert_eq!(with(&[(4, 5, KeyAsk::DeleteIf { version: 100 }, reply(true, None))]), Ok(()));
     }
 
-    fn sums(ops: &[(u64, SumAsk, Option<SumTold>)]) -> Result<(), String> {
-        let entry = |(at, what, told): &(u64, SumAsk, Option<SumTold>)| {
-            let outcome = told.map_or(Outcome::Open, |told| Outcome::Told(Tick(at + 1), told));
+    fn sums(ops: &[(u64, SumAsk, Option<SumOpReply>)]) -> Result<(), String> {
+        let entry = |(at, what, reply): &(u64, SumAsk, Option<SumOpReply>)| {
+            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(at + 1), reply));
             Entry { call: Tick(*at), what: *what, outcome }
         };
         check_sums(&ops.iter().map(entry).collect::<Vec<_>>())
@@ -390,22 +390,22 @@ mod tests {
 
     #[test]
     fn a_sum_has_every_confirmed_add_once_and_any_of_the_others() {
-        let sum = |sum| Some(SumTold::Sum(Some(sum)));
+        let sum = |sum| Some(SumOpReply::Sum(Some(sum)));
         let begin = [(0, SumAsk::Add(5), sum(5)), (10, SumAsk::Add(2), None)];
-        let with = |told| sums(&[&begin[..], &[(20, SumAsk::Get, told)]].concat());
+        let with = |reply| sums(&[&begin[..], &[(20, SumAsk::Get, reply)]].concat());
         assert_eq!((with(sum(5)), with(sum(7))), (Ok(()), Ok(())));
-        for wrong in [sum(2), sum(9), sum(10), Some(SumTold::Sum(None))] {
+        for wrong in [sum(2), sum(9), sum(10), Some(SumOpReply::Sum(None))] {
             assert!(with(wrong).is_err(), "{wrong:?}");
         }
     }
 
     #[test]
     fn an_add_that_does_not_fit_changes_nothing() {
-        let sum = |sum| Some(SumTold::Sum(Some(sum)));
-        let add = |delta, told| [(0, SumAsk::Add(1), sum(1)), (10, SumAsk::Add(delta), told)];
-        assert_eq!(sums(&add(i64::MAX, Some(SumTold::Overflow))), Ok(()));
-        assert!(sums(&add(i64::MAX - 1, Some(SumTold::Overflow))).is_err());
-        let after = [&add(i64::MAX, Some(SumTold::Overflow))[..], &[(20, SumAsk::Get, sum(1))]].concat();
+        let sum = |sum| Some(SumOpReply::Sum(Some(sum)));
+        let add = |delta, reply| [(0, SumAsk::Add(1), sum(1)), (10, SumAsk::Add(delta), reply)];
+        assert_eq!(sums(&add(i64::MAX, Some(SumOpReply::Overflow))), Ok(()));
+        assert!(sums(&add(i64::MAX - 1, Some(SumOpReply::Overflow))).is_err());
+        let after = [&add(i64::MAX, Some(SumOpReply::Overflow))[..], &[(20, SumAsk::Get, sum(1))]].concat();
         assert_eq!(sums(&after), Ok(()));
     }
 }

@@ -39,7 +39,7 @@ struct Run {
     next: u64,
     expects: Values,
     values: BTreeMap<u32, u64>,
-    told: BTreeSet<u64>,
+    received: BTreeSet<u64>,
     live: bool,
 }
 
@@ -53,7 +53,7 @@ impl Run {
             Values::None => true,
             Values::Counted(count) => self.values.len() as u64 == count,
             // The first change marks the end of the values.
-            Values::Instead => !self.told.is_empty(),
+            Values::Instead => !self.received.is_empty(),
         }
     }
 }
@@ -72,8 +72,8 @@ pub struct WatchHistory {
 impl WatchHistory {
     /// Registers a watch whose changes start at `from`, and returns its number.
     pub fn begin(&mut self, of: Option<CacheShardOf>, key: Option<u32>, from: u64, expects: Values) -> usize {
-        let (values, told) = (BTreeMap::new(), BTreeSet::new());
-        self.runs.push(Run { of, key, from, next: from, expects, values, told, live: true });
+        let (values, received) = (BTreeMap::new(), BTreeSet::new());
+        self.runs.push(Run { of, key, from, next: from, expects, values, received, live: true });
         self.runs.len() - 1
     }
 
@@ -97,7 +97,7 @@ impl WatchHistory {
             _ if !watch.follows(change.key) => false,
             (true, Values::None) => false,
             (true, Values::Counted(_) | Values::Instead) => {
-                watch.told.is_empty()
+                watch.received.is_empty()
                     && change.put.is_some()
                     && watch.values.insert(change.key, offset).is_none()
             }
@@ -108,7 +108,7 @@ impl WatchHistory {
             return Err(format!("{change:?} at {offset} does not fit {watch:?}"));
         }
         if !is_value {
-            watch.told.insert(offset);
+            watch.received.insert(offset);
             watch.next = offset + 1;
         }
         let of = watch.of;
@@ -123,7 +123,7 @@ impl WatchHistory {
     pub fn ended_at(&mut self, run: usize, next: u64) -> Result<bool, String> {
         let Some(watch) = self.runs.get_mut(run) else { return Ok(false) };
         watch.live = false;
-        if next == 0 && watch.expects != Values::None && watch.told.is_empty() {
+        if next == 0 && watch.expects != Values::None && watch.received.is_empty() {
             return Ok(false);
         }
         let complete = watch.expects == Values::Instead || watch.has_all_values();
@@ -157,9 +157,9 @@ impl WatchHistory {
 
     /// The numbers of watches, of changes received and of current values received.
     pub fn counts(&self) -> (u64, u64, u64) {
-        let told = self.runs.iter().map(|run| run.told.len()).sum::<usize>();
+        let received = self.runs.iter().map(|run| run.received.len()).sum::<usize>();
         let values = self.runs.iter().map(|run| run.values.len()).sum::<usize>();
-        (self.runs.len() as u64, told as u64, values as u64)
+        (self.runs.len() as u64, received as u64, values as u64)
     }
 
     /// Checks all watches once nothing is in flight. `ends` returns whether a given put of a key had a TTL.
@@ -174,7 +174,7 @@ impl WatchHistory {
             let due =
                 changes.range(run.from..until.max(run.from)).filter(|(_, change)| run.follows(change.key));
             for (offset, change) in due {
-                if !run.told.contains(offset) {
+                if !run.received.contains(offset) {
                     return Err(format!("{of:?}: {change:?} at {offset} was not told to {run:?}"));
                 }
             }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_one_was_told_of_is_owed_to_the_others() {
+    fn a_change_that_one_watch_received_is_owed_to_the_others() {
         let (mut history, run) = history(None, Values::None);
         assert_eq!(history.event(run, 10, put(1, 0)), Ok(()));
         let other = history.begin(Some(OF), Some(2), 5, Values::None);

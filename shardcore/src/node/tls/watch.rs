@@ -31,11 +31,11 @@ impl FileWatch {
     /// Starts watching. A directory that cannot be watched is polled.
     pub fn start(folders: &[PathBuf]) -> FileWatch {
         let changed = Arc::new(Notify::new());
-        let tell = Arc::clone(&changed);
+        let notifier = Arc::clone(&changed);
         let watcher = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
             // Reading the files causes events too, and reacting to those would loop forever.
             if event.map_or(true, |event| !event.kind.is_access()) {
-                tell.notify_one();
+                notifier.notify_one();
             }
         });
         let watcher = watcher.and_then(|mut watcher| {

@@ -215,7 +215,7 @@ fn one_busy_shard_does_not_keep_the_credit_of_the_pair_from_another() {
 }
 
 #[test]
-fn a_core_without_connections_still_tells_how_many_shards_it_serves() {
+fn a_core_without_connections_still_reports_how_many_shards_it_serves() {
     let mut node = Node::new(1, limits());
     node.settle();
     for owners in [&[here(0), here(0)][..], &[here(0)], &[]] {
@@ -288,7 +288,7 @@ fn shedding_drops_what_is_behind_a_stalled_publish_and_only_when_it_is_on() {
 }
 
 #[test]
-fn publishes_given_up_while_they_wait_are_counted_for_their_tenant_and_an_idle_core_still_tells() {
+fn expired_publishes_count_for_their_tenant_and_an_idle_core_reports_them() {
     let mut node = Node::new(1, CoreLimits { ring_bytes_max: 1_000, ..CoreLimits::default() });
     node.route(&[here(0)]);
     node.pin(1, 0, 1);
@@ -298,17 +298,17 @@ fn publishes_given_up_while_they_wait_are_counted_for_their_tenant_and_an_idle_c
     node.settle();
     let written = node.end(0, 1);
     // Their connection has closed, so they time out like acked publishes.
-    let mut told = None;
+    let mut last_report = None;
     for _ in 0..100 {
         node.sweep();
         while let Some(message) = node.cores[0].poll_admin() {
             if let FromCore::Tenants(report) = message {
-                told = Some(report);
+                last_report = Some(report);
             }
         }
     }
     assert_eq!(node.tenant_count(0, TenantCount::Expired), 20 - written);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 20 - written);
-    assert_eq!(told.unwrap().rows.as_ref(), node.cores[0].tenants().rows());
+    assert_eq!(last_report.unwrap().rows.as_ref(), node.cores[0].tenants().rows());
     assert!(!node.cores[0].tenants().is_untold());
 }

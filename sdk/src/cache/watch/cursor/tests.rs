@@ -53,7 +53,7 @@ fn current_values_are_counted_and_asked_for_again_until_all_are_there() {
 }
 
 #[test]
-fn compacted_history_is_told_and_its_values_come_before_the_changes() {
+fn compacted_history_is_reported_and_values_precede_changes() {
     let mut cursor = Cursor::new(WatchStart::Offset(Offset(3)));
     wants(&cursor, Some(3), false);
     assert_eq!(cursor.started(&answer(50, None, true)), Begun { anew: true, values: None });

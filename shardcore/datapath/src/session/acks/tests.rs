@@ -97,7 +97,7 @@ proptest! {
 
 #[test]
 fn an_offset_goes_only_to_a_client_that_negotiated_positions_and_the_flag() {
-    for (positions, flags, told) in
+    for (positions, flags, expected_offset) in
         [(true, Flags(0x1fff), Some(70)), (false, Flags(0x1fff), None), (true, Flags::UNANNOUNCED, None)]
     {
         let dialect = AckDialect { positions, flags, ..ORDERED };
@@ -107,7 +107,7 @@ fn an_offset_goes_only_to_a_client_that_negotiated_positions_and_the_flag() {
             ring.settle(slot, Outcome::Written { base: Offset(70), logged: false });
             let mut out = BytesMut::new();
             ring.flush(dialect, &mut out);
-            assert_eq!(answered(&mut out), [(7, true, told)], "{dialect:?} {form:?}");
+            assert_eq!(answered(&mut out), [(7, true, expected_offset)], "{dialect:?} {form:?}");
         }
     }
 }

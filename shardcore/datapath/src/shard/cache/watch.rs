@@ -46,7 +46,7 @@ pub type WatchAsk = WatchRequest;
 
 /// A shard's reply to a watch request.
 #[derive(Debug)]
-pub enum WatchTold {
+pub enum WatchReply {
     /// The shard is not served here at that generation, or not yet.
     Back(WatchRequest),
     Started(Started),
@@ -154,7 +154,7 @@ impl CacheShard {
                 self.watchers.by_token.insert(to, watch);
             }
             Err(why) => {
-                self.tell_watch(to, WatchTold::Refused(WatchNo::Refused(why)), cx);
+                self.send_to_watch(to, WatchReply::Refused(WatchNo::Refused(why)), cx);
             }
         }
     }
@@ -222,11 +222,11 @@ impl CacheShard {
         match self.cache.take_started(watch) {
             Some(Ok(started)) => {
                 watcher.begun = true;
-                self.tell_watch(to, WatchTold::Started(started), cx);
+                self.send_to_watch(to, WatchReply::Started(started), cx);
             }
             Some(Err(why)) => {
                 self.forget_watch(watch);
-                return self.tell_watch(to, WatchTold::Refused(WatchNo::Refused(why)), cx);
+                return self.send_to_watch(to, WatchReply::Refused(WatchNo::Refused(why)), cx);
             }
             None if !watcher.begun => return,
             None => {}
@@ -261,11 +261,11 @@ impl CacheShard {
         }
         if !events.is_empty() {
             watcher.wanted = None;
-            self.tell_watch(to, WatchTold::Events(events), cx);
+            self.send_to_watch(to, WatchReply::Events(events), cx);
         }
         if let Some(end) = end {
             self.forget_watch(watch);
-            self.tell_watch(to, WatchTold::Ended(end), cx);
+            self.send_to_watch(to, WatchReply::Ended(end), cx);
         }
     }
 
@@ -327,8 +327,8 @@ impl CacheShard {
     pub(super) fn end_watches(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         for (watch, watcher) in std::mem::take(&mut self.watchers.all) {
             self.cache.unwatch(watch);
-            let told = WatchTold::Ended(WatchEnd::Shard(why));
-            self.tell_watch(watcher.to, told, cx);
+            let told = WatchReply::Ended(WatchEnd::Shard(why));
+            self.send_to_watch(watcher.to, told, cx);
         }
         self.watchers = Watchers::default();
     }
@@ -338,7 +338,7 @@ impl CacheShard {
         self.cache.unwatch(watch);
     }
 
-    fn tell_watch(&self, to: Recipient, told: WatchTold, cx: &mut ShardCx<'_>) {
+    fn send_to_watch(&self, to: Recipient, told: WatchReply, cx: &mut ShardCx<'_>) {
         self.instance.send(to.core, ShardOutput::Watch { token: to.token, told }, cx.out);
     }
 }

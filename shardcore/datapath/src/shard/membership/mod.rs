@@ -21,7 +21,7 @@ use slab::Slab;
 
 use crate::id::{Requester, StreamUid};
 use crate::shard::request::{Reply, RequestRefused};
-use roster::{Roster, Told};
+use roster::{Roster, RosterReply};
 
 /// The most members in one group.
 pub const MEMBERS_MAX: usize = 256;
@@ -263,16 +263,16 @@ impl Leases {
         let done = match what {
             LeaseWhat::Join(join) => self.join((asker, join), (key, shards), now, out),
             LeaseWhat::Heartbeat(heartbeat) => match self.keys.get(&key).copied() {
-                Some(at) => self.with(at, out, |roster, numbers, told| {
+                Some(at) => self.with(at, out, |roster, numbers, replies| {
                     roster.widen(shards);
-                    roster.heartbeat((asker, &heartbeat), now, numbers, told)
+                    roster.heartbeat((asker, &heartbeat), now, numbers, replies)
                 }),
                 None => Err(LeaseRefused::UnknownMember),
             },
             LeaseWhat::Leave { name, session } => {
                 if let Some(at) = self.keys.get(&key).copied() {
-                    self.with(at, out, |roster, numbers, told| {
-                        roster.leave((&name, session), now, numbers, told);
+                    self.with(at, out, |roster, numbers, replies| {
+                        roster.leave((&name, session), now, numbers, replies);
                     });
                 }
                 out.push(LeaseAnswer { stream, asker, reply: Reply::Written });
@@ -318,9 +318,9 @@ impl Leases {
                 at
             }
         };
-        self.with(at, out, |roster, numbers, told| {
+        self.with(at, out, |roster, numbers, replies| {
             roster.widen(shards);
-            roster.join((asker, join), now, numbers, told)
+            roster.join((asker, join), now, numbers, replies)
         })
     }
 
@@ -329,11 +329,11 @@ impl Leases {
         &mut self,
         at: usize,
         out: &mut Vec<LeaseAnswer>,
-        work: impl FnOnce(&mut Roster, &mut Numbers, &mut Vec<Told>) -> T,
+        work: impl FnOnce(&mut Roster, &mut Numbers, &mut Vec<RosterReply>) -> T,
     ) -> T {
         let Kept { key, roster, bytes, due } = &mut self.rosters[at];
-        let (stream, mut told) = (key.0, Vec::new());
-        let done = work(roster, &mut self.numbers, &mut told);
+        let (stream, mut replies) = (key.0, Vec::new());
+        let done = work(roster, &mut self.numbers, &mut replies);
         if let Some(before) = due.take() {
             self.due.remove(&(before, at));
         }
@@ -347,11 +347,11 @@ impl Leases {
             *due = roster.next_deadline();
             self.due.extend(due.map(|due| (due, at)));
         }
-        let reply = |told| match told {
+        let reply = |replies| match replies {
             Ok(view) => Reply::Leases(Box::new(view)),
             Err(why) => Reply::Refused(RequestRefused::Lease(why)),
         };
-        out.extend(told.into_iter().map(|(asker, told)| LeaseAnswer { stream, asker, reply: reply(told) }));
+        out.extend(replies.into_iter().map(|(asker, replies)| LeaseAnswer { stream, asker, reply: reply(replies) }));
         done
     }
 
@@ -360,7 +360,7 @@ impl Leases {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
         let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(asker)?)));
         for (at, member) in waits.collect::<Vec<_>>() {
-            self.with(at, out, |roster, _, told| roster.answer_waiting(Some(member), now, told));
+            self.with(at, out, |roster, _, replies| roster.answer_waiting(Some(member), now, replies));
         }
     }
 
@@ -368,7 +368,7 @@ impl Leases {
     pub fn answer_all(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
         let all: Vec<usize> = self.rosters.iter().map(|(at, _)| at).collect();
         for at in all {
-            self.with(at, out, |roster, _, told| roster.answer_waiting(None, now, told));
+            self.with(at, out, |roster, _, replies| roster.answer_waiting(None, now, replies));
         }
     }
 
@@ -376,7 +376,7 @@ impl Leases {
     pub fn close(&mut self, stream: StreamUid, out: &mut Vec<LeaseAnswer>) {
         let groups = self.keys.range((stream, Box::default())..).take_while(|(key, _)| key.0 == stream);
         for at in groups.map(|(_, at)| *at).collect::<Vec<_>>() {
-            self.with(at, out, |roster, _, told| roster.close(told));
+            self.with(at, out, |roster, _, replies| roster.close(replies));
         }
     }
 
@@ -412,7 +412,7 @@ impl Leases {
     /// Ends the terms and waits that are due.
     pub fn tick(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
         while let Some((_, at)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
-            self.with(at, out, |roster, numbers, told| roster.advance(now, numbers, told));
+            self.with(at, out, |roster, numbers, replies| roster.advance(now, numbers, replies));
         }
     }
 }

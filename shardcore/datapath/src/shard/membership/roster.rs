@@ -57,7 +57,7 @@ struct Shard {
 }
 
 /// A reply to a join or heartbeat, and its recipient.
-pub type Told = (Requester, Result<LeasesView, LeaseRefused>);
+pub type RosterReply = (Requester, Result<LeasesView, LeaseRefused>);
 
 /// One group's members and their shard assignments.
 #[derive(Debug)]
@@ -127,7 +127,7 @@ impl Roster {
         (asker, join): (Requester, Join),
         now: Tick,
         numbers: &mut Numbers,
-        out: &mut Vec<Told>,
+        out: &mut Vec<RosterReply>,
     ) -> Result<(), LeaseRefused> {
         let Join { name, instance, term } = join;
         self.advance(now, numbers, out);
@@ -159,7 +159,7 @@ impl Roster {
         Ok(())
     }
 
-    fn replace(&mut self, before: MembershipId, by: MembershipId, out: &mut Vec<Told>) {
+    fn replace(&mut self, before: MembershipId, by: MembershipId, out: &mut Vec<RosterReply>) {
         if let Some(waiting) = self.members.remove(&before).and_then(|member| member.waiting) {
             out.push((waiting.asker, Err(LeaseRefused::MemberReplaced)));
         }
@@ -190,7 +190,7 @@ impl Roster {
         (asker, heartbeat): (Requester, &Heartbeat),
         now: Tick,
         numbers: &mut Numbers,
-        out: &mut Vec<Told>,
+        out: &mut Vec<RosterReply>,
     ) -> Result<(), LeaseRefused> {
         let Heartbeat { name, session, released, seen, wait } = heartbeat;
         self.advance(now, numbers, out);
@@ -244,7 +244,7 @@ impl Roster {
         (name, session): (&MemberName, MembershipId),
         now: Tick,
         numbers: &mut Numbers,
-        out: &mut Vec<Told>,
+        out: &mut Vec<RosterReply>,
     ) {
         self.advance(now, numbers, out);
         if self.check(name, session).is_ok() {
@@ -258,7 +258,7 @@ impl Roster {
     }
 
     /// Expires members and leases, rebalances, and answers heartbeats whose wait is over.
-    pub fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<Told>) {
+    pub fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<RosterReply>) {
         self.expire(now, out);
         self.deal(numbers, now);
         let late = |member: &Member| member.waiting.is_some_and(|waiting| waiting.until <= now);
@@ -269,14 +269,14 @@ impl Roster {
     }
 
     /// Answers the waiting heartbeat of the member `of`, or of all members if it is `None`.
-    pub fn answer_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<Told>) {
+    pub fn answer_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<RosterReply>) {
         let all: Vec<MembershipId> =
             self.members.keys().copied().filter(|at| of.is_none_or(|of| of == *at)).collect();
         all.into_iter().for_each(|session| self.answer(session, now, out));
     }
 
     /// Removes all members and fails their waiting heartbeats.
-    pub fn close(&mut self, out: &mut Vec<Told>) {
+    pub fn close(&mut self, out: &mut Vec<RosterReply>) {
         let waiting = self.members.values().filter_map(|member| member.waiting);
         out.extend(waiting.map(|waiting| (waiting.asker, Err(LeaseRefused::UnknownMember))));
         *self = Roster::new(0);
@@ -288,7 +288,7 @@ impl Roster {
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
     }
 
-    fn answer(&mut self, session: MembershipId, now: Tick, out: &mut Vec<Told>) {
+    fn answer(&mut self, session: MembershipId, now: Tick, out: &mut Vec<RosterReply>) {
         let Some(waiting) = self.members.get_mut(&session).and_then(|member| member.waiting.take()) else {
             return;
         };
@@ -296,7 +296,7 @@ impl Roster {
     }
 
     /// Removes expired members and leases.
-    fn expire(&mut self, now: Tick, out: &mut Vec<Told>) {
+    fn expire(&mut self, now: Tick, out: &mut Vec<RosterReply>) {
         let over: Vec<MembershipId> =
             self.members.iter().filter(|(_, member)| member.ends <= now).map(|(at, _)| *at).collect();
         for session in over {
@@ -426,7 +426,7 @@ impl Roster {
     }
 
     /// Answers the waiting heartbeats of members whose leases have changed.
-    fn wake(&mut self, now: Tick, out: &mut Vec<Told>) {
+    fn wake(&mut self, now: Tick, out: &mut Vec<RosterReply>) {
         let changed = |member: &Member| member.waiting.is_some_and(|waiting| waiting.seen != member.version);
         let woken: Vec<MembershipId> =
             self.members.iter().filter(|(_, member)| changed(member)).map(|(at, _)| *at).collect();

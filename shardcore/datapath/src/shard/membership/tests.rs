@@ -171,9 +171,9 @@ fn what_is_not_asked_back_any_more_holds_as_long_as_its_member_believes() {
     let waiting = world.send(LeaseWhat::Heartbeat(heartbeat));
     world.pass(SECOND);
     world.send(LeaseWhat::Leave { name: name("b"), session: b.session });
-    let told = world.answer(waiting).unwrap();
-    assert_eq!(held(&told), (vec![0, 1], vec![]));
-    assert!(told.leases.iter().all(|lease| lease.left == TERM - SECOND), "counted from the heartbeat");
+    let woken = world.answer(waiting).unwrap();
+    assert_eq!(held(&woken), (vec![0, 1], vec![]));
+    assert!(woken.leases.iter().all(|lease| lease.left == TERM - SECOND), "counted from the heartbeat");
     // No other member gets the shard before then.
     let b = world.join("b", 2).unwrap();
     world.pass(TERM - 2 * SECOND);

@@ -237,7 +237,7 @@ fn what_came_back_goes_before_what_was_submitted_meanwhile() {
 }
 
 #[test]
-fn a_lane_told_moved_tries_again_by_itself() {
+fn a_lane_retries_by_itself_after_a_moved_bounce() {
     let mut lane = lane();
     lane.submit(job(0));
     let (_, sent) = lane.send().unwrap();

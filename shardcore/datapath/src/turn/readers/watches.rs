@@ -20,7 +20,7 @@ use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::WatchAction;
 use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
-use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchRequest, WatchTold};
+use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchRequest, WatchReply};
 use crate::shard::mail::{Ending, PageLoss, ShardInput};
 use crate::turn::context::Context;
 
@@ -69,23 +69,23 @@ impl Readers {
     }
 
     /// Takes a shard's output for a watch.
-    pub fn handle_watch(&mut self, token: SubToken, output: WatchTold, cx: &mut Context) {
+    pub fn handle_watch(&mut self, token: SubToken, output: WatchReply, cx: &mut Context) {
         let Some((_, watch)) = self.watches.get(token) else { return };
         let refusal = match output {
-            WatchTold::Back(request) => return self.retries.push((token, request)),
-            WatchTold::Started(started) => return self.watch_started(token, started, cx),
-            WatchTold::Events(events) => {
+            WatchReply::Back(request) => return self.retries.push((token, request)),
+            WatchReply::Started(started) => return self.watch_started(token, started, cx),
+            WatchReply::Events(events) => {
                 if let Some(delivery) = &mut watch.delivery {
                     delivery.take(events);
                 }
                 return self.wake(token);
             }
-            WatchTold::Ended(end) if watch.delivery.is_some() => {
+            WatchReply::Ended(end) if watch.delivery.is_some() => {
                 return self.watch_ended(token, end, &cx.env);
             }
-            WatchTold::Ended(WatchEnd::Shard(Ending::Deleted)) => Refusal::unknown_cache(),
-            WatchTold::Ended(_) => Refusal::unavailable("moving"),
-            WatchTold::Refused(WatchNo::Refused(WatchRefused::InFuture { tail })) => {
+            WatchReply::Ended(WatchEnd::Shard(Ending::Deleted)) => Refusal::unknown_cache(),
+            WatchReply::Ended(_) => Refusal::unavailable("moving"),
+            WatchReply::Refused(WatchNo::Refused(WatchRefused::InFuture { tail })) => {
                 let (reason, requested) = (CursorErrorReason::InFuture, watch.requested);
                 return self.refuse_cursor(
                     token,
@@ -93,13 +93,13 @@ impl Readers {
                     cx,
                 );
             }
-            WatchTold::Refused(WatchNo::Refused(WatchRefused::TooMany)) => {
+            WatchReply::Refused(WatchNo::Refused(WatchRefused::TooMany)) => {
                 Refusal::limit("the shard has too many watches")
             }
-            WatchTold::Refused(WatchNo::Refused(WatchRefused::TooMuch)) => {
+            WatchReply::Refused(WatchNo::Refused(WatchRefused::TooMuch)) => {
                 Refusal::limit("too many current values for one watch; use a longer prefix")
             }
-            WatchTold::Refused(WatchNo::Broken(why)) => Refusal::no_log(&why),
+            WatchReply::Refused(WatchNo::Broken(why)) => Refusal::no_log(&why),
         };
         self.refuse(token, &refusal, cx);
     }

@@ -98,14 +98,14 @@ fn outcome(pieces: &[Bytes], actions: &[&str]) -> (Vec<String>, Vec<String>) {
         pair.write(stream, piece);
         pair.run(MS * 50);
     }
-    let told = answers(&mut pair, stream);
+    let responses = answers(&mut pair, stream);
     let (reader, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
     for key in ["open/a", "open/b", "shut/a", ""] {
         for sent in [Sent::Get, Sent::Sum] {
             pair.write(reader, &encode(1, &Asked { sent, form: Form::Binary, cache: "s", key }));
         }
     }
-    (told, answers(&mut pair, reader))
+    (responses, answers(&mut pair, reader))
 }
 
 proptest! {
@@ -135,8 +135,8 @@ proptest! {
         let cut = cut_in_two(encoded, cut);
         let at_once = outcome(&[together], rights);
         prop_assert_eq!(&at_once, &outcome(&cut, rights));
-        let (mut told, found) = outcome(&[behind], rights);
-        told.remove(0);
-        prop_assert_eq!(at_once, (told, found));
+        let (mut responses, found) = outcome(&[behind], rights);
+        responses.remove(0);
+        prop_assert_eq!(at_once, (responses, found));
     }
 }

@@ -91,8 +91,8 @@ fn requests_sent_at_once_are_answered_in_their_order_and_errors_keep_their_place
         sent.extend_from_slice(&part);
     }
     pair.write(stream, &sent);
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, ["ok 1", "NotFound", "3 a=x Some(0)", "4 b=none None", "5 a=x None", "6 a=none None"]);
+    let responses = answers(&mut pair, stream);
+    assert_eq!(responses, ["ok 1", "NotFound", "3 a=x Some(0)", "4 b=none None", "5 a=x None", "6 a=none None"]);
 }
 
 #[test]
@@ -147,11 +147,11 @@ fn conditions_counters_widths_and_owners_are_answered() {
     ] {
         pair.write(stream, &part);
     }
-    let told = answers(&mut pair, stream);
+    let responses = answers(&mut pair, stream);
     let max = format!("5 Some({})", i64::MAX);
     let less = format!("7 Some({})", i64::MAX - 1);
     assert_eq!(
-        told,
+        responses,
         [
             "1 false None",
             "2 true Some(0)",
@@ -167,7 +167,7 @@ fn conditions_counters_widths_and_owners_are_answered() {
 }
 
 #[test]
-fn more_than_may_be_unanswered_is_refused_and_a_shard_that_is_not_served_is_told_in_time() {
+fn excess_requests_are_refused_and_an_unserved_shard_is_reported_in_time() {
     let limits = CoreLimits { asks_max: 2, ..CoreLimits::default() };
     let mut pair = Pair::new(limits, true);
     let stream = client(&mut pair);
@@ -178,8 +178,8 @@ fn more_than_may_be_unanswered_is_refused_and_a_shard_that_is_not_served_is_told
     pair.run(MS * 1_000);
     assert_eq!(answers(&mut pair, stream), [] as [&str; 0], "answers keep their order");
     pair.run(MS * 1_500);
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, ["ShardUnavailable", "ShardUnavailable", "Overloaded", "Overloaded"]);
+    let responses = answers(&mut pair, stream);
+    assert_eq!(responses, ["ShardUnavailable", "ShardUnavailable", "Overloaded", "Overloaded"]);
     assert!(pair.core.held(false).iter().all(|(_, held)| *held == 0), "{:?}", pair.core.held(false));
 }
 
@@ -192,8 +192,8 @@ fn a_stream_with_as_many_unanswered_as_it_may_have_is_read_on_when_they_are_answ
     (1..=50).for_each(|request| sent.extend_from_slice(&put(request, "a", b"x")));
     pair.write(stream, &sent);
     pair.run(MS * 100);
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, (1..=50).map(|request| format!("ok {request}")).collect::<Vec<_>>());
+    let responses = answers(&mut pair, stream);
+    assert_eq!(responses, (1..=50).map(|request| format!("ok {request}")).collect::<Vec<_>>());
 }
 
 /// A cache whose shard has no log, so its requests wait until they time out.
@@ -241,10 +241,10 @@ fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them
     pair.run(MS * 1_000);
     assert_eq!(answers(&mut pair, stream), [] as [&str; 0], "nothing overtakes the first request");
     pair.run(MS * 1_500);
-    let told = answers(&mut pair, stream);
+    let responses = answers(&mut pair, stream);
     let expected =
         ["ShardUnavailable", "subscribed", "width 1", "InvalidRequest", "ShardUnavailable", "InvalidRequest"];
-    assert_eq!(told, expected);
+    assert_eq!(responses, expected);
     assert!(pair.inbox[&stream].1, "the stream has ended");
 }
 
@@ -277,9 +277,9 @@ fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
     }
     let gap = format!("4 {:?}", RefusalReason::SequenceGap { expected: Sequence(1) });
     let unknown = format!("5 {:?}", RefusalReason::UnknownProducer);
-    let told = answers(&mut pair, stream);
+    let responses = answers(&mut pair, stream);
     assert_eq!(
-        told,
+        responses,
         ["1 Some(5)", "2 Some(10)", "3 Some(5)", &gap, &unknown, "InvalidRequest", "7 Some(15)"]
     );
 }
@@ -338,7 +338,7 @@ fn keys_are_listed_to_whoever_may_read_all_that_begin_so() {
             request_id: RequestId(1),
         }))
     };
-    let mut told = |stream, frame: BytesMut| {
+    let mut responses = |stream, frame: BytesMut| {
         pair.write(stream, &frame);
         let frame = pair.next(stream).expect("an answer");
         match Message::decode(&frame.payload).expect("a message") {
@@ -347,13 +347,13 @@ fn keys_are_listed_to_whoever_may_read_all_that_begin_so() {
             other => panic!("{other:?}"),
         }
     };
-    told(all, list("s", 0, false, "")).expect("it is empty");
+    responses(all, list("s", 0, false, "")).expect("it is empty");
     for counters in [false, true] {
-        assert_eq!(told(all, list("s", 0, counters, "")), Ok(0));
-        assert_eq!(told(some, list("s", 0, counters, "user-1")), Ok(0));
-        assert_eq!(told(some, list("s", 0, counters, "user")), Err(ErrorCode::Forbidden));
-        assert_eq!(told(writes, list("s", 0, counters, "")), Err(ErrorCode::Forbidden));
+        assert_eq!(responses(all, list("s", 0, counters, "")), Ok(0));
+        assert_eq!(responses(some, list("s", 0, counters, "user-1")), Ok(0));
+        assert_eq!(responses(some, list("s", 0, counters, "user")), Err(ErrorCode::Forbidden));
+        assert_eq!(responses(writes, list("s", 0, counters, "")), Err(ErrorCode::Forbidden));
     }
-    assert_eq!(told(all, list("s", 9, false, "")), Err(ErrorCode::InvalidRequest));
-    assert_eq!(told(all, list("nowhere", 0, false, "")), Err(ErrorCode::NotFound));
+    assert_eq!(responses(all, list("s", 9, false, "")), Err(ErrorCode::InvalidRequest));
+    assert_eq!(responses(all, list("nowhere", 0, false, "")), Err(ErrorCode::NotFound));
 }

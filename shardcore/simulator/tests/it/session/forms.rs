@@ -111,13 +111,13 @@ pub fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
 }
 
 #[test]
-fn the_bit_is_told_to_those_who_know_private_bits_and_to_nobody_else() {
+fn the_bit_is_announced_only_to_clients_that_know_private_bits() {
     let mut pair = Pair::new(CoreLimits::default(), true);
-    for (private, told) in
+    for (private, received) in
         [(Features::BINARY_MESSAGES, true), (Features::ORDERED_ANSWERS, true), (Features::NONE, false)]
     {
         let (_, features) = stream_of(&mut pair, private, &BOTH_OF_CACHES);
-        assert_eq!(features.contains(Features::BINARY_MESSAGES), told, "{private:?}");
+        assert_eq!(features.contains(Features::BINARY_MESSAGES), received, "{private:?}");
     }
 }
 
@@ -143,9 +143,9 @@ fn each_request_is_answered_in_the_form_it_came_in_and_in_its_order() {
     pair.write(stream, &sent);
     // The large value takes several round trips, each way.
     pair.run(MS * 200);
-    let told = answers(&mut pair, stream);
+    let received = answers(&mut pair, stream);
     assert_eq!(
-        told,
+        received,
         [
             "json ok 1",
             "binary 2 =1 bytes Some(0)",
@@ -169,8 +169,8 @@ fn a_frame_over_the_limit_is_refused_also_behind_those_that_are_taken_in_place()
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
     pair.write(stream, &encoded(&[(Form::Binary, get(1, "s"))]));
     pair.write(stream, &encoded(&[(Form::Binary, get(2, "s")), (Form::Binary, put(3, &[7; 2_100]))]));
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, ["binary 1 =none None", "binary 2 =none None", "binary LimitExceeded"]);
+    let received = answers(&mut pair, stream);
+    assert_eq!(received, ["binary 1 =none None", "binary 2 =none None", "binary LimitExceeded"]);
 }
 
 #[test]
@@ -188,8 +188,8 @@ fn refusals_that_come_late_have_the_form_of_their_own_request() {
     });
     pair.write(stream, &encoded(&[(Binary, put(1, b"x")), (Json, put(2, b"x")), (Json, owners)]));
     pair.run(MS * 2_500);
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, ["binary ShardUnavailable", "json ShardUnavailable", "json 1 owners"]);
+    let received = answers(&mut pair, stream);
+    assert_eq!(received, ["binary ShardUnavailable", "json ShardUnavailable", "json 1 owners"]);
 }
 
 #[test]
@@ -213,8 +213,8 @@ fn numbers_and_polls_are_refused_in_the_binary_form_too() {
     let requests = [add(1, None), add(2, Some(0)), add(3, Some(2)), poll];
     pair.write(stream, &encoded(&requests.map(|request| (Form::Binary, request))));
     let gap = format!("binary 3 {:?}", RefusalReason::SequenceGap { expected: Sequence(1) });
-    let told = answers(&mut pair, stream);
-    assert_eq!(told, ["binary 1 Some(-3)", "binary 2 Some(-6)", &gap, "binary Forbidden"]);
+    let received = answers(&mut pair, stream);
+    assert_eq!(received, ["binary 1 Some(-3)", "binary 2 Some(-6)", &gap, "binary Forbidden"]);
 }
 
 #[test]
@@ -230,9 +230,9 @@ fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
     // Combining it with another flag is invalid.
     broken.extend_from_slice(&frame(0x8001, b"1234"));
     pair.write(stream, &broken);
-    let told = answers(&mut pair, stream);
+    let received = answers(&mut pair, stream);
     assert_eq!(
-        told,
+        received,
         [
             "binary InvalidRequest",
             "binary ok 2",

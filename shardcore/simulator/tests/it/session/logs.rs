@@ -108,7 +108,7 @@ fn durable(pair: &mut Pair) {
 }
 
 #[test]
-fn requests_that_make_no_sense_are_refused_and_a_log_that_is_not_there_is_told_in_time() {
+fn invalid_requests_are_refused_and_a_missing_log_is_reported_in_time() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.publisher();
     durable(&mut pair);
@@ -126,8 +126,8 @@ fn requests_that_make_no_sense_are_refused_and_a_log_that_is_not_there_is_told_i
         let sent = rest.split_to(rest.len().min(32 << 10));
         pair.write(stream, &sent);
     }
-    let told = pair.next(stream).expect("an answer");
-    let Ok(Message::Error(error)) = Message::decode(&told.payload) else { panic!("{told:?}") };
+    let response = pair.next(stream).expect("an answer");
+    let Ok(Message::Error(error)) = Message::decode(&response.payload) else { panic!("{response:?}") };
     assert_eq!(error.code, Some(ErrorCode::LimitExceeded));
     let Message::PublishIf(publish_if) = publish_if else { panic!() };
     let payloads = Records::from_payloads([] as [&[u8]; 0]);
@@ -136,8 +136,8 @@ fn requests_that_make_no_sense_are_refused_and_a_log_that_is_not_there_is_told_i
     pair.send(stream, &read);
     assert!(pair.next(stream).is_none(), "its log may come");
     pair.run(MS * 2_500);
-    let told = pair.next(stream).expect("an answer");
-    let Ok(Message::Error(error)) = Message::decode(&told.payload) else { panic!("{told:?}") };
+    let response = pair.next(stream).expect("an answer");
+    let Ok(Message::Error(error)) = Message::decode(&response.payload) else { panic!("{response:?}") };
     assert_eq!(error.code, Some(ErrorCode::ShardUnavailable));
     assert!(pair.core.held(false).iter().all(|(_, held)| *held == 0), "{:?}", pair.core.held(false));
 }
@@ -164,8 +164,8 @@ fn a_shard_is_shown_to_whoever_manages_it() {
         assert_eq!(refusal(&mut pair, publisher, &inspect(kind, 0)), ErrorCode::Forbidden);
         assert_eq!(refusal(&mut pair, managed, &inspect(kind, 7)), ErrorCode::InvalidRequest);
         pair.send(managed, &inspect(kind, 0));
-        let told = pair.next(managed).expect("an answer");
-        let Ok(Message::ShardInspectInfo(info)) = Message::decode(&told.payload) else { panic!("{told:?}") };
+        let response = pair.next(managed).expect("an answer");
+        let Ok(Message::ShardInspectInfo(info)) = Message::decode(&response.payload) else { panic!("{response:?}") };
         let view = info.view;
         assert_eq!((info.request_id, view.shards, view.serving), (RequestId(9), 2, true));
         assert_eq!((&*view.role, view.generation, view.tail), ("leader", Some(Generation(1)), tail));
@@ -197,14 +197,14 @@ fn subscriptions_are_listed_page_by_page_to_whoever_manages_their_stream() {
             shard: Some(ShardIndex(shard)),
         });
         pair.send(reader, &subscribe);
-        let told = pair.next(reader).expect("an answer");
-        assert!(matches!(Message::decode(&told.payload), Ok(Message::Subscribed(_))), "{told:?}");
+        let response = pair.next(reader).expect("an answer");
+        assert!(matches!(Message::decode(&response.payload), Ok(Message::Subscribed(_))), "{response:?}");
     }
     let listed = |pair: &mut Pair, stream, message: &Message<'_>| {
         pair.send(stream, message);
-        let told = pair.next(stream).expect("an answer");
-        let Ok(Message::SubscriptionsListInfo(info)) = Message::decode(&told.payload) else {
-            panic!("{told:?}")
+        let response = pair.next(stream).expect("an answer");
+        let Ok(Message::SubscriptionsListInfo(info)) = Message::decode(&response.payload) else {
+            panic!("{response:?}")
         };
         let rows = info.subscriptions.iter().map(|row| {
             assert_eq!((&*row.tenant_id, &*row.stream, row.principal.as_deref()), (TENANT, "s", Some("p")));

@@ -158,7 +158,7 @@ fn what_a_cache_in_memory_has_let_go_begins_with_the_current_values() {
 }
 
 #[test]
-fn a_watch_needs_the_right_to_read_every_key_that_it_could_tell_of() {
+fn a_watch_needs_permission_to_read_every_key_that_it_could_report() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let on = |keys: &str| token("n", &[&format!("cache.read:cache:{TENANT}/{NAMESPACE}/s{keys}")]);
     let table = [
@@ -213,8 +213,8 @@ fn requests_that_make_no_sense_are_refused_and_any_key_may_be_watched() {
     let writer = pair.authed(&rights());
     pair.write(writer, &put(1, &long[1..], b"v"));
     pair.run(MS * 200);
-    let told = pair.events(of_long.unwrap());
-    assert_eq!(told, [format!("{}=v@0", &long[1..])]);
+    let received = pair.events(of_long.unwrap());
+    assert_eq!(received, [format!("{}=v@0", &long[1..])]);
     assert!(last.is_some());
 }
 
@@ -252,7 +252,7 @@ fn the_keys_that_a_connection_watches_have_a_bound_in_bytes() {
 }
 
 #[test]
-fn a_client_that_does_not_read_a_watch_is_told_where_it_lags_and_holds_nothing_up() {
+fn an_unread_watch_gets_a_lag_notice_and_blocks_nothing() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     pair.quic.set_receive_window(pair.conn, 64 << 20);
     let writer = pair.authed(&rights());
@@ -271,10 +271,10 @@ fn a_client_that_does_not_read_a_watch_is_told_where_it_lags_and_holds_nothing_u
     let events = pair.hear();
     pair.run(MS * 1_000);
     assert!(pair.next(events[0]).is_some(), "the hello");
-    let told = pair.events(events[0]);
-    let last = told.last().expect("something came");
+    let received = pair.events(events[0]);
+    let last = received.last().expect("something came");
     let missed: u64 = last.strip_prefix("lagged ").unwrap_or_else(|| panic!("{last}")).parse().unwrap();
-    assert_eq!(missed, told.len() as u64 - 1, "everything before it came");
+    assert_eq!(missed, received.len() as u64 - 1, "everything before it came");
     assert!(pair.is_ended(events[0]));
     pair.assert_nothing_held();
     let again = CacheWatch { from_offset: Some(Offset(missed)), ..watch_of(Some(&one), None) };
@@ -347,7 +347,7 @@ fn a_watch_of_a_shard_that_is_not_served_in_time_is_refused() {
 }
 
 #[test]
-fn a_client_that_allows_no_more_event_streams_is_told_so() {
+fn a_client_that_allows_no_more_event_streams_gets_an_error() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     pair.deaf = true;
     let mut words = Vec::new();

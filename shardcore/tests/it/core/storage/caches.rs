@@ -428,7 +428,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
 }
 
 #[test]
-fn a_disk_that_does_not_answer_is_told_and_writes_that_find_no_room_are_refused_in_time() {
+fn a_stalled_disk_is_reported_and_writes_without_room_are_refused_in_time() {
     let mut world = open(Fsync::OnCommit);
     assert_eq!(ask(&mut world, put(0, b"x")), Reply::Written);
     world.disk.choose_faults(|asked| {

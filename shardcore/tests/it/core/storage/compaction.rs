@@ -76,9 +76,9 @@ impl History {
             send(world, 2 * number as u64 + 1, Request::CounterGet { key: key(number) });
         }
         world.run(Duration::from_millis(200));
-        let told = answers(world);
-        assert_eq!(told.len(), 2 * KEYS);
-        for (token, reply) in told {
+        let replies = answers(world);
+        assert_eq!(replies.len(), 2 * KEYS);
+        for (token, reply) in replies {
             let number = (token / 2) as usize;
             match reply {
                 Some(Reply::Value { value, .. }) => {
@@ -228,8 +228,8 @@ fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() 
         }
         world.run(Duration::from_micros(700));
         number += 1;
-        let told = answers(&mut world);
-        if told.iter().any(|(_, reply)| full(reply)) {
+        let replies = answers(&mut world);
+        if replies.iter().any(|(_, reply)| full(reply)) {
             break number;
         }
         assert!(number < 2_000 && world.now < Tick::ZERO + Duration::from_secs(60));

@@ -11,7 +11,7 @@ fn stall_rounds(world: &mut World, stall: Duration) {
 }
 
 #[test]
-fn a_publish_whose_disk_does_not_answer_is_told_as_unknown_and_is_stored_all_the_same() {
+fn a_publish_to_a_stalled_disk_has_an_unknown_outcome_but_is_stored() {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
     let number = Some((ProducerId(7), Sequence(0)));

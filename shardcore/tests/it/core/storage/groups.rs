@@ -68,12 +68,12 @@ pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat
 }
 
 pub(super) fn answers(world: &mut World) -> Vec<(u64, Reply)> {
-    let told = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
+    let replies = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
         ShardOutput::Answered { token, reply } => Some((token.0, reply)),
         ShardOutput::Published { .. } => None,
         other => panic!("another answer: {other:?}"),
     });
-    told.collect()
+    replies.collect()
 }
 
 /// Sends a request as a core does, retrying while it is returned because the groups log is loading.
@@ -301,8 +301,8 @@ fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>,
     let ask = GroupRequest { group: after.into(), lease: None, what: GroupWhat::List(managed) };
     world.ask(0, ShardInput::Ask { token: RequestToken(9), ask: Request::Group(Box::new(ask)) });
     world.run(MS * 30);
-    let told = answers(world);
-    let [(9, Reply::Groups(page))] = &told[..] else { panic!("{told:?}") };
+    let replies = answers(world);
+    let [(9, Reply::Groups(page))] = &replies[..] else { panic!("{replies:?}") };
     (page.groups.iter().map(|(name, _)| name.to_string()).collect(), page.more)
 }
 
@@ -354,7 +354,7 @@ fn a_damaged_record_becomes_a_dead_letter_and_those_around_it_are_handed_out() {
 }
 
 #[test]
-fn a_log_of_groups_that_fails_is_told_and_the_stream_goes_on() {
+fn a_failed_groups_log_is_reported_and_the_stream_continues() {
     let mut world = world(Fsync::OnCommit, 3);
     assert_eq!(polled(&mut world, 1), [(0, 0, 1)]);
     send(&mut world, 9, poll(1, MS * 20_000));
@@ -368,10 +368,10 @@ fn a_log_of_groups_that_fails_is_told_and_the_stream_goes_on() {
     });
     send(&mut world, 1, GroupWhat::Ack { offset: Offset(0), count: 1 });
     world.run(MS * 50);
-    let told = answers(&mut world);
+    let replies = answers(&mut world);
     let unknown = Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed));
-    assert!(told.contains(&(1, unknown)), "{told:?}");
-    assert!(told.iter().any(|(token, _)| *token == 11), "a poll does not wait for ever: {told:?}");
+    assert!(replies.contains(&(1, unknown)), "{replies:?}");
+    assert!(replies.iter().any(|(token, _)| *token == 11), "a poll does not wait for ever: {replies:?}");
     assert!(matches!(ask(&mut world, GroupWhat::Describe), Reply::Refused(RequestRefused::Broken(_))));
     assert_eq!(world.read(0, 0), [0, 1, 2]);
 }
@@ -440,7 +440,7 @@ fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
             world.ask(0, ShardInput::Ask { token, ask: Request::Group(Box::new(ask.clone())) });
             world.run(MS * 30);
             match world.answers.pop() {
-                Some(ShardOutput::Answered { reply: told, .. }) => reply = Some(told),
+                Some(ShardOutput::Answered { reply: replies, .. }) => reply = Some(replies),
                 Some(ShardOutput::AskBack { .. }) | None => continue,
                 other => panic!("another answer: {other:?}"),
             }

@@ -27,8 +27,8 @@ fn send(world: &mut World, token: u64, what: LeaseWhat) {
 
 fn join(world: &mut World, token: u64, member: &str, term: Duration) -> LeasesView {
     send(world, token, LeaseWhat::Join(Join { name: name(member), instance: 1, term }));
-    let told = answers(world);
-    let [(_, Reply::Leases(view))] = &told[..] else { panic!("{told:?}") };
+    let replies = answers(world);
+    let [(_, Reply::Leases(view))] = &replies[..] else { panic!("{replies:?}") };
     (**view).clone()
 }
 
@@ -44,8 +44,8 @@ fn under(world: &mut World, token: u64, lease: LeaseId, what: GroupWhat) -> Vec<
     answers(world)
 }
 
-fn offsets(told: &[(u64, Reply)]) -> Vec<(u64, u32)> {
-    let [(_, Reply::Polled(records))] = told else { panic!("{told:?}") };
+fn offsets(replies: &[(u64, Reply)]) -> Vec<(u64, u32)> {
+    let [(_, Reply::Polled(records))] = replies else { panic!("{replies:?}") };
     records.iter().map(|record| (record.handed.offset.0, record.handed.attempts)).collect()
 }
 
@@ -76,8 +76,8 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     send(&mut world, 6, waiting("b", &b));
     assert_eq!(answers(&mut world), [], "it waits");
     world.run(MS * 600);
-    let told = answers(&mut world);
-    let [(6, Reply::Leases(view))] = &told[..] else { panic!("{told:?}") };
+    let replies = answers(&mut world);
+    let [(6, Reply::Leases(view))] = &replies[..] else { panic!("{replies:?}") };
     let second = view.leases[0].lease;
     assert!(second > first);
     assert_eq!(

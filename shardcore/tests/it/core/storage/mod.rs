@@ -585,7 +585,7 @@ fn answers_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardO
 }
 
 #[test]
-fn what_was_on_its_way_when_its_stream_was_deleted_is_told_so() {
+fn publishes_in_flight_learn_that_their_stream_was_deleted() {
     let answers =
         answers_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
     assert!(
@@ -666,7 +666,7 @@ fn writes_to_a_volume_that_is_nearly_full_are_refused_and_go_on_when_there_is_sp
 }
 
 #[test]
-fn a_volume_whose_folder_is_gone_is_not_told_as_full_and_goes_on_when_it_is_back() {
+fn a_missing_volume_directory_is_not_reported_as_full_and_recovers() {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
     world.disk.choose_faults(|asked| {
@@ -702,7 +702,7 @@ fn a_volume_whose_folder_is_gone_is_not_told_as_full_and_goes_on_when_it_is_back
 }
 
 #[test]
-fn a_range_that_cannot_be_read_is_told_and_others_go_on() {
+fn an_unreadable_range_is_reported_and_other_reads_continue() {
     let mut world = World::new(Fsync::OnCommit);
     world.serve(0, LogSource::New);
     for token in 0..20 {

@@ -64,12 +64,12 @@ fn send(world: &mut World, token: u64, ask: StreamRequest) {
 }
 
 fn answers(world: &mut World) -> Vec<(u64, Reply)> {
-    let told = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
+    let replies = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
         ShardOutput::Answered { token, reply } => Some((token.0, reply)),
         ShardOutput::Published { .. } => None,
         other => panic!("another answer: {other:?}"),
     });
-    told.collect()
+    replies.collect()
 }
 
 /// Sends a request as a core does, retrying while it is returned because the log is loading.
@@ -163,7 +163,7 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
 }
 
 #[test]
-fn a_condition_is_decided_against_everything_claimed_and_told_when_that_is_settled() {
+fn a_condition_sees_all_claimed_offsets_and_is_answered_once_they_settle() {
     let mut world = world(1);
     send(&mut world, 1, publish_if(10, 1));
     send(&mut world, 2, publish_if(11, 1));
@@ -173,8 +173,8 @@ fn a_condition_is_decided_against_everything_claimed_and_told_when_that_is_settl
     world.turn();
     assert_eq!(answers(&mut world), [], "what the others met is not settled");
     world.run(MS * 30);
-    let mut told = answers(&mut world);
-    told.sort_by_key(|(token, _)| *token);
+    let mut replies = answers(&mut world);
+    replies.sort_by_key(|(token, _)| *token);
     let mismatch = |tail| Reply::OffsetMismatch { tail: Offset(tail) };
     let due = [
         (1, Reply::Placed(Offset(1))),
@@ -183,7 +183,7 @@ fn a_condition_is_decided_against_everything_claimed_and_told_when_that_is_settl
         (4, mismatch(3)),
         (5, mismatch(3)),
     ];
-    assert_eq!(told, due);
+    assert_eq!(replies, due);
     assert_eq!(world.read(0, 0), [0, 10, 12], "what was refused is not there");
     assert_eq!(state(&mut world, "k"), is("v", 2, 2));
     assert_eq!(ask(&mut world, publish_if(15, 0)), mismatch(3));
@@ -232,7 +232,7 @@ fn a_repeated_idempotent_commit_applies_once_even_after_a_kill() {
 }
 
 #[test]
-fn pages_are_bounded_and_cursors_outside_are_told() {
+fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
     let mut world = world(10);
     assert_eq!(ask(&mut world, commit(10, &[put("k", "v")])), Reply::Placed(Offset(10)));
     let all: Vec<_> = (0..=10).map(|at| (at, at)).collect();
@@ -328,10 +328,10 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     send(&mut world, 1, commit(1, &[put("k", "2")]));
     send(&mut world, 2, publish_if(9, 0));
     world.run(MS * 30);
-    let told = answers(&mut world);
+    let replies = answers(&mut world);
     let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped));
-    assert!(told.contains(&(1, refused(RequestRefused::Unknown(Doubt::LogFailed)))), "{told:?}");
-    assert!(told.contains(&(2, stopped())), "it was not written, whatever became of the other: {told:?}");
+    assert!(replies.contains(&(1, refused(RequestRefused::Unknown(Doubt::LogFailed)))), "{replies:?}");
+    assert!(replies.contains(&(2, stopped())), "it was not written, whatever became of the other: {replies:?}");
     assert_eq!(ask(&mut world, commit(2, &[])), stopped());
     assert_eq!(ask(&mut world, publish_if(2, 0)), stopped());
     assert_eq!(state(&mut world, "k"), is("1", 0, 0));
@@ -360,7 +360,7 @@ fn state_is_refused_where_damage_may_hide_a_newer_value() {
 
 /// Returns the replies to a commit in flight, a conditional publish queued behind it, and a read, when the log is taken
 /// away.
-fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Option<Reply>)> {
+fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Option<Reply>)> {
     let mut world = world(3).restart(Fsync::OnCommit);
     assert_eq!(ask(&mut world, commit(3, &[])), Reply::Placed(Offset(3)));
     send(&mut world, 1, commit(4, &[put("k", "v")]));
@@ -370,7 +370,7 @@ fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Opt
     let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
     world.cores[0].handle_admin(world.now, ToCore::Logs([order(key)].into()));
     world.run(MS * 50);
-    let mut told: Vec<_> = std::mem::take(&mut world.answers)
+    let mut replies: Vec<_> = std::mem::take(&mut world.answers)
         .into_iter()
         .map(|answer| match answer {
             ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
@@ -378,16 +378,16 @@ fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Opt
             other => panic!("another answer: {other:?}"),
         })
         .collect();
-    told.sort_by_key(|(token, _)| *token);
-    told
+    replies.sort_by_key(|(token, _)| *token);
+    replies
 }
 
 #[test]
 fn what_was_asked_of_a_shard_that_moves_is_asked_again_and_of_a_deleted_one_refused() {
-    let moved = told_when_the_log_goes(|key| LogOrder::Release { key });
+    let moved = replies_when_the_log_goes(|key| LogOrder::Release { key });
     let unknown = refused(RequestRefused::Unknown(Doubt::Moved));
     assert_eq!(moved, [(1, Some(unknown)), (2, None), (3, None)]);
-    let deleted = told_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
+    let deleted = replies_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
     let gone = || Some(refused(RequestRefused::NotWritten(NotWritten::Deleted)));
     assert_eq!(deleted, [(1, gone()), (2, gone()), (3, gone())]);
 }
@@ -405,9 +405,9 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
     }
     send(&mut world, 100, publish_if(7, 0));
     world.run(CoreLimits::default().publish_queue_wait + MS * 200);
-    let told = answers(&mut world);
-    let overloaded = told.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
-    assert!(overloaded > 0 && overloaded == told.len(), "{told:?}");
+    let replies = answers(&mut world);
+    let overloaded = replies.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
+    assert!(overloaded > 0 && overloaded == replies.len(), "{replies:?}");
     world.disk.choose_faults(|_| None);
     world.run(Duration::from_secs(30));
     let placed = answers(&mut world);

@@ -6,7 +6,7 @@ use super::caches::{CACHE, ask, delete, open, put, restart, send, serve};
 use super::*;
 use felix_shardcore::projection::cache::interest::Interest;
 use felix_shardcore::projection::cache::watch::{Started, WatchFrom, WatchRefused};
-use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchTold};
+use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchReply};
 use felix_shardcore::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
@@ -29,7 +29,7 @@ fn pull(world: &mut World, token: u64) {
 }
 
 /// The watch replies since the last call. Replies to other requests are dropped.
-fn told(world: &mut World) -> Vec<(u64, WatchTold)> {
+fn told(world: &mut World) -> Vec<(u64, WatchReply)> {
     let told = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
         ShardOutput::Watch { token, told } => Some((token.0, told)),
         _ => None,
@@ -40,7 +40,7 @@ fn told(world: &mut World) -> Vec<(u64, WatchTold)> {
 /// Takes a watch's start reply, which must be the only pending reply.
 fn started(world: &mut World, token: u64) -> Started {
     let mut told = told(world);
-    let Some((of, WatchTold::Started(started))) = told.pop() else { panic!("it did not begin: {told:?}") };
+    let Some((of, WatchReply::Started(started))) = told.pop() else { panic!("it did not begin: {told:?}") };
     assert!(of == token && told.is_empty(), "{told:?}");
     started
 }
@@ -65,7 +65,7 @@ fn events(world: &mut World, token: u64) -> (Vec<Shown>, Option<WatchEnd>) {
         for (of, what) in said {
             assert_eq!(of, token);
             match what {
-                WatchTold::Events(events) => {
+                WatchReply::Events(events) => {
                     assert!(!events.is_empty() && end.is_none());
                     let show = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
                     let shown =
@@ -73,7 +73,7 @@ fn events(world: &mut World, token: u64) -> (Vec<Shown>, Option<WatchEnd>) {
                     found.extend(shown);
                     pull(world, token);
                 }
-                WatchTold::Ended(why) => end = Some(why),
+                WatchReply::Ended(why) => end = Some(why),
                 other => panic!("{other:?}"),
             }
         }
@@ -103,7 +103,7 @@ fn held(world: &World) -> (usize, usize) {
 }
 
 #[test]
-fn a_watch_is_told_what_is_settled_and_nothing_before() {
+fn a_watch_receives_only_settled_changes() {
     let mut world = open(Fsync::OnCommit);
     send(&mut world, 1, put(1, b"before"));
     let began = {
@@ -117,7 +117,7 @@ fn a_watch_is_told_what_is_settled_and_nothing_before() {
     assert!(told(&mut world).is_empty(), "the disk has not answered: it is claimed and no more");
     world.run(Duration::from_millis(20));
     let said = told(&mut world);
-    let [(1, WatchTold::Events(events))] = &said[..] else { panic!("{said:?}") };
+    let [(1, WatchReply::Events(events))] = &said[..] else { panic!("{said:?}") };
     assert_eq!(
         (events.len(), events[0].at, events[0].value.as_deref()),
         (1, Offset(0), Some(&b"before"[..]))
@@ -153,7 +153,7 @@ fn a_watch_from_an_offset_reads_the_log_and_joins_what_comes_also_after_a_kill()
         send(&mut world, 9, put(number % 70, &[2; 700]));
         world.run(Duration::from_millis(1));
         for (_, what) in told(&mut world) {
-            let WatchTold::Events(events) = what else { panic!("{what:?}") };
+            let WatchReply::Events(events) = what else { panic!("{what:?}") };
             found.extend(events.iter().map(|event| event.at.0));
             pull(&mut world, 1);
         }
@@ -164,7 +164,7 @@ fn a_watch_from_an_offset_reads_the_log_and_joins_what_comes_also_after_a_kill()
     world.run(Duration::from_millis(5));
     let said = told(&mut world);
     let tail = WatchNo::Refused(WatchRefused::InFuture { tail: Offset(3_400) });
-    assert!(matches!(&said[..], [(2, WatchTold::Refused(no))] if *no == tail), "{said:?}");
+    assert!(matches!(&said[..], [(2, WatchReply::Refused(no))] if *no == tail), "{said:?}");
     assert_eq!(watch(&mut world, 3, ALL, WatchFrom::Offset(Offset(3_400))).resume, Offset(3_400));
 }
 
@@ -181,7 +181,7 @@ fn one_that_does_not_read_is_sent_nothing_holds_no_more_than_its_bound_and_misse
         if number % 10 == 0 {
             world.run(Duration::from_millis(1));
             for (token, what) in told(&mut world) {
-                let WatchTold::Events(events) = what else { panic!("{what:?}") };
+                let WatchReply::Events(events) = what else { panic!("{what:?}") };
                 assert_eq!(token, 1, "the other one has not asked");
                 quick.extend(events.iter().map(|event| event.at.0));
                 pull(&mut world, 1);
@@ -230,7 +230,7 @@ fn current_values_come_first_also_those_that_are_only_in_the_log() {
 }
 
 #[test]
-fn watches_are_told_how_their_shard_ends() {
+fn watches_learn_how_their_shard_ends() {
     for (order, why) in [(true, Ending::Deleted), (false, Ending::Moved)] {
         let mut world = open(Fsync::OnCommit);
         watch(&mut world, 1, ALL, WatchFrom::Now);
@@ -249,17 +249,17 @@ fn watches_are_told_how_their_shard_ends() {
             told(&mut world).into_iter().map(|(token, what)| (token, format!("{what:?}"))).collect();
         said.retain(|(_, what)| !what.starts_with("Started"));
         said.sort();
-        let ended = format!("{:?}", WatchTold::Ended(WatchEnd::Shard(why)));
+        let ended = format!("{:?}", WatchReply::Ended(WatchEnd::Shard(why)));
         assert_eq!(said, [(1, ended.clone()), (2, ended)]);
         begin(&mut world, 3, ALL, WatchFrom::Now);
         world.turn();
         let said = told(&mut world);
-        assert!(matches!(&said[..], [(3, WatchTold::Back(WatchRequest::Begin { .. }))]), "{said:?}");
+        assert!(matches!(&said[..], [(3, WatchReply::Back(WatchRequest::Begin { .. }))]), "{said:?}");
     }
 }
 
 #[test]
-fn a_log_that_fails_tells_nothing_that_is_not_settled_and_history_stays_readable() {
+fn a_failed_log_sends_no_unsettled_change_and_history_stays_readable() {
     let mut world = open(Fsync::OnCommit);
     ask(&mut world, put(1, b"one"));
     watch(&mut world, 1, ALL, WatchFrom::Now);
@@ -354,7 +354,7 @@ fn a_shard_that_is_being_read_gives_watches_back_and_a_broken_one_says_why() {
     begin(&mut world, 1, ALL, WatchFrom::Retained);
     world.turn_once();
     let said = told(&mut world);
-    let [(1, WatchTold::Back(WatchRequest::Begin { from: WatchFrom::Retained, .. }))] = &said[..] else {
+    let [(1, WatchReply::Back(WatchRequest::Begin { from: WatchFrom::Retained, .. }))] = &said[..] else {
         panic!("{said:?}")
     };
     world.run(Duration::from_millis(50));
@@ -362,7 +362,7 @@ fn a_shard_that_is_being_read_gives_watches_back_and_a_broken_one_says_why() {
 }
 
 #[test]
-fn a_watch_that_the_start_of_the_log_overtakes_is_told_and_one_from_below_begins_with_the_current_values() {
+fn an_overtaken_watch_is_notified_and_one_below_the_start_gets_current_values() {
     let mut world = open(Fsync::OnCommit);
     fill(&mut world, 6_000, 70, &[8; 700]);
     watch(&mut world, 1, ALL, WatchFrom::Offset(Offset(10)));

@@ -86,18 +86,18 @@ impl Model {
                 client.released.push(ShardLease { shard: ShardIndex(shard), lease });
             }
         }
-        let told = client.released.clone();
+        let releases = client.released.clone();
         let what = match &client.view {
             None => join(&client.name, client.instance),
             Some(view) => LeaseWhat::Heartbeat(Heartbeat {
                 name: name(&client.name),
                 session: view.session,
-                released: told.clone(),
+                released: releases.clone(),
                 seen: Some(view.version),
                 wait: TERM / 3,
             }),
         };
-        client.asked = Some((number, now, told));
+        client.asked = Some((number, now, releases));
         client.next = now + TERM * 2 / 3;
         self.post(Sent::Request { client: at, number, what });
     }
@@ -109,7 +109,7 @@ impl Model {
         if !client.alive || client.asked.as_ref().is_none_or(|(asked, ..)| *asked != number) {
             return;
         }
-        let Some((_, asked, told)) = client.asked.take() else { return };
+        let Some((_, asked, releases)) = client.asked.take() else { return };
         client.next = now;
         let view = match reply {
             Reply::Leases(view) => *view,
@@ -122,7 +122,7 @@ impl Model {
             }
             other => panic!("{other:?}"),
         };
-        client.released.retain(|lease| !told.contains(lease));
+        client.released.retain(|lease| !releases.contains(lease));
         client.holds.retain(|shard, (lease, _)| {
             view.leases.iter().any(|of| of.shard.0 == *shard && of.lease == *lease)
         });
