@@ -158,9 +158,9 @@ impl RawFile {
                 if dsync { OpenFlags::dsync(OpenMode::Write) } else { OpenFlags::plain(OpenMode::Write) };
             let (file, _) = core.open(name, flags).await?;
             let data = core.noise(plan.op_bytes)?;
-            let asked = HashMap::default();
+            let submitted_at = HashMap::default();
             let latency = Latency::default();
-            let mut round = Round { plan: &plan, file, data, places, next: 0, once, asked, latency };
+            let mut round = Round { plan: &plan, file, data, places, next: 0, once, submitted_at, latency };
             round.run(core).await
         })
     }
@@ -264,7 +264,7 @@ struct Round<'p> {
     /// No offset is used twice, so the run ends at the end of the file.
     once: bool,
     /// The submission time of each operation, by token.
-    asked: HashMap<u64, Tick, foldhash::fast::RandomState>,
+    submitted_at: HashMap<u64, Tick, foldhash::fast::RandomState>,
     latency: Latency,
 }
 
@@ -283,25 +283,25 @@ impl Round<'_> {
         let mut bytes = 0;
         if self.plan.kind != RawKind::GroupSynced {
             for _ in 0..self.plan.depth {
-                self.ask(core)?;
+                self.submit_next(core)?;
             }
         }
         while core.io.now() < ends && self.has_room() {
             if self.plan.kind == RawKind::GroupSynced {
-                let asked = core.io.now();
+                let submitted_at = core.io.now();
                 for _ in 0..self.plan.depth {
-                    self.ask(core)?;
+                    self.submit_next(core)?;
                 }
                 for _ in 0..self.plan.depth {
                     bytes += self.answer(core).await?;
                     operations += 1;
                 }
                 core.one("a sync", Op::Sync { file: self.file }).await?;
-                self.latency.record(core.io.now().saturating_since(asked));
+                self.latency.record(core.io.now().saturating_since(submitted_at));
             } else {
                 bytes += self.answer(core).await?;
                 operations += 1;
-                self.ask(core)?;
+                self.submit_next(core)?;
             }
         }
         let length = core.io.now().saturating_since(begun);
@@ -319,7 +319,7 @@ impl Round<'_> {
         })
     }
 
-    fn ask(&mut self, core: &mut RawCore) -> Result<(), RawError> {
+    fn submit_next(&mut self, core: &mut RawCore) -> Result<(), RawError> {
         let at = (self.next % self.places) * self.plan.op_bytes as u64;
         self.next += 1;
         let op = match self.plan.kind {
@@ -335,16 +335,16 @@ impl Round<'_> {
                 Op::Write { file: self.file, at, data: self.data.clone() }
             }
         };
-        self.asked.insert(self.next, core.io.now());
+        self.submitted_at.insert(self.next, core.io.now());
         core.start(self.next, op)
     }
 
     /// Waits for the next completion and returns its byte count.
     async fn answer(&mut self, core: &mut RawCore) -> Result<u64, RawError> {
         let done = core.done().await?;
-        let asked = self.asked.remove(&done.token.0);
-        if let (Some(asked), true) = (asked, self.plan.kind != RawKind::GroupSynced) {
-            self.latency.record(core.io.now().saturating_since(asked));
+        let submitted_at = self.submitted_at.remove(&done.token.0);
+        if let (Some(submitted_at), true) = (submitted_at, self.plan.kind != RawKind::GroupSynced) {
+            self.latency.record(core.io.now().saturating_since(submitted_at));
         }
         match done.result.map_err(|error| RawError::Disk { what: "an operation", error })? {
             Outcome::Read(read) => Ok(read.len() as u64),

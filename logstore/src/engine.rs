@@ -86,7 +86,7 @@ struct Shard {
     /// Its last piece was a direct write of several batches, so the next piece gets time to gather batches too.
     gathers: bool,
     /// A mark that raises the ceiling is in flight.
-    ceiling_asked: bool,
+    ceiling_requested: bool,
     flushing: bool,
     /// A sealed segment is being truncated.
     trimming: bool,
@@ -284,7 +284,7 @@ impl Engine {
             wants_room: false,
             queued: false,
             gathers: false,
-            ceiling_asked: false,
+            ceiling_requested: false,
             flushing: false,
             trimming: false,
             change: None,
@@ -501,7 +501,7 @@ impl Engine {
     /// The next disk operation to execute.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
         let (token, op) = self.desk.poll_op()?;
-        self.waits.asked(self.now, token, &op);
+        self.waits.started(self.now, token, &op);
         Some((token, op))
     }
 
@@ -529,7 +529,7 @@ impl Engine {
         let extra = self.extra_slot_due().filter(|due| *due > self.now);
         let flush = (self.flushes.is_free() && !self.behind.is_empty()).then_some(self.next_flush);
         // No space check is scheduled while another is in flight.
-        let space = (!self.space.is_asking()).then_some(self.next_space);
+        let space = (!self.space.is_checking()).then_some(self.next_space);
         let of_parts = [self.pool.next_timeout(), self.directs.next_timeout(), self.waits.next_timeout()];
         [space, idle, flush, extra].into_iter().chain(of_parts).flatten().min()
     }
@@ -634,12 +634,12 @@ impl Engine {
             Ended::SegmentSynced { slot, log, segment, result } => {
                 self.segment_synced(slot, log, segment, result)
             }
-            Ended::SlotsSynced { logs, results, asked } => {
-                self.latencies.synced(now.saturating_since(asked));
+            Ended::SlotsSynced { logs, results, started } => {
+                self.latencies.synced(now.saturating_since(started));
                 self.slots_synced(logs, results);
             }
-            Ended::Flushed { log, point, result, asked } => {
-                self.latencies.synced(now.saturating_since(asked));
+            Ended::Flushed { log, point, result, started } => {
+                self.latencies.synced(now.saturating_since(started));
                 self.segments_flushed(log, point, result);
             }
             Ended::Page { read, log, page } => self.page_read(read, log, *page),

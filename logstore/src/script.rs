@@ -47,56 +47,56 @@ struct Inner {
     /// The script that is running.
     current: u64,
     handed_in: VecDeque<(Token, Op)>,
-    asked: BTreeMap<u64, Asked>,
+    pending: BTreeMap<u64, PendingOp>,
     /// Scripts that wait for memory.
     starved: Vec<(u64, Waker)>,
 }
 
-struct Asked {
+struct PendingOp {
     script: u64,
     answer: Option<Result<Outcome, DiskError>>,
     waker: Option<Waker>,
 }
 
 /// A future for the result of one operation.
-struct Ask {
+struct OpFuture {
     inner: Rc<RefCell<Inner>>,
-    state: AskState,
+    state: OpState,
 }
 
-enum AskState {
+enum OpState {
     New(Op),
     Waiting(u64),
     Over,
 }
 
-impl Future for Ask {
+impl Future for OpFuture {
     type Output = Result<Outcome, DiskError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let inner = self.inner.clone();
         let mut inner = inner.borrow_mut();
-        match std::mem::replace(&mut self.state, AskState::Over) {
-            AskState::New(op) => {
+        match std::mem::replace(&mut self.state, OpState::Over) {
+            OpState::New(op) => {
                 let token = inner.next_token;
                 inner.next_token += 1;
                 let script = inner.current;
-                inner.asked.insert(token, Asked { script, answer: None, waker: Some(cx.waker().clone()) });
+                inner.pending.insert(token, PendingOp { script, answer: None, waker: Some(cx.waker().clone()) });
                 inner.handed_in.push_back((Token(token), op));
-                self.state = AskState::Waiting(token);
+                self.state = OpState::Waiting(token);
                 Poll::Pending
             }
-            AskState::Waiting(token) => {
-                let Some(asked) = inner.asked.get_mut(&token) else { return Poll::Pending };
-                let Some(answer) = asked.answer.take() else {
-                    asked.waker = Some(cx.waker().clone());
-                    self.state = AskState::Waiting(token);
+            OpState::Waiting(token) => {
+                let Some(pending) = inner.pending.get_mut(&token) else { return Poll::Pending };
+                let Some(answer) = pending.answer.take() else {
+                    pending.waker = Some(cx.waker().clone());
+                    self.state = OpState::Waiting(token);
                     return Poll::Pending;
                 };
-                inner.asked.remove(&token);
+                inner.pending.remove(&token);
                 Poll::Ready(answer)
             }
-            AskState::Over => Poll::Pending,
+            OpState::Over => Poll::Pending,
         }
     }
 }
@@ -122,7 +122,7 @@ impl Desk {
             next_token: first_token,
             current: 0,
             handed_in: VecDeque::new(),
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             starved: Vec::new(),
         };
         Desk { inner: Rc::new(RefCell::new(inner)), pool, volume }
@@ -141,7 +141,7 @@ impl Desk {
 
     /// Submits `op` and resolves with its result.
     pub async fn ask(&self, op: Op) -> Result<Outcome, DiskError> {
-        Ask { inner: self.inner.clone(), state: AskState::New(op) }.await
+        OpFuture { inner: self.inner.clone(), state: OpState::New(op) }.await
     }
 
     /// Waits until the pool can provide a buffer. Never resolves if `bytes` exceeds the pool's limit.
@@ -388,12 +388,12 @@ impl<T> Scripts<T> {
     pub fn answer(&mut self, answer: Done) -> bool {
         let script = {
             let mut inner = self.desk.inner.borrow_mut();
-            let Some(asked) = inner.asked.get_mut(&answer.token.0) else { return false };
-            asked.answer = Some(answer.result);
-            if let Some(waker) = asked.waker.take() {
+            let Some(pending) = inner.pending.get_mut(&answer.token.0) else { return false };
+            pending.answer = Some(answer.result);
+            if let Some(waker) = pending.waker.take() {
                 waker.wake();
             }
-            asked.script
+            pending.script
         };
         self.run(script);
         self.retry_starved();

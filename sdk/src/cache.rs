@@ -24,7 +24,7 @@ use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
-use crate::request::{Ask, Place, Repeat, RequestError};
+use crate::request::{Call, Place, Repeat, RequestError};
 
 /// A cache value with its version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,13 +80,13 @@ impl Cache {
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, RequestError> {
-        let ask = self.ask("cache_get", Features::NONE, key, Repeat::Read).await?;
+        let call = self.call("cache_get", Features::NONE, key, Repeat::Read).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id: Some(id) })
         };
         self.place
-            .answer(ask, message, |answer| match answer {
+            .answer(call, message, |answer| match answer {
                 Message::CacheValue(value) => {
                     let version = value.version;
                     Some((
@@ -111,14 +111,14 @@ impl Cache {
         ttl: impl Into<Option<Duration>>,
     ) -> Result<(), RequestError> {
         let (value, ttl_ms) = (value.into(), ttl_ms(ttl.into())?);
-        let ask = self.ask("cache_put", Features::NONE, key, Repeat::Twice).await?;
+        let call = self.call("cache_put", Features::NONE, key, Repeat::Twice).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             let (value, request_id) = (value.clone(), Some(id));
             Message::CachePut(CachePut { tenant_id, namespace, cache, key, value, request_id, ttl_ms })
         };
         self.place
-            .answer(ask, message, |answer| match answer {
+            .answer(call, message, |answer| match answer {
                 Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
                 _ => None,
             })
@@ -137,7 +137,7 @@ impl Cache {
         condition: Condition,
     ) -> Result<Conditional, RequestError> {
         let (value, ttl_ms) = (value.into(), ttl_ms(ttl.into())?);
-        let ask = self.ask("cache_put_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
+        let call = self.call("cache_put_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
         let condition = match condition {
             Condition::Absent => CacheCondition::Absent,
             Condition::Version(version) => CacheCondition::Version(version),
@@ -156,7 +156,7 @@ impl Cache {
                 request_id,
             })
         };
-        self.place.answer(ask, message, conditional).await
+        self.place.answer(call, message, conditional).await
     }
 
     /// Removes a key and returns its previous value.
@@ -164,13 +164,13 @@ impl Cache {
     /// # Errors
     /// As [`Cache::get`].
     pub async fn delete(&self, key: &str) -> Result<Option<Bytes>, RequestError> {
-        let ask = self.ask("cache_delete", Features::CACHE_DELETE, key, Repeat::Twice).await?;
+        let call = self.call("cache_delete", Features::CACHE_DELETE, key, Repeat::Twice).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id: Some(id) })
         };
         self.place
-            .answer(ask, message, |answer| match answer {
+            .answer(call, message, |answer| match answer {
                 Message::CacheValue(value) => Some((value.request_id, value.value.as_ref().map(kept))),
                 _ => None,
             })
@@ -182,12 +182,12 @@ impl Cache {
     /// # Errors
     /// As [`Cache::put_if`].
     pub async fn delete_if(&self, key: &str, version: u64) -> Result<Conditional, RequestError> {
-        let ask = self.ask("cache_delete_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
+        let call = self.call("cache_delete_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDeleteIf(CacheDeleteIf { tenant_id, namespace, cache, key, version, request_id })
         };
-        self.place.answer(ask, message, conditional).await
+        self.place.answer(call, message, conditional).await
     }
 
     /// Builds a watch on one key.
@@ -208,15 +208,15 @@ impl Cache {
         self.place.shard_count().await
     }
 
-    async fn ask(
+    async fn call(
         &self,
         what: &'static str,
         needs: Features,
         key: &str,
         repeat: Repeat,
-    ) -> Result<Ask, RequestError> {
+    ) -> Result<Call, RequestError> {
         check_key(key)?;
-        Ok(Ask::new(what, needs, self.place.shard_of(key.as_bytes()).await?, repeat))
+        Ok(Call::new(what, needs, self.place.shard_of(key.as_bytes()).await?, repeat))
     }
 
     fn names<'a>(&'a self, key: &'a str) -> (Cow<'a, str>, Cow<'a, str>, Cow<'a, str>, Cow<'a, str>) {

@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
-use crate::request::{Ask, Numbers, Place, Repeat, RequestError, Written};
+use crate::request::{Call, Numbers, Place, Repeat, RequestError, Written};
 
 /// A handle to a cache's counters. Clones share their state.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl Counters {
     pub async fn add(&self, key: &str, delta: i64) -> Result<i64, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let ask = Ask::new("counter_add", Features::COUNTERS, shard, Repeat::Twice);
+        let call = Call::new("counter_add", Features::COUNTERS, shard, Repeat::Twice);
         let message = |request_id, number: Option<_>| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             let (producer_id, sequence) = number.unzip();
@@ -60,7 +60,7 @@ impl Counters {
                 sequence,
             })
         };
-        match self.numbers.write(&self.place, ask, message, value).await? {
+        match self.numbers.write(&self.place, call, message, value).await? {
             Written::Answer(Some(sum)) => Ok(sum),
             Written::Answer(None) => Err(unknown("the response to counter_add has no sum")),
             Written::OffsetMismatch(_) => {
@@ -76,12 +76,12 @@ impl Counters {
     pub async fn get(&self, key: &str) -> Result<Option<i64>, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let ask = Ask::new("counter_get", Features::COUNTERS, shard, Repeat::Read);
+        let call = Call::new("counter_get", Features::COUNTERS, shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id })
         };
-        self.place.answer(ask, message, value).await
+        self.place.answer(call, message, value).await
     }
 }
 

@@ -43,7 +43,7 @@ use crate::limits::GROUP_NAME_LEN_MAX;
 use crate::log::Log;
 use crate::name::StreamName;
 use crate::record::Record;
-use crate::request::{Ask, Place, Repeat, RequestError};
+use crate::request::{Call, Place, Repeat, RequestError};
 
 /// One delivery of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -284,12 +284,12 @@ impl Group {
         if self.visibility.is_some() {
             needs = needs.union(Features::GROUP_CLAIM_CONTROL);
         }
-        let mut ask = match lease {
+        let mut call = match lease {
             // The broker leased this shard, so it exists even if the cached shard count is out of date.
-            Some(_) => Ask::new("group_poll", needs, shard, Repeat::Twice),
-            None => self.ask("group_poll", needs, shard, Repeat::Twice).await?,
+            Some(_) => Call::new("group_poll", needs, shard, Repeat::Twice),
+            None => self.call("group_poll", needs, shard, Repeat::Twice).await?,
         };
-        ask.waits = Some(poll.wait);
+        call.waits = Some(poll.wait);
         self.pin(shard).await?;
         let stream = self.claimed_stream();
         let message = |request_id| {
@@ -309,7 +309,7 @@ impl Group {
                 lease,
             })
         };
-        let mut records = self.place.answer(ask, message, records).await.inspect_err(|error| {
+        let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {
             if let Some(pinned) = self.pinned().as_mut() {
                 pinned.outdated |= error.is_stream_recreated();
             }
@@ -329,8 +329,8 @@ impl Group {
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
         let stream = self.claimed_stream();
         let acked = async {
-            let ask = self.ask("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
-            self.place.answer(ask, |id| Message::GroupAck(self.claimed(&stream, claim, id)), done).await
+            let call = self.call("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
+            self.place.answer(call, |id| Message::GroupAck(self.claimed(&stream, claim, id)), done).await
         };
         self.settled(claim, acked).await
     }
@@ -379,7 +379,7 @@ impl Group {
         let named = self.place.features().await?.contains(controls);
         let needs = if delay.is_some() { controls } else { Features::NONE };
         let needs = needs.union(Features::CONSUMER_GROUP);
-        let ask = self.ask("group_nack", needs, claim.shard, Repeat::Twice).await?;
+        let call = self.call("group_nack", needs, claim.shard, Repeat::Twice).await?;
         let stream = self.claimed_stream();
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
@@ -397,7 +397,7 @@ impl Group {
                 unread,
             })
         };
-        self.place.answer(ask, message, done).await
+        self.place.answer(call, message, done).await
     }
 
     /// Extends a claim to `by` from now. Returns the granted duration, which the broker may cap.
@@ -406,7 +406,7 @@ impl Group {
     /// As [`Group::nack`].
     pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-        let ask = self.ask("group_extend", needs, claim.shard, Repeat::Read).await?;
+        let call = self.call("group_extend", needs, claim.shard, Repeat::Read).await?;
         let stream = self.claimed_stream();
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
@@ -427,7 +427,7 @@ impl Group {
             Message::GroupExtended(extended) => Some((Some(extended.request_id), extended.visible_ms)),
             _ => None,
         };
-        self.place.answer(ask, message, read).await.map(Duration::from_millis)
+        self.place.answer(call, message, read).await.map(Duration::from_millis)
     }
 
     /// Settles a record as a dead letter.
@@ -436,8 +436,8 @@ impl Group {
     /// See [`RequestError`].
     pub async fn dead_letter(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-        let ask = self.ask("group_dead_letter", needs, shard, Repeat::Same).await?;
-        self.place.answer(ask, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
+        let call = self.call("group_dead_letter", needs, shard, Repeat::Same).await?;
+        self.place.answer(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
     }
 
     /// Dead-letters a claimed record.
@@ -445,9 +445,9 @@ impl Group {
         let stream = self.claimed_stream();
         let buried = async {
             let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-            let ask = self.ask("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
+            let call = self.call("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
             self.place
-                .answer(ask, |id| Message::GroupDeadLetter(self.claimed(&stream, claim, id)), done)
+                .answer(call, |id| Message::GroupDeadLetter(self.claimed(&stream, claim, id)), done)
                 .await
         };
         self.settled(claim, buried).await
@@ -458,12 +458,12 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
-        let ask = self.ask("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
+        let call = self.call("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
         let read = |answer: &Message<'_>| match answer {
             Message::GroupDeadLetterList(list) => Some((Some(list.request_id), list.offsets.clone())),
             _ => None,
         };
-        self.place.answer(ask, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
+        self.place.answer(call, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
     }
 
     /// Returns the stream's log, for reading the payloads of dead letters. Reading needs permission to subscribe.
@@ -476,8 +476,8 @@ impl Group {
     /// # Errors
     /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
     pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
-        let ask = self.ask("group_discard", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
-        self.place.answer(ask, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
+        let call = self.call("group_discard", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        self.place.answer(call, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
     }
 
     /// Redelivers a dead letter with a fresh attempt count.
@@ -485,8 +485,8 @@ impl Group {
     /// # Errors
     /// As [`Group::discard`].
     pub async fn redrive(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
-        let ask = self.ask("group_redrive", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
-        self.place.answer(ask, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
+        let call = self.call("group_redrive", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        self.place.answer(call, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
     }
 
     /// Sets the group's starting position on every shard. Existing positions are unchanged.
@@ -538,7 +538,7 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn describe(&self, shard: u32) -> Result<GroupInfo, RequestError> {
-        let ask = self.ask("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
+        let call = self.call("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
         let read = |answer: &Message<'_>| match answer {
             Message::GroupInfo(info) => {
                 let &felix_wire::client::GroupInfo {
@@ -554,7 +554,7 @@ impl Group {
             }
             _ => None,
         };
-        let info = self.place.answer(ask, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
+        let info = self.place.answer(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
         Ok(GroupInfo { shard, ..info })
     }
 
@@ -569,9 +569,9 @@ impl Group {
         };
         let mut existed = false;
         for shard in 0..self.shard_count().await? {
-            let ask = self.ask("group_delete", Features::GROUP_ADMIN, shard, Repeat::Twice).await?;
+            let call = self.call("group_delete", Features::GROUP_ADMIN, shard, Repeat::Twice).await?;
             existed |=
-                self.place.answer(ask, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
+                self.place.answer(call, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
         }
         Ok(existed)
     }
@@ -594,7 +594,7 @@ impl Group {
     ) -> Result<GroupPosition, RequestError> {
         // Setting a position only for a new group is idempotent.
         let repeat = if if_new { Repeat::Same } else { Repeat::Twice };
-        let ask = self.ask("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;
+        let call = self.call("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;
         let start = match to {
             SeekTo::Earliest => StartPosition::Earliest,
             SeekTo::Latest => StartPosition::Latest,
@@ -620,24 +620,24 @@ impl Group {
             }
             _ => None,
         };
-        let (offset, moved) = self.place.answer(ask, message, read).await?;
+        let (offset, moved) = self.place.answer(call, message, read).await?;
         Ok(GroupPosition { shard, offset, moved })
     }
 
-    async fn ask(
+    async fn call(
         &self,
         what: &'static str,
         needs: Features,
         shard: u32,
         repeat: Repeat,
-    ) -> Result<Ask, RequestError> {
+    ) -> Result<Call, RequestError> {
         let shards = self.shard_count().await?;
         if shard >= shards {
             return Err(RequestError::invalid(format!(
                 "there is no shard {shard}; the stream has {shards} shards"
             )));
         }
-        Ok(Ask::new(what, needs, shard, repeat))
+        Ok(Call::new(what, needs, shard, repeat))
     }
 
     fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {

@@ -30,7 +30,7 @@ pub(crate) struct Leaders {
     view: watch::Sender<View>,
     lookups: Mutex<Lookups>,
     /// When each broker, by node id, was last queried for its shards' cores.
-    cores_asked: Mutex<HashMap<String, Instant>>,
+    cores_queried: Mutex<HashMap<String, Instant>>,
     /// When to check each broker next for shards that changed cores. A standalone broker's key is empty.
     core_checks: std::sync::Mutex<HashMap<String, Instant>>,
 }
@@ -50,8 +50,8 @@ struct Lookups {
 
 impl Leaders {
     pub(crate) fn new(shared: Arc<Shared>, name: StreamName, kind: ShardKind) -> Arc<Self> {
-        let (view, lookups, cores_asked, core_checks) = Default::default();
-        let leaders = Arc::new(Self { shared, name, kind, view, lookups, cores_asked, core_checks });
+        let (view, lookups, cores_queried, core_checks) = Default::default();
+        let leaders = Arc::new(Self { shared, name, kind, view, lookups, cores_queried, core_checks });
         leaders.shared.monitor.register(&leaders);
         leaders
     }
@@ -276,12 +276,12 @@ impl Leaders {
     /// Asks a leader for the cores of its shards, which a broker without a replica does not know.
     async fn learn_cores(&self, owner: &ShardOwner, link: &Link) {
         let Some(node) = &owner.node_id else { return };
-        let mut asked = self.cores_asked.lock().await;
-        asked.retain(|_, at| at.elapsed() < BACKOFF_MAX);
-        if asked.contains_key(node) {
+        let mut queried = self.cores_queried.lock().await;
+        queried.retain(|_, at| at.elapsed() < BACKOFF_MAX);
+        if queried.contains_key(node) {
             return;
         }
-        asked.insert(node.clone(), Instant::now());
+        queried.insert(node.clone(), Instant::now());
         self.read_cores(link).await;
     }
 

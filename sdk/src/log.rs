@@ -25,7 +25,7 @@ use crate::group::time;
 use crate::name::StreamName;
 use crate::publish::Published;
 use crate::record::{METADATA, Record};
-use crate::request::{Ask, ConditionError, Place, ReadError, Repeat, RequestError, Said};
+use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
 use crate::state::{check, checked_shard};
 
 pub use extent::ShardStats;
@@ -141,7 +141,7 @@ impl Log {
 
     async fn read_stored(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Stored, ReadError> {
         let shard = checked_shard(&self.place, shard).await?;
-        let ask = Ask::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
+        let call = Call::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::StreamRead(StreamRead {
@@ -162,7 +162,7 @@ impl Log {
             Message::SubscribeCursorError(error) => Some((None, Err(*error))),
             _ => None,
         };
-        self.place.answer(ask, message, read).await?.map_err(|error| cursor_error(shard, &error))
+        self.place.answer(call, message, read).await?.map_err(|error| cursor_error(shard, &error))
     }
 
     /// Finds the shard's first record appended at or after a time, or `None` if there is none yet.
@@ -173,7 +173,7 @@ impl Log {
         let shard = checked_shard(&self.place, shard).await?;
         let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let at_micros = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
-        let ask = Ask::new("offset_for_time", Features::RECORD_TIMESTAMPS, shard, Repeat::Read);
+        let call = Call::new("offset_for_time", Features::RECORD_TIMESTAMPS, shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let shard = ShardIndex(shard);
@@ -190,7 +190,7 @@ impl Log {
             Message::OffsetValue(value) => Some((Some(value.request_id), value.offset)),
             _ => None,
         };
-        self.place.answer(ask, message, read).await
+        self.place.answer(call, message, read).await
     }
 
     /// Publishes 1 to 65,536 records as one batch, if the shard's next offset is `expected`.
@@ -245,9 +245,9 @@ impl Log {
         if named.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
-        let ask = match payloads.is_annotated() {
-            true => Ask::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
-            false => Ask::new("publish_if", needs, shard, Repeat::Twice),
+        let call = match payloads.is_annotated() {
+            true => Call::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
+            false => Call::new("publish_if", needs, shard, Repeat::Twice),
         };
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
@@ -266,7 +266,7 @@ impl Log {
             Message::PublishOk(ok) => Some((Some(ok.request_id), ok.offset)),
             _ => None,
         };
-        match self.place.ask(ask, message, read).await?.said {
+        match self.place.call(call, message, read).await?.said {
             Said::Answer(offset) => Ok(Published { shard, offset }),
             Said::Number(RefusalReason::OffsetMismatch { tail }) => {
                 Err(ConditionError::OffsetMismatch { tail })

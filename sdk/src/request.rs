@@ -17,6 +17,6 @@ mod pool;
 pub use error::{ConditionError, ReadError, RequestError};
 pub(crate) use exchange::{Said, owner_of};
 pub(crate) use numbers::{Numbers, Written};
-pub(crate) use place::{Ask, Place};
+pub(crate) use place::{Call, Place};
 pub(crate) use plan::Repeat;
 pub(crate) use pool::Pools;

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
-use crate::request::{Ask, ConditionError, Numbers, Place, Repeat, RequestError, Written};
+use crate::request::{Call, ConditionError, Numbers, Place, Repeat, RequestError, Written};
 
 /// A handle to a stream's keyed state. Clones share their state.
 #[derive(Clone)]
@@ -87,7 +87,7 @@ impl State {
         check(entity_key.len())?;
         check(key.len())?;
         let shard = self.place.shard_of(&entity_key).await?;
-        let ask = Ask::new("state_get", Features::ATOMIC_COMMIT, shard, Repeat::Read);
+        let call = Call::new("state_get", Features::ATOMIC_COMMIT, shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let (entity_key, key) = (entity_key.clone(), Cow::Borrowed(key));
@@ -112,7 +112,7 @@ impl State {
             }
             _ => None,
         };
-        self.place.answer(ask, message, read).await
+        self.place.answer(call, message, read).await
     }
 
     fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
@@ -183,7 +183,7 @@ impl CommitBuilder {
         if self.shard.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
-        let ask = Ask::new("commit", needs, shard, Repeat::Twice);
+        let call = Call::new("commit", needs, shard, Repeat::Twice);
         let message = |request_id, number: Option<_>| {
             let (tenant_id, namespace, stream) = self.state.names();
             let (producer_id, sequence) = number.unzip();
@@ -201,7 +201,7 @@ impl CommitBuilder {
                 sequence,
             })
         };
-        match self.state.numbers.write(place, ask, message, committed).await? {
+        match self.state.numbers.write(place, call, message, committed).await? {
             Written::Answer(offset) => Ok(Committed { shard, offset }),
             Written::OffsetMismatch(tail) => Err(ConditionError::OffsetMismatch { tail }),
         }

@@ -52,7 +52,7 @@ impl TokenSource {
                     Err(e) => Err(format!("{shown}: {e}")),
                 }
             }
-            Self::Provider(ask) => match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, ask()).await {
+            Self::Provider(provider) => match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, provider()).await {
                 Ok(answer) => answer.map_err(|e| e.to_string()),
                 Err(_) => Err(format!("{TIMED_OUT} after {TOKEN_PROVIDER_TIMEOUT:?}")),
             },
@@ -101,14 +101,14 @@ impl Tokens {
     pub(crate) async fn current(&self) -> Result<Arc<str>, Error> {
         let plan = self.cell().plan(unix_millis());
         let _turn = match (plan, self.fetching.try_lock()) {
-            (Plan::Use(token), _) | (Plan::Ask { fallback: Some(token) }, Err(_)) => return Ok(token),
+            (Plan::Use(token), _) | (Plan::Fetch { fallback: Some(token) }, Err(_)) => return Ok(token),
             (_, Ok(turn)) => turn,
             (_, Err(_)) => self.fetching.lock().await,
         };
         let plan = self.cell().plan(unix_millis());
         let fallback = match plan {
             Plan::Use(token) => return Ok(token),
-            Plan::Ask { fallback } => fallback,
+            Plan::Fetch { fallback } => fallback,
         };
         match self.source.fetch().await {
             Ok(token) => {
@@ -192,7 +192,7 @@ fn unix_millis() -> u64 {
 enum Plan {
     Use(Arc<str>),
     /// Fetch from the source, and use the fallback if that fails.
-    Ask {
+    Fetch {
         fallback: Option<Arc<str>>,
     },
 }
@@ -215,7 +215,7 @@ struct Lifetime {
 struct TokenCell {
     held: Option<Held>,
     /// The earliest next fetch after a failure.
-    ask_not_before_ms: u64,
+    fetch_not_before_ms: u64,
 }
 
 impl TokenCell {
@@ -224,15 +224,15 @@ impl TokenCell {
     }
 
     fn plan(&self, now_ms: u64) -> Plan {
-        let Some(held) = &self.held else { return Plan::Ask { fallback: None } };
+        let Some(held) = &self.held else { return Plan::Fetch { fallback: None } };
         let Some(lifetime) = held.lifetime else { return Plan::Use(held.token.clone()) };
         if now_ms >= lifetime.expires_at_ms {
-            return Plan::Ask { fallback: None };
+            return Plan::Fetch { fallback: None };
         }
-        if now_ms < lifetime.refresh_at_ms.max(self.ask_not_before_ms) {
+        if now_ms < lifetime.refresh_at_ms.max(self.fetch_not_before_ms) {
             return Plan::Use(held.token.clone());
         }
-        Plan::Ask { fallback: Some(held.token.clone()) }
+        Plan::Fetch { fallback: Some(held.token.clone()) }
     }
 
     fn obtained(&mut self, token: Arc<str>, now_ms: u64) {
@@ -242,17 +242,17 @@ impl TokenCell {
         });
         // Pause if the source returned the same token (a file not yet rewritten), to avoid a busy loop.
         let unchanged = self.held.as_ref().is_some_and(|held| held.token == token);
-        self.ask_not_before_ms = if unchanged { now_ms + pause_ms() } else { 0 };
+        self.fetch_not_before_ms = if unchanged { now_ms + pause_ms() } else { 0 };
         self.held = Some(Held { token, lifetime });
     }
 
     fn failed(&mut self, now_ms: u64) {
-        self.ask_not_before_ms = now_ms + pause_ms();
+        self.fetch_not_before_ms = now_ms + pause_ms();
     }
 
     fn renewal_in(&self, now_ms: u64) -> Option<Duration> {
         let lifetime = self.held.as_ref()?.lifetime?;
-        let due = lifetime.refresh_at_ms.max(self.ask_not_before_ms);
+        let due = lifetime.refresh_at_ms.max(self.fetch_not_before_ms);
         Some(Duration::from_millis(due.saturating_sub(now_ms)))
     }
 }

@@ -120,11 +120,11 @@ impl Agent {
         talk::send(&mut stream, &Answer::Welcome { version: VERSION })?;
         stream.set_read_timeout(Some(IDLE_DEADLINE))?;
         loop {
-            let ask = match talk::receive(&mut stream) {
+            let request = match talk::receive(&mut stream) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-                asked => asked?,
+                received => received?,
             };
-            self.answer(&mut stream, ask)?;
+            self.answer(&mut stream, request)?;
         }
     }
 
@@ -143,8 +143,8 @@ impl Agent {
         }
     }
 
-    fn answer(&self, stream: &mut TcpStream, ask: Ask) -> io::Result<()> {
-        match ask {
+    fn answer(&self, stream: &mut TcpStream, request: Ask) -> io::Result<()> {
+        match request {
             Ask::Hello { .. } => {
                 talk::send(stream, &Answer::Failed { why: "unexpected second hello".to_owned() })
             }
@@ -232,7 +232,7 @@ mod tests {
     const WORDS: &str = "words for a test of agents";
 
     /// An agent's responses to these requests, sent on one connection.
-    fn talk_with(asks: &[Ask]) -> Vec<Answer> {
+    fn talk_with(requests: &[Ask]) -> Vec<Answer> {
         let agent = Agent::bind(([127, 0, 0, 1], 0).into(), WORDS.to_owned(), 0).unwrap();
         let address = agent.address().unwrap();
         let serving =
@@ -240,8 +240,8 @@ mod tests {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut answers = Vec::new();
-        for ask in asks {
-            talk::send(&mut stream, ask).unwrap();
+        for request in requests {
+            talk::send(&mut stream, request).unwrap();
             let Ok(answer) = talk::receive(&mut stream) else { break };
             answers.push(answer);
         }

@@ -130,14 +130,14 @@ impl Hand {
         stream.set_write_timeout(Some(CONNECT_DEADLINE)).map_err(failed)?;
         stream.set_read_timeout(Some(ANSWER_DEADLINE)).map_err(failed)?;
         let mut talk = Talk { address, stream: &stream };
-        match talk.ask(&Ask::Hello { version: VERSION, token: token.to_owned() })? {
+        match talk.request(&Ask::Hello { version: VERSION, token: token.to_owned() })? {
             Answer::Welcome { .. } => {}
             _ => return Err(CrewError::Answer { address }),
         }
         let (offset_s, round_trip_s) = talk.clock()?;
         let echo = Echo::start(stream.local_addr().map_err(failed)?.ip()).map_err(failed)?;
         let question = Ask::Preflight { mtu: MTU, spin_ms: SPIN_MS, echo: echo.address() };
-        let Answer::Preflight(found) = talk.ask(&question)? else {
+        let Answer::Preflight(found) = talk.request(&question)? else {
             return Err(CrewError::Answer { address });
         };
         let Found { host, noise, path } = *found;
@@ -157,7 +157,7 @@ impl Hand {
         let patience = lead + job.shape.warmup() + job.shape.duration() + AFTER_LOAD;
         self.stream.set_read_timeout(Some(patience)).map_err(|error| CrewError::Io { address, error })?;
         let mut talk = Talk { address, stream: &self.stream };
-        let Answer::Done(mut outcome) = talk.ask(&Ask::Run(Box::new(job)))? else {
+        let Answer::Done(mut outcome) = talk.request(&Ask::Run(Box::new(job)))? else {
             return Err(CrewError::Answer { address });
         };
         let mut parts: Vec<Latency> = Vec::new();
@@ -181,7 +181,7 @@ struct Talk<'s> {
 }
 
 impl Talk<'_> {
-    fn ask(&mut self, question: &Ask) -> Result<Answer, CrewError> {
+    fn request(&mut self, question: &Ask) -> Result<Answer, CrewError> {
         let address = self.address;
         let failed = |error| CrewError::Io { address, error };
         talk::send(&mut self.stream, question).map_err(failed)?;
@@ -195,13 +195,13 @@ impl Talk<'_> {
     fn clock(&mut self) -> Result<(f64, f64), CrewError> {
         let mut best: Option<(f64, f64)> = None;
         for _ in 0..CLOCK_ROUNDS {
-            let (asked, begun) = (unix_now(), Instant::now());
-            let Answer::Clock { unix_s } = self.ask(&Ask::Clock)? else {
+            let (sent_at, begun) = (unix_now(), Instant::now());
+            let Answer::Clock { unix_s } = self.request(&Ask::Clock)? else {
                 return Err(CrewError::Answer { address: self.address });
             };
             let took = begun.elapsed().as_secs_f64();
             if best.is_none_or(|(_, quickest)| took < quickest) {
-                best = Some((unix_s - (asked + took / 2.0), took));
+                best = Some((unix_s - (sent_at + took / 2.0), took));
             }
         }
         best.ok_or(CrewError::Answer { address: self.address })

@@ -38,7 +38,7 @@ pub struct RowReport {
 impl RowReport {
     pub fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
         let bound = |bound: Option<Bound>| bound.map_or("-".to_owned(), |bound| bound.to_string());
-        let mut must = bound(row.asked.must);
+        let mut must = bound(row.criteria.must);
         if row.in_memory.is_some() {
             must += &format!(" or core > 95 % at {BUSY_COST_RATIO} x in-memory CPU");
         }
@@ -48,9 +48,9 @@ impl RowReport {
         RowReport {
             name: row.name,
             about: row.about,
-            figure: row.asked.figure.name(),
+            figure: row.criteria.figure.name(),
             must,
-            aim: bound(row.asked.aim),
+            aim: bound(row.criteria.aim),
             of: side(Some(&row.of), |round| Some(round.of)),
             against: side(row.against.as_ref(), |round| round.against),
             in_memory: side(row.in_memory.as_ref(), |round| round.in_memory),

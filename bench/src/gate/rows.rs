@@ -8,7 +8,7 @@
 //! at half the broker's measured rate. `idle-memory` is a fresh broker's growth over 1,000 authenticated connections.
 
 use super::arm::{Arm, Figure, Server};
-use super::verdict::Asked;
+use super::verdict::Criteria;
 use crate::engine::{Bound, EchoMode};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
@@ -34,7 +34,7 @@ pub struct Row {
     pub name: &'static str,
     /// The workload, in words.
     pub about: &'static str,
-    pub asked: Asked,
+    pub criteria: Criteria,
     pub of: Arm,
     /// The baseline arm. Without one, the figure itself is judged.
     pub against: Option<Arm>,
@@ -46,8 +46,8 @@ pub struct Row {
 
 impl Row {
     fn new(name: &'static str, about: &'static str, figure: Figure, of: Arm, against: Arm) -> Row {
-        let asked = Asked { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
-        Row { name, about, asked, of, against: Some(against), in_memory: None, quick: true }
+        let criteria = Criteria { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
+        Row { name, about, criteria, of, against: Some(against), in_memory: None, quick: true }
     }
 
     pub fn arms(&self) -> impl Iterator<Item = &Arm> {
@@ -55,12 +55,12 @@ impl Row {
     }
 
     fn must(mut self, bound: Bound) -> Row {
-        self.asked.must = Some(bound);
+        self.criteria.must = Some(bound);
         self
     }
 
     fn aim(mut self, bound: Bound) -> Row {
-        self.asked.aim = Some(bound);
+        self.criteria.aim = Some(bound);
         self
     }
 
@@ -73,7 +73,7 @@ impl Row {
     }
 
     fn difference(mut self) -> Row {
-        self.asked.difference = true;
+        self.criteria.difference = true;
         self
     }
 
@@ -478,8 +478,8 @@ mod tests {
         assert_eq!(names.len(), table.len());
         for row in &table {
             assert!(
-                row.asked.must.is_some()
-                    || row.asked.aim.is_some()
+                row.criteria.must.is_some()
+                    || row.criteria.aim.is_some()
                     || ["readers-10", "nats-plain", "mtu-1452"].contains(&row.name)
             );
             for arm in row.arms() {

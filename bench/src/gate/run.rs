@@ -127,7 +127,7 @@ impl Gate {
             return Err(Error::Unknown { what: "row", name: name.clone(), known: known.join(", ") });
         }
         table.retain(|row| self.selects(row.name));
-        table.iter_mut().for_each(|row| row.asked.confidence = self.lengths().confidence);
+        table.iter_mut().for_each(|row| row.criteria.confidence = self.lengths().confidence);
         Ok(table)
     }
 
@@ -155,7 +155,7 @@ impl Gate {
     fn row_report(&self, row: &Row, arms: &Rounds<&Arm>) -> RowReport {
         let rounds = paired(arms, row);
         let judged = if self.includes(row) {
-            judge(&row.asked, &rounds, failure(arms, row))
+            judge(&row.criteria, &rounds, failure(arms, row))
         } else {
             Judged::without(Outcome::NotRun, "not part of a quick run".to_owned())
         };
@@ -195,7 +195,7 @@ fn failure<'a>(arms: &'a Rounds<&'a Arm>, row: &'a Row) -> Option<(&'a Arm, &'a 
 }
 
 fn needs_round(arms: &Rounds<&Arm>, row: &Row) -> bool {
-    failure(arms, row).is_none() && is_unsettled(&row.asked, &paired(arms, row))
+    failure(arms, row).is_none() && is_unsettled(&row.criteria, &paired(arms, row))
 }
 
 #[cfg(test)]

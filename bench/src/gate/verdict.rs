@@ -22,7 +22,7 @@ const STOLEN_PERCENT: f64 = 3.0;
 
 /// The criteria of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Asked {
+pub struct Criteria {
     pub figure: Figure,
     /// Judge the difference between the arm and its baseline instead of their ratio.
     pub difference: bool,
@@ -81,10 +81,10 @@ impl Judged {
 
 /// The ratio or the difference of each round, as far as both sides have the figure.
 #[must_use]
-pub fn ratios(asked: &Asked, rounds: &[Round]) -> Vec<f64> {
-    let figure = asked.figure;
+pub fn ratios(criteria: &Criteria, rounds: &[Round]) -> Vec<f64> {
+    let figure = criteria.figure;
     let ratio = |Round { of, against, .. }: &Round| match against {
-        Some(against) if asked.difference => Some(figure.of(of)? - figure.of(against)?),
+        Some(against) if criteria.difference => Some(figure.of(of)? - figure.of(against)?),
         Some(against) => Some(figure.of(of)? / figure.of(against)?),
         None => figure.of(of),
     };
@@ -93,17 +93,17 @@ pub fn ratios(asked: &Asked, rounds: &[Round]) -> Vec<f64> {
 
 /// Judges a row.
 #[must_use]
-pub fn judge(asked: &Asked, rounds: &[Round], failure: Option<(&Arm, &Error)>) -> Judged {
+pub fn judge(criteria: &Criteria, rounds: &[Round], failure: Option<(&Arm, &Error)>) -> Judged {
     if let Some((arm, error)) = failure {
         let outcome = if error.is_missing() { Outcome::NotJudged } else { Outcome::Failed };
         return Judged::without(outcome, format!("{arm}: {error}"));
     }
-    let found = ratios(asked, rounds);
+    let found = ratios(criteria, rounds);
     let Some(spread) = Spread::of(found.iter().copied()) else {
         return Judged::without(Outcome::NotJudged, "no round produced a measurement".to_owned());
     };
-    let interval = median_interval(&found, asked.confidence);
-    let (outcome, why) = outcome(asked, rounds, found.len());
+    let interval = median_interval(&found, criteria.confidence);
+    let (outcome, why) = outcome(criteria, rounds, found.len());
     let judged = !matches!(outcome, Outcome::NotJudged | Outcome::Failed);
     let busy = |of: &dyn Fn(&Round) -> Option<f64>| medians(rounds.iter().filter_map(of));
     Judged {
@@ -112,7 +112,7 @@ pub fn judge(asked: &Asked, rounds: &[Round], failure: Option<(&Arm, &Error)>) -
         median: Some(spread.median),
         interval,
         spread_percent: Some(spread.percent()),
-        aim_reached: asked.aim.filter(|_| judged).map(|aim| aim.holds(spread.median)),
+        aim_reached: criteria.aim.filter(|_| judged).map(|aim| aim.holds(spread.median)),
         core_busy_percent: (
             busy(&|Round { of, .. }| Some(of.core_busy_percent)).unwrap_or(0.0),
             busy(&|Round { against, .. }| against.as_ref().map(|against| against.core_busy_percent)),
@@ -127,25 +127,25 @@ fn medians(values: impl Iterator<Item = f64>) -> Option<f64> {
     (!values.is_empty()).then(|| median(&values))
 }
 
-fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option<String>) {
+fn outcome(criteria: &Criteria, rounds: &[Round], measured: usize) -> (Outcome, Option<String>) {
     let not_judged = |why: String| (Outcome::NotJudged, Some(why));
     if !rounds.iter().all(is_clean) {
         let why = "a batch was refused, lost, repeated or left unanswered";
         return (Outcome::Failed, Some(why.to_owned()));
     }
-    if interval(asked, rounds).is_none() {
+    if interval(criteria, rounds).is_none() {
         return not_judged(format!("too few rounds for an interval: {measured}"));
     }
-    if asked.must.is_none() {
+    if criteria.must.is_none() {
         return (Outcome::Stated, None);
     }
-    if alternative(asked, rounds) == Some(true) {
+    if alternative(criteria, rounds) == Some(true) {
         return (Outcome::Holds, Some("the core is saturated at a low enough cost".to_owned()));
     }
-    let Some(holds) = decide(asked, rounds) else {
+    let Some(holds) = decide(criteria, rounds) else {
         return not_judged(format!("the interval includes a bound after {measured} rounds"));
     };
-    if let Some(why) = taken_by_host(asked, rounds, holds) {
+    if let Some(why) = taken_by_host(criteria, rounds, holds) {
         return not_judged(why);
     }
     // A rate limited by the load generator is not the server's: it flatters the arm if it is the baseline's, and
@@ -155,7 +155,7 @@ fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option
     } else {
         load_bound(rounds.iter().map(|Round { of, .. }| of))
     };
-    if let Some(core) = bounded.filter(|_| asked.figure.is_rate()) {
+    if let Some(core) = bounded.filter(|_| criteria.figure.is_rate()) {
         let side = if holds { "of the baseline" } else { "of the broker" };
         return not_judged(format!(
             "core not busy enough: the load generator was saturated and the core {side} was {core:.0} % busy"
@@ -168,13 +168,13 @@ fn is_clean(round: &Round) -> bool {
     round.of.clean && round.against.iter().chain(&round.in_memory).all(|other| other.clean)
 }
 
-fn interval(asked: &Asked, rounds: &[Round]) -> Option<(f64, f64)> {
-    median_interval(&ratios(asked, rounds), asked.confidence)
+fn interval(criteria: &Criteria, rounds: &[Round]) -> Option<(f64, f64)> {
+    median_interval(&ratios(criteria, rounds), criteria.confidence)
 }
 
 /// Whether the row meets its bound or its alternative; `None` while that is uncertain.
-fn decide(asked: &Asked, rounds: &[Round]) -> Option<bool> {
-    match (asked.must?.decide(interval(asked, rounds)?), alternative(asked, rounds)) {
+fn decide(criteria: &Criteria, rounds: &[Round]) -> Option<bool> {
+    match (criteria.must?.decide(interval(criteria, rounds)?), alternative(criteria, rounds)) {
         (Some(true), _) | (_, Some(true)) => Some(true),
         (Some(false), Some(false)) => Some(false),
         _ => None,
@@ -187,13 +187,13 @@ fn cpu_ratios(rounds: &[Round]) -> impl Iterator<Item = f64> {
 }
 
 /// Whether the core is saturated at a low enough cost per byte; `None` while that is uncertain.
-fn alternative(asked: &Asked, rounds: &[Round]) -> Option<bool> {
+fn alternative(criteria: &Criteria, rounds: &[Round]) -> Option<bool> {
     let busy = medians(rounds.iter().map(|round| round.of.core_busy_percent));
     let ratios: Vec<f64> = cpu_ratios(rounds).collect();
     if ratios.is_empty() || busy? <= BUSY_PERCENT {
         return Some(false);
     }
-    Bound::AtMost(BUSY_COST_RATIO).decide(median_interval(&ratios, asked.confidence)?)
+    Bound::AtMost(BUSY_COST_RATIO).decide(median_interval(&ratios, criteria.confidence)?)
 }
 
 /// How busy the server's core was, if the load generator's CPU was saturated.
@@ -204,22 +204,22 @@ fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<
 }
 
 /// Explains the result if the hypervisor stole CPU from the worse side but not from the other.
-fn taken_by_host(asked: &Asked, rounds: &[Round], holds: bool) -> Option<String> {
+fn taken_by_host(criteria: &Criteria, rounds: &[Round], holds: bool) -> Option<String> {
     let of = medians(rounds.iter().map(|Round { of, .. }| of.stolen_percent))?;
     let against =
         medians(rounds.iter().filter_map(|Round { against, .. }| Some(against.as_ref()?.stolen_percent)))?;
     let (more, less, side) = if holds { (against, of, "the baseline") } else { (of, against, "the broker") };
-    let bent = asked.figure.is_of_time() && more - less > STOLEN_PERCENT;
+    let bent = criteria.figure.is_of_time() && more - less > STOLEN_PERCENT;
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
 }
 
 /// Whether more rounds could give the row a verdict. A row without a bound needs only an interval.
 #[must_use]
-pub fn is_unsettled(asked: &Asked, rounds: &[Round]) -> bool {
-    let open = if asked.must.is_some() {
-        decide(asked, rounds).is_none()
+pub fn is_unsettled(criteria: &Criteria, rounds: &[Round]) -> bool {
+    let open = if criteria.must.is_some() {
+        decide(criteria, rounds).is_none()
     } else {
-        interval(asked, rounds).is_none()
+        interval(criteria, rounds).is_none()
     };
     open && rounds.iter().all(is_clean)
 }
@@ -237,8 +237,8 @@ mod tests {
         Figures { mb_per_s, ..busy }
     }
 
-    fn asked(must: Bound) -> Asked {
-        Asked {
+    fn criteria(must: Bound) -> Criteria {
+        Criteria {
             figure: Figure::CostPerByte,
             difference: false,
             must: Some(must),
@@ -247,8 +247,8 @@ mod tests {
         }
     }
 
-    fn rates(must: Bound) -> Asked {
-        Asked { figure: Figure::BytesPerSecond, aim: None, ..asked(must) }
+    fn rates(must: Bound) -> Criteria {
+        Criteria { figure: Figure::BytesPerSecond, aim: None, ..criteria(must) }
     }
 
     fn pair(of: Figures, against: Figures) -> Round {
@@ -288,7 +288,7 @@ mod tests {
             (within, &[0.7, 0.8].repeat(3), Outcome::FallsShort),
             (within, &[0.7, 1.3].repeat(3), Outcome::NotJudged),
         ] {
-            let (row, rounds) = (asked(bound), pairs(ratios, 1.0));
+            let (row, rounds) = (criteria(bound), pairs(ratios, 1.0));
             assert_eq!(judge(&row, &rounds, None).outcome, outcome, "{bound} with {ratios:?}");
             assert_eq!(is_unsettled(&row, &rounds), outcome == Outcome::NotJudged, "{bound} with {ratios:?}");
         }
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn drift_that_affects_both_sides_changes_no_ratio() {
         let rounds = [pairs(&[0.25; 3], 0.25), pairs(&[0.5625; 3], 0.5)].concat();
-        let judged = judge(&asked(Bound::AtMost(1.2)), &rounds, None);
+        let judged = judge(&criteria(Bound::AtMost(1.2)), &rounds, None);
         assert_eq!((judged.median, judged.interval), (Some(1.0625), Some((1.0, 1.125))));
         assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Holds, Some(false)));
         assert_eq!(judged.core_busy_percent, (97.0, Some(97.0)));
@@ -307,9 +307,9 @@ mod tests {
     fn a_run_that_was_not_clean_fails_whatever_it_shows() {
         let mut rounds = pairs(&[0.1, 0.1, 0.1], 0.3);
         rounds[1].against.as_mut().unwrap().clean = false;
-        assert_eq!(judge(&asked(Bound::AtMost(1.2)), &rounds, None).outcome, Outcome::Failed);
+        assert_eq!(judge(&criteria(Bound::AtMost(1.2)), &rounds, None).outcome, Outcome::Failed);
         let arm = Arm::Echo(crate::engine::EchoMode::Parked);
-        let failed = |error| judge(&asked(Bound::AtMost(1.2)), &[], Some((&arm, &error))).outcome;
+        let failed = |error| judge(&criteria(Bound::AtMost(1.2)), &[], Some((&arm, &error))).outcome;
         assert_eq!(failed(Error::NoTls), Outcome::NotJudged);
         assert_eq!(failed(Error::TimedOut("a leader")), Outcome::Failed);
     }
@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(outcome(of(50.0, 1.0), of(100.0, 18.0)), Outcome::FallsShort, "even so");
         assert_eq!(outcome(of(90.0, 1.0), of(100.0, 18.0)), Outcome::NotJudged, "it could have been faster");
         assert_eq!(outcome(of(90.0, 18.0), of(100.0, 1.0)), Outcome::Holds, "even so");
-        let cost = judge(&asked(Bound::AtMost(1.2)), &[pair(of(50.0, 18.0), of(50.0, 0.0)); 6], None);
+        let cost = judge(&criteria(Bound::AtMost(1.2)), &[pair(of(50.0, 18.0), of(50.0, 0.0)); 6], None);
         assert_eq!(cost.outcome, Outcome::Holds, "what is used does not grow when it stands still");
     }
 
@@ -370,11 +370,11 @@ mod tests {
 
     #[test]
     fn a_figure_alone_is_stated_against_its_aim() {
-        let row = Asked {
+        let row = Criteria {
             figure: Figure::IdleConnectionBytes,
             must: None,
             aim: Some(Bound::AtMost(65_536.0)),
-            ..asked(Bound::AtMost(1.0))
+            ..criteria(Bound::AtMost(1.0))
         };
         let figures = Figures { idle_connection_bytes: Some(50_000.0), clean: true, ..Figures::default() };
         let judged = judge(&row, &[Round { of: figures, against: None, in_memory: None }; 6], None);
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_difference_is_what_the_arm_has_more() {
-        let more = Asked { figure: Figure::P50, difference: true, ..asked(Bound::AtMost(10.0)) };
+        let more = Criteria { figure: Figure::P50, difference: true, ..criteria(Bound::AtMost(10.0)) };
         let of = |p50_us| Figures { p50_us, clean: true, ..Figures::default() };
         let judged = judge(&more, &[pair(of(109.0), of(100.0)); 6], None);
         assert_eq!((judged.outcome, judged.median), (Outcome::Holds, Some(9.0)));

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_leads_to_the_shard_it_was_asked_for() {
+    fn a_key_routes_to_the_requested_shard() {
         for mapping in [KeyMapping::Modulo, KeyMapping::JumpHash] {
             let layout = Layout { width: 48, mapping, cores: Vec::new(), leaders: Vec::new() };
             for shard in 0..48 {

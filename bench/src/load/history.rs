@@ -97,7 +97,7 @@ pub fn read_history(plan: &HistoryPlan) -> Result<HistoryReport, LoadError> {
 /// One pass over the history.
 struct Lap {
     key: ConnKey,
-    asking: Option<StreamId>,
+    request_stream: Option<StreamId>,
     answers: FrameReader,
     /// Set once the event stream is open. It is read only after the server has reported where the history ends.
     events_on: Option<StreamId>,
@@ -171,13 +171,13 @@ impl History<'_> {
     fn handle(&mut self, now: Tick, key: ConnKey, event: QuicEvent) -> Result<(), LoadError> {
         let Some(lap) = self.lap.as_mut().filter(|lap| lap.key == key) else { return Ok(()) };
         match event {
-            QuicEvent::Connected if lap.asking.is_none() => {
+            QuicEvent::Connected if lap.request_stream.is_none() => {
                 let Some(stream) = self.endpoint.quic.open_bi(key) else {
                     return Err(LoadError::Closed("the server did not allow another stream".to_owned()));
                 };
                 let mut auth = self.auth.clone();
                 self.endpoint.quic.write(key, stream, &mut auth);
-                lap.asking = Some(stream);
+                lap.request_stream = Some(stream);
                 Ok(())
             }
             QuicEvent::Readable { stream } if stream.dir() == Dir::Bi => {
@@ -275,7 +275,7 @@ impl Lap {
     fn new(key: ConnKey, deadline: Tick) -> Lap {
         Lap {
             key,
-            asking: None,
+            request_stream: None,
             answers: FrameReader::new(FRAME_PAYLOAD_MAX),
             events_on: None,
             events: FrameReader::new(FRAME_PAYLOAD_MAX),

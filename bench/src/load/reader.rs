@@ -45,7 +45,7 @@ pub struct Reader {
     /// Subscriptions established so far; below `wanted` during setup.
     subscribed: u32,
     /// The stream that carries the pending subscribe request.
-    asking: Option<(StreamId, FrameReader)>,
+    request_stream: Option<(StreamId, FrameReader)>,
     events: HashMap<StreamId, Events, foldhash::fast::RandomState>,
     lanes: usize,
     chunks: Vec<Bytes>,
@@ -69,7 +69,7 @@ impl Reader {
             shards,
             wanted: shards * subscriptions,
             subscribed: 0,
-            asking: None,
+            request_stream: None,
             events: HashMap::default(),
             lanes: lanes as usize,
             chunks: Vec::new(),
@@ -90,15 +90,15 @@ impl Reader {
 
     /// Opens a stream for the next subscription, if one is needed and the server allows it. Call it again when more
     /// streams become available.
-    pub fn ask_next(&mut self, quic: &mut Quic, auth: &Bytes) {
-        if self.asking.is_some() || self.is_subscribed() {
+    pub fn subscribe_next(&mut self, quic: &mut Quic, auth: &Bytes) {
+        if self.request_stream.is_some() || self.is_subscribed() {
             return;
         }
         let Some(stream) = quic.open_bi(self.key) else { return };
         let mut auth = auth.clone();
         // A fresh stream has room for one small frame.
         quic.write(self.key, stream, &mut auth);
-        self.asking = Some((stream, FrameReader::new(FRAME_PAYLOAD_MAX)));
+        self.request_stream = Some((stream, FrameReader::new(FRAME_PAYLOAD_MAX)));
     }
 
     /// Reads a stream of this connection.
@@ -112,7 +112,7 @@ impl Reader {
         (target, auth): (&Target, &Bytes),
         window: &mut Window,
     ) -> Result<(), LoadError> {
-        if self.asking.as_ref().is_some_and(|(asking, _)| *asking == stream) {
+        if self.request_stream.as_ref().is_some_and(|(request_stream, _)| *request_stream == stream) {
             return self.read_answers(quic, target, auth);
         }
         if stream.dir() == felix_runtime::quic::Dir::Bi {
@@ -124,7 +124,7 @@ impl Reader {
     }
 
     fn read_answers(&mut self, quic: &mut Quic, target: &Target, auth: &Bytes) -> Result<(), LoadError> {
-        while let Some((stream, reader)) = &mut self.asking {
+        while let Some((stream, reader)) = &mut self.request_stream {
             let stream = *stream;
             if let Some(frame) = reader.next().map_err(LoadError::protocol)? {
                 match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
@@ -136,8 +136,8 @@ impl Reader {
                     }
                     Message::Subscribed(_) => {
                         self.subscribed += 1;
-                        self.asking = None;
-                        self.ask_next(quic, auth);
+                        self.request_stream = None;
+                        self.subscribe_next(quic, auth);
                     }
                     other => return Err(unexpected("subscribe", &other)),
                 }

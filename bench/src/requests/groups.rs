@@ -68,7 +68,7 @@ impl Pages {
 }
 
 impl Work for Pages {
-    fn ask(&mut self, request_id: RequestId, form: Form, out: &mut BytesMut) -> bool {
+    fn write_request(&mut self, request_id: RequestId, form: Form, out: &mut BytesMut) -> bool {
         let (tenant_id, namespace, stream) = (
             self.target.tenant.as_str().into(),
             self.target.namespace.as_str().into(),

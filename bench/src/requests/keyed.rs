@@ -60,7 +60,7 @@ pub(super) fn key_of(number: usize) -> String {
 }
 
 impl Work for Keyed {
-    fn ask(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool {
+    fn write_request(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool {
         let fills = self.to_fill > 0;
         if !fills && self.unfilled > 0 {
             return false;

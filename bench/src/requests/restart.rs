@@ -177,8 +177,8 @@ fn gets(plan: &Restart, broker: &DevBroker, fill: Fill) -> Result<LoadReport, Er
 fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
     let key = super::keyed::key_of(keys.saturating_sub(1) as usize);
     loop {
-        let asked = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
-        match asked {
+        let response = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
+        match response {
             Ok(()) => return Ok(began.elapsed().as_secs_f64()),
             Err(error) if began.elapsed() > DEADLINE => return Err(error.into()),
             Err(_) => std::thread::sleep(Duration::from_millis(20)),

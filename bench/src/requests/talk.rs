@@ -42,7 +42,7 @@ pub enum Done {
 /// A workload: builds requests and interprets their responses.
 pub trait Work {
     /// Writes the next request. Returns false if there is none until another response arrives.
-    fn ask(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool;
+    fn write_request(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool;
 
     /// Interprets a workload-specific response, and returns its request id and effect. `None` if it does not answer the
     /// request.
@@ -169,7 +169,7 @@ impl<W: Work> Talk<'_, W> {
                 && self.unanswered.len() < self.plan.shape.inflight as usize
             {
                 let id = RequestId(self.last + 1);
-                if !self.work.ask(id, self.plan.form, &mut self.out) {
+                if !self.work.write_request(id, self.plan.form, &mut self.out) {
                     break;
                 }
                 self.last += 1;
@@ -219,7 +219,7 @@ impl<W: Work> Talk<'_, W> {
                 other => Err(LoadError::Protocol(format!("{} in response to auth", other.type_name()))),
             };
         }
-        let Some((asked, at)) = self.unanswered.pop_front() else {
+        let Some((expected_id, at)) = self.unanswered.pop_front() else {
             return Err(LoadError::Protocol("an unsolicited response".to_owned()));
         };
         let kind = self.plan.kind.name();
@@ -232,7 +232,7 @@ impl<W: Work> Talk<'_, W> {
             return Ok(());
         }
         match self.work.answered(&message) {
-            Some((named, done)) if named == asked => {
+            Some((named, done)) if named == expected_id => {
                 if let (Done::Counted { times, bytes }, Some(window)) = (done, &mut self.window) {
                     let took = now.saturating_since(at);
                     (0..times).for_each(|_| window.count(bytes, took));
@@ -240,7 +240,7 @@ impl<W: Work> Talk<'_, W> {
                 Ok(())
             }
             Some((named, _)) => {
-                Err(LoadError::Protocol(format!("got response {} to request {}", named.0, asked.0)))
+                Err(LoadError::Protocol(format!("got response {} to request {}", named.0, expected_id.0)))
             }
             None => Err(LoadError::Protocol(format!("{} in response to a {kind}", message.type_name()))),
         }

@@ -13,7 +13,7 @@ fn shape() -> Shape {
     Shape { warmup_s: 0.02, duration_s: 0.3, ..usual_shape() }
 }
 
-fn asked(
+fn run_load(
     kind: RequestKind,
     (value_bytes, framing): (Option<u32>, Framing),
     shape: Shape,
@@ -30,7 +30,7 @@ fn asked(
 fn every_request_of_a_run_is_answered_once_by_its_number() {
     for (kind, value_bytes) in [(RequestKind::CacheGet, 256), (RequestKind::CachePut, 0)] {
         for framing in [Framing::Stream, Framing::Whole] {
-            let (report, sink) = asked(kind, (Some(value_bytes), framing), shape());
+            let (report, sink) = run_load(kind, (Some(value_bytes), framing), shape());
             let report = report.unwrap();
             assert!(report.is_clean(), "{report}");
             assert!(report.batches > 0 && report.batches < report.sent_batches);
@@ -46,17 +46,17 @@ fn an_answer_of_another_length_or_kind_fails_the_run() {
     for (kind, value_bytes) in
         [(RequestKind::CacheGet, 255), (RequestKind::CacheGet, 0), (RequestKind::CachePut, 256)]
     {
-        let (outcome, _) = asked(kind, (Some(value_bytes), Framing::Stream), shape());
+        let (outcome, _) = run_load(kind, (Some(value_bytes), Framing::Stream), shape());
         assert!(matches!(outcome.unwrap_err(), LoadError::Protocol(_)), "{kind:?}");
     }
 }
 
 #[test]
-fn a_server_without_that_form_is_refused_before_anything_is_asked() {
-    let (outcome, sink) = asked(RequestKind::CacheGet, (None, Framing::Stream), shape());
+fn a_server_without_that_form_is_refused_before_any_request() {
+    let (outcome, sink) = run_load(RequestKind::CacheGet, (None, Framing::Stream), shape());
     assert!(matches!(outcome.unwrap_err(), LoadError::Refused { .. }));
     assert_eq!(sink.requests, 0);
-    let (outcome, sink) = asked(RequestKind::GroupPage, (Some(256), Framing::Stream), shape());
+    let (outcome, sink) = run_load(RequestKind::GroupPage, (Some(256), Framing::Stream), shape());
     assert!(matches!(outcome.unwrap_err(), LoadError::Refused { what: "acks", .. }), "one ack for many");
     assert_eq!(sink.requests, 0);
 }
@@ -64,7 +64,7 @@ fn a_server_without_that_form_is_refused_before_anything_is_asked() {
 #[test]
 fn more_than_one_stream_is_no_run_of_requests() {
     let two = Shape { streams: 2, ..shape() };
-    let (outcome, sink) = asked(RequestKind::CacheGet, (Some(1), Framing::Stream), two);
+    let (outcome, sink) = run_load(RequestKind::CacheGet, (Some(1), Framing::Stream), two);
     assert!(matches!(outcome.unwrap_err(), LoadError::Shape(_)));
     assert_eq!(sink.connections, 0);
 }

@@ -29,7 +29,7 @@ const SUBSCRIPTIONS_MAX: usize = 16_384;
 
 /// A stream that a client opened.
 #[derive(Debug)]
-struct Asking {
+struct ClientStream {
     frames: FrameReader,
     authenticated: bool,
     outbox: Outbox,
@@ -46,7 +46,7 @@ struct Subscription {
 /// The relay's connections, streams and subscriptions.
 pub struct Relay {
     quic: Quic,
-    streams: HashMap<StreamKey, Asking, foldhash::fast::RandomState>,
+    streams: HashMap<StreamKey, ClientStream, foldhash::fast::RandomState>,
     /// Readable streams, including those that wait until no queue is full.
     ready: VecDeque<StreamKey>,
     held: VecDeque<StreamKey>,
@@ -77,8 +77,8 @@ impl Relay {
             QuicEvent::Connected => self.counts.connections += 1,
             QuicEvent::StreamOpened { stream, dir: Dir::Bi } => {
                 let frames = FrameReader::new(FRAME_PAYLOAD_MAX);
-                let asking = Asking { frames, authenticated: false, outbox: Outbox::default() };
-                self.streams.insert((key, stream), asking);
+                let client_stream = ClientStream { frames, authenticated: false, outbox: Outbox::default() };
+                self.streams.insert((key, stream), client_stream);
             }
             QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
                 self.quic.stop_sending(key, stream, VarInt::from_u32(1));
@@ -87,8 +87,8 @@ impl Relay {
             QuicEvent::Writable { stream } => {
                 if let Some(index) = self.by_stream.get(&(key, stream)).copied() {
                     self.flush(index);
-                } else if let Some(asking) = self.streams.get_mut(&(key, stream)) {
-                    asking.outbox.flush(&mut self.quic, (key, stream));
+                } else if let Some(client_stream) = self.streams.get_mut(&(key, stream)) {
+                    client_stream.outbox.flush(&mut self.quic, (key, stream));
                 }
             }
             QuicEvent::Stopped { stream, .. } => {
@@ -149,45 +149,45 @@ impl Relay {
     }
 
     fn take(&mut self, at: StreamKey, chunk: Bytes) -> Result<(), DecodeError> {
-        let Some(asking) = self.streams.get_mut(&at) else { return Ok(()) };
-        asking.frames.push(chunk);
-        while let Some(asking) = self.streams.get_mut(&at) {
-            let Some(frame) = asking.frames.next()? else { break };
+        let Some(client_stream) = self.streams.get_mut(&at) else { return Ok(()) };
+        client_stream.frames.push(chunk);
+        while let Some(client_stream) = self.streams.get_mut(&at) {
+            let Some(frame) = client_stream.frames.next()? else { break };
             self.answer(at, &frame)?;
         }
-        if let Some(asking) = self.streams.get_mut(&at) {
-            asking.outbox.flush(&mut self.quic, at);
+        if let Some(client_stream) = self.streams.get_mut(&at) {
+            client_stream.outbox.flush(&mut self.quic, at);
         }
         Ok(())
     }
 
     fn answer(&mut self, at: StreamKey, frame: &Frame) -> Result<(), DecodeError> {
-        let Some(asking) = self.streams.get_mut(&at) else { return Ok(()) };
+        let Some(client_stream) = self.streams.get_mut(&at) else { return Ok(()) };
         if frame.flags != 0 {
-            if !asking.authenticated {
+            if !client_stream.authenticated {
                 return Err(DecodeError::Malformed("a publish before auth"));
             }
             let publish =
                 BinaryPublish::decode(frame.flags, &frame.payload).map_err(|broken| broken.error)?;
-            if asking.outbox.waiting_bytes() >= OUT_BYTES_MAX {
+            if client_stream.outbox.waiting_bytes() >= OUT_BYTES_MAX {
                 return Err(DecodeError::Malformed("the client is not reading its acks"));
             }
             self.counts.publishes += 1;
             if let Some((request, _)) = publish.acked {
                 self.counts.answered += 1;
-                encode_ok(request, None, &mut asking.outbox.out);
+                encode_ok(request, None, &mut client_stream.outbox.out);
             }
             self.hand_on(publish.records);
             return Ok(());
         }
         match Message::decode(&frame.payload)? {
-            Message::Auth(_) if !asking.authenticated => {
-                asking.authenticated = true;
-                hello(&mut asking.outbox.out, FEATURES);
+            Message::Auth(_) if !client_stream.authenticated => {
+                client_stream.authenticated = true;
+                hello(&mut client_stream.outbox.out, FEATURES);
                 self.quic.set_receive_window(at.0, CONN_WINDOW);
                 Ok(())
             }
-            Message::Subscribe(_) if asking.authenticated && self.subscriptions.len() < SUBSCRIPTIONS_MAX => {
+            Message::Subscribe(_) if client_stream.authenticated && self.subscriptions.len() < SUBSCRIPTIONS_MAX => {
                 let subscription_id = SubscriptionId(self.subscriptions.len() as u64);
                 let mut hello = BytesMut::new();
                 Message::EventStreamHello(EventStreamHello { subscription_id }).encode_frame(&mut hello);
@@ -198,7 +198,7 @@ impl Relay {
                     queue_capacity: None,
                     boot: None,
                 };
-                Message::Subscribed(subscribed).encode_frame(&mut asking.outbox.out);
+                Message::Subscribed(subscribed).encode_frame(&mut client_stream.outbox.out);
                 let waiting = VecDeque::from([hello.freeze()]);
                 self.subscriptions.push(Subscription { key: at.0, stream: None, waiting });
                 self.open(self.subscriptions.len() - 1);

@@ -22,7 +22,7 @@ const PACE: Duration = Duration::from_millis(40);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// Gets a value and closes.
-    Asks,
+    Gets,
     /// Subscribes, and is dropped.
     Subscribes,
     /// Publishes, waits for the ack, and is dropped.
@@ -34,7 +34,7 @@ enum Kind {
 }
 
 const KINDS: [Kind; 8] = [
-    Kind::Asks,
+    Kind::Gets,
     Kind::BreaksOff(Until::Hello),
     Kind::Subscribes,
     Kind::BreaksOff(Until::Connected),
@@ -82,7 +82,7 @@ fn counted(whole: &mut Ledger, (kind, outcome): (Kind, Result<u64, String>)) {
 async fn come(site: &Site, kind: Kind, number: u64) -> Result<u64, String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     match kind {
-        Kind::Asks => {
+        Kind::Gets => {
             let client = site.client().await.map_err(|error| words(&error))?;
             let cache = client.cache(site::CACHE).map_err(|error| words(&error))?;
             cache.get("nobody's").await.map_err(|error| words(&error))?;

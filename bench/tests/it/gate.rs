@@ -73,9 +73,9 @@ fn rows_of_the_table_are_measured_and_judged() {
     }
     assert_eq!(of("drift")["outcome"], "not_run");
     // This does not check that the figures are good or conclusive, only that the status reflects them.
-    let unasked = of("idle-memory");
-    assert_eq!(unasked["must"], "-", "{unasked}");
-    assert!(unasked["outcome"] == "stated" || unasked["outcome"] == "not_judged", "{unasked}");
+    let unbounded = of("idle-memory");
+    assert_eq!(unbounded["must"], "-", "{unbounded}");
+    assert!(unbounded["outcome"] == "stated" || unbounded["outcome"] == "not_judged", "{unbounded}");
     let bad = |row: &Value| row["outcome"] == "falls_short" || row["outcome"] == "failed";
     let fell_short = report["rows"].as_array().unwrap().iter().any(bad);
     assert_eq!(output.status.code(), Some(i32::from(fell_short)));

@@ -234,9 +234,9 @@ async fn unread_answers(stopped: bool) {
     let before = world.broker.memory_mib();
     let client = deaf(&world).await;
     let hello = frame(0, &serde_json::to_vec(&auth(TENANT, &world.token)).unwrap());
-    let ask = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
+    let request = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
         "kind": "stream", "request_id": 1});
-    let ask = frame(0, &serde_json::to_vec(&ask).unwrap());
+    let request = frame(0, &serde_json::to_vec(&request).unwrap());
     // The first stream authenticates the connection; the others send auth and many requests, and read nothing.
     client.authed(TENANT, &world.token).await;
     let mut held = Vec::new();
@@ -244,7 +244,7 @@ async fn unread_answers(stopped: bool) {
         let mut line = client.open().await;
         let mut bytes = hello.clone();
         for _ in 0..20 {
-            bytes.extend_from_slice(&ask);
+            bytes.extend_from_slice(&request);
         }
         if stopped {
             line.frames.recv.stop(0_u32.into()).unwrap();

@@ -107,9 +107,9 @@ async fn unknown_key_ids_cost_one_question_in_five_seconds() {
     for line in &mut lines {
         assert_eq!(line.json().await["code"], "unauthenticated");
     }
-    let asked = issuer.key_fetches.load(Ordering::Relaxed) - before;
+    let fetches = issuer.key_fetches.load(Ordering::Relaxed) - before;
     let allowed = 1 + began.elapsed().as_secs() / 5;
-    assert!(asked <= allowed, "{asked} questions in {:?}", began.elapsed());
+    assert!(fetches <= allowed, "{fetches} questions in {:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

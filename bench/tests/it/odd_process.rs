@@ -147,10 +147,10 @@ async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it(
     assert_eq!(again.addr, world.broker.addr);
     world.broker = again;
     // A packet of the old connection is answered by a stateless reset, sooner than the idle timeout would end it.
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     line.write(&publish(name("s"), None, Some(2), &[b"y"])).await;
     let closed = client.closed().await;
-    assert!(matches!(closed, quinn::ConnectionError::Reset), "{closed:?} after {:?}", asked.elapsed());
+    assert!(matches!(closed, quinn::ConnectionError::Reset), "{closed:?} after {:?}", sent_at.elapsed());
     let client = world.client_of("s").await;
     let mut line = client.authed(TENANT, &world.token).await;
     assert_eq!(line.publish(name("s"), 3, &[b"z"]).await.code, None);

@@ -49,12 +49,12 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
     }
     // In JSON an empty key is a key, and an absent one is none.
     for (key, id) in [(Some(""), 10), (None, 11)] {
-        let mut ask = json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "s", "payload": "",
+        let mut request = json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "s", "payload": "",
             "request_id": id, "ack": "per_message"});
         if let Some(key) = key {
-            ask["key"] = json!(key);
+            request["key"] = json!(key);
         }
-        line.send(&ask).await;
+        line.send(&request).await;
         let answer = line.json().await;
         assert_eq!(
             (answer["type"].as_str(), answer["request_id"].as_u64()),

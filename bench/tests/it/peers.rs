@@ -69,7 +69,7 @@ fn servers_that_are_not_there_are_rows_that_say_so() {
 }
 
 #[test]
-fn a_server_that_was_asked_for_must_be_there() {
+fn a_requested_server_must_be_installed() {
     let folder = on_disk();
     let dir = folder.path().to_str().unwrap();
     let output = bench(&["peers", "--only", "redis-xadd-always", "--dir", dir], &[]);

@@ -51,7 +51,7 @@ impl Params {
     }
 
     /// `limit` and `cursor`.
-    pub fn page(&self) -> Result<PageAsk, ApiError> {
+    pub fn page(&self) -> Result<PageRequest, ApiError> {
         let limit = match self.number("limit")? {
             None => PAGE_ITEMS_DEFAULT,
             Some(n) => match usize::try_from(n) {
@@ -63,21 +63,21 @@ impl Params {
         let decode = |text: &str| {
             URL_SAFE_NO_PAD.decode(text).map_err(|_| ApiError::invalid("the cursor is not valid"))
         };
-        Ok(PageAsk { limit, after: cursor.map(decode).transpose()? })
+        Ok(PageRequest { limit, after: cursor.map(decode).transpose()? })
     }
 }
 
 /// The requested page of a listing.
-pub struct PageAsk {
+pub struct PageRequest {
     limit: usize,
     /// The key of the previous page's last entry, without the listing's prefix.
     after: Option<Vec<u8>>,
 }
 
-impl PageAsk {
+impl PageRequest {
     /// Skips the entries up to `key`, which is given without the listing's prefix.
-    pub fn after(self, key: Option<Vec<u8>>) -> PageAsk {
-        PageAsk { after: self.after.max(key), ..self }
+    pub fn after(self, key: Option<Vec<u8>>) -> PageRequest {
+        PageRequest { after: self.after.max(key), ..self }
     }
 
     /// Reads a page of the rows under `prefix` that `keep` accepts. It is filled after filtering, so only the last page

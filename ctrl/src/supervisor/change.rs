@@ -60,8 +60,8 @@ impl<'a> Edit<'a> {
         let Edit { row, quorum, .. } = self;
         row.replicas.insert(0, std::mem::replace(&mut row.leader, node_id.to_owned()));
         row.replicas.retain(|member| member != node_id);
-        let asked = row.successor.take_if(|successor| successor == node_id).is_some();
-        quorum.pinned = asked && row.move_reason == Some(MoveReason::Operator)
+        let requested = row.successor.take_if(|successor| successor == node_id).is_some();
+        quorum.pinned = requested && row.move_reason == Some(MoveReason::Operator)
             || quorum.pinned && self.old.leader == node_id;
         (quorum.term, quorum.leader_process, quorum.previous_leader) = (0, process, None);
         if !quorum.irreversible {

@@ -79,13 +79,13 @@ async fn bad_bootstrap_requests_write_nothing() {
 #[tokio::test]
 async fn only_the_current_and_the_previous_bootstrap_token_open_it() {
     let world = World::new().await;
-    let ask = async |token: &str| world.bootstrap_call(INITIALIZE, token, json!({})).await.outcome();
+    let initialize_with = async |token: &str| world.bootstrap_call(INITIALIZE, token, json!({})).await.outcome();
     for wrong in ["", "wrong", "a-bootstrap-token-for-testx", "a-bootstrap-token-for-tests "] {
-        assert_eq!(ask(wrong).await, (401, "unauthorized".into()), "{wrong:?}");
+        assert_eq!(initialize_with(wrong).await, (401, "unauthorized".into()), "{wrong:?}");
     }
     let missing = Request::post(INITIALIZE).body(Body::from("{}")).unwrap();
     assert_eq!(call(&world.bootstrap, missing).await.outcome(), (401, "unauthorized".into()));
-    assert_eq!(ask("the-token-before-that-one").await.0, 200);
+    assert_eq!(initialize_with("the-token-before-that-one").await.0, 200);
     let admin = Request::post(DEV_TOKEN).header("authorization", format!("Bearer {}", world.admin));
     let admin = call(&world.bootstrap, admin.body(Body::from("{}")).unwrap()).await;
     assert_eq!(admin.outcome(), (401, "unauthorized".into()), "an API token is no bootstrap token");
@@ -111,7 +111,7 @@ async fn bootstrap_that_is_off_says_not_enabled_and_is_never_on_the_public_liste
 }
 
 #[tokio::test]
-async fn a_development_token_holds_exactly_what_was_asked_and_implied() {
+async fn a_development_token_has_exactly_the_requested_and_implied_permissions() {
     let world = World::new().await;
     let body = json!({"permissions": ["stream.publish:stream:t/n/*"], "ttl_seconds": 60});
     let claims = claims_of(&world.dev_token("t", body).await);

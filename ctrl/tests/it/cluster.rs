@@ -232,7 +232,7 @@ async fn a_broker_registers_beats_drains_and_leaves() {
 }
 
 #[tokio::test]
-async fn nodes_are_listed_by_what_is_asked() {
+async fn nodes_are_listed_by_filter() {
     let world = World::new().await;
     for (id, port, region, zone) in [("a", 1, "eu", "x"), ("b", 2, "us", "x"), ("c", 3, "us", "y")] {
         let body = json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"), "region": region,

@@ -310,13 +310,13 @@ async fn a_token_does_not_replace_a_join_token_or_a_refresh_token() {
     let world = World::new().await;
     for route in exchange_routes() {
         for token in [None, Some("garbage"), Some(world.admin.as_str())] {
-            let (status, _) = ask(&world, &route, token).await;
+            let (status, _) = call_route(&world, &route, token).await;
             assert!(matches!(status, 401 | 403), "{} with {token:?}: {status}", route.path);
         }
     }
 }
 
-async fn ask(world: &World, route: &Route, token: Option<&str>) -> (u16, String) {
+async fn call_route(world: &World, route: &Route, token: Option<&str>) -> (u16, String) {
     world.send(route.method, route.path, token, route.body.clone()).await.outcome()
 }
 
@@ -328,20 +328,20 @@ async fn each_right_of_the_table_opens_its_routes_and_no_other_does() {
         for &other in route.others {
             let token = world.token("t", &[other]).await;
             assert_eq!(
-                ask(&world, route, Some(&token)).await,
+                call_route(&world, route, Some(&token)).await,
                 (403, "forbidden".into()),
                 "{name} with {other}"
             );
         }
         let nothing = world.token("t", &[]).await;
         assert_eq!(
-            ask(&world, route, Some(&nothing)).await,
+            call_route(&world, route, Some(&nothing)).await,
             (403, "forbidden".into()),
             "{name} with nothing"
         );
         for &right in route.rights {
             let token = world.token("t", &Vec::from_iter(right.split(' '))).await;
-            let (status, _) = ask(&world, route, Some(&token)).await;
+            let (status, _) = call_route(&world, route, Some(&token)).await;
             assert!(!matches!(status, 401 | 403 | 400 | 405 | 500), "{name} with {right}: {status}");
         }
     }
@@ -406,7 +406,7 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
         ["tenant.manage:tenant:u", "tenant.manage:cluster:*", "node.view:cluster:*", "node.manage:cluster:*"];
     let other = world.token("u", &all).await;
     for route in tenant_routes() {
-        assert_eq!(ask(&world, &route, Some(&other)).await, (401, "unauthorized".into()), "{}", route.path);
+        assert_eq!(call_route(&world, &route, Some(&other)).await, (401, "unauthorized".into()), "{}", route.path);
     }
     let own = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
     let own = world.token("u", &own).await;
@@ -415,9 +415,9 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
         if !["/v1/audit", "/v1/cluster/load", "/v1/stores"].contains(&route.path) {
-            assert_eq!(ask(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
+            assert_eq!(call_route(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
         }
-        let (status, _) = ask(&world, &route, Some(&other)).await;
+        let (status, _) = call_route(&world, &route, Some(&other)).await;
         assert!(!matches!(status, 401 | 403), "{} {}: {status}", route.method, route.path);
     }
 }

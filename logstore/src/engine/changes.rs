@@ -243,7 +243,7 @@ impl Engine {
             NoteThen::Nothing => {}
             NoteThen::Ceiling { log, ceiling } => {
                 if let Some(shard) = self.logs.get_mut(&log) {
-                    shard.ceiling_asked = false;
+                    shard.ceiling_requested = false;
                     shard.log.ceiling_raised(ceiling);
                     self.due.insert(log);
                 }

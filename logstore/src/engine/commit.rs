@@ -38,7 +38,7 @@ pub(super) struct RoundInFlight {
     slot: usize,
     bytes: usize,
     batches: usize,
-    asked: Tick,
+    started: Tick,
     dsync: bool,
     pieces: Vec<(LogId, PieceId)>,
     notes: Vec<NoteThen>,
@@ -142,7 +142,7 @@ impl Engine {
             run: piece.run,
             bytes: piece.len,
             batches: piece.batches.len(),
-            asked: now,
+            started: now,
         };
         self.scripts.start(async move {
             let result = desk.write(file, at, data).await;
@@ -158,16 +158,16 @@ impl Engine {
         result: Result<(), DiskError>,
         now: Tick,
     ) {
-        let Written { piece, run, bytes, batches, asked } = written;
-        self.directs.end(asked);
+        let Written { piece, run, bytes, batches, started } = written;
+        self.directs.end(started);
         self.due.insert(log);
         self.with(log, |log| log.run_written(run));
         match planted_result(result) {
             Ok(()) => {
-                self.counts.direct(bytes, asked, now);
+                self.counts.direct(bytes, started, now);
                 self.latencies.written(batches, bytes);
                 if self.is_on_commit(log) {
-                    self.latencies.synced(now.saturating_since(asked));
+                    self.latencies.synced(now.saturating_since(started));
                 }
                 self.with(log, |log| log.set_front_dirty());
                 self.settle(log, piece, now);
@@ -339,7 +339,7 @@ impl Engine {
             slot: index,
             bytes: round.total_len(),
             batches: pieces.iter().map(|(_, piece)| piece.batches.len()).sum(),
-            asked: now,
+            started: now,
             dsync,
             pieces: pieces.iter().map(|(log, piece)| (*log, piece.id)).collect(),
             notes: notes.into_iter().map(|note| note.then).collect(),
@@ -378,10 +378,10 @@ impl Engine {
             self.round_failed(round, error);
             return;
         }
-        self.counts.round(round.bytes, round.pieces.len(), round.asked, now);
+        self.counts.round(round.bytes, round.pieces.len(), round.started, now);
         self.latencies.written(round.batches, round.bytes);
         if round.dsync {
-            self.latencies.synced(now.saturating_since(round.asked));
+            self.latencies.synced(now.saturating_since(round.started));
         }
         self.slots.all[round.slot].dirty |= !round.dsync;
         self.slots.all[round.slot].marked = true;

@@ -39,17 +39,17 @@ pub struct Counts {
 }
 
 impl Counts {
-    pub(super) fn round(&mut self, bytes: usize, pieces: usize, asked: Tick, now: Tick) {
+    pub(super) fn round(&mut self, bytes: usize, pieces: usize, started: Tick, now: Tick) {
         self.rounds += 1;
         self.round_bytes += bytes as u64;
         self.round_pieces += pieces as u64;
-        self.round_time += now.saturating_since(asked);
+        self.round_time += now.saturating_since(started);
     }
 
-    pub(super) fn direct(&mut self, bytes: usize, asked: Tick, now: Tick) {
+    pub(super) fn direct(&mut self, bytes: usize, started: Tick, now: Tick) {
         self.direct += 1;
         self.direct_bytes += bytes as u64;
-        self.direct_time += now.saturating_since(asked);
+        self.direct_time += now.saturating_since(started);
     }
 }
 

@@ -25,7 +25,7 @@ const GATHER: Duration = Duration::from_micros(300);
 #[derive(Debug, Default)]
 pub(super) struct Directs {
     /// The submission time of each write, oldest first.
-    asked: VecDeque<Tick>,
+    started: VecDeque<Tick>,
     /// A write is waiting for others to complete.
     waits: bool,
     /// The earliest deadline of the gathering logs.
@@ -34,23 +34,23 @@ pub(super) struct Directs {
 
 impl Directs {
     pub fn begin(&mut self, now: Tick) {
-        self.asked.push_back(now);
+        self.started.push_back(now);
     }
 
-    /// Records the completion of the write that was submitted at `asked`.
-    pub fn end(&mut self, asked: Tick) {
-        if let Some(at) = self.asked.iter().position(|tick| *tick == asked) {
-            self.asked.remove(at);
+    /// Records the completion of the write that was submitted at `started`.
+    pub fn end(&mut self, started: Tick) {
+        if let Some(at) = self.started.iter().position(|tick| *tick == started) {
+            self.started.remove(at);
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.asked.is_empty()
+        self.started.is_empty()
     }
 
     /// Whether a small write must wait. If so, retry it when a write in flight completes or becomes slow.
     pub fn are_enough(&mut self, now: Tick) -> bool {
-        let fresh = self.asked.iter().rev().take_while(|asked| now.saturating_since(**asked) < SLOW_AFTER);
+        let fresh = self.started.iter().rev().take_while(|started| now.saturating_since(**started) < SLOW_AFTER);
         let enough = fresh.count() >= ENOUGH;
         self.waits |= enough;
         enough
@@ -75,8 +75,8 @@ impl Directs {
 
     /// When to retry the waiting writes if no write completes first.
     pub fn next_timeout(&self) -> Option<Tick> {
-        let nth = self.asked.len().checked_sub(ENOUGH).filter(|_| self.waits);
-        let slow = nth.and_then(|nth| self.asked.get(nth)).map(|asked| *asked + SLOW_AFTER);
+        let nth = self.started.len().checked_sub(ENOUGH).filter(|_| self.waits);
+        let slow = nth.and_then(|nth| self.started.get(nth)).map(|started| *started + SLOW_AFTER);
         slow.into_iter().chain(self.gathered).min()
     }
 }

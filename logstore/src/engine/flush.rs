@@ -86,13 +86,13 @@ impl Engine {
             return;
         }
         self.flushes.slots = true;
-        let (desk, asked) = (self.desk.clone(), self.now);
+        let (desk, started) = (self.desk.clone(), self.now);
         self.scripts.start(async move {
             let mut results = Vec::with_capacity(dirty.len());
             for (index, file) in dirty {
                 results.push((index, desk.sync(file).await));
             }
-            Ended::SlotsSynced { logs: points, results, asked }
+            Ended::SlotsSynced { logs: points, results, started }
         });
     }
 
@@ -155,10 +155,10 @@ impl Engine {
         while self.flushes.syncing < LOGS_AT_ONCE {
             let Some((log, point, files)) = self.flushes.queue.pop_front() else { return };
             self.flushes.syncing += 1;
-            let (desk, asked) = (self.desk.clone(), self.now);
+            let (desk, started) = (self.desk.clone(), self.now);
             self.scripts.start(async move {
                 let result = scripts::sync_all(&desk, files).await;
-                Ended::Flushed { log, point, result, asked }
+                Ended::Flushed { log, point, result, started }
             });
         }
     }

@@ -138,7 +138,7 @@ impl Pool {
     }
 
     /// Called when a space check starts. Returns true if its result will reflect the removal of the pool's files.
-    pub fn asked(&self) -> bool {
+    pub fn is_emptied(&self) -> bool {
         self.emptied
     }
 
@@ -217,7 +217,7 @@ impl Engine {
             // The log was deleted with its directory, or moved to another core, which does not know of this file.
             None => self.tidy(path),
         }
-        self.ask_again();
+        self.recheck_space();
     }
 
     pub(super) fn retire(&mut self, log: LogId, sealed: &Sealed) {
@@ -290,11 +290,11 @@ impl Engine {
         } else {
             self.tidy(path);
         }
-        self.ask_again();
+        self.recheck_space();
     }
 
     /// Schedules a space check after a pool operation completes, if a log is waiting for the space that the pool frees.
-    fn ask_again(&mut self) {
+    fn recheck_space(&mut self) {
         if self.space.is_waited_for() {
             self.next_space = self.now;
         }
@@ -383,7 +383,7 @@ impl Engine {
     pub(super) fn fill_written(&mut self, result: Result<(), DiskError>, now: Tick) {
         let Some(fill) = &mut self.pool.fill else { return };
         fill.busy = false;
-        self.ask_again();
+        self.recheck_space();
         if let Err(error) = result {
             self.trouble("prefilling a spare segment", error);
             self.pool.not_before = Some(now + FILL_AGAIN);

@@ -23,7 +23,7 @@ pub(super) struct Written {
     pub run: RunId,
     pub bytes: usize,
     pub batches: usize,
-    pub asked: Tick,
+    pub started: Tick,
 }
 
 /// The result of creating a segment file.
@@ -82,13 +82,13 @@ pub(super) enum Ended {
     SlotsSynced {
         logs: Vec<(LogId, Point)>,
         results: Vec<(usize, Result<(), DiskError>)>,
-        asked: Tick,
+        started: Tick,
     },
     Flushed {
         log: LogId,
         point: Point,
         result: Result<(), DiskError>,
-        asked: Tick,
+        started: Tick,
     },
     Page {
         read: ReadId,

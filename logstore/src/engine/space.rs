@@ -22,7 +22,7 @@ const UNWRITABLE_FOR: Duration = Duration::from_secs(5);
 pub(super) struct Space {
     reservations: Reservations,
     free: Free,
-    asking: bool,
+    checking: bool,
     /// Logs that need a segment are waiting for the next space check.
     waiting: bool,
     /// The pool was emptied before the check in flight began.
@@ -35,7 +35,7 @@ pub(super) struct Space {
 #[derive(Debug, Clone, Copy)]
 enum Free {
     /// No check has completed yet.
-    Unasked,
+    Unchecked,
     /// Every check so far has failed.
     Unknown,
     /// The free bytes, and the value of `Reservations::made` before the check.
@@ -66,8 +66,8 @@ impl Space {
     pub fn new(reservations: Reservations) -> Space {
         Space {
             reservations,
-            free: Free::Unasked,
-            asking: false,
+            free: Free::Unchecked,
+            checking: false,
             waiting: false,
             without_pool: false,
             create_failed: None,
@@ -80,8 +80,8 @@ impl Space {
     }
 
     /// Whether a space check is in flight. No other is scheduled until it completes.
-    pub fn is_asking(&self) -> bool {
-        self.asking
+    pub fn is_checking(&self) -> bool {
+        self.checking
     }
 
     /// The estimated free bytes in excess of `kept`, if free space is known.
@@ -97,7 +97,7 @@ impl Space {
                 let fits = |unseen: u64| unseen.saturating_add(kept) <= free;
                 self.reservations.try_take(bytes, made, fits)
             }
-            Free::Unasked | Free::Unknown => {
+            Free::Unchecked | Free::Unknown => {
                 self.reservations.take(bytes);
                 true
             }
@@ -130,12 +130,12 @@ impl Engine {
 
     pub(super) fn tend_timers(&mut self, now: Tick) {
         self.tend_flush_timer(now);
-        if now < self.next_space || self.space.asking {
+        if now < self.next_space || self.space.checking {
             return;
         }
         self.next_space = now + self.config.space_every;
-        self.space.asking = true;
-        self.space.without_pool = self.pool.asked();
+        self.space.checking = true;
+        self.space.without_pool = self.pool.is_emptied();
         let made = self.space.reservations.made();
         let (desk, volume) = (self.desk.clone(), self.config.volume);
         self.scripts.start(async move {
@@ -150,7 +150,7 @@ impl Engine {
     }
 
     pub(super) fn space_checked(&mut self, free_bytes: Result<u64, DiskError>, made: u64) {
-        self.space.asking = false;
+        self.space.checking = false;
         if std::mem::take(&mut self.space.without_pool) {
             self.pool.finish_emptying();
         }
@@ -158,7 +158,7 @@ impl Engine {
             self.due.extend(self.logs.keys().copied());
         }
         let Ok(free) = free_bytes else {
-            if matches!(self.space.free, Free::Unasked) {
+            if matches!(self.space.free, Free::Unchecked) {
                 self.space.free = Free::Unknown;
             }
             return;
@@ -205,7 +205,7 @@ impl Engine {
         max: u64,
         reserve: Option<Reserve>,
     ) -> SegmentSpace {
-        if matches!(self.space.free, Free::Unasked) {
+        if matches!(self.space.free, Free::Unchecked) {
             self.space.waiting = true;
             return SegmentSpace::Wait;
         }

@@ -38,7 +38,7 @@ impl Engine {
         self.write_head(log);
         self.make_segments(log);
         self.with(log, crate::log::Log::append_skip);
-        self.ask_ceiling(log);
+        self.request_ceiling(log);
         self.tend_change(log);
         self.close_idle_files(log);
         if let Some(shard) = self.logs.get_mut(&log)
@@ -84,8 +84,8 @@ impl Engine {
             return;
         }
         // An idle log needs no spare segment.
-        let asked = shard.wants_room || shard.log.skips_to().is_some() || shard.log.wants_successor();
-        let idle = shard.log.open().next().is_none() && !asked;
+        let needed = shard.wants_room || shard.log.skips_to().is_some() || shard.log.wants_successor();
+        let idle = shard.log.open().next().is_none() && !needed;
         // A replica in use does, or a failover would create a file for the start record of every shard.
         let standby = shard.log.is_replicated() && shard.log.claimed_end().0 > 0;
         if idle && !(standby && self.closing == Closing::No && self.is_roomy()) {
@@ -173,13 +173,13 @@ impl Engine {
         }
     }
 
-    fn ask_ceiling(&mut self, log: LogId) {
+    fn request_ceiling(&mut self, log: LogId) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
-        if shard.ceiling_asked {
+        if shard.ceiling_requested {
             return;
         }
         if let Some(ceiling) = shard.log.ceiling_wanted() {
-            shard.ceiling_asked = true;
+            shard.ceiling_requested = true;
             let mut mark = shard.log.mark(MarkKind::State);
             mark.ceiling = ceiling;
             self.notes.push_back(Note { mark, then: NoteThen::Ceiling { log, ceiling } });

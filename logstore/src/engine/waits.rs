@@ -22,7 +22,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     /// In submission order, because tokens rise over time.
-    asked: BTreeMap<Token, (Tick, &'static str)>,
+    started: BTreeMap<Token, (Tick, &'static str)>,
     /// The last operation that was counted as overdue.
     counted: Option<Token>,
     /// When the next report is due, by kind.
@@ -39,18 +39,18 @@ pub(super) struct Overdue {
 
 impl Waits {
     /// Records the start of an operation.
-    pub fn asked(&mut self, now: Tick, token: Token, op: &Op) {
-        self.asked.insert(token, (now, op.what()));
+    pub fn started(&mut self, now: Tick, token: Token, op: &Op) {
+        self.started.insert(token, (now, op.what()));
     }
 
     /// Records the completion of an operation.
     pub fn answered(&mut self, token: Token) {
-        self.asked.remove(&token);
+        self.started.remove(&token);
     }
 
     /// Operations that have waited too long.
     fn overdue(&self, now: Tick) -> impl Iterator<Item = (Token, Tick, &'static str)> {
-        let all = self.asked.iter().map(|(token, (since, kind))| (*token, *since, *kind));
+        let all = self.started.iter().map(|(token, (since, kind))| (*token, *since, *kind));
         all.take_while(move |(_, since, _)| *since + UNANSWERED_AFTER <= now)
     }
 
@@ -62,7 +62,7 @@ impl Waits {
     /// When the next report may be due.
     pub fn next_timeout(&self) -> Option<Tick> {
         let from = self.counted.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.asked.range((from, Bound::Unbounded)).next();
+        let next = self.started.range((from, Bound::Unbounded)).next();
         let due = next.map(|(_, (since, _))| *since + UNANSWERED_AFTER);
         due.into_iter().chain(self.next_report.values().copied()).min()
     }

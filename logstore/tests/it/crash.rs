@@ -29,7 +29,7 @@ const FOUND_ONCE: [u64; 0] = [];
 #[derive(Debug, Clone)]
 enum Fact {
     /// Creation was requested, so the log may exist from now on.
-    Asked,
+    CreateRequested,
     Created,
     /// A batch was appended, so these offsets may exist with these payloads.
     Appended {
@@ -39,19 +39,19 @@ enum Fact {
     Settled {
         end: u64,
     },
-    StartAsked {
+    StartRequested {
         start: u64,
     },
     StartMoved {
         start: u64,
     },
-    CutAsked {
+    CutRequested {
         at: u64,
     },
     Cut {
         at: u64,
     },
-    DeleteAsked,
+    DeleteRequested,
     Deleted,
 }
 
@@ -66,13 +66,13 @@ struct Promises {
 #[derive(Debug, Clone, Default)]
 struct Expected {
     created: bool,
-    delete_asked: bool,
+    delete_requested: bool,
     deleted: bool,
     start: u64,
-    start_asked: u64,
+    start_requested: u64,
     settled: u64,
     /// A cut that was requested and not yet acknowledged.
-    cut_asked: Option<u64>,
+    cut_requested: Option<u64>,
     /// The payload last appended at each offset, including offsets above an unacknowledged cut.
     bytes: BTreeMap<u64, Bytes>,
 }
@@ -100,7 +100,7 @@ impl Expected {
     fn add(&mut self, fact: &Fact) {
         let log = self;
         match fact {
-            Fact::Asked => {}
+            Fact::CreateRequested => {}
             Fact::Created => log.created = true,
             Fact::Appended { base, payloads } => {
                 for (index, payload) in payloads.iter().enumerate() {
@@ -108,15 +108,15 @@ impl Expected {
                 }
             }
             Fact::Settled { end } => log.settled = *end,
-            Fact::StartAsked { start } => log.start_asked = log.start_asked.max(*start),
+            Fact::StartRequested { start } => log.start_requested = log.start_requested.max(*start),
             Fact::StartMoved { start } => log.start = log.start.max(*start),
-            Fact::CutAsked { at } => log.cut_asked = Some(*at),
+            Fact::CutRequested { at } => log.cut_requested = Some(*at),
             Fact::Cut { at } => {
-                log.cut_asked = None;
+                log.cut_requested = None;
                 log.settled = *at;
                 log.bytes.split_off(at);
             }
-            Fact::DeleteAsked => log.delete_asked = true,
+            Fact::DeleteRequested => log.delete_requested = true,
             Fact::Deleted => log.deleted = true,
         }
     }
@@ -237,7 +237,7 @@ impl Run {
         let policy = [Fsync::OnCommit, Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic, Fsync::None]
             [self.rng.below(5) as usize];
         self.promises.policies.insert(key, policy);
-        self.note(key, Fact::Asked);
+        self.note(key, Fact::CreateRequested);
         let log = self.world.engine.create(key, log_config(policy)).expect("a new key");
         self.live.push((key, log));
         self.world.turn();
@@ -306,21 +306,21 @@ impl Run {
         match self.rng.below(200) {
             0..=2 if self.live.len() < 7 => self.create(),
             3 if self.live.len() > 3 => {
-                self.note(key, Fact::DeleteAsked);
+                self.note(key, Fact::DeleteRequested);
                 self.busy.insert(log, true);
                 self.world.engine.delete(log);
             }
             4..=5 => {
                 let settled = self.world.engine.log(log).map_or(0, |log| log.settled_end().0);
                 let start = settled.saturating_sub(self.rng.below(100));
-                self.note(key, Fact::StartAsked { start });
+                self.note(key, Fact::StartRequested { start });
                 self.world.engine.move_start(log, Offset(start));
             }
             6 => {
                 let ends = self.world.engine.log(log).map(|log| (log.start().0, log.settled_end().0));
                 let (start, end) = ends.unwrap_or((0, 0));
                 let at = end.saturating_sub(self.rng.below(20)).max(start);
-                self.note(key, Fact::CutAsked { at });
+                self.note(key, Fact::CutRequested { at });
                 self.busy.insert(log, true);
                 self.world.engine.cut(log, Offset(at));
             }
@@ -378,7 +378,7 @@ impl Run {
         let policy = self.promises.policies[&key];
         let retention = Retention { bytes: Some(self.rng.below(400_000)), age_ms: None };
         self.world.engine.configure(log, LogConfig { retention, ..log_config(policy) });
-        self.note(key, Fact::StartAsked { start: settled });
+        self.note(key, Fact::StartRequested { start: settled });
         self.world.engine.retain(log, 0, Offset(u64::MAX));
     }
 
@@ -431,7 +431,7 @@ fn check(
         let found = world.engine.find(*key);
         assert!(!(promised.deleted && found.is_some()), "{what}: deleted {key} is back");
         let Some(log) = found else {
-            let may_be_gone = !promised.created || promised.delete_asked;
+            let may_be_gone = !promised.created || promised.delete_requested;
             assert!(may_be_gone, "{what}: log {key} is gone: {promised:?}");
             continue;
         };
@@ -440,11 +440,11 @@ fn check(
         let next = machine.skips_to().map_or(machine.claimed_end().0, |next| next.0);
         assert!(start >= promised.start, "{what}: {key} start {start} went back behind {}", promised.start);
         assert!(
-            start <= promised.start_asked.max(promised.start),
+            start <= promised.start_requested.max(promised.start),
             "{what}: {key} start {start} was not asked for"
         );
         let policy = promises.policies[key];
-        let floor = promised.cut_asked.map_or(promised.settled, |at| at.min(promised.settled));
+        let floor = promised.cut_requested.map_or(promised.settled, |at| at.min(promised.settled));
         if policy == Fsync::OnCommit || loss == Loss::Process {
             assert!(end >= floor, "{what}: {key} ends at {end}, settled to {floor}");
         }

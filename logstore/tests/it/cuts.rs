@@ -30,8 +30,8 @@ fn dropping_a_segment_that_is_being_copied_to_does_not_stop_the_log() {
     let config = LogConfig { segment_bytes_first: 4 << 20, ..LogConfig::default() };
     let log = world.engine.create(key(1, 1), config).unwrap();
     assert!(world.engine.replicate(log));
-    world.disk.sim().choose_faults(|asked| {
-        let to_segment = asked.kind == OpKind::Write && asked.path?.name().ends_with(".seg");
+    world.disk.sim().choose_faults(|op| {
+        let to_segment = op.kind == OpKind::Write && op.path?.name().ends_with(".seg");
         to_segment.then_some(Fault::Stall(Duration::from_millis(900)))
     });
     // These fill one slot, which takes two writes to copy.

@@ -360,8 +360,8 @@ fn a_wrong_bit_that_one_read_brings_is_no_damage() {
         let mut world = World::start(from_image(seed, image.clone()), 1);
         let log = world.engine.find(keys()[0]).expect("what was durable at a stop is not read");
         let counted = flipped.clone();
-        world.disk.sim().choose_faults(move |asked| {
-            let hit = asked.kind == OpKind::Read && counted.get() == seed;
+        world.disk.sim().choose_faults(move |op| {
+            let hit = op.kind == OpKind::Read && counted.get() == seed;
             hit.then(|| {
                 counted.set(seed + 1);
                 Fault::FlippedBit

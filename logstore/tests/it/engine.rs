@@ -220,17 +220,17 @@ fn a_thousand_sealed_segments_open_without_being_scanned() {
     });
     let recovered = recover(&mut any, 1);
     assert!(recovered.logs[0].segments.len() > 990);
-    let asked = any.sim().counts().answered - before;
-    assert!(asked < 10 * 1_000, "{asked} operations");
+    let op = any.sim().counts().answered - before;
+    assert!(op < 10 * 1_000, "{op} operations");
 }
 
 /// Counts writes to slots and to segments from here on.
 fn count_writes(world: &mut World) -> std::rc::Rc<std::cell::Cell<(u32, u32)>> {
     let counts = std::rc::Rc::new(std::cell::Cell::new((0, 0)));
     let own = counts.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        let to = |part: &str| asked.path.is_some_and(|path| path.as_str().starts_with(part));
-        if asked.kind == felix_runtime::sim::OpKind::Write {
+    world.disk.sim().choose_faults(move |op| {
+        let to = |part: &str| op.path.is_some_and(|path| path.as_str().starts_with(part));
+        if op.kind == felix_runtime::sim::OpKind::Write {
             let (slots, segments) = own.get();
             own.set((slots + u32::from(to("slots/")), segments + u32::from(to("shards/"))));
         }
@@ -441,8 +441,8 @@ fn an_offset_deep_in_a_large_sealed_segment_is_found_with_a_few_reads() {
     assert!(largest > Some(40 << 20), "{largest:?}");
     let reads = Rc::new(Cell::new(0));
     let counted = reads.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        counted.set(counted.get() + u32::from(asked.kind == felix_runtime::sim::OpKind::Read));
+    world.disk.sim().choose_faults(move |op| {
+        counted.set(counted.get() + u32::from(op.kind == felix_runtime::sim::OpKind::Read));
         None
     });
     world.disk.sim().set_faults(felix_runtime::sim::DiskFaults::none(std::time::Duration::from_micros(100)));
@@ -522,9 +522,9 @@ fn a_segment_that_is_sealed_under_a_read_is_read_to_its_end() {
             break open.base;
         }
     };
-    world.disk.sim().choose_faults(|asked| {
+    world.disk.sim().choose_faults(|op| {
         let slow = std::time::Duration::from_millis(50);
-        (asked.kind == OpKind::Read).then_some(Fault::Stall(slow))
+        (op.kind == OpKind::Read).then_some(Fault::Stall(slow))
     });
     let read = felix_logstore::engine::ReadId(1 << 40);
     world.engine.read(read, log, serving, Offset(u64::MAX), 1 << 20);

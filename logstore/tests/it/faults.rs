@@ -20,8 +20,8 @@ const EIO: Fault = Fault::Error(DiskError::Io { errno: 5 });
 fn fail_when(world: &mut World, kind: OpKind, part: &'static str) -> Rc<Cell<bool>> {
     let on = Rc::new(Cell::new(false));
     let switch = on.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        let hit = asked.kind == kind && asked.path.is_some_and(|path| path.as_str().contains(part));
+    world.disk.sim().choose_faults(move |op| {
+        let hit = op.kind == kind && op.path.is_some_and(|path| path.as_str().contains(part));
         (hit && switch.get()).then_some(EIO)
     });
     on
@@ -179,12 +179,12 @@ fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     let fails = Rc::new(Cell::new(1));
     let (left, slows) = (fails.clone(), Rc::new(Cell::new(true)));
     let slow_now = slows.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        let of = |part| asked.path.is_some_and(|path| path.as_str().contains(part));
-        if asked.kind == OpKind::Write && of("0000000000000002-0000000000000001/") && slow_now.get() {
+    world.disk.sim().choose_faults(move |op| {
+        let of = |part| op.path.is_some_and(|path| path.as_str().contains(part));
+        if op.kind == OpKind::Write && of("0000000000000002-0000000000000001/") && slow_now.get() {
             return Some(Fault::Stall(Duration::from_secs(5)));
         }
-        let fails = asked.kind == OpKind::Sync && of("0000000000000001-0000000000000001/") && left.get() > 0;
+        let fails = op.kind == OpKind::Sync && of("0000000000000001-0000000000000001/") && left.get() > 0;
         fails.then(|| left.set(left.get() - 1)).map(|()| EIO)
     });
     for slot in 0..2 {
@@ -281,9 +281,9 @@ fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
     let log = world.create(key(1, 1), Fsync::OnCommit);
     let stall = Rc::new(Cell::new(true));
     let switch = stall.clone();
-    world.disk.sim().choose_faults(move |asked| {
+    world.disk.sim().choose_faults(move |op| {
         let hit =
-            asked.kind == OpKind::Write && asked.path.is_some_and(|path| path.as_str().contains("shards/"));
+            op.kind == OpKind::Write && op.path.is_some_and(|path| path.as_str().contains("shards/"));
         (hit && switch.get()).then_some(Fault::Stall(Duration::from_secs(30)))
     });
     let mut refused = 0;
@@ -440,10 +440,10 @@ fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_
             let on = Rc::new(Cell::new(true));
             let switch = on.clone();
             let failed = Cell::new(false);
-            world.disk.sim().choose_faults(move |asked| {
-                let here = switch.get() && asked.path.is_some_and(|path| path.as_str().starts_with("shards"));
-                failed.set(failed.get() || (here && asked.kind == OpKind::SyncDir));
-                let fails = matches!(asked.kind, OpKind::SyncDir | OpKind::RemoveDir);
+            world.disk.sim().choose_faults(move |op| {
+                let here = switch.get() && op.path.is_some_and(|path| path.as_str().starts_with("shards"));
+                failed.set(failed.get() || (here && op.kind == OpKind::SyncDir));
+                let fails = matches!(op.kind, OpKind::SyncDir | OpKind::RemoveDir);
                 (here && fails && failed.get()).then_some(EIO)
             });
             let made =

@@ -109,8 +109,8 @@ fn merging_survives_the_failure_of_any_step() {
     for step in 1..=20 {
         let mut disk = from_image(step, image.clone());
         let mut steps = 0;
-        disk.sim().choose_faults(move |asked| {
-            steps += u64::from(steps > 0 || asked.path.is_some_and(|path| path.name() == "partial.tmp"));
+        disk.sim().choose_faults(move |op| {
+            steps += u64::from(steps > 0 || op.path.is_some_and(|path| path.name() == "partial.tmp"));
             (steps == step).then_some(Fault::Error(DiskError::Io { errno: 5 }))
         });
         recover_some(&mut disk, 1, None);
@@ -245,9 +245,9 @@ fn a_refused_log_does_not_add_a_commit_file_at_each_restart() {
     write(&mut world, log, 100);
     let mut disk = world.disk;
     disk.sim().kill();
-    disk.sim().choose_faults(|asked| {
-        let segment = asked.path.is_some_and(|path| path.as_str().ends_with(".seg"));
-        (segment && asked.kind == OpKind::Open).then_some(Fault::Error(DiskError::Denied))
+    disk.sim().choose_faults(|op| {
+        let segment = op.path.is_some_and(|path| path.as_str().ends_with(".seg"));
+        (segment && op.kind == OpKind::Open).then_some(Fault::Error(DiskError::Denied))
     });
     for _ in 0..3 {
         let mut world = World::start(disk, 1);
@@ -266,7 +266,7 @@ fn a_refused_log_does_not_add_a_commit_file_at_each_restart() {
 fn a_disk_that_fails_every_write_is_not_filled_with_commit_slots() {
     let mut world = World::empty(1);
     let fails = Fault::Error(DiskError::Io { errno: 5 });
-    world.disk.sim().choose_faults(move |asked| (asked.kind == OpKind::Write).then_some(fails));
+    world.disk.sim().choose_faults(move |op| (op.kind == OpKind::Write).then_some(fails));
     world.pass(Duration::from_millis(200));
     assert!(world.events.iter().any(|event| matches!(event, Event::DiskTrouble { .. })));
     assert!(bytes_in(&mut world, "slots/") < 33 * MIB);

@@ -46,8 +46,8 @@ fn start(image: &DiskImage, seed: u64, nth: u64, fault: Fault) -> (Vec<Records>,
     let mut disk = from_image(seed, image.clone());
     let reads = Rc::new(Cell::new(0));
     let counted = reads.clone();
-    disk.sim().choose_faults(move |asked| {
-        if asked.kind != OpKind::Read {
+    disk.sim().choose_faults(move |op| {
+        if op.kind != OpKind::Read {
             return None;
         }
         counted.set(counted.get() + 1);

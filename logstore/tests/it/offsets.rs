@@ -65,7 +65,7 @@ fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
     world.pass(Duration::from_millis(10));
     // The slow sync keeps the first segment open while the batch finds the spare too small.
     let stall = Fault::Stall(Duration::from_millis(200));
-    world.disk.sim().choose_faults(move |asked| (asked.kind == OpKind::Sync).then_some(stall));
+    world.disk.sim().choose_faults(move |op| (op.kind == OpKind::Sync).then_some(stall));
     world.engine.roll(log);
     world.publish(log, &[vec![2; 300_000]]);
     let mut disk = world.close();
@@ -86,8 +86,8 @@ fn offsets_are_skipped_if_the_page_cache_cannot_be_written_back_after_a_kill() {
         let mut disk = world.disk;
         disk.sim().kill();
         let mut failures = usize::from(fails);
-        disk.sim().choose_faults(move |asked| {
-            let fail = asked.kind == OpKind::Sync && std::mem::take(&mut failures) > 0;
+        disk.sim().choose_faults(move |op| {
+            let fail = op.kind == OpKind::Sync && std::mem::take(&mut failures) > 0;
             fail.then_some(Fault::Error(DiskError::Io { errno: 5 }))
         });
         let state = recover(&mut disk, 1).logs.remove(0);

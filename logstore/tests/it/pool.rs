@@ -56,9 +56,9 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
     // The next large segment is one of these fully written files, and another is filled to replace it.
     let taken = Rc::new(RefCell::new(Vec::new()));
     let seen = taken.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        if asked.kind == OpKind::Rename {
-            seen.borrow_mut().extend(asked.path.cloned());
+    world.disk.sim().choose_faults(move |op| {
+        if op.kind == OpKind::Rename {
+            seen.borrow_mut().extend(op.path.cloned());
         }
         None
     });
@@ -91,9 +91,9 @@ fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
     let writes = Rc::new(Cell::new(0));
     let stall = Rc::new(Cell::new(false));
     let (counted, stalled) = (writes.clone(), stall.clone());
-    world.disk.sim().choose_faults(move |asked| {
-        let within = |part: &str| asked.path.is_some_and(|path| path.as_str().starts_with(part));
-        if asked.kind != OpKind::Write {
+    world.disk.sim().choose_faults(move |op| {
+        let within = |part: &str| op.path.is_some_and(|path| path.as_str().starts_with(part));
+        if op.kind != OpKind::Write {
             return None;
         }
         counted.set(counted.get() + u32::from(within("pool/")));
@@ -154,10 +154,10 @@ fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_poo
     publish(&mut world, 6 * FILE_BYTES);
     let new = Rc::new(Cell::new(0));
     let counted = new.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        let segment = asked.path.is_some_and(|path| path.name().ends_with(".seg"));
+    world.disk.sim().choose_faults(move |op| {
+        let segment = op.path.is_some_and(|path| path.name().ends_with(".seg"));
         counted.set(
-            counted.get() + u32::from(segment && matches!(asked.kind, OpKind::Presize | OpKind::Unlink)),
+            counted.get() + u32::from(segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)),
         );
         None
     });
@@ -186,11 +186,11 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
     publish(&mut world, log);
     let (names, syncs) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)));
     let (seen, counted) = (names.clone(), syncs.clone());
-    world.disk.sim().choose_faults(move |asked| {
-        match asked.kind {
+    world.disk.sim().choose_faults(move |op| {
+        match op.kind {
             OpKind::Rename => seen
                 .borrow_mut()
-                .extend(asked.path.map(ToString::to_string).filter(|path| path.ends_with(".seg"))),
+                .extend(op.path.map(ToString::to_string).filter(|path| path.ends_with(".seg"))),
             OpKind::SyncDir => counted.set(counted.get() + 1),
             _ => {}
         }

@@ -139,8 +139,8 @@ fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, incarnation: u
 /// Cuts the power somewhere between the last write and the end of the deletion.
 fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, incarnation: u64, settled: u64) -> World {
     let log = world.engine.find(key(1, incarnation));
-    let asked = rng.below(3) > 0;
-    if let (true, Some(log)) = (asked, log) {
+    let delete_requested = rng.below(3) > 0;
+    if let (true, Some(log)) = (delete_requested, log) {
         world.engine.delete(log);
     }
     for _ in 0..rng.below(60) {
@@ -164,7 +164,7 @@ fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, incarnation: u
             world.engine.delete(log);
             world.run_until(|world| is_deleted(world, log));
         }
-        None => assert!(asked, "life {incarnation} is gone and nobody asked for that"),
+        None => assert!(delete_requested, "life {incarnation} is gone and nobody asked for that"),
     }
     world
 }

@@ -198,9 +198,9 @@ fn a_failed_snapshot_keeps_the_previous_one_and_the_log_writable() {
     let (mut world, log) = filled(Fsync::OnCommit, 4);
     let first = save(&mut world, log);
     world.pass(PAUSE);
-    world.disk.sim().choose_faults(|asked| {
-        let partial = asked.path.is_some_and(|path| path.name().ends_with(".tmp"));
-        (partial && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace))
+    world.disk.sim().choose_faults(|op| {
+        let partial = op.path.is_some_and(|path| path.name().ends_with(".tmp"));
+        (partial && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace))
     });
     fill(&mut world, log, 1);
     save(&mut world, log);

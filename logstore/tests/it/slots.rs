@@ -32,10 +32,10 @@ impl Switches {
         let switches = Switches::default();
         let own = switches.clone();
         let mut opened: Vec<DiskPath> = Vec::new();
-        disk.sim().choose_faults(move |asked| {
-            let path = asked.path?;
+        disk.sim().choose_faults(move |op| {
+            let path = op.path?;
             let in_slots = path.as_str().starts_with("slots/") && !path.as_str().contains("recovered");
-            if asked.kind == OpKind::Write && in_slots {
+            if op.kind == OpKind::Write && in_slots {
                 // The first write to each slot is its header.
                 let Some(at) = opened.iter().position(|slot| slot == path) else {
                     opened.push(path.clone());
@@ -43,10 +43,10 @@ impl Switches {
                 };
                 return (own.failing.get() == Some(at)).then_some(Fault::Error(DiskError::Io { errno: 5 }));
             }
-            if own.full.get() && in_slots && asked.kind == OpKind::Presize {
+            if own.full.get() && in_slots && op.kind == OpKind::Presize {
                 return Some(Fault::Error(DiskError::NoSpace));
             }
-            let stalls = own.slow.get() && !in_slots && asked.kind == OpKind::Sync;
+            let stalls = own.slow.get() && !in_slots && op.kind == OpKind::Sync;
             stalls.then_some(Fault::Stall(Duration::from_secs(2)))
         });
         switches
@@ -208,8 +208,8 @@ fn a_slot_that_another_has_followed_is_used_again_also_when_the_open_one_fails_a
 #[test]
 fn a_claim_before_the_first_slot_exists_gets_a_room_event() {
     let mut disk = fresh_disk(3);
-    disk.sim().choose_faults(|asked| {
-        let slow = asked.kind == OpKind::Presize && asked.path?.as_str().starts_with("slots/");
+    disk.sim().choose_faults(|op| {
+        let slow = op.kind == OpKind::Presize && op.path?.as_str().starts_with("slots/");
         slow.then_some(Fault::Stall(Duration::from_secs(1)))
     });
     let mut world = World::start(disk, 1);

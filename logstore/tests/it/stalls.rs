@@ -52,9 +52,9 @@ fn stand(slow: Slow) -> (Duration, Duration) {
     }
     let hits = Rc::new(Cell::new(0));
     let counted = hits.clone();
-    world.disk.sim().choose_faults(move |asked| {
+    world.disk.sim().choose_faults(move |op| {
         let of_bad = |path: &felix_runtime::file::DiskPath| path.as_str().contains("01-0000000000000001/");
-        let hit = asked.kind == slow.kind && asked.path.is_some_and(of_bad) && counted.get() == 0;
+        let hit = op.kind == slow.kind && op.path.is_some_and(of_bad) && counted.get() == 0;
         counted.set(counted.get() + u32::from(hit));
         hit.then_some(Fault::Stall(STALL))
     });
@@ -140,14 +140,14 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
     let count = Rc::new(Cell::new(0));
     let failed = Rc::new(Cell::new(None));
     let (counted, reported) = (count.clone(), failed.clone());
-    world.disk.sim().choose_faults(move |asked| {
-        if asked.kind != kind {
+    world.disk.sim().choose_faults(move |op| {
+        if op.kind != kind {
             return None;
         }
         counted.set(counted.get() + 1);
         let hit = counted.get() == nth;
         if hit {
-            reported.set(asked.path.cloned());
+            reported.set(op.path.cloned());
         }
         hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
@@ -227,7 +227,7 @@ fn a_directory_sync_that_fails_once_takes_no_name_that_is_relied_on() {
 #[test]
 fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
     let mut world = World::empty(9);
-    world.disk.sim().choose_faults(|asked| (asked.kind == OpKind::Space).then_some(Fault::Stall(STALL)));
+    world.disk.sim().choose_faults(|op| (op.kind == OpKind::Space).then_some(Fault::Stall(STALL)));
     let until = world.now() + Duration::from_secs(5);
     while world.now() < until {
         world.step();
@@ -247,8 +247,8 @@ fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
     world.pass(Duration::from_secs(2));
     let (stall, counted) = (Duration::from_secs(70), Rc::new(Cell::new(0)));
     let writes = counted.clone();
-    world.disk.sim().choose_faults(move |asked| {
-        let hit = asked.kind == OpKind::Write;
+    world.disk.sim().choose_faults(move |op| {
+        let hit = op.kind == OpKind::Write;
         writes.set(writes.get() + u64::from(hit));
         hit.then_some(Fault::Stall(stall))
     });

@@ -234,19 +234,19 @@ impl Files {
                 handle.busy += 1;
                 // XFS and btrfs complete buffered writes on the submitting thread, where the sync would block the core.
                 let in_worker = handle.flags.buffered && handle.flags.dsync;
-                self.ring.ask(note, Work::Write { file, at, data, in_worker });
+                self.ring.enqueue(note, Work::Write { file, at, data, in_worker });
             }
             Op::Read { at, room, .. } => {
                 if !at.is_multiple_of(BLOCK_BYTES as u64) {
                     return Err(DiskError::Misaligned);
                 }
                 handle.busy += 1;
-                self.ring.ask(note, Work::Read { file, at, into: room.into_memory() });
+                self.ring.enqueue(note, Work::Read { file, at, into: room.into_memory() });
             }
             Op::Len { .. } => self.answer_now(token, carry::len_of(&file).map(Outcome::Len)),
             Op::Sync { .. } => {
                 handle.busy += 1;
-                self.ring.ask(note, Work::Sync { file });
+                self.ring.enqueue(note, Work::Sync { file });
             }
             Op::Presize { len, .. } => {
                 handle.busy += 1;
@@ -321,7 +321,7 @@ impl Files {
             _ => false,
         };
         if again && note.tries < TRIES {
-            self.ring.ask(Note { tries: note.tries + 1, ..note }, work);
+            self.ring.enqueue(Note { tries: note.tries + 1, ..note }, work);
             self.ring.hand_over();
             return;
         }

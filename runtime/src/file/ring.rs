@@ -69,7 +69,7 @@ pub(super) struct Ring<T> {
     ring: RefCell<IoUring>,
     entries: usize,
     /// Operations in flight, indexed by their `user_data`.
-    asked: RefCell<Slab<(T, Work)>>,
+    in_flight: RefCell<Slab<(T, Work)>>,
     /// Entries queued but not yet submitted.
     unseen: Cell<usize>,
 }
@@ -88,7 +88,7 @@ impl<T> Ring<T> {
         Ring {
             ring: RefCell::new(ring),
             entries,
-            asked: RefCell::new(Slab::with_capacity(entries)),
+            in_flight: RefCell::new(Slab::with_capacity(entries)),
             unseen: Cell::new(0),
         }
     }
@@ -97,13 +97,13 @@ impl<T> Ring<T> {
     ///
     /// # Panics
     /// If the ring is full.
-    pub fn ask(&self, note: T, work: Work) {
-        let mut asked = self.asked.borrow_mut();
-        assert!(asked.len() < self.entries, "a ring of {} entries takes no more", self.entries);
+    pub fn enqueue(&self, note: T, work: Work) {
+        let mut in_flight = self.in_flight.borrow_mut();
+        assert!(in_flight.len() < self.entries, "a ring of {} entries takes no more", self.entries);
         let entry = entry(&work);
-        let number = asked.insert((note, work));
+        let number = in_flight.insert((note, work));
         let mut ring = self.ring.borrow_mut();
-        // SAFETY: the entry points to heap memory and an open descriptor. `asked` holds both until the operation
+        // SAFETY: the entry points to heap memory and an open descriptor. `in_flight` holds both until the operation
         // completes, and the memory never moves.
         let pushed = unsafe { ring.submission().push(&entry.user_data(number as u64)) };
         assert!(pushed.is_ok(), "the ring has an entry for everything that is asked");
@@ -148,7 +148,7 @@ impl<T> Ring<T> {
             None => return None,
         };
         let number = usize::try_from(found.user_data()).unwrap_or(usize::MAX);
-        let (note, work) = self.asked.borrow_mut().try_remove(number)?;
+        let (note, work) = self.in_flight.borrow_mut().try_remove(number)?;
         Some(Finished { note, work, result: found.result() })
     }
 }
@@ -166,20 +166,20 @@ impl<T> Answering for Ring<T> {
     }
 
     fn is_busy(&self) -> bool {
-        !self.asked.borrow().is_empty()
+        !self.in_flight.borrow().is_empty()
     }
 }
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
         // Leak the buffers: drop does not wait for the kernel, which may still read or write them.
-        std::mem::take(self.asked.get_mut()).into_iter().for_each(std::mem::forget);
+        std::mem::take(self.in_flight.get_mut()).into_iter().for_each(std::mem::forget);
     }
 }
 
 impl<T> fmt::Debug for Ring<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ring({} asked, {} unseen)", self.asked.borrow().len(), self.unseen.get())
+        write!(f, "Ring({} asked, {} unseen)", self.in_flight.borrow().len(), self.unseen.get())
     }
 }
 
@@ -250,17 +250,17 @@ mod tests {
         for round in 0..20 {
             for note in 0..ENTRIES {
                 let data = pattern(&pool, (round + note) as u8);
-                ring.ask(
+                ring.enqueue(
                     note,
                     Work::Write { file: file.clone(), at: at(note), data, in_worker: round % 2 == 0 },
                 );
             }
             assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 4096))));
-            (0..ENTRIES).for_each(|note| ring.ask(note, Work::Sync { file: file.clone() }));
+            (0..ENTRIES).for_each(|note| ring.enqueue(note, Work::Sync { file: file.clone() }));
             assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 0))));
             for note in 0..ENTRIES {
                 let into = pool.read_room(BLOCK_BYTES).expect("room").into_memory();
-                ring.ask(note, Work::Read { file: file.clone(), at: at(note), into });
+                ring.enqueue(note, Work::Read { file: file.clone(), at: at(note), into });
             }
             for Finished { note, work, result } in answers(ring) {
                 let Work::Read { into, .. } = work else { panic!("{work:?}") };
@@ -288,7 +288,7 @@ mod tests {
     fn a_ring_that_is_dropped_keeps_the_memory_that_the_kernel_has() {
         let (file, pool) = (file(), BufPool::new(ENTRIES * BLOCK_BYTES));
         let ring = Ring::open(ENTRIES).expect("a ring");
-        ring.ask(1, Work::Write { file, at: 0, data: pattern(&pool, 1), in_worker: false });
+        ring.enqueue(1, Work::Write { file, at: 0, data: pattern(&pool, 1), in_worker: false });
         ring.hand_over();
         drop(ring);
         assert_eq!(pool.used_bytes(), BLOCK_BYTES);

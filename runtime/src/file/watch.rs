@@ -15,7 +15,7 @@ use crate::failpoint;
 #[derive(Default)]
 pub(super) struct Watch {
     files: HashMap<FileId, Open, FixedState>,
-    in_flight: HashMap<Token, Asked, FixedState>,
+    in_flight: HashMap<Token, PendingOp, FixedState>,
 }
 
 #[derive(Clone)]
@@ -25,7 +25,7 @@ struct Open {
 }
 
 #[derive(Default)]
-struct Asked {
+struct PendingOp {
     name: Option<String>,
     opens: Option<Open>,
 }
@@ -44,17 +44,17 @@ impl Watch {
             Op::Open { path, flags } => Some(Open { place: place(path), dsync: flags.dsync }),
             _ => None,
         };
-        self.in_flight.insert(token, Asked { name, opens });
+        self.in_flight.insert(token, PendingOp { name, opens });
     }
 
     /// The operation has completed, and the caller is about to receive the completion.
     pub fn after(&mut self, done: &Done) {
-        let Some(asked) = self.in_flight.remove(&done.token) else { return };
+        let Some(pending) = self.in_flight.remove(&done.token) else { return };
         let Ok(outcome) = &done.result else { return };
-        if let (Outcome::Opened { file, .. }, Some(opens)) = (outcome, asked.opens) {
+        if let (Outcome::Opened { file, .. }, Some(opens)) = (outcome, pending.opens) {
             self.files.insert(*file, opens);
         }
-        if let Some(name) = &asked.name {
+        if let Some(name) = &pending.name {
             failpoint::hit(&format!("after.{name}"));
         }
     }

@@ -210,7 +210,7 @@ fn open_and_bind(address: SocketAddr, share: Share, buffers: BufferSizes) -> Res
     if share == Share::Yes {
         share_port(&socket).map_err(fail("SO_REUSEPORT"))?;
     }
-    ask_for_metadata(&socket, address).map_err(fail("socket options"))?;
+    enable_metadata(&socket, address).map_err(fail("socket options"))?;
     raise_buffers(&socket, buffers);
     bind_when_released(&socket, address).map_err(|source| match source.raw_os_error() {
         Some(libc::EADDRINUSE) => BindError::AddrInUse { ip: address.ip(), port: address.port() },
@@ -239,7 +239,7 @@ fn io_error(what: &'static str, address: SocketAddr, source: io::Error) -> BindE
 }
 
 /// Enables destination address, ECN and GRO on receive, and disables fragmentation on send.
-fn ask_for_metadata(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+fn enable_metadata(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     set_int(socket, libc::SOL_UDP, libc::UDP_GRO, 1).or_else(|error| match error.raw_os_error() {
         // Kernels before 5.0: datagrams come one by one.
         Some(libc::ENOPROTOOPT) => Ok(()),

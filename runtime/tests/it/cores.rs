@@ -127,13 +127,13 @@ fn a_ring_before_the_wait_is_not_lost() {
 #[test]
 fn an_ordinary_thread_and_a_core_talk_both_ways() {
     let bell = CoreWaker::new();
-    let (ask, mut asked) = lane_to_core::<u32>(8, &bell);
+    let (request_sender, mut requests) = lane_to_core::<u32>(8, &bell);
     let (answer, mut answers) = lane_from_core::<u32>(8);
     let (mut sockets, _) = sockets(1);
     let join =
         spawn_core(spec(0, Clock::start(), &bell, Duration::ZERO), sockets.remove(0), |mut io| async move {
-            while !asked.is_closed() {
-                while let Some(question) = asked.try_recv() {
+            while !requests.is_closed() {
+                while let Some(question) = requests.try_recv() {
                     answer.try_send(question * 2).expect("the asker reads each answer");
                 }
                 assert_ne!(io.wait(Some(io.now() + LONG)), Wake::Deadline);
@@ -141,10 +141,10 @@ fn an_ordinary_thread_and_a_core_talk_both_ways() {
         })
         .expect("the core starts");
     for i in 0..1_000 {
-        ask.try_send(i).expect("one question at a time");
+        request_sender.try_send(i).expect("one question at a time");
         assert_eq!(futures::executor::block_on(answers.recv()), Some(i * 2));
     }
-    drop(ask);
+    drop(request_sender);
     join.join().expect("the core ends");
     assert_eq!(futures::executor::block_on(answers.recv()), None);
 }
@@ -178,18 +178,18 @@ enum Message {
 
 /// Sends `total` requests to the other cores round-robin and replies to theirs. Stops once it has every reply and has
 /// received as many requests as it sent.
-async fn ask_everybody(mut io: CoreIo, mut boxes: Mailboxes<Message>, total: u64) -> (u64, u64) {
+async fn exchange_requests(mut io: CoreIo, mut boxes: Mailboxes<Message>, total: u64) -> (u64, u64) {
     let (me, cores) = (boxes.core(), boxes.cores());
     let mut credits: Vec<Credit> = (0..cores).map(|_| Credit::new(32, u64::MAX)).collect();
     let mut expected = vec![std::collections::VecDeque::new(); usize::from(cores)];
-    let (mut sent, mut answered, mut asked) = (0, 0, 0);
-    while answered < total || asked < total {
+    let (mut sent, mut answered, mut requests) = (0, 0, 0);
+    while answered < total || requests < total {
         let mut progress = false;
         while let Some((from, message)) = boxes.recv() {
             progress = true;
             match message {
                 Message::Request(number) => {
-                    asked += 1;
+                    requests += 1;
                     boxes.try_send(from, Message::Reply(number)).expect("a reply always finds a slot");
                 }
                 Message::Reply(number) => {
@@ -222,7 +222,7 @@ async fn ask_everybody(mut io: CoreIo, mut boxes: Mailboxes<Message>, total: u64
             assert!(wake != Wake::Deadline && waited < LONG / 2, "core {me}: {wake:?} after {waited:?}");
         }
     }
-    (answered, asked)
+    (answered, requests)
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn no_wake_up_is_lost_in_mailboxes_of_four_cores() {
             .map(|(boxes, socket)| {
                 let index = boxes.core();
                 let spec = spec(index, clock, &wakers[usize::from(index)], spin);
-                spawn_core(spec, socket, move |io| ask_everybody(io, boxes, PER_CORE))
+                spawn_core(spec, socket, move |io| exchange_requests(io, boxes, PER_CORE))
                     .expect("the core starts")
             })
             .collect();

@@ -43,13 +43,13 @@ impl Drop for Dir {
 }
 
 /// A core with one volume that runs one operation at a time.
-struct Asker {
+struct TestCore {
     io: CoreIo,
     files: Files,
     volume: VolumeId,
 }
 
-impl Asker {
+impl TestCore {
     fn start(&mut self, token: u64, op: Op) {
         self.files.submit(Token(token), op).expect("room for an operation");
     }
@@ -127,8 +127,8 @@ impl Asker {
 /// Runs `test` on a core of its own with a volume in `dir`, then closes the files.
 fn on_core<F, Fut, T>(dir: &Dir, settings: FilesSettings, test: F) -> T
 where
-    F: FnOnce(Asker) -> Fut + Send + 'static,
-    Fut: Future<Output = (Asker, T)> + 'static,
+    F: FnOnce(TestCore) -> Fut + Send + 'static,
+    Fut: Future<Output = (TestCore, T)> + 'static,
     T: Send + 'static,
 {
     let group =
@@ -147,8 +147,8 @@ where
     let join = spawn_core(spec, socket, move |mut io| async move {
         let mut files = Files::new(&mut io, settings).expect("a ring");
         let volume = files.open_volume(&root).expect("a usable volume");
-        let (asker, result) = test(Asker { io, files, volume }).await;
-        asker.files.close();
+        let (test_core, result) = test(TestCore { io, files, volume }).await;
+        test_core.files.close();
         result
     });
     join.expect("the core starts").join().expect("the core ends")
@@ -369,12 +369,12 @@ fn no_space_is_named_and_does_not_end_the_file() {
 }
 
 #[test]
-fn an_answer_that_is_there_when_it_is_asked_for_ends_the_wait() {
+fn an_immediate_completion_ends_the_wait() {
     let dir = Dir::on_disk("at-once");
     on_core(&dir, SETTINGS, |mut core| async move {
         let file = core.create("a").await;
-        let asked = [Op::Len { file }, Op::Sync { file: FileId(999) }];
-        for (token, op) in (1..).zip(asked) {
+        let submitted = [Op::Len { file }, Op::Sync { file: FileId(999) }];
+        for (token, op) in (1..).zip(submitted) {
             let began = core.io.now();
             core.start(token, op);
             core.files.hand_over();
@@ -423,7 +423,7 @@ fn a_core_that_never_pauses_sees_completions_in_time() {
         let mut waits = Vec::new();
         for at in 0..400 {
             let data = core.blocks(1, 1);
-            let asked = Instant::now();
+            let submitted = Instant::now();
             core.start(at, Op::Write { file, at: at * BLOCK, data });
             while core.files.poll_done().is_none() {
                 // A turn that always finds work.
@@ -432,9 +432,9 @@ fn a_core_that_never_pauses_sees_completions_in_time() {
                     std::hint::spin_loop();
                 }
                 core.files.hand_over();
-                assert!(asked.elapsed() < LONG, "no answer");
+                assert!(submitted.elapsed() < LONG, "no answer");
             }
-            waits.push(asked.elapsed());
+            waits.push(submitted.elapsed());
         }
         (core, waits)
     });

@@ -13,7 +13,7 @@ use felix_wire::id::{RequestId, ShardIndex};
 use super::Cache;
 use crate::counter::Counters;
 use crate::debug::debug_fields;
-use crate::request::{Ask, Place, Repeat, RequestError};
+use crate::request::{Call, Place, Repeat, RequestError};
 
 /// A key that has a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Pages {
             && let Some((shard, from)) = self.at
         {
             let shards = self.place.shard_count().await?;
-            let (page, next) = self.ask(shard, from).await?;
+            let (page, next) = self.call(shard, from).await?;
             self.page = page;
             self.at = match next {
                 Some(next) => Some((shard, Some(next))),
@@ -110,7 +110,7 @@ impl Pages {
         Ok(self.page.pop_front())
     }
 
-    async fn ask(&self, shard: u32, from: Option<KeyPlace>) -> Result<KeyPage, RequestError> {
+    async fn call(&self, shard: u32, from: Option<KeyPlace>) -> Result<KeyPage, RequestError> {
         let message = |request_id| {
             let name = self.place.name();
             Message::KeyList(KeyList {
@@ -124,8 +124,8 @@ impl Pages {
                 request_id,
             })
         };
-        let ask = Ask::new("key_list", Features::LISTINGS, shard, Repeat::Read);
-        self.place.answer(ask, message, listed).await
+        let call = Call::new("key_list", Features::LISTINGS, shard, Repeat::Read);
+        self.place.answer(call, message, listed).await
     }
 }
 

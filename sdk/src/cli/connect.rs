@@ -108,7 +108,7 @@ async fn nobody_listens(brokers: &[String]) {
 /// The kernel refuses a datagram to a closed local port.
 async fn is_refused(broker: &str) -> bool {
     let Ok(address) = broker.parse::<SocketAddr>() else { return false };
-    let asked = async {
+    let probe = async {
         let socket = UdpSocket::bind((address.ip(), 0)).await?;
         socket.connect(address).await?;
         socket.send(&[0]).await?;
@@ -117,5 +117,5 @@ async fn is_refused(broker: &str) -> bool {
     let refused = |answer: std::io::Result<usize>| {
         answer.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     };
-    address.ip().is_loopback() && tokio::time::timeout(REFUSAL_WAIT, asked).await.is_ok_and(refused)
+    address.ip().is_loopback() && tokio::time::timeout(REFUSAL_WAIT, probe).await.is_ok_and(refused)
 }

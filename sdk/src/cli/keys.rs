@@ -74,7 +74,7 @@ impl KeysArgs {
     pub async fn keys(self, settings: &Settings) -> Outcome {
         let client = connect(settings).await?;
         let listing = client.cache(self.cache.as_str())?.keys(&self.prefix);
-        let outcome = Named::cache(&self.cache, settings).ask(&client, self.print(listing)).await;
+        let outcome = Named::cache(&self.cache, settings).run_request(&client, self.print(listing)).await;
         client.close().await;
         outcome
     }
@@ -86,7 +86,7 @@ impl KeysArgs {
     pub async fn counters(self, settings: &Settings) -> Outcome {
         let client = connect(settings).await?;
         let listing = client.counters(self.cache.as_str())?.list(&self.prefix);
-        let outcome = Named::cache(&self.cache, settings).ask(&client, self.print(listing)).await;
+        let outcome = Named::cache(&self.cache, settings).run_request(&client, self.print(listing)).await;
         client.close().await;
         outcome
     }

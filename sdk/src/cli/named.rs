@@ -52,7 +52,7 @@ impl<'a> Named<'a> {
     /// Runs a request, or its first part, that needs the name to exist.
     ///
     /// # Errors `NotFound` with the name if it does not exist, or the request's error.
-    pub async fn ask<T>(self, client: &Client, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    pub async fn run_request<T>(self, client: &Client, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         let outcome = tokio::select! {
             outcome = request => outcome,
             () = self.is_nowhere(client) => return Err(self.absent()),
@@ -91,11 +91,11 @@ impl<'a> Named<'a> {
         let (Ok(api), Ok(tenant)) = (Api::of(self.settings), self.settings.tenant()) else { return false };
         let (namespace, name) = self.parts();
         let path = [tenant.to_owned(), namespace, format!("{}s", self.noun()), name];
-        let asked = tokio::task::spawn_blocking(move || {
+        let lookup = tokio::task::spawn_blocking(move || {
             let [tenant, namespace, kind, name] = path.each_ref().map(String::as_str);
             api.get::<serde_json::Value>(&["v1", "tenants", tenant, "namespaces", namespace, kind, name])
         });
-        matches!(asked.await, Ok(Err(failure)) if failure.kind == Kind::NotFound)
+        matches!(lookup.await, Ok(Err(failure)) if failure.kind == Kind::NotFound)
     }
 
     fn parts(self) -> (String, String) {

@@ -139,9 +139,9 @@ pub async fn output_closed() {
     loop {
         tokio::time::sleep(OUTPUT_CHECK).await;
         let out = io::stdout();
-        let mut asked = [PollFd::new(&out, PollFlags::empty())];
+        let mut fds = [PollFd::new(&out, PollFlags::empty())];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        if poll(&mut asked, Some(&now)).is_ok() && asked[0].revents().contains(PollFlags::ERR) {
+        if poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR) {
             return;
         }
     }
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destructive_command_needs_yes_where_nobody_can_be_asked() {
+    fn a_destructive_command_needs_yes_without_a_terminal() {
         assert!(confirm("delete x", true).is_ok());
         if !io::stdin().is_terminal() {
             assert_eq!(confirm("delete x", false).unwrap_err().kind.status(), 2);

@@ -88,7 +88,7 @@ impl SubArgs {
                 _ => builder.from(self.from.clone()),
             };
             let opening = async { Ok(builder.open().await?) };
-            let subscription = Named::stream(&self.stream, settings).ask(&client, opening).await?;
+            let subscription = Named::stream(&self.stream, settings).run_request(&client, opening).await?;
             Ok::<_, Failure>((subscription, client))
         };
         let (mut subscription, client) = tokio::select! {

@@ -121,7 +121,7 @@ impl WatchArgs {
                 builder = builder.shard(shard);
             }
             let opening = async { Ok(builder.from(self.from).open().await?) };
-            let watch = Named::cache(&self.cache, settings).ask(&client, opening).await?;
+            let watch = Named::cache(&self.cache, settings).run_request(&client, opening).await?;
             Ok::<_, Failure>((watch, client))
         };
         let (mut watch, client) = tokio::select! {

@@ -65,15 +65,15 @@ impl Group {
         let ranges = features.contains(Features::GROUP_RANGES);
         let most = if ranges { GROUP_POLL_RECORDS_MAX as usize } else { 1 };
         let mut left = runs(claims, most).into_iter();
-        let mut asked = JoinSet::new();
+        let mut in_flight = JoinSet::new();
         loop {
-            while asked.len() < AT_ONCE
+            while in_flight.len() < AT_ONCE
                 && let Some(run) = left.next()
             {
                 let group = self.clone();
-                asked.spawn(async move { group.ack_run(&run).await });
+                in_flight.spawn(async move { group.ack_run(&run).await });
             }
-            match asked.join_next().await {
+            match in_flight.join_next().await {
                 Some(Ok(answered)) => {
                     for (place, result) in answered {
                         results[place] = Some(result);
@@ -108,13 +108,13 @@ impl Group {
 
     async fn ack_range(&self, first: Claim, count: u32) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_RANGES);
-        let ask = self.ask("group_ack", needs, first.shard, Repeat::Same).await?;
+        let call = self.call("group_ack", needs, first.shard, Repeat::Same).await?;
         let stream = self.claimed_stream();
         let message = |id| {
             let one = self.claimed(&stream, first, id);
             Message::GroupAck(GroupOffset { count: Some(count), ..one })
         };
-        self.place.answer(ask, message, done).await
+        self.place.answer(call, message, done).await
     }
 }
 

@@ -47,7 +47,7 @@ impl Holdings {
     }
 
     /// Applies the response to a request, given the leases that it released and a time no later than its sending.
-    pub(crate) fn answered(&mut self, view: &GroupLeases, sent_releases: &[ShardLease], asked: Instant) -> Vec<Step> {
+    pub(crate) fn answered(&mut self, view: &GroupLeases, sent_releases: &[ShardLease], requested: Instant) -> Vec<Step> {
         let mut steps = Vec::new();
         self.released.retain(|lease| !sent_releases.contains(lease));
         let stands = |shard: u32, lease: LeaseId| {
@@ -61,17 +61,17 @@ impl Holdings {
             .collect();
         steps.extend(gone.into_iter().filter_map(|shard| self.lose(shard)));
         for lease in &view.leases {
-            steps.extend(self.stands(lease, Duration::from_millis(view.term_ms), asked));
+            steps.extend(self.stands(lease, Duration::from_millis(view.term_ms), requested));
         }
         steps
     }
 
-    fn stands(&mut self, view: &LeaseView, term: Duration, asked: Instant) -> Option<Step> {
+    fn stands(&mut self, view: &LeaseView, term: Duration, requested: Instant) -> Option<Step> {
         let (shard, of) = (view.shard.get(), ShardLease { shard: view.shard, lease: view.lease });
         if let Some(held) = self.shards.get_mut(&shard) {
             if !view.give_back {
                 // Safe, because the broker's term starts when it reads the request, which is no earlier.
-                held.ends = held.ends.max(asked + term);
+                held.ends = held.ends.max(requested + term);
                 return None;
             }
             let begins = !std::mem::replace(&mut held.giving_back, true);
@@ -84,7 +84,7 @@ impl Holdings {
             self.released.push(of);
             return None;
         }
-        self.shards.insert(shard, Held { lease: view.lease, ends: asked + term, giving_back: false });
+        self.shards.insert(shard, Held { lease: view.lease, ends: requested + term, giving_back: false });
         Some(Step::Begin(of))
     }
 
@@ -190,14 +190,14 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut holdings = Holdings::default();
         holdings.answered(&view(&[(0, 5, false), (1, 6, false)]), &[], at(0));
-        let asked = view(&[(0, 5, false), (1, 6, true)]);
-        assert_eq!(holdings.answered(&asked, &[], at(3)), [Step::GiveBack(of(1, 6))]);
-        assert_eq!(holdings.answered(&asked, &[], at(6)), [], "once");
+        let requested = view(&[(0, 5, false), (1, 6, true)]);
+        assert_eq!(holdings.answered(&requested, &[], at(3)), [Step::GiveBack(of(1, 6))]);
+        assert_eq!(holdings.answered(&requested, &[], at(6)), [], "once");
         assert_eq!(holdings.next_end(), Some(at(0) + TERM));
         assert_eq!(holdings.giving_back().collect::<Vec<_>>(), [of(1, 6)]);
         assert!(holdings.release(of(1, 6)) && !holdings.release(of(1, 6)));
         // A stale or lost response leaves the release pending.
-        assert_eq!(holdings.answered(&asked, &[], at(7)), []);
+        assert_eq!(holdings.answered(&requested, &[], at(7)), []);
         assert_eq!(holdings.released(), [of(1, 6)]);
         assert_eq!(holdings.answered(&view(&[(0, 5, false)]), &[of(1, 6)], at(8)), []);
         assert_eq!(holdings.released(), []);

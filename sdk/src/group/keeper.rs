@@ -44,7 +44,7 @@ struct Polled {
 
 /// The result of a join or heartbeat.
 struct Answer {
-    asked: Instant,
+    sent_at: Instant,
     sent_releases: Vec<ShardLease>,
     seen: Option<u64>,
     said: Result<GroupLeases, RequestError>,
@@ -77,7 +77,7 @@ pub(crate) struct Keeper {
     prefetch: usize,
     wait: Duration,
     /// The requested term, and the granted one.
-    asked_term: Option<Duration>,
+    requested_term: Option<Duration>,
     term: Duration,
     /// `None` once no more polls may start.
     errors: Option<mpsc::Sender<PollError>>,
@@ -110,7 +110,7 @@ impl Keeper {
             instance: jitter_seed(),
             prefetch,
             wait,
-            asked_term: term,
+            requested_term: term,
             term: term.unwrap_or(Duration::from_millis(GROUP_TERM_MS_DEFAULT)),
             errors: Some(errors),
             buffer,
@@ -177,13 +177,13 @@ impl Keeper {
     fn request(&self, after: Duration) -> Request {
         let (group, member, instance) = (self.group.clone(), Arc::clone(&self.member), self.instance);
         let sent_releases = self.holdings.released().to_vec();
-        let (membership, asked_term, term) = (self.membership, self.asked_term, self.term);
+        let (membership, requested_term, term) = (self.membership, self.requested_term, self.term);
         Box::pin(async move {
             group.place.leaders.back_off(after).await;
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let Some(Membership { session, version }) = membership else {
-                let said = group.join(&member, instance, asked_term).await;
-                return Answer { asked, sent_releases: Vec::new(), seen: None, said };
+                let said = group.join(&member, instance, requested_term).await;
+                return Answer { sent_at, sent_releases: Vec::new(), seen: None, said };
             };
             let seen = Some(version);
             let stay = Stay { member: &member, session };
@@ -191,11 +191,11 @@ impl Keeper {
             let said = match tokio::time::timeout(term * 2 / 3, beat).await {
                 Ok(said) => said,
                 Err(_) => {
-                    let waited = asked.elapsed();
+                    let waited = sent_at.elapsed();
                     Err(RequestError::Unavailable(Error::TimedOut { what: "group_heartbeat", waited }))
                 }
             };
-            Answer { asked, sent_releases, seen, said }
+            Answer { sent_at, sent_releases, seen, said }
         })
     }
 
@@ -203,17 +203,17 @@ impl Keeper {
     ///
     /// # Errors An error that ends the membership permanently.
     fn answered(&mut self, answer: Answer) -> Result<Duration, RequestError> {
-        let Answer { asked, sent_releases, seen, said } = answer;
+        let Answer { sent_at, sent_releases, seen, said } = answer;
         let error = match said {
             Ok(view) => {
                 self.failing = None;
                 self.backoff.reset();
                 self.term = Duration::from_millis(view.term_ms);
                 self.membership = Some(Membership { session: view.session, version: view.version });
-                let steps = self.holdings.answered(&view, &sent_releases, asked);
+                let steps = self.holdings.answered(&view, &sent_releases, sent_at);
                 self.carry_out(steps);
                 // Avoid a busy loop if the broker does not hold the heartbeat, as during shutdown.
-                let hurried = seen == Some(view.version) && asked.elapsed() < self.term / 12;
+                let hurried = seen == Some(view.version) && sent_at.elapsed() < self.term / 12;
                 return Ok(if hurried { self.term / 6 } else { Duration::ZERO });
             }
             Err(error) => error,

@@ -14,7 +14,7 @@ use felix_wire::features::Features;
 use felix_wire::id::{LeaseId, MembershipId, RequestId};
 
 use crate::group::{Group, done, millis};
-use crate::request::{Ask, Repeat, RequestError};
+use crate::request::{Call, Repeat, RequestError};
 
 /// The leader of this shard assigns all shards.
 const DEALER: u32 = 0;
@@ -58,13 +58,13 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn members(&self) -> Result<Vec<GroupMember>, RequestError> {
-        let ask = Ask::new("group_members", Features::GROUP_LEASES, DEALER, Repeat::Read);
+        let call = Call::new("group_members", Features::GROUP_LEASES, DEALER, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let group = Cow::Borrowed(&*self.name);
             Message::GroupMembers(GroupMembers { tenant_id, namespace, stream, group, request_id })
         };
-        self.place.answer(ask, message, members).await
+        self.place.answer(call, message, members).await
     }
 
     /// Whether the broker in use supports shard leases.
@@ -80,7 +80,7 @@ impl Group {
         instance: u64,
         term: Option<Duration>,
     ) -> Result<GroupLeases, RequestError> {
-        let ask = Ask::new("group_join", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        let call = Call::new("group_join", Features::GROUP_LEASES, DEALER, Repeat::Same);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::GroupJoin(GroupJoin {
@@ -94,7 +94,7 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(ask, message, leases).await
+        self.place.answer(call, message, leases).await
     }
 
     /// Renews the membership and releases the `released` leases. With `seen`, the broker waits for a different version
@@ -105,8 +105,8 @@ impl Group {
         released: &[ShardLease],
         (seen, wait): (Option<u64>, Duration),
     ) -> Result<GroupLeases, RequestError> {
-        let mut ask = Ask::new("group_heartbeat", Features::GROUP_LEASES, DEALER, Repeat::Same);
-        ask.waits = (!wait.is_zero()).then_some(wait);
+        let mut call = Call::new("group_heartbeat", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        call.waits = (!wait.is_zero()).then_some(wait);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::GroupHeartbeat(GroupHeartbeat {
@@ -122,12 +122,12 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(ask, message, leases).await
+        self.place.answer(call, message, leases).await
     }
 
     /// Ends a membership and frees its leases.
     pub(crate) async fn leave(&self, stay: Stay<'_>) -> Result<(), RequestError> {
-        let ask = Ask::new("group_leave", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        let call = Call::new("group_leave", Features::GROUP_LEASES, DEALER, Repeat::Same);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::GroupLeave(GroupLeave {
@@ -140,7 +140,7 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(ask, message, done).await
+        self.place.answer(call, message, done).await
     }
 }
 

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
-use crate::request::{Ask, Place, Repeat, RequestError};
+use crate::request::{Call, Place, Repeat, RequestError};
 
 /// One group in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,8 +116,8 @@ async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, Request
             request_id,
         })
     };
-    let ask = Ask::new("group_list", Features::LISTINGS, shard, Repeat::Read);
-    let mut page = place.answer(ask, message, groups).await?;
+    let call = Call::new("group_list", Features::LISTINGS, shard, Repeat::Read);
+    let mut page = place.answer(call, message, groups).await?;
     // An empty page that claims more would be requested forever.
     page.1 &= !page.0.is_empty();
     page.0.iter_mut().for_each(|row| row.info.shard = shard);

@@ -69,11 +69,11 @@ impl Roster {
     }
 
     /// The claim was extended by `visible`, counted from just before the request was sent.
-    pub(crate) fn extended(&mut self, claim: Claim, visible: Duration, asked: Instant) {
+    pub(crate) fn extended(&mut self, claim: Claim, visible: Duration, sent_at: Instant) {
         if let Some(held) = self.claims.get_mut(&claim) {
             held.extending = false;
-            held.extend_at = asked + visible / 2;
-            held.lapses = asked + visible;
+            held.extend_at = sent_at + visible / 2;
+            held.lapses = sent_at + visible;
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Group;
 use crate::error::Error;
-use crate::request::{Ask, Repeat, RequestError};
+use crate::request::{Call, Repeat, RequestError};
 
 /// A group's lag and losses on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,8 +89,8 @@ impl Group {
             Message::Extension(answer) => status::decode(answer).map(|(id, status)| (Some(id), status)),
             _ => None,
         };
-        let ask = Ask::new(status::NAME, Features::GROUP_STATUS, shard, Repeat::Read);
-        self.place.answer(ask, |id| body.message(id), read).await
+        let call = Call::new(status::NAME, Features::GROUP_STATUS, shard, Repeat::Read);
+        self.place.answer(call, |id| body.message(id), read).await
     }
 
     /// Binds the handle to the stream's current incarnation, unless it is already bound.

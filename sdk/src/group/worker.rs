@@ -216,7 +216,7 @@ impl WorkerBuilder {
 
 /// The result of a request about claims.
 enum Done {
-    Extended { claim: Claim, asked: Instant, outcome: Result<Duration, RequestError> },
+    Extended { claim: Claim, sent_at: Instant, outcome: Result<Duration, RequestError> },
     Acked { outcomes: Vec<Result<(), RequestError>> },
     Settled { settle: Settle, outcome: Result<(), RequestError> },
 }
@@ -346,7 +346,7 @@ where
         for Held { delivery, place, .. } in std::mem::take(&mut self.waiting) {
             let (claim, group) = (delivery.claim, self.group.clone());
             if self.is_ours(claim) {
-                self.ask(Settle::Nack { delay: None }, place, async move { group.release(claim).await });
+                self.spawn_settlement(Settle::Nack { delay: None }, place, async move { group.release(claim).await });
             }
         }
     }
@@ -366,13 +366,13 @@ where
         match settle {
             Settle::Ack => self.finished.push((claim, place)),
             Settle::Nack { delay } => {
-                self.ask(settle, place, async move { group.nack(claim, delay).await });
+                self.spawn_settlement(settle, place, async move { group.nack(claim, delay).await });
             }
-            Settle::DeadLetter => self.ask(settle, place, async move { group.bury(claim).await }),
+            Settle::DeadLetter => self.spawn_settlement(settle, place, async move { group.bury(claim).await }),
         }
     }
 
-    fn ask(
+    fn spawn_settlement(
         &mut self,
         settle: Settle,
         place: OwnedSemaphorePermit,
@@ -403,8 +403,8 @@ where
         for claim in self.roster.due(now) {
             let (group, by) = (self.group.clone(), self.visibility);
             self.requests.spawn(async move {
-                let asked = Instant::now();
-                Done::Extended { claim, asked, outcome: group.extend(claim, by).await }
+                let sent_at = Instant::now();
+                Done::Extended { claim, sent_at, outcome: group.extend(claim, by).await }
             });
         }
     }
@@ -413,8 +413,8 @@ where
         // Requests do not panic, and a cancelled request has settled nothing.
         let Ok(done) = done else { return };
         match done {
-            Done::Extended { claim, asked, outcome: Ok(visible) } => {
-                self.roster.extended(claim, visible, asked);
+            Done::Extended { claim, sent_at, outcome: Ok(visible) } => {
+                self.roster.extended(claim, visible, sent_at);
             }
             Done::Extended { claim, outcome: Err(error), .. } => match error.code() {
                 Some(ErrorCode::StaleClaim) => self.roster.lost(claim),

@@ -9,7 +9,7 @@ use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 
 use super::Log;
-use crate::request::{Ask, Repeat, RequestError};
+use crate::request::{Call, Repeat, RequestError};
 use crate::state::checked_shard;
 
 /// A shard's offsets and size, as its leader reports them.
@@ -103,7 +103,7 @@ impl Log {
     /// As [`Log::stats`]. The code is `invalid_request` if `before` is past the end. Repeating a trim is safe.
     pub async fn trim(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
         let shard = checked_shard(&self.place, shard).await?;
-        let ask = Ask::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
+        let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
             Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, request_id })
@@ -112,7 +112,7 @@ impl Log {
             Message::StreamTrimmed(trimmed) => Some((Some(trimmed.request_id), trimmed.start)),
             _ => None,
         };
-        self.place.answer(ask, message, read).await
+        self.place.answer(call, message, read).await
     }
 
     /// Removes all records that a shard holds now, and returns its new start. See [`Log::trim`].
@@ -146,7 +146,7 @@ impl Log {
         max_records: Option<u64>,
     ) -> Result<ShardStatsInfo, RequestError> {
         let shard = checked_shard(&self.place, shard).await?;
-        let ask = Ask::new("shard_stats", Features::STREAM_EXTENT, shard, Repeat::Read);
+        let call = Call::new("shard_stats", Features::STREAM_EXTENT, shard, Repeat::Read);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
             Message::ShardStats(client::ShardStats {
@@ -164,6 +164,6 @@ impl Log {
             Message::ShardStatsInfo(info) => Some((Some(info.request_id), *info)),
             _ => None,
         };
-        self.place.answer(ask, message, read).await
+        self.place.answer(call, message, read).await
     }
 }

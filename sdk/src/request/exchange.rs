@@ -74,8 +74,8 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     deposed: impl Future<Output = Error>,
 ) -> Result<Said<T>, Failed> {
     let Terms { what, shard, pace, due } = terms;
-    let asked = Instant::now();
-    let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(asked) });
+    let began = Instant::now();
+    let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(began) });
     tokio::pin!(deposed);
     let room = tokio::select! {
         biased;

@@ -20,7 +20,7 @@ use crate::limits::{NEW_PRODUCERS_MAX, NUMBERED_WRITES_MAX, RETRY_IDEMPOTENT};
 use crate::request::error::RequestError;
 use crate::request::exchange::{Read, Said};
 use crate::request::pipe::NoAnswer;
-use crate::request::place::{Ask, Outcome, Place};
+use crate::request::place::{Call, Outcome, Place};
 use crate::request::plan::{Next, Plan, Repeat};
 use crate::topology::fetch_producer;
 
@@ -64,25 +64,25 @@ impl Numbers {
     pub(crate) async fn write<'m, T: Send + 'static>(
         &self,
         place: &Place,
-        ask: Ask,
+        call: Call,
         message: impl Fn(RequestId, Option<(ProducerId, Sequence)>) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<Written<T>, RequestError> {
         let served = Features::NUMBERED_WRITES.union(Features::IDEMPOTENT_PRODUCER);
         if !place.features().await?.contains(served) {
-            let ask = Ask { repeat: Repeat::Twice, ..ask };
-            let outcome = place.ask(ask, |id| message(id, None), read).await?;
-            return settled(outcome, ask.what);
+            let call = Call { repeat: Repeat::Twice, ..call };
+            let outcome = place.call(call, |id| message(id, None), read).await?;
+            return settled(outcome, call.what);
         }
         let waited = RETRY_IDEMPOTENT;
-        let late = RequestError::Unavailable(Error::TimedOut { what: ask.what, waited });
+        let late = RequestError::Unavailable(Error::TimedOut { what: call.what, waited });
         let _turn = timeout(waited, self.gate.acquire()).await.map_err(|_| late)?;
-        let ask = Ask { needs: ask.needs.union(served), repeat: Repeat::Same, ..ask };
+        let call = Call { needs: call.needs.union(served), repeat: Repeat::Same, ..call };
         for _producer in 0..NEW_PRODUCERS_MAX {
             let mut producer = self.take(place).await?;
-            let number = producer.number(ask.shard);
+            let number = producer.number(call.shard);
             // If the caller cancels here, the producer is dropped along with its number.
-            let outcome = match place.ask(ask, |id| message(id, Some(number)), read).await {
+            let outcome = match place.call(call, |id| message(id, Some(number)), read).await {
                 Ok(outcome) => outcome,
                 Err(error) => {
                     if !error.is_outcome_unknown() {
@@ -93,7 +93,7 @@ impl Numbers {
             };
             match &outcome.said {
                 Said::Answer(_) => {
-                    producer.next.insert(ask.shard, number.1.get() + 1);
+                    producer.next.insert(call.shard, number.1.get() + 1);
                     self.put_back(producer);
                 }
                 Said::Number(RefusalReason::OffsetMismatch { .. }) => self.put_back(producer),
@@ -102,7 +102,7 @@ impl Numbers {
                 Said::Number(_) if !outcome.maybe_applied => continue,
                 _ => {}
             }
-            return settled(outcome, ask.what);
+            return settled(outcome, call.what);
         }
         Err(RequestError::Refused(crate::connection::refusal(
             None,
@@ -119,15 +119,15 @@ impl Numbers {
         let deadlines: Deadlines = place.shared().identity.deadlines;
         let mut plan = Plan::new(Repeat::Read, Instant::now(), &deadlines);
         loop {
-            let asked = place.shared().query(|link| async move { fetch_producer(&link).await });
-            let error = match asked.await {
+            let query_result = place.shared().query(|link| async move { fetch_producer(&link).await });
+            let error = match query_result.await {
                 Ok(id) => return Ok(Producer { id, next: HashMap::new() }),
                 Err(error) => error,
             };
             match plan.unanswered(NoAnswer { error, sent: false }, Instant::now(), jitter_seed()) {
                 Next::Again { after, .. } => tokio::time::sleep(after).await,
                 Next::Fail(error) => return Err(error),
-                Next::Ask(_) => {}
+                Next::Call(_) => {}
             }
         }
     }

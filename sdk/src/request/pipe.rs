@@ -32,7 +32,7 @@ pub(crate) enum Keep {
 pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Frame, NoAnswer>) -> Result<Keep, Error> + Send>;
 
 struct Owed<R> {
-    asked: Instant,
+    sent_at: Instant,
     due: Instant,
     what: &'static str,
     reply: ReplyFn,
@@ -52,8 +52,8 @@ impl<R> Pipe<R> {
     }
 
     /// Records a request that was handed to the transport, with its name, send time and deadline.
-    pub(crate) fn sent(&mut self, (what, asked, due): (&'static str, Instant, Instant), reply: ReplyFn, room: R) {
-        self.owed.push_back(Owed { asked, due, what, reply, room });
+    pub(crate) fn sent(&mut self, (what, sent_at, due): (&'static str, Instant, Instant), reply: ReplyFn, room: R) {
+        self.owed.push_back(Owed { sent_at, due, what, reply, room });
     }
 
     /// Delivers the next response.
@@ -88,7 +88,7 @@ impl<R> Pipe<R> {
     /// A request whose answer is overdue at `now`, and how long it was waited for.
     pub(crate) fn overdue(&self, now: Instant) -> Option<(&'static str, Duration)> {
         let late = self.owed.iter().find(|owed| owed.due <= now)?;
-        Some((late.what, now - late.asked))
+        Some((late.what, now - late.sent_at))
     }
 
     /// Fails every request, because the stream is gone.

@@ -29,7 +29,7 @@ use crate::topology::ShardOwner;
 
 /// A request's requirements and retry policy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ask {
+pub(crate) struct Call {
     /// The request's name in error messages.
     pub(crate) what: &'static str,
     /// Features that the broker must support.
@@ -40,7 +40,7 @@ pub(crate) struct Ask {
     pub(crate) waits: Option<Duration>,
 }
 
-impl Ask {
+impl Call {
     pub(crate) fn new(what: &'static str, needs: Features, shard: u32, repeat: Repeat) -> Self {
         Self { what, needs, shard, repeat, waits: None }
     }
@@ -103,23 +103,23 @@ impl Place {
     /// request id.
     ///
     /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Said::Number`].
-    pub(crate) async fn ask<'m, T: Send + 'static>(
+    pub(crate) async fn call<'m, T: Send + 'static>(
         &self,
-        ask: Ask,
+        call: Call,
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<Outcome<T>, RequestError> {
         let deadlines = self.shared.identity.deadlines;
         let started = Instant::now();
-        let mut plan = Plan::new(ask.repeat, started, &deadlines);
+        let mut plan = Plan::new(call.repeat, started, &deadlines);
         let mut named: Option<ShardOwner> = None;
         if self.leaders.is_followed() {
             // A request that names its shard needs the route too, or it could not follow a failover.
             self.leaders.route().await?;
         }
         loop {
-            let owner = self.leaders.owner(ask.shard, named.take());
-            let outcome = self.attempt(owner, ask, &message, read).await;
+            let owner = self.leaders.owner(call.shard, named.take());
+            let outcome = self.attempt(owner, call, &message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
                 Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
@@ -140,13 +140,13 @@ impl Place {
                 }
             };
             match next {
-                Next::Ask(owner) => {
+                Next::Call(owner) => {
                     self.leaders.learn(&owner);
                     named = Some(owner);
                 }
                 Next::Again { after, look } => {
                     if let Some(error) = cause {
-                        self.shared.identity.retrying(ask.what, error, now - started);
+                        self.shared.identity.retrying(call.what, error, now - started);
                     }
                     self.leaders.back_off(after).await;
                     if look {
@@ -160,17 +160,17 @@ impl Place {
 
     /// Sends a request that has no sequence number, and returns its result.
     ///
-    /// # Errors As [`Place::ask`]. An unexpected sequence error is an unknown outcome.
+    /// # Errors As [`Place::call`]. An unexpected sequence error is an unknown outcome.
     pub(crate) async fn answer<'m, T: Send + 'static>(
         &self,
-        ask: Ask,
+        call: Call,
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<T, RequestError> {
-        match self.ask(ask, message, read).await?.said {
+        match self.call(call, message, read).await?.said {
             Said::Answer(answer) => Ok(answer),
             _ => Err(RequestError::OutcomeUnknown {
-                cause: format!("unexpected sequence error in response to {}", ask.what),
+                cause: format!("unexpected sequence error in response to {}", call.what),
                 refusal: None,
             }),
         }
@@ -179,7 +179,7 @@ impl Place {
     async fn attempt<'m, T: Send + 'static>(
         &self,
         owner: Option<ShardOwner>,
-        ask: Ask,
+        call: Call,
         message: &(impl Fn(RequestId) -> Message<'m> + Sync),
         read: Read<T>,
     ) -> Result<Said<T>, Failed> {
@@ -188,11 +188,11 @@ impl Place {
         let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests, via)).await;
         let (link, _) = connected.map_err(Failed::unsent)?;
         leaders.check_cores(owner, &link);
-        link.granted().require(ask.needs, ask.what).map_err(Failed::unsent)?;
-        let pace = if ask.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
-        let patience = self.shared.identity.deadlines.request + ask.waits.unwrap_or_default();
-        let terms = Terms { what: ask.what, shard: ask.shard, pace, due: Instant::now() + patience };
-        let unrepeatable = matches!(ask.repeat, Repeat::Twice).then_some(&*link);
+        link.granted().require(call.needs, call.what).map_err(Failed::unsent)?;
+        let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
+        let patience = self.shared.identity.deadlines.request + call.waits.unwrap_or_default();
+        let terms = Terms { what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
+        let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
         let said = exchange(&link, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),

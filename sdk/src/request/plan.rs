@@ -32,7 +32,7 @@ pub(crate) enum Repeat {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Next {
     /// Send to this broker at once.
-    Ask(ShardOwner),
+    Call(ShardOwner),
     /// Retry after a delay.
     Again {
         after: Duration,
@@ -88,7 +88,7 @@ impl Plan {
             owner.dialable().is_some() && self.seen.len() < REDIRECT_HOPS_MAX && !self.seen.contains(&node);
         if follow {
             self.seen.push(node);
-            return Next::Ask(owner);
+            return Next::Call(owner);
         }
         let refusal = Refusal {
             code: Some(ErrorCode::NotLeader),

@@ -122,8 +122,8 @@ impl Cursor {
     }
 
     /// The gap to report after [`Missed::Again`].
-    pub(crate) fn missed_gap(&self, asked: StartPosition) -> Gap {
-        let from = match asked {
+    pub(crate) fn missed_gap(&self, requested_start: StartPosition) -> Gap {
+        let from = match requested_start {
             StartPosition::Offset(offset) => Some(offset),
             StartPosition::Latest | StartPosition::Earliest => None,
         };

@@ -193,8 +193,8 @@ impl Reader {
     ) -> Result<Source, SubscribeError> {
         let started = Instant::now();
         loop {
-            let asked = self.cursor.request();
-            let error = match self.ask(owner.take(), asked).await {
+            let requested_start = self.cursor.request();
+            let error = match self.try_brokers(owner.take(), requested_start).await {
                 Ok(Reply::Subscribed(_, source)) if !self.cursor.enter(source.incarnation) => {
                     return Err(SubscribeError::StreamDeleted { shard: self.shard });
                 }
@@ -211,7 +211,7 @@ impl Reader {
                 Ok(Reply::Cursor(error)) => match self.cursor.missed(&error) {
                     Missed::Fail => return Err(self.cursor_error(&error)),
                     Missed::Again => {
-                        let gap = self.cursor.missed_gap(asked);
+                        let gap = self.cursor.missed_gap(requested_start);
                         self.report_gap(Some(gap)).await;
                         continue;
                     }
@@ -232,7 +232,7 @@ impl Reader {
     }
 
     /// One attempt: tries the known owner, then follows `not_leader` redirects.
-    async fn ask(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
+    async fn try_brokers(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.leaders.owner(self.shard, owner);

@@ -31,20 +31,20 @@ fn a_text_is_a_token_or_says_why_not() {
 #[test]
 fn a_token_is_kept_for_two_thirds_of_its_lifetime() {
     let mut cell = TokenCell::default();
-    assert_eq!(cell.plan(0), Plan::Ask { fallback: None });
+    assert_eq!(cell.plan(0), Plan::Fetch { fallback: None });
     let token = jwt(90, "a");
     cell.obtained(token.clone(), 0);
     assert_eq!(cell.plan(59_999), Plan::Use(token.clone()));
-    assert_eq!(cell.plan(60_000), Plan::Ask { fallback: Some(token.clone()) });
+    assert_eq!(cell.plan(60_000), Plan::Fetch { fallback: Some(token.clone()) });
     assert_eq!(cell.renewal_in(10_000), Some(Duration::from_secs(50)));
     cell.failed(60_000);
     assert_eq!(cell.plan(64_999), Plan::Use(token.clone()));
-    assert_eq!(cell.plan(65_000), Plan::Ask { fallback: Some(token) });
-    assert_eq!(cell.plan(90_000), Plan::Ask { fallback: None });
+    assert_eq!(cell.plan(65_000), Plan::Fetch { fallback: Some(token) });
+    assert_eq!(cell.plan(90_000), Plan::Fetch { fallback: None });
 }
 
 #[test]
-fn an_unchanged_token_is_not_asked_for_in_a_circle() {
+fn an_unchanged_token_is_not_fetched_in_a_loop() {
     let mut cell = TokenCell::default();
     let token = jwt(90, "a");
     cell.obtained(token.clone(), 60_000);

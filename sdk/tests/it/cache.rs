@@ -216,13 +216,13 @@ async fn a_caller_that_goes_away_leaves_the_stream_to_others() {
     cache.put("k", "v", None).await.unwrap();
     let streams = broker.state.lock().auths.len();
     broker.state.change(|s| s.requests.held = true);
-    let asking = tokio::spawn({
+    let pending = tokio::spawn({
         let cache = cache.clone();
         async move { cache.get("k").await }
     });
     broker.state.when("asked", |s| (s.requests.waiting == 1).then_some(())).await;
-    asking.abort();
-    assert!(asking.await.unwrap_err().is_cancelled());
+    pending.abort();
+    assert!(pending.await.unwrap_err().is_cancelled());
     broker.state.change(|s| s.requests.held = false);
     broker.state.when("answered", |s| (s.requests.waiting == 0).then_some(())).await;
     for _ in 0..10 {
@@ -247,9 +247,9 @@ async fn requests_go_to_the_owner_of_their_shard_and_follow_the_one_that_leads()
     cache.put("k", "w", None).await.unwrap();
     assert_eq!(leader.state.lock().caches.values.len(), 1);
     // The new owner is remembered, so the old one gets no more requests.
-    let asked = owner.state.lock().requests.seen.len();
+    let requests_before = owner.state.lock().requests.seen.len();
     assert_eq!(cache.get("k").await, Ok(entry("w", 0)));
-    assert_eq!(owner.state.lock().requests.seen.len(), asked);
+    assert_eq!(owner.state.lock().requests.seen.len(), requests_before);
 }
 
 #[tokio::test]
@@ -571,7 +571,7 @@ async fn lost_history_is_reported_and_the_current_values_follow() {
 }
 
 #[tokio::test]
-async fn current_values_that_were_cut_off_are_asked_for_again() {
+async fn interrupted_current_values_are_requested_again() {
     let broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
     broker.state.change(|s| {

@@ -50,7 +50,7 @@ async fn a_fixed_token_that_is_refused_is_an_authentication_error() {
 }
 
 #[tokio::test]
-async fn a_provider_is_asked_again_once_when_its_token_is_refused() {
+async fn a_provider_is_called_again_once_when_its_token_is_refused() {
     let broker = FakeBroker::start(1).await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();

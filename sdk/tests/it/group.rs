@@ -168,7 +168,7 @@ async fn groups_are_listed_once_by_name_with_the_shards_that_know_them() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_asked_is_refused_before_anything_is_sent() {
+async fn invalid_requests_are_refused_before_anything_is_sent() {
     let broker = FakeBroker::start(2).await;
     let (client, group) = group(&broker).await;
     for name in ["", "a\nb", &"g".repeat(256)] {
@@ -348,8 +348,8 @@ async fn a_consumer_of_a_stream_that_is_deleted_ends_after_a_while_and_one_that_
     let known = |known| broker.state.change(|s| s.stream_known = known);
     let polls = |s: &fake::State| s.requests.seen.iter().filter(|name| *name == "group_poll").count();
     known(false);
-    let asked = polls(&broker.state.lock());
-    broker.state.when("polls that fail", |s| (polls(s) > asked + 2).then_some(())).await;
+    let polls_before = polls(&broker.state.lock());
+    broker.state.when("polls that fail", |s| (polls(s) > polls_before + 2).then_some(())).await;
     known(true);
     put(&broker, 0, 1..2);
     assert_eq!(next(&mut deliveries).await.claim, claim(1, 1));

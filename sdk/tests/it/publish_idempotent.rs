@@ -168,9 +168,9 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
             s.answers = Answers::Prompt;
             s.stream_known = false;
         });
-        let asked = broker.state.lock().auths.len();
+        let auths_before = broker.state.lock().auths.len();
         broker.restart().await;
-        broker.state.when("a client that asks", |s| (s.auths.len() > asked + 2).then_some(())).await;
+        broker.state.when("a client that asks", |s| (s.auths.len() > auths_before + 2).then_some(())).await;
         broker.state.change(|s| s.stream_known = true);
         for (number, receipt) in receipts.drain(..).enumerate() {
             assert_eq!(offset(receipt).await, u64::from(round) * 30 + number as u64);
@@ -180,7 +180,7 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
 }
 
 #[tokio::test]
-async fn answers_that_nobody_asked_for_end_the_stream_and_lose_nothing() {
+async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
     for trick in [Trick::AnswerTwice, Trick::AnswerUnknown, Trick::AnswerAt(0)] {
         let broker = durable(1).await;
         let client = broker.connect().await;
@@ -195,7 +195,7 @@ async fn answers_that_nobody_asked_for_end_the_stream_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn an_answer_that_never_comes_is_asked_for_again() {
+async fn a_publish_that_is_never_acked_is_resent() {
     let broker = durable(1).await;
     broker.state.change(|s| s.tricks.push_back(Trick::Swallow));
     let deadlines = Deadlines { ack: Duration::from_millis(200), ..Deadlines::default() };

@@ -346,9 +346,9 @@ async fn an_outage_is_reported_in_order_and_loses_no_records() {
     put(&broker.state, 0, 5..8);
     // A broker that has just been started does not know the stream for a while, longer than a new stream may take.
     broker.state.change(|s| s.stream_known = false);
-    let asked = broker.state.lock().auths.len();
+    let auths_before = broker.state.lock().auths.len();
     broker.restart().await;
-    broker.state.when("a client that asks", |s| (s.auths.len() > asked + 4).then_some(())).await;
+    broker.state.when("a client that asks", |s| (s.auths.len() > auths_before + 4).then_some(())).await;
     broker.state.change(|s| s.stream_known = true);
     let Notice::Back { shard: 0, next, live, away } = notice(&mut events).await else { panic!("back") };
     assert_eq!((next, live), (Some(Offset(5)), Some(Offset(8))));

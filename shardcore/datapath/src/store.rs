@@ -198,7 +198,7 @@ pub struct Store {
     /// The size of the latest batch.
     batch_bytes: usize,
     /// Work was started since the last `poll`, so another is due. Reads from memory have already completed.
-    asked: bool,
+    poll_due: bool,
     closed: usize,
     /// Each volume's last disk error, and when it was logged.
     troubles: Vec<Option<(DiskError, Tick)>>,
@@ -246,7 +246,7 @@ impl Store {
             replica_reads: ReplicaReads::default(),
             remote: Remote::default(),
             batch_bytes: 0,
-            asked: false,
+            poll_due: false,
             closed: 0,
         })
     }
@@ -295,7 +295,7 @@ impl Store {
     pub fn bring_to_rest(&mut self, at: LogAt) -> bool {
         let busy = |log: &&Log| !log.is_replicated() && !log.is_at_rest() && log.stopped().is_none();
         let Some(end) = self.log(at).filter(busy).map(Log::claimed_end) else { return true };
-        self.ask(at).sync(at.log, end);
+        self.engine_for_work(at).sync(at.log, end);
         false
     }
 
@@ -398,7 +398,7 @@ impl Store {
     /// Records that a batch of `bytes` was appended.
     pub fn note_batch(&mut self, bytes: usize) {
         self.batch_bytes = bytes;
-        self.asked = true;
+        self.poll_due = true;
     }
 
     /// Whether incoming batches are large enough to deserve one write each.
@@ -446,7 +446,7 @@ impl Store {
                     }
                     Wanted::Snapshot(kind) => engine.load_snapshot(read, at.log, kind),
                 }
-                self.asked = true;
+                self.poll_due = true;
             }
         }
     }
@@ -473,7 +473,7 @@ impl Store {
     pub fn move_start(&mut self, at: LogAt, start: Offset) {
         if self.log(at).is_some_and(Log::is_replicated) {
             self.trims.push((at, start));
-            self.asked = true;
+            self.poll_due = true;
         } else if let Some(engine) = self.engine(at) {
             engine.move_start(at.log, start);
         }
@@ -496,20 +496,20 @@ impl Store {
         } else if log.durable_end() < start {
             self.make_durable(at);
         } else {
-            self.ask(at).move_start(at.log, start);
+            self.engine_for_work(at).move_start(at.log, start);
             self.roll_below(at, start);
         }
     }
 
     /// Syncs what a log has settled, whatever its policy.
     pub fn make_durable(&mut self, at: LogAt) {
-        self.ask(at).make_durable(at.log);
+        self.engine_for_work(at).make_durable(at.log);
     }
 
     /// Seals the active segment if it begins below `start`, because only sealed segments can be removed.
     pub fn roll_below(&mut self, at: LogAt, start: Offset) {
         if self.log(at).and_then(|log| log.open().next()).is_some_and(|open| open.base < start) {
-            self.ask(at).roll(at.log);
+            self.engine_for_work(at).roll(at.log);
         }
     }
 
@@ -548,14 +548,14 @@ impl Store {
     }
 
     /// The engine of an open log, for work that makes `poll` due.
-    fn ask(&mut self, at: LogAt) -> &mut Engine {
-        self.asked = true;
+    fn engine_for_work(&mut self, at: LogAt) -> &mut Engine {
+        self.poll_due = true;
         &mut self.engines[usize::from(at.volume)]
     }
 
     /// Advances every engine.
     pub fn poll(&mut self, now: Tick) {
-        self.asked = false;
+        self.poll_due = false;
         for engine in &mut self.engines {
             engine.poll(now);
         }
@@ -563,7 +563,7 @@ impl Store {
 
     /// Whether `poll` is due now.
     pub fn is_asked(&self) -> bool {
-        self.asked
+        self.poll_due
     }
 
     /// The next event from any engine, with its volume.

@@ -106,7 +106,7 @@ pub struct WatchPlan {
 
 /// One stream of requests.
 #[derive(Clone, Copy, Debug)]
-pub struct AskerPlan {
+pub struct RequesterPlan {
     pub errand: ErrandPlan,
     pub begins: Tick,
     /// Requests to make before `heal_at`.
@@ -121,7 +121,7 @@ pub struct AskerPlan {
 
 /// The caches and groups that a plan's requests use.
 #[derive(Clone, Debug)]
-pub struct AskPlan {
+pub struct RequestPlan {
     /// Width of each cache.
     pub caches: Vec<u32>,
     /// The number of keys in each cache. Its counters have the same names.
@@ -139,7 +139,7 @@ pub fn add(plan: &mut Plan) {
         calm(rng, storage);
     }
     limit(rng, plan);
-    let asks = AskPlan {
+    let asks = RequestPlan {
         caches: (0..1 + rng.below(2)).map(|_| 1 + rng.below(3) as u32).collect(),
         keys: 1 + rng.below(3) as u32,
         groups: groups(rng, plan),
@@ -168,8 +168,8 @@ fn name_members(plan: &mut Plan) {
     let mut rng = SimRng::new(plan.seed ^ 0x4e4e_fe11);
     let rng = &mut rng;
     let (named, seeks) = (on(rng), rng.chance(300_000));
-    for asker in plan.clients.iter_mut().flat_map(|client| &mut client.askers) {
-        if let ErrandPlan::Group(group) = &mut asker.errand {
+    for requester in plan.clients.iter_mut().flat_map(|client| &mut client.askers) {
+        if let ErrandPlan::Group(group) = &mut requester.errand {
             group.member = (named && rng.chance(700_000)).then(|| rng.below(2) as u32);
             group.seek_ppm = if seeks && on(rng) { 60_000 } else { 0 };
         }
@@ -177,7 +177,7 @@ fn name_members(plan: &mut Plan) {
 }
 
 /// Adds clients that commit.
-fn commit(plan: &mut Plan, asks: &AskPlan) {
+fn commit(plan: &mut Plan, asks: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xc033_fe11);
     let rng = &mut rng;
     if on(rng) {
@@ -188,7 +188,7 @@ fn commit(plan: &mut Plan, asks: &AskPlan) {
         if on(rng) {
             let stream = rng.below(shards.len() as u64) as usize;
             let shard = rng.below(u64::from(shards[stream])) as u32;
-            client.askers.push(AskerPlan {
+            client.askers.push(RequesterPlan {
                 errand: ErrandPlan::Commit(CommitPlan { stream, shard, keys: asks.keys, reads_all: false }),
                 begins: Tick(rng.below(heal_at.as_nanos() / 2)),
                 requests: 20 + rng.below(40) as u32,
@@ -201,7 +201,7 @@ fn commit(plan: &mut Plan, asks: &AskPlan) {
 }
 
 /// Adds watches.
-fn watch(plan: &mut Plan, asks: &AskPlan) {
+fn watch(plan: &mut Plan, asks: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0x3a7c_fe11);
     let rng = &mut rng;
     let heal_at = plan.heal_at;
@@ -230,7 +230,7 @@ fn watch(plan: &mut Plan, asks: &AskPlan) {
 }
 
 /// Adds deletions of caches, most of which are recreated.
-fn delete_caches(plan: &mut Plan, asks: &AskPlan) {
+fn delete_caches(plan: &mut Plan, asks: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xde1e_fe11);
     let rng = &mut rng;
     if !rng.chance(300_000) {
@@ -336,7 +336,7 @@ fn groups(rng: &mut SimRng, plan: &Plan) -> Vec<GroupPlan> {
     (0..1 + rng.below(2)).map(|number| group(rng, number as u32)).collect()
 }
 
-fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
+fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPlan> {
     let mut errands = Vec::new();
     for _ in 0..1 + rng.below(2) {
         let cache = rng.below(asks.caches.len() as u64) as usize;
@@ -358,7 +358,7 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
     for _ in 0..1 + rng.below(2) {
         errands.push(ErrandPlan::Group(asks.groups[rng.below(asks.groups.len() as u64) as usize]));
     }
-    let asker = |errand| AskerPlan {
+    let requester = |errand| RequesterPlan {
         errand,
         begins: Tick(rng.below(plan.heal_at.as_nanos() / 2)),
         requests: 20 + rng.below(40) as u32,
@@ -366,29 +366,29 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
         pace: MS * rng.below(60) as u32,
         last: false,
     };
-    errands.into_iter().map(asker).collect()
+    errands.into_iter().map(requester).collect()
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
-pub fn last_askers(asks: &AskPlan, caches: &[Entry], shards: &[(usize, u32)], now: Tick) -> Vec<AskerPlan> {
-    let asker = |errand, requests| {
+pub fn last_askers(asks: &RequestPlan, caches: &[Entry], shards: &[(usize, u32)], now: Tick) -> Vec<RequesterPlan> {
+    let requester = |errand, requests| {
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);
-        AskerPlan { errand, begins, requests, depth, pace, last }
+        RequesterPlan { errand, begins, requests, depth, pace, last }
     };
     let (keys, reads_all) = (asks.keys, true);
     let mut all = Vec::new();
     for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone) {
         let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_only: false, reads_all };
-        all.push(asker(ErrandPlan::Cache(reads), keys));
+        all.push(requester(ErrandPlan::Cache(reads), keys));
         let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };
-        all.push(asker(ErrandPlan::Counter(sums), keys));
+        all.push(requester(ErrandPlan::Counter(sums), keys));
     }
     for (stream, shard) in shards.iter().copied() {
-        all.push(asker(ErrandPlan::Commit(CommitPlan { stream, shard, keys, reads_all }), keys));
+        all.push(requester(ErrandPlan::Commit(CommitPlan { stream, shard, keys, reads_all }), keys));
     }
     for group in &asks.groups {
         let drains = GroupPlan { drains: true, records_max: 32, wait_ms: 200, ..*group };
-        all.push(asker(ErrandPlan::Group(drains), u32::MAX));
+        all.push(requester(ErrandPlan::Group(drains), u32::MAX));
     }
     all
 }

@@ -24,7 +24,7 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 
 pub use self::state::State;
-use crate::asks::Asker;
+use crate::asks::Requester;
 use crate::broker::{Machine, UNIX_S};
 use crate::catalog::Catalog;
 use crate::check::Model;
@@ -51,7 +51,7 @@ const REDIAL: Duration = Duration::from_millis(100);
 const RESET_LAGGED: u64 = 3;
 
 /// The permissions of a client that uses caches and groups.
-const ASKS_RIGHTS: [&str; 5] =
+const REQUEST_PERMISSIONS: [&str; 5] =
     ["stream.publish", "stream.subscribe", "stream.manage", "cache.read", "cache.write"];
 
 /// What a stream is for.
@@ -116,7 +116,7 @@ pub struct Client {
     pub wires: BTreeMap<WireKey, Wire>,
     pub publishers: Vec<Publisher>,
     pub subscribers: Vec<Subscriber>,
-    pub askers: Vec<Asker>,
+    pub askers: Vec<Requester>,
     pub watchers: Vec<Watcher>,
     /// By connection: the watch streams that were reset before their hello was read, so that their watch is unknown.
     resets_unread: BTreeMap<ConnKey, usize>,
@@ -179,7 +179,7 @@ impl Client {
                 .iter()
                 .map(|s| Subscriber::new(*s, mine.ours || plan.storage.is_some()))
                 .collect(),
-            askers: mine.askers.iter().map(|plan| Asker::new(*plan)).collect(),
+            askers: mine.askers.iter().map(|plan| Requester::new(*plan)).collect(),
             watchers: mine.watchers.iter().map(|plan| Watcher::new(*plan)).collect(),
             resets_unread: BTreeMap::new(),
             plan: mine,
@@ -219,7 +219,7 @@ impl Client {
         let renew = self.renew_at.filter(|_| !self.closing);
         let publishers = self.publishers.iter().filter_map(|p| p.next(now));
         let subscribers = self.subscribers.iter().filter_map(|s| s.state.next(now, s.plan.stalled.1));
-        let askers = self.askers.iter().filter_map(|asker| asker.next(now));
+        let askers = self.askers.iter().filter_map(|requester| requester.next(now));
         let watchers = self.watchers.iter().filter_map(|w| w.state.next(now, w.plan.stalled.1));
         let timers = redial.chain(renew).chain(publishers).chain(subscribers).chain(askers).chain(watchers);
         timers.chain(self.quic.next_timeout()).min()
@@ -261,7 +261,7 @@ impl Client {
         for subscriber in &mut self.subscribers {
             subscriber.broken(around.model);
         }
-        self.askers.iter_mut().for_each(|asker| asker.lost(around));
+        self.askers.iter_mut().for_each(|requester| requester.lost(around));
         self.watchers.iter_mut().for_each(|watcher| watcher.end(around));
     }
 
@@ -274,13 +274,13 @@ impl Client {
     /// Whether one of its publishers can continue only after a broker restart.
     pub fn is_stuck(&self) -> bool {
         let publishes = self.publishers.iter().any(Publisher::is_stuck);
-        !self.dead && (publishes || self.askers.iter().any(Asker::is_stuck))
+        !self.dead && (publishes || self.askers.iter().any(Requester::is_stuck))
     }
 
     /// Notes that a new broker process has started.
     pub fn unstick(&mut self) {
         self.publishers.iter_mut().for_each(Publisher::unstick);
-        self.askers.iter_mut().for_each(Asker::unstick);
+        self.askers.iter_mut().for_each(Requester::unstick);
     }
 
     fn up(&self) -> Vec<ConnKey> {
@@ -349,7 +349,7 @@ impl Client {
     fn rights(&self, subject: &str, expires_s: u64) -> String {
         match self.askers.is_empty() && self.watchers.is_empty() {
             true => Credentials::get().token(subject, expires_s),
-            false => Credentials::get().token_for(subject, expires_s, &ASKS_RIGHTS),
+            false => Credentials::get().token_for(subject, expires_s, &REQUEST_PERMISSIONS),
         }
     }
 
@@ -435,8 +435,8 @@ impl Client {
         for subscriber in self.subscribers.iter_mut().filter(|s| s.state.is_of(conn)) {
             subscriber.lost(around.now + REDIAL, around.model);
         }
-        for asker in self.askers.iter_mut().filter(|asker| asker.wire.is_some_and(|w| w.0 == conn)) {
-            asker.lost(around);
+        for requester in self.askers.iter_mut().filter(|requester| requester.wire.is_some_and(|w| w.0 == conn)) {
+            requester.lost(around);
         }
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.state.is_of(conn)) {
             watcher.lost(around.now + REDIAL, around);

@@ -8,7 +8,7 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
+use crate::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
 use crate::plan::{Happening, Plan, before, chance, on};
 use crate::storage_plan::{End, StorageHappening};
 
@@ -76,21 +76,21 @@ pub fn add(plan: &mut Plan) {
                 publisher.pace = length / publisher.publishes;
             }
         }
-        if let Some(&asker @ AskerPlan { errand: ErrandPlan::Cache(cache), .. }) = client.askers.first() {
-            client.askers.push(AskerPlan {
+        if let Some(&requester @ RequesterPlan { errand: ErrandPlan::Cache(cache), .. }) = client.askers.first() {
+            client.askers.push(RequesterPlan {
                 errand: ErrandPlan::Cache(CachePlan { reads_only: true, ..cache }),
-                ..asker
+                ..requester
             });
         }
-        for asker in &mut client.askers {
+        for requester in &mut client.askers {
             // Large enough for the leader to compact, and to overtake a follower that was down.
-            if let (ErrandPlan::Cache(cache), 15) = (&mut asker.errand, plan.seed % 16)
+            if let (ErrandPlan::Cache(cache), 15) = (&mut requester.errand, plan.seed % 16)
                 && plan.send_window >= 1 << 20
             {
                 cache.value_max = 150_000;
             }
-            asker.requests *= 2;
-            asker.pace = length / asker.requests;
+            requester.requests *= 2;
+            requester.pace = length / requester.requests;
         }
     }
     let victim = rng.below(u64::from(plan.brokers)) as u8;

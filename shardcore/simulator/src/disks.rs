@@ -13,7 +13,7 @@ use felix_runtime::sim::{SimDisk, SimRng};
 /// Multiplexes the cores' operations onto one simulated disk.
 pub struct Disks {
     disk: SimDisk,
-    asked: BTreeMap<Token, (usize, Token)>,
+    submitted: BTreeMap<Token, (usize, Token)>,
     next_token: u64,
     answers: Vec<VecDeque<Done>>,
 }
@@ -28,7 +28,7 @@ impl Disks {
     /// `disk` for `cores` cores.
     pub fn new(disk: SimDisk, cores: usize) -> Disks {
         let answers = std::iter::repeat_with(VecDeque::new).take(cores).collect();
-        Disks { disk, asked: BTreeMap::new(), next_token: 0, answers }
+        Disks { disk, submitted: BTreeMap::new(), next_token: 0, answers }
     }
 
     /// The handle through which a core submits operations and takes completions.
@@ -45,7 +45,7 @@ impl Disks {
     pub fn advance(&mut self, now: Tick) {
         self.disk.advance_to(now);
         while let Some(Done { token, result }) = self.disk.poll_done() {
-            if let Some((core, token)) = self.asked.remove(&token) {
+            if let Some((core, token)) = self.submitted.remove(&token) {
                 self.answers[core].push_back(Done { token, result });
             }
         }
@@ -74,7 +74,7 @@ impl Disks {
     }
 
     fn forget(&mut self) {
-        self.asked.clear();
+        self.submitted.clear();
         self.answers.iter_mut().for_each(VecDeque::clear);
     }
 }
@@ -85,7 +85,7 @@ impl Disk for Seat<'_> {
         match self.disks.disk.submit(own, op) {
             Ok(()) => {
                 self.disks.next_token += 1;
-                self.disks.asked.insert(own, (self.core, token));
+                self.disks.submitted.insert(own, (self.core, token));
                 Ok(())
             }
             Err(Full { op, .. }) => Err(Full { token, op }),
@@ -97,7 +97,7 @@ impl Disk for Seat<'_> {
     }
 
     fn in_flight(&self) -> usize {
-        let asked = self.disks.asked.values().filter(|(core, _)| *core == self.core).count();
-        asked + self.disks.answers[self.core].len()
+        let submitted = self.disks.submitted.values().filter(|(core, _)| *core == self.core).count();
+        submitted + self.disks.answers[self.core].len()
     }
 }

@@ -8,7 +8,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
-use crate::ask_plan::{self, AskPlan, AskerPlan, WatchPlan};
+use crate::ask_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::cluster_plan::{self, ClusterFault};
 use crate::storage_plan::StoragePlan;
 use crate::{pins, rough};
@@ -153,7 +153,7 @@ pub struct ClientPlan {
     pub publishers: Vec<PublisherPlan>,
     pub subscribers: Vec<SubscriberPlan>,
     /// Streams of requests about caches, counters and groups.
-    pub askers: Vec<AskerPlan>,
+    pub askers: Vec<RequesterPlan>,
     /// Watches of caches.
     pub watchers: Vec<WatchPlan>,
     /// The lifetime of its tokens, and whether it renews them in time.
@@ -194,7 +194,7 @@ pub struct Plan {
     /// If set, the streams are durable, with these disk settings and faults.
     pub storage: Option<StoragePlan>,
     /// If set, the workload for caches, counters and groups.
-    pub asks: Option<AskPlan>,
+    pub asks: Option<RequestPlan>,
     /// From each tick on, the broker's wall clock is wrong by that much.
     pub clock_errors_ms: Vec<(Tick, i64)>,
 }

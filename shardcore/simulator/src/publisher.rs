@@ -243,8 +243,8 @@ impl Publisher {
     /// # Errors
     /// It is out of order, or is not a valid reply to this publish.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        if let Some(asked) = self.init {
-            return self.take_producer(asked, frame);
+        if let Some(requested) = self.init {
+            return self.take_producer(requested, frame);
         }
         let (request_id, outcome, json) = read_answer(frame)?;
         let Some(due) = self.unanswered.pop_front() else {
@@ -283,9 +283,9 @@ impl Publisher {
         Ok(())
     }
 
-    fn take_producer(&mut self, asked: u64, frame: &Frame) -> Result<(), String> {
+    fn take_producer(&mut self, requested: u64, frame: &Frame) -> Result<(), String> {
         match Message::decode(&frame.payload).map_err(|error| error.to_string())? {
-            Message::ProducerInitOk(ok) if ok.request_id.0 == asked => {
+            Message::ProducerInitOk(ok) if ok.request_id.0 == requested => {
                 self.init = None;
                 if let Some(numbered) = &mut self.numbered {
                     numbered.producer = Some(ok.producer_id);
@@ -445,10 +445,10 @@ impl Publisher {
     ///
     /// # Errors
     /// The client had not finished its own half, or publishes are still unanswered.
-    pub fn finished(&mut self, asked: bool) -> Result<(), String> {
+    pub fn finished(&mut self, requested: bool) -> Result<(), String> {
         self.wire = None;
         self.is_ready = false;
-        if !asked || !self.unanswered.is_empty() {
+        if !requested || !self.unanswered.is_empty() {
             return Err(format!("lane {} was ended with {} unanswered", self.lane, self.unanswered.len()));
         }
         Ok(())

@@ -359,8 +359,8 @@ impl Scenario {
                     return Some(format!("client {}: {publisher:?} on {wire:?}; {held:?}", client.index));
                 }
             }
-            if let Some(asker) = client.askers.iter().find(|asker| asker.wire.is_some() || asker.is_busy()) {
-                return Some(format!("client {}: {asker:?}", client.index));
+            if let Some(requester) = client.askers.iter().find(|requester| requester.wire.is_some() || requester.is_busy()) {
+                return Some(format!("client {}: {requester:?}", client.index));
             }
             if let Some(at) = client.subscribers.iter().position(|s| s.state.is_pending()) {
                 return Some(format!("client {}: subscription {at} is not there", client.index));

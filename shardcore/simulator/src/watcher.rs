@@ -121,18 +121,18 @@ impl Watcher {
         let watches = &mut around.histories.watches;
         let resume = started.resume_offset.0;
         around.trace.note(around.now, "watching", [started.subscription_id.0, resume, 0]);
-        let asked = self.from.or((self.plan.history && !self.plan.retained).then_some(0));
+        let requested = self.from.or((self.plan.history && !self.plan.retained).then_some(0));
         let values = match (started.retained_count, started.resnapshot) {
             (Some(count), false) => Values::Counted(count),
             (None, true) => Values::Instead,
             (None, false) => Values::None,
             (Some(_), true) => return Err(format!("values that were asked for, and were not: {started:?}")),
         };
-        if matches!(values, Values::Counted(_)) != (asked.is_none() && self.plan.retained) {
+        if matches!(values, Values::Counted(_)) != (requested.is_none() && self.plan.retained) {
             return Err(format!("{started:?} to {:?}", self.plan));
         }
-        if values == Values::None && asked.is_some_and(|asked| asked != resume) {
-            return Err(format!("{started:?} to one that begins at {asked:?}"));
+        if values == Values::None && requested.is_some_and(|requested| requested != resume) {
+            return Err(format!("{started:?} to one that begins at {requested:?}"));
         }
         watches.lagged += u64::from(values == Values::Instead);
         let same = known.is_some() && known == self.cache_incarnation;

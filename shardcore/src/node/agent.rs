@@ -313,10 +313,10 @@ impl Agent {
             let (api, fetch) = (Arc::clone(&self.api), self.routes.tenure.request(fetch));
             self.calls.spawn(async move { Done::Catalog(fetch.kind(), api.fetch(fetch).await) });
         }
-        self.ask_auth(now);
+        self.poll_auth(now);
     }
 
-    fn ask_auth(&mut self, now: Tick) {
+    fn poll_auth(&mut self, now: Tick) {
         if let Some(since) = self.auth.next_poll(now) {
             let (api, node) = (Arc::clone(&self.api), self.node.clone());
             self.calls.spawn(async move { Done::Auth(api.auth(node.as_str(), since).await) });

@@ -221,12 +221,12 @@ mod tests {
 
     #[test]
     fn a_log_to_inspect_needs_a_directory_and_batches_a_limit_in_range() {
-        let asked =
+        let parse_args =
             |more: &[&str]| parse(["felix-broker", "inspect", "log"].iter().chain(more).copied(), Vec::new());
         let all = ["d", "--shard", "0f", "--segments", "--batches", "--from", "7", "--limit", "9", "--json"];
-        assert!(matches!(asked(&all), Ok(Invocation::InspectLog(_))));
+        assert!(matches!(parse_args(&all), Ok(Invocation::InspectLog(_))));
         for wrong in [&[][..], &["d", "--limit", "9"], &["d", "--batches", "--limit", "0"], &["d", "e"]] {
-            assert!(matches!(asked(wrong), Err(ArgsError::Usage(_))), "{wrong:?}");
+            assert!(matches!(parse_args(wrong), Err(ArgsError::Usage(_))), "{wrong:?}");
         }
     }
 

@@ -168,7 +168,7 @@ mod tests {
         let (end, ended) = oneshot::channel();
         let app = Router::new().route("/live", get(async || "live\n"));
         let server = tokio::spawn(serve_bounded(listener, app, 2, ended));
-        let ask = async |stream: &mut TcpStream| {
+        let is_served = async |stream: &mut TcpStream| {
             stream.write_all(b"GET /live HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
             let mut answer = [0; 15];
             let read = stream.read_exact(&mut answer);
@@ -177,9 +177,9 @@ mod tests {
         };
         let mut held = TcpStream::connect(addr).await.unwrap();
         let mut other = TcpStream::connect(addr).await.unwrap();
-        assert!(ask(&mut held).await && ask(&mut other).await);
+        assert!(is_served(&mut held).await && is_served(&mut other).await);
         let mut third = TcpStream::connect(addr).await.unwrap();
-        assert!(!ask(&mut third).await, "served beside two others");
+        assert!(!is_served(&mut third).await, "served beside two others");
         drop(held);
         let mut answer = [0; 15];
         let read = tokio::time::timeout(Duration::from_secs(10), third.read_exact(&mut answer)).await;

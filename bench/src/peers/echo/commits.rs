@@ -77,7 +77,7 @@ impl Commits {
     ///
     /// # Errors
     /// Too many writes are in flight.
-    pub fn ask(&mut self, who: StreamKey) -> Result<(), SinkError> {
+    pub fn start_write(&mut self, who: StreamKey) -> Result<(), SinkError> {
         self.next += 1;
         let at = (self.next * BLOCK_BYTES as u64) % COMMIT_FILE_BYTES;
         submit(&mut self.files, self.next, Op::Write { file: self.file, at, data: self.block.clone() })?;

@@ -47,13 +47,13 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
         writing: Bytes::new(),
         begun: now,
         deadline: now + DEADLINE,
-        asked: 0,
+        requests_sent: 0,
         answers: Answers::default(),
         window: Window::new(now, shape.warmup(), shape.duration(), target.server_pid),
     };
     run.finish(target, shape)?;
     run.endpoint.close();
-    run.window.report(name, shape, Sent { batches: run.asked, ..Sent::default() })
+    run.window.report(name, shape, Sent { batches: run.requests_sent, ..Sent::default() })
 }
 
 /// A length prefix followed by that many pseudorandom bytes.
@@ -70,7 +70,7 @@ struct Run {
     /// When the request in flight was written.
     begun: Tick,
     deadline: Tick,
-    asked: u64,
+    requests_sent: u64,
     answers: Answers,
     window: Window,
 }
@@ -86,7 +86,7 @@ impl Run {
                     QuicEvent::Connected if key == self.key => {
                         self.stream = self.endpoint.quic.open_bi(key);
                         self.window = Window::new(now, shape.warmup(), shape.duration(), target.server_pid);
-                        self.ask(now);
+                        self.send_request(now);
                     }
                     QuicEvent::Readable { .. } => readable = true,
                     QuicEvent::Stopped { .. } => {
@@ -100,7 +100,7 @@ impl Run {
                 if self.window.advance(now) {
                     return Ok(());
                 }
-                self.ask(self.endpoint.now());
+                self.send_request(self.endpoint.now());
             }
             if now >= self.deadline {
                 return Err(LoadError::TimedOut { what: "a response", waited_s: DEADLINE.as_secs() });
@@ -111,9 +111,9 @@ impl Run {
         }
     }
 
-    fn ask(&mut self, now: Tick) {
+    fn send_request(&mut self, now: Tick) {
         (self.begun, self.deadline) = (now, now + DEADLINE);
-        self.asked += 1;
+        self.requests_sent += 1;
         self.writing = self.request.clone();
     }
 
@@ -134,9 +134,9 @@ impl Run {
                 ReadOutcome::Data(chunk) => {
                     let mut bytes = &chunk[..];
                     while let Some(number) = self.answers.next(&mut bytes) {
-                        if answered || number != self.asked {
-                            let asked = self.asked;
-                            let what = format!("got response {number} to request {asked}");
+                        if answered || number != self.requests_sent {
+                            let requests_sent = self.requests_sent;
+                            let what = format!("got response {number} to request {requests_sent}");
                             return Err(LoadError::Protocol(what));
                         }
                         answered = true;

@@ -57,7 +57,7 @@ struct Server {
     ready: VecDeque<StreamKey>,
     commits: Option<Commits>,
     /// The streams of requests that wait for a free write slot, in arrival order.
-    unasked: VecDeque<StreamKey>,
+    unsubmitted: VecDeque<StreamKey>,
     counts: SinkCounts,
 }
 
@@ -77,7 +77,7 @@ pub fn serve(
         streams: HashMap::default(),
         ready: VecDeque::new(),
         commits,
-        unasked: VecDeque::new(),
+        unsubmitted: VecDeque::new(),
         counts: SinkCounts::default(),
     };
     let counts = run(io, &mut server, ending)?;
@@ -131,7 +131,7 @@ impl Serves for Server {
         while let Some(stream) = self.ready.pop_front() {
             self.read(stream);
         }
-        self.ask_commits()?;
+        self.submit_commits()?;
         Ok(false)
     }
 }
@@ -152,11 +152,11 @@ impl Server {
     }
 
     /// Submits as many writes as there is room for.
-    fn ask_commits(&mut self) -> Result<(), SinkError> {
+    fn submit_commits(&mut self) -> Result<(), SinkError> {
         let Some(commits) = &mut self.commits else { return Ok(()) };
         while commits.has_room() {
-            let Some(stream_key) = self.unasked.pop_front() else { break };
-            commits.ask(stream_key)?;
+            let Some(stream_key) = self.unsubmitted.pop_front() else { break };
+            commits.start_write(stream_key)?;
         }
         Ok(())
     }
@@ -174,7 +174,7 @@ impl Server {
                 ReadOutcome::Data(chunk) => match stream.requests.push(&chunk) {
                     Ok(ended) if self.commits.is_some() => {
                         stream.owed += ended;
-                        self.unasked.extend((0..ended).map(|_| stream_key));
+                        self.unsubmitted.extend((0..ended).map(|_| stream_key));
                     }
                     Ok(ended) => (0..ended).for_each(|_| stream.answer(&mut self.counts)),
                     Err(_) => {

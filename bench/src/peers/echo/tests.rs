@@ -22,7 +22,7 @@ fn shape(record_bytes: u32) -> Shape {
     }
 }
 
-fn asked(
+fn run_load(
     spin: Duration,
     commit_dir: Option<PathBuf>,
     shape: &Shape,
@@ -37,7 +37,7 @@ fn asked(
 #[test]
 fn every_request_is_answered_once_by_its_number() {
     for (bytes, spin) in [(1, Duration::ZERO), (256, Duration::from_micros(50)), (200_000, Duration::ZERO)] {
-        let (report, echo) = asked(spin, None, &shape(bytes));
+        let (report, echo) = run_load(spin, None, &shape(bytes));
         let report = report.unwrap();
         assert!(report.is_clean(), "{report}");
         assert_eq!((echo.answered, echo.committed, echo.broken_streams), (report.sent_batches, 0, 0));
@@ -50,7 +50,7 @@ fn every_request_is_answered_once_by_its_number() {
 #[test]
 fn with_a_folder_each_answer_follows_a_write() {
     let folder = tempfile::tempdir().unwrap();
-    let (report, echo) = asked(Duration::ZERO, Some(folder.path().to_owned()), &shape(256));
+    let (report, echo) = run_load(Duration::ZERO, Some(folder.path().to_owned()), &shape(256));
     let report = report.unwrap();
     assert!(report.is_clean(), "{report}");
     assert_eq!((echo.answered, echo.committed), (report.sent_batches, report.sent_batches));
@@ -68,7 +68,7 @@ fn a_folder_that_is_not_there_is_an_error() {
 #[test]
 fn more_than_one_request_at_a_time_is_refused() {
     let two = Shape { inflight: 2, ..shape(16) };
-    let (outcome, echo) = asked(Duration::ZERO, None, &two);
+    let (outcome, echo) = run_load(Duration::ZERO, None, &two);
     assert!(matches!(outcome.unwrap_err(), LoadError::Shape(_)));
     assert_eq!(echo.connections, 0);
 }

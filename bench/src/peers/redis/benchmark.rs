@@ -64,7 +64,7 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
 /// `redis-benchmark` is missing, exits with an error, or prints unrecognized output.
 pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
-    let first = ask(&program, server, shape, (FIRST_REQUESTS, cpu))?;
+    let first = run_benchmark(&program, server, shape, (FIRST_REQUESTS, cpu))?;
     let pipelines = (first.requests_per_s * shape.duration_s) as u64;
     let requests = pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX);
     let sample = || {
@@ -72,7 +72,7 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<L
             .map_err(|error| Error::Program { name: name.to_owned(), why: error.to_string() })
     };
     let (before, begun) = (sample()?, Instant::now());
-    let line = ask(&program, server, shape, (requests, cpu))?;
+    let line = run_benchmark(&program, server, shape, (requests, cpu))?;
     let length = begun.elapsed();
     let server = sample()?.since(&before, length);
     let micros = |millis: f64| millis * 1e3;
@@ -118,7 +118,7 @@ fn depth(shape: &Shape) -> u32 {
     shape.inflight.saturating_mul(shape.batch_records)
 }
 
-fn ask(
+fn run_benchmark(
     program: &Path,
     server: &Listener,
     shape: &Shape,

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use felix_runtime::clock::Clock;
 use felix_sdk::{Cache, Client, Counters, KeyMapping, RequestError, shard_for};
 use felix_simulator::register::{
-    Entry, KeyAsk, KeyHistory, KeyOpReply, Outcome, SumAsk, SumHistory, SumOpReply, check_key, check_sums,
+    Entry, KeyOp, KeyHistory, KeyOpReply, Outcome, SumOp, SumHistory, SumOpReply, check_key, check_sums,
 };
 
 use super::cluster::{CACHE, SHARDS};
@@ -58,10 +58,10 @@ impl Register {
         };
         let add = |_| async { counters.add(key, 1).await.map(|sum| SumOpReply::Sum(Some(sum))) };
         let sum = |_| async { counters.get(key).await.map(SumOpReply::Sum) };
-        retry(|| self.record(&self.values, KeyAsk::Get, get)).await;
-        retry(|| self.record(&self.values, KeyAsk::Put { ttl_ms: None }, put)).await;
-        retry(|| self.record(&self.sums, SumAsk::Add(1), add)).await;
-        retry(|| self.record(&self.sums, SumAsk::Get, sum)).await;
+        retry(|| self.record(&self.values, KeyOp::Get, get)).await;
+        retry(|| self.record(&self.values, KeyOp::Put { ttl_ms: None }, put)).await;
+        retry(|| self.record(&self.sums, SumOp::Add(1), add)).await;
+        retry(|| self.record(&self.sums, SumOp::Get, sum)).await;
     }
 
     /// Makes a request, which gets its index in the history, and records its outcome.

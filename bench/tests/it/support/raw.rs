@@ -93,11 +93,11 @@ impl Raw {
     /// Waits until every shard of the stream is served.
     pub async fn until_served(&self, tenant: &str, token: &str, namespace: &str, stream: &str) {
         let mut line = self.authed(tenant, token).await;
-        let ask = json!({"type": "shard_owners", "tenant_id": tenant, "namespace": namespace, "name": stream,
+        let request = json!({"type": "shard_owners", "tenant_id": tenant, "namespace": namespace, "name": stream,
             "kind": "stream", "request_id": 1});
         let line = &mut line;
         let mut served = async || {
-            line.send(&ask).await;
+            line.send(&request).await;
             let view = line.json().await;
             let owners = view["owners"].as_array()?;
             let here = !owners.is_empty() && owners.iter().all(|o| o.get("unavailable").is_none());
@@ -115,9 +115,9 @@ impl Raw {
         start: Value,
     ) -> (Value, Option<Events>) {
         let mut line = self.authed(who.0, who.1).await;
-        let ask = json!({"type": "subscribe", "tenant_id": who.0, "namespace": name.0, "stream": name.1,
+        let request = json!({"type": "subscribe", "tenant_id": who.0, "namespace": name.0, "stream": name.1,
             "start": start, "shard": shard});
-        line.send(&ask).await;
+        line.send(&request).await;
         let answer = line.json().await;
         line.finish();
         if answer["type"] != "subscribed" {

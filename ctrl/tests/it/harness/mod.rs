@@ -162,16 +162,16 @@ pub async fn call(router: &Router, request: Request<Body>) -> Answer {
 }
 
 /// Polls until there is a result, for at most ten seconds.
-pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let asking = async {
+pub async fn eventually<T>(mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(answer) = ask().await {
+            if let Some(answer) = probe().await {
                 return answer;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), asking).await.expect("it never came to be")
+    tokio::time::timeout(Duration::from_secs(30), polling).await.expect("it never came to be")
 }
 
 /// A stream as felixctl would create it.

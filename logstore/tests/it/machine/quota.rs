@@ -9,11 +9,11 @@ pub struct Quota {
     bytes: u64,
     files: HashMap<DiskPath, u64>,
     open: HashMap<FileId, DiskPath>,
-    asked: HashMap<Token, Asked>,
+    pending: HashMap<Token, Pending>,
     refused: VecDeque<Done>,
 }
 
-enum Asked {
+enum Pending {
     Open(DiskPath),
     Unlink(DiskPath),
     Rename(DiskPath, DiskPath),
@@ -26,7 +26,7 @@ impl Quota {
             bytes,
             files: HashMap::new(),
             open: HashMap::new(),
-            asked: HashMap::new(),
+            pending: HashMap::new(),
             refused: VecDeque::new(),
         }
     }
@@ -57,16 +57,16 @@ impl Quota {
             self.refused.push_back(Done { token, result: Err(DiskError::NoSpace) });
             return Ok(());
         }
-        let asked = match &op {
-            Op::Open { path, .. } => Some(Asked::Open(path.clone())),
-            Op::Unlink { path } => Some(Asked::Unlink(path.clone())),
-            Op::Rename { from, to } => Some(Asked::Rename(from.clone(), to.clone())),
-            Op::Space { .. } => Some(Asked::Space),
+        let pending = match &op {
+            Op::Open { path, .. } => Some(Pending::Open(path.clone())),
+            Op::Unlink { path } => Some(Pending::Unlink(path.clone())),
+            Op::Rename { from, to } => Some(Pending::Rename(from.clone(), to.clone())),
+            Op::Space { .. } => Some(Pending::Space),
             _ => None,
         };
         files.submit(token, op)?;
-        if let Some(asked) = asked {
-            self.asked.insert(token, asked);
+        if let Some(pending) = pending {
+            self.pending.insert(token, pending);
         }
         Ok(())
     }
@@ -77,19 +77,19 @@ impl Quota {
         }
         let mut done = files.poll_done()?;
         let Ok(outcome) = &mut done.result else { return Some(done) };
-        match (self.asked.remove(&done.token), outcome) {
-            (Some(Asked::Open(path)), Outcome::Opened { file, len }) => {
+        match (self.pending.remove(&done.token), outcome) {
+            (Some(Pending::Open(path)), Outcome::Opened { file, len }) => {
                 self.files.entry(path.clone()).or_insert(*len);
                 self.open.insert(*file, path);
             }
-            (Some(Asked::Unlink(path)), _) => _ = self.files.remove(&path),
-            (Some(Asked::Rename(from, to)), _) => {
+            (Some(Pending::Unlink(path)), _) => _ = self.files.remove(&path),
+            (Some(Pending::Rename(from, to)), _) => {
                 if let Some(len) = self.files.remove(&from) {
                     self.files.insert(to.clone(), len);
                 }
                 self.open.values_mut().filter(|path| **path == from).for_each(|path| *path = to.clone());
             }
-            (Some(Asked::Space), Outcome::Space(space)) => {
+            (Some(Pending::Space), Outcome::Space(space)) => {
                 let free_bytes = self.bytes.saturating_sub(self.used());
                 *space = Space { free_bytes, total_bytes: self.bytes };
             }

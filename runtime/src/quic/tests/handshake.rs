@@ -62,7 +62,7 @@ fn a_certificate_nobody_trusts_ends_the_handshake_on_both_sides() {
 }
 
 #[test]
-fn every_datagram_of_a_connection_maps_to_the_core_it_asked_for() {
+fn every_datagram_of_a_connection_maps_to_the_requested_core() {
     let server = QuicSettings { core: 5, cores: 8, ..settings() };
     let client = QuicSettings { core: 1, cores: 3, ..settings() };
     let mut pair = Pair::with(client, server, 1, Faults::none(MS));
@@ -151,7 +151,7 @@ fn connections_over_the_limits_are_refused_and_counted_by_reason() {
 }
 
 #[test]
-fn a_crowded_server_asks_newcomers_to_prove_their_address() {
+fn a_crowded_server_requires_address_validation() {
     let server = QuicSettings { retry_above_handshakes: 0, ..settings() };
     let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
     pair.connect(&[]);

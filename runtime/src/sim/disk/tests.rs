@@ -144,7 +144,7 @@ fn each_of_two_unsynced_versions_may_survive_and_also_the_durable_one() {
 }
 
 #[test]
-fn a_sync_covers_only_what_was_answered_before_it_was_asked() {
+fn a_sync_covers_only_what_completed_before_it_was_submitted() {
     let mut disk = perfect();
     let file = synced_file(&mut disk, "a", 1, 2);
     ok(&mut disk, Op::Write { file, at: 0, data: blocks(2, 1) });
@@ -542,7 +542,7 @@ fn replace_by_rename(sync: bool) -> (Trace, Vec<(usize, u8)>) {
     let inner = SimDisk::from_image(3, start_image.clone(), DiskFaults::none(US));
     let mut disk = TraceDisk::new(inner, start_image);
     let mut acked = vec![(0, 0)];
-    let ask = |disk: &mut TraceDisk<SimDisk>, op| {
+    let run_op = |disk: &mut TraceDisk<SimDisk>, op| {
         start(disk, 1, op);
         loop {
             if let Some(done) = disk.poll_done() {
@@ -554,16 +554,16 @@ fn replace_by_rename(sync: bool) -> (Trace, Vec<(usize, u8)>) {
     };
     for value in 1..6 {
         let flags = OpenFlags::plain(OpenMode::Create);
-        let Outcome::Opened { file, .. } = ask(&mut disk, Op::Open { path: path("new"), flags }) else {
+        let Outcome::Opened { file, .. } = run_op(&mut disk, Op::Open { path: path("new"), flags }) else {
             panic!()
         };
-        ask(&mut disk, Op::Write { file, at: 0, data: blocks(value, 2) });
+        run_op(&mut disk, Op::Write { file, at: 0, data: blocks(value, 2) });
         if sync {
-            ask(&mut disk, Op::Sync { file });
+            run_op(&mut disk, Op::Sync { file });
         }
-        ask(&mut disk, Op::Close { file });
-        ask(&mut disk, Op::Rename { from: path("new"), to: path("state") });
-        ask(&mut disk, Op::SyncDir { dir: root() });
+        run_op(&mut disk, Op::Close { file });
+        run_op(&mut disk, Op::Rename { from: path("new"), to: path("state") });
+        run_op(&mut disk, Op::SyncDir { dir: root() });
         acked.push((disk.position(), value));
     }
     (disk.into_parts().1, acked)

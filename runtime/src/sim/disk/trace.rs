@@ -31,7 +31,7 @@ pub struct Trace {
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    Asked(usize),
+    Submitted(usize),
     Answered(usize),
 }
 
@@ -90,7 +90,7 @@ impl<D: Disk> Disk for TraceDisk<D> {
         if let Some(what) = what {
             let index = self.trace.steps.len();
             self.trace.steps.push(Step { what, failed: None });
-            self.trace.events.push(Event::Asked(index));
+            self.trace.events.push(Event::Submitted(index));
             let before = self.open.insert(token, index);
             assert!(before.is_none(), "{token:?} is in flight twice");
         }
@@ -191,7 +191,7 @@ impl Replay<'_> {
     pub fn advance_to(&mut self, position: usize) {
         while self.position < position.min(self.trace.events.len()) {
             match self.trace.events.get(self.position) {
-                Some(Event::Asked(index)) => self.ask(*index),
+                Some(Event::Submitted(index)) => self.replay_submission(*index),
                 Some(Event::Answered(index)) => self.answer(*index),
                 None => return,
             }
@@ -218,7 +218,7 @@ impl Replay<'_> {
         machine
     }
 
-    fn ask(&mut self, index: usize) {
+    fn replay_submission(&mut self, index: usize) {
         let Some(step) = self.trace.steps.get(index) else { return };
         let failed = step.failed == Some(true);
         let action = match &step.what {

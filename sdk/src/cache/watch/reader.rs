@@ -149,7 +149,7 @@ impl Reader {
         let started = Instant::now();
         loop {
             let wanted = self.cursor.wanted();
-            let error = match self.ask(owner.take(), wanted).await {
+            let error = match self.try_brokers(owner.take(), wanted).await {
                 Ok(Reply::Started(answer, source)) => {
                     if !self.cursor.enter(source.incarnation) {
                         continue;
@@ -182,7 +182,7 @@ impl Reader {
     }
 
     /// One attempt: tries the known owner, then follows `not_leader` redirects.
-    async fn ask(&self, mut owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
+    async fn try_brokers(&self, mut owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
         let shared = self.place.shared();
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {

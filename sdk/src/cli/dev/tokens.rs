@@ -60,11 +60,11 @@ impl Tokens {
     ///
     /// # Errors The control plane's error, or a failure to write a file.
     pub fn renew(&mut self, bootstrap: &Api) -> Outcome {
-        let asked = SystemTime::now();
+        let requested_at = SystemTime::now();
         let written = self.write_all(bootstrap);
         self.due = match written {
-            Ok(()) => asked + self.ttl / 3 * 2,
-            Err(_) => asked + RETRY_PAUSE,
+            Ok(()) => requested_at + self.ttl / 3 * 2,
+            Err(_) => requested_at + RETRY_PAUSE,
         };
         written
     }

@@ -324,7 +324,7 @@ fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Cache) -> 
     on_runtime(async {
         let client = connect(&context.settings).await?;
         let handle = client.cache(cache)?;
-        let outcome = Named::cache(cache, &context.settings).ask(&client, request(&handle)).await;
+        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&handle)).await;
         client.close().await;
         outcome
     })

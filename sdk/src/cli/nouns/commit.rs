@@ -155,7 +155,7 @@ fn with<T>(context: &Context, stream: &str, request: impl AsyncFnOnce(&State) ->
     on_runtime(async {
         let client = connect(&context.settings).await?;
         let outcome = match client.state(stream) {
-            Ok(state) => Named::stream(stream, &context.settings).ask(&client, request(&state)).await,
+            Ok(state) => Named::stream(stream, &context.settings).run_request(&client, request(&state)).await,
             Err(error) => Err(error.into()),
         };
         client.close().await;

@@ -85,7 +85,7 @@ fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Counters) 
     on_runtime(async {
         let client = connect(&context.settings).await?;
         let counters = client.counters(cache)?;
-        let outcome = Named::cache(cache, &context.settings).ask(&client, request(&counters)).await;
+        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&counters)).await;
         client.close().await;
         outcome
     })

@@ -292,7 +292,7 @@ impl GroupArgs {
             let outcome = match client.group(self.stream.as_str(), &self.group) {
                 Ok(group) => {
                     let stream = Named::stream(&self.stream, &context.settings);
-                    stream.ask(&client, request(&group)).await
+                    stream.run_request(&client, request(&group)).await
                 }
                 Err(error) => Err(error.into()),
             };

@@ -150,7 +150,7 @@ impl SubscriptionVerb {
             let name = args.stream.as_deref().map(|name| client.shared.resolve(name.into())).transpose()?;
             if let Some(stream) = &args.stream {
                 let exists = async { Ok(client.log(stream.as_str())?.shard_count().await?) };
-                Named::stream(stream, settings).ask(&client, exists).await?;
+                Named::stream(stream, settings).run_request(&client, exists).await?;
             }
             let filter = SubscriptionFilter {
                 tenant_id: Some(client.tenant().into()),

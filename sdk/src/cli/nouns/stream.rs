@@ -376,7 +376,7 @@ fn with_log<T>(
     on_runtime(async {
         let client = connect(&context.settings).await?;
         let log = client.log(stream)?;
-        let outcome = Named::stream(stream, &context.settings).ask(&client, requests(&log)).await;
+        let outcome = Named::stream(stream, &context.settings).run_request(&client, requests(&log)).await;
         client.close().await;
         outcome
     })

@@ -117,12 +117,12 @@ fn redirects_are_followed_three_times_and_never_in_a_circle() {
         unavailable: None,
     };
     let (mut circle, now) = plan(Repeat::Read);
-    assert_eq!(circle.elsewhere(owner("a"), now, 0), Next::Ask(owner("a")));
+    assert_eq!(circle.elsewhere(owner("a"), now, 0), Next::Call(owner("a")));
     assert!(again(&circle.elsewhere(owner("a"), now, 0)), "later, when somebody may lead");
-    assert_eq!(circle.elsewhere(owner("a"), now, 0), Next::Ask(owner("a")), "a new round");
+    assert_eq!(circle.elsewhere(owner("a"), now, 0), Next::Call(owner("a")), "a new round");
     let (mut far, now) = plan(Repeat::Read);
     for node in ["a", "b", "c"] {
-        assert_eq!(far.elsewhere(owner(node), now, 0), Next::Ask(owner(node)));
+        assert_eq!(far.elsewhere(owner(node), now, 0), Next::Call(owner(node)));
     }
     assert!(again(&far.elsewhere(owner("d"), now, 0)));
     let nowhere = ShardOwner { addr: None, ..owner("a") };

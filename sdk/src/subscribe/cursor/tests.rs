@@ -113,20 +113,20 @@ fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
         requested: Offset(10),
         available: Offset(50),
     };
-    let asked = cursor.request();
+    let requested_start = cursor.request();
     assert_eq!(cursor.missed(&too_old), Missed::Again);
-    assert_eq!(cursor.missed_gap(asked), gap(Some(10), Some(50)));
+    assert_eq!(cursor.missed_gap(requested_start), gap(Some(10), Some(50)));
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(50)));
     cursor.subscribed(&answer(Some(50), Some(1)));
     cursor.lost();
-    let asked = cursor.request();
+    let requested_start = cursor.request();
     let ahead = SubscribeCursorError {
         reason: CursorErrorReason::InFuture,
         requested: Offset(50),
         available: Offset(0),
     };
     assert_eq!(cursor.missed(&ahead), Missed::Again);
-    assert_eq!(cursor.missed_gap(asked), gap(Some(50), None));
+    assert_eq!(cursor.missed_gap(requested_start), gap(Some(50), None));
     assert_eq!(cursor.request(), StartPosition::Earliest);
 }
 

@@ -137,8 +137,8 @@ pub fn is_running(pid: u64) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");
     let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
     // The descriptor is readable once the process exits, whether or not it was reaped.
-    let mut asked = [PollFd::new(&process, PollFlags::IN)];
-    poll(&mut asked, Some(&Timespec::default())).expect("it can be asked") == 0
+    let mut fds = [PollFd::new(&process, PollFlags::IN)];
+    poll(&mut fds, Some(&Timespec::default())).expect("it can be asked") == 0
 }
 
 /// A directory for one development cluster and the contexts of its commands.

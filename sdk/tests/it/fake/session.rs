@@ -454,11 +454,11 @@ fn place(
         Some(StartPosition::Earliest) => s.held_from,
         Some(StartPosition::Offset(offset)) => offset.get(),
     };
-    let asked = match start {
+    let requested_start = match start {
         Some(StartPosition::Offset(offset)) => Some(offset.get()),
         _ => None,
     };
-    s.subscribes.push((shard, asked));
+    s.subscribes.push((shard, requested_start));
     let error = |reason, available| SubscribeCursorError {
         reason,
         requested: Offset(offset),

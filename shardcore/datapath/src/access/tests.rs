@@ -159,7 +159,7 @@ fn a_token_is_remembered_for_its_tenant_only_and_forgotten_with_the_keys() {
 }
 
 #[test]
-fn an_unknown_key_is_asked_for_once() {
+fn an_unknown_key_is_requested_once() {
     let signer = Signer::new();
     let token = signer.sign(Some("k9"), &claims());
     let mut access = Access::default();

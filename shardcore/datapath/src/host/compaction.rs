@@ -168,8 +168,8 @@ mod tests {
             compacting.add(log(uid), Tick::ZERO);
         }
         assert_eq!(compacting.due(), Some(Tick::ZERO));
-        let asked: Vec<_> = (0..4).filter_map(|_| compacting.next_log()).collect();
-        assert_eq!(asked, [log(1), log(2), log(3), log(1)]);
+        let tried: Vec<_> = (0..4).filter_map(|_| compacting.next_log()).collect();
+        assert_eq!(tried, [log(1), log(2), log(3), log(1)]);
         compacting.too_long.remove(&log(2));
         assert_eq!(compacting.next_log(), Some(log(3)));
         assert_eq!(time_for(1 << 20, 64 << 20), Duration::from_micros(15_625));

@@ -146,10 +146,10 @@ impl Cx<'_> {
     /// Sends a request to a shard for the current request.
     pub(super) fn ask(&mut self, part: usize, place: &Place, request: Request) -> CallToken {
         let caller = self.caller(part);
-        self.ask_as(caller, place, request)
+        self.send_as(caller, place, request)
     }
 
-    pub(super) fn ask_as(&mut self, caller: Caller, place: &Place, request: Request) -> CallToken {
+    pub(super) fn send_as(&mut self, caller: Caller, place: &Place, request: Request) -> CallToken {
         // A fetch is never held here, where its cancel would miss it. Its client retries anyway.
         let (bytes, resend) = match &request {
             Request::Stream(request) if let StreamRequest::Fetch(fetch) = **request => {

@@ -174,14 +174,14 @@ impl Session {
         id: StreamId,
         (tenant, token): (&str, &str),
         words: ClientWords,
-        asked: Option<Tick>,
+        keys_requested_at: Option<Tick>,
         cx: &mut Cx<'_>,
     ) {
         let clock = TokenClock { now_s: cx.now_s, leeway_s: cx.limits.token_leeway.as_secs() };
         // Until the catalog has been read, any tenant may exist.
-        let asks = !cx.routes.is_known() || cx.routes.has_tenant(tenant);
-        let answered = asked.is_some_and(|since| cx.keys.answers(tenant, since));
-        match cx.access.verify(tenant, token, clock, cx.keys, answered || !asks) {
+        let may_fetch_keys = !cx.routes.is_known() || cx.routes.has_tenant(tenant);
+        let answered = keys_requested_at.is_some_and(|since| cx.keys.answers(tenant, since));
+        match cx.access.verify(tenant, token, clock, cx.keys, answered || !may_fetch_keys) {
             Verdict::Accepted(principal)
                 if cx.limits.bind_subject
                     && !names_presenter(
@@ -204,7 +204,7 @@ impl Session {
             Verdict::NeedKeys { kid } => {
                 let Some(stream) = self.streams.get_mut(&id) else { return };
                 let tenant: Arc<str> = tenant.into();
-                let since = asked.unwrap_or(cx.now);
+                let since = keys_requested_at.unwrap_or(cx.now);
                 stream.phase = Phase::WaitingKeys {
                     tenant: Arc::clone(&tenant),
                     token: token.into(),
@@ -213,7 +213,7 @@ impl Session {
                 };
                 let due = since + KEYS_WAIT;
                 self.keys_due = Some(self.keys_due.map_or(due, |at| at.min(due)));
-                if asked.is_none() {
+                if keys_requested_at.is_none() {
                     cx.actions.push(super::Action::NeedKeys { tenant, kid });
                 }
             }

@@ -258,8 +258,8 @@ fn hand_on(
         | GroupWhat::Discard { .. }
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
     };
-    let ask = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
-    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
+    let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
+    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
 }
 
 /// Writes the response to `group_status`.

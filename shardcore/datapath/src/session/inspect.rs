@@ -54,8 +54,8 @@ pub(super) fn shard_inspect(
     let shards = route.shards();
     if let (false, Ok(placed)) = (is_cache, place(route, Placing::Shard(m.shard))) {
         let answering = Answering::Log(LogAnswer::inspect(m.request_id, shards, placed.generation));
-        let ask = Request::Stream(Box::new(StreamRequest::Ends));
-        queue_request(stream, granted.map(|()| placed), ask, answering, cx);
+        let shard_request = Request::Stream(Box::new(StreamRequest::Ends));
+        queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
         return;
     }
     let mut view = owner_view(owner, shards);

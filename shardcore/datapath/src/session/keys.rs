@@ -37,9 +37,9 @@ fn hand_on(
     let placed = place_or_forward(route, Placing::Shard(m.shard), &cx.routes.cluster)
         .map_err(|error| Refusal::from_route(&error))?;
     let from = m.from.map(|place| (place.life, place.slot));
-    let ask = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
-    let (ask, answering) = (Request::Keys(Box::new(ask)), Answering::Log(LogAnswer::keys(m.request_id)));
-    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
+    let shard_request = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
+    let (shard_request, answering) = (Request::Keys(Box::new(shard_request)), Answering::Log(LogAnswer::keys(m.request_id)));
+    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }
 

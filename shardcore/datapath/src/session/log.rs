@@ -171,13 +171,13 @@ fn hand_on(
         (_, Message::PublishIf(m)) => Some(m.payloads.payload_bytes()),
         _ => None,
     };
-    let ask = Request::Stream(Box::new(request));
+    let shard_request = Request::Stream(Box::new(request));
     if let Some(bytes) = written {
         stream.paused = cx.tenants.quotas.charge(&principal.tenant, bytes);
     }
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
     let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
-    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
+    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }
 

@@ -324,13 +324,13 @@ mod tests {
         let job = Sent { content: Content::Records(&records), producer };
         let held = (Offset(0), Offset(9));
         let mut numbers = Numbers::in_log(Offset(9), OwnIds::new(5, 1));
-        let ask = |numbers: &mut Numbers, at| numbers.check(at, job, held.0..held.1);
-        assert!(matches!(ask(&mut numbers, Tick::ZERO), Numbering::Read));
+        let check_at = |numbers: &mut Numbers, at| numbers.check(at, job, held.0..held.1);
+        assert!(matches!(check_at(&mut numbers, Tick::ZERO), Numbering::Read));
         assert_eq!(numbers.restore(None, Offset(0)), Some(held));
         numbers.reading_failed(Tick::ZERO);
-        let refused = ask(&mut numbers, Tick::ZERO + READ_AGAIN / 2);
+        let refused = check_at(&mut numbers, Tick::ZERO + READ_AGAIN / 2);
         assert!(matches!(refused, Numbering::Refused(NotWritten::Unreadable)), "{refused:?}");
-        let again = ask(&mut numbers, Tick::ZERO + READ_AGAIN);
+        let again = check_at(&mut numbers, Tick::ZERO + READ_AGAIN);
         assert!(matches!(again, Numbering::Read), "{again:?}");
         assert_eq!(numbers.restore(None, Offset(0)), Some(held));
     }

@@ -249,7 +249,7 @@ impl ReplicaDisk {
             Phase::Open => self.poll_open(store),
             Phase::Failing(failure) => {
                 if let Failure::Read { at, error: ReadError::Damaged { .. } } = *failure {
-                    store.ask(at).mark_damaged(at.log);
+                    store.engine_for_work(at).mark_damaged(at.log);
                 }
                 let damaged = matches!(
                     failure,
@@ -325,7 +325,7 @@ impl ReplicaDisk {
                 Some(Step::Save(state)) => self.save(&state, store),
                 Some(Step::ReportSync) => return Ok(Some(DiskEvent::Synced)),
                 Some(Step::Trim { log, start }) => {
-                    store.ask(self.logs[log]).trim(self.logs[log].log, start.end, start.term);
+                    store.engine_for_work(self.logs[log]).trim(self.logs[log].log, start.end, start.term);
                     self.waits[log] = Some(Wait::Saved);
                 }
                 None => {
@@ -353,11 +353,11 @@ impl ReplicaDisk {
         match op {
             DiskOp::Append { log, batch } => return self.append(log, batch, store),
             DiskOp::Truncate { log, end } => {
-                store.ask(self.logs[log]).cut(self.logs[log].log, end);
+                store.engine_for_work(self.logs[log]).cut(self.logs[log].log, end);
                 self.waits[log] = Some(Wait::Cut);
             }
             DiskOp::Reset { log, start } => {
-                store.ask(self.logs[log]).reset(self.logs[log].log, start.end, start.term);
+                store.engine_for_work(self.logs[log]).reset(self.logs[log].log, start.end, start.term);
                 self.waits[log] = Some(Wait::Cut);
             }
             DiskOp::Trim { log, start } => {
@@ -381,7 +381,7 @@ impl ReplicaDisk {
         }
         let checked = batches::to_stored(&batch, self.identity.first_term)
             .map_err(|fault| Failure::Batch { base, fault })?;
-        match store.ask(at).append_copy(at.log, &checked) {
+        match store.engine_for_work(at).append_copy(at.log, &checked) {
             Ok(stored) => {
                 self.queued_bytes -= batches::size(&batch);
                 store.note_batch(stored.bytes().len());
@@ -398,7 +398,7 @@ impl ReplicaDisk {
     }
 
     fn sync(&mut self, log: usize, end: Offset, store: &mut Store) {
-        store.ask(self.logs[log]).sync(self.logs[log].log, end);
+        store.engine_for_work(self.logs[log]).sync(self.logs[log].log, end);
         self.waits[log] = Some(Wait::Synced(end));
     }
 
@@ -406,7 +406,7 @@ impl ReplicaDisk {
         for (log, at) in self.logs.into_iter().enumerate() {
             let voter = state::of_log(state, log, self.identity.id_mask);
             if store.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
-                store.ask(at).save_voter(at.log, voter);
+                store.engine_for_work(at).save_voter(at.log, voter);
                 self.waits[log] = Some(Wait::Saved);
             }
         }

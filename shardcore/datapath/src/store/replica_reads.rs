@@ -52,7 +52,7 @@ impl Store {
             && let Some(Request { id, at, offsets, bytes_max }) = self.replica_reads.waiting.pop_front()
         {
             self.replica_reads.in_flight += 1;
-            self.ask(at).read(id, at.log, offsets.start, offsets.end, bytes_max);
+            self.engine_for_work(at).read(id, at.log, offsets.start, offsets.end, bytes_max);
         }
     }
 }

@@ -328,8 +328,8 @@ fn turn(core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>) -> bool {
         // Durable writes are settled, but no reply has been sent yet.
         failpoint::hit("settled");
     }
-    let asked = disks.as_mut().is_some_and(|disks| disks.ask(core));
-    more || answered && asked
+    let submitted = disks.as_mut().is_some_and(|disks| disks.ask(core));
+    more || answered && submitted
 }
 
 /// Closes the logs, then the files.

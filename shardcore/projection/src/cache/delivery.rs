@@ -50,7 +50,7 @@ pub struct Delivery {
     opens: bool,
     /// The progress before the staged frame.
     before: Reached,
-    asked: bool,
+    pulling: bool,
     /// The progress including all queued events; `sent` includes only those staged so far.
     queued: Reached,
     sent: Reached,
@@ -70,7 +70,7 @@ impl Delivery {
             staged: hello,
             opens: true,
             before: reached,
-            asked: false,
+            pulling: false,
             queued: reached,
             sent: reached,
             ending: None,
@@ -81,14 +81,14 @@ impl Delivery {
 
     /// Whether to pull another `bytes_max` from the shard. If so, the pull is marked as in flight.
     pub fn wants_pull(&mut self, bytes_max: usize) -> bool {
-        let wants = !self.asked && self.ending.is_none() && self.queue_bytes <= bytes_max / 2;
-        self.asked |= wants;
+        let wants = !self.pulling && self.ending.is_none() && self.queue_bytes <= bytes_max / 2;
+        self.pulling |= wants;
         wants
     }
 
     /// Queues the events that a pull returned.
     pub fn take(&mut self, events: Vec<Arc<KeyEvent>>) {
-        self.asked = false;
+        self.pulling = false;
         if self.ending.is_some() {
             return;
         }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn more_is_asked_for_when_half_has_left_and_only_once() {
+    fn one_pull_is_sent_when_half_of_the_queue_is_written() {
         let mut delivery = begun(0);
         assert!(delivery.wants_pull(PULL_BYTES) && !delivery.wants_pull(PULL_BYTES));
         delivery.take((0..8).map(|at| event(20 + at, PULL_BYTES / 16)).collect());

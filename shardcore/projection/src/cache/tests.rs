@@ -225,8 +225,8 @@ fn a_delete_that_returns_its_value_reads_it_from_the_log() {
     assert_eq!(cache.delete(b"k").as_deref(), Some(b"value".as_slice()));
     let put = cache.put(b"k", b"other");
     let stale = Some((Offset(0), Bytes::from_static(b"value")));
-    let asked = cache.core.delete(b"k", Condition::Always, (true, stale), 1_000);
-    assert_eq!(asked, Ok(Delete::Read { at: put, version: put }), "what was read is not the value any more");
+    let decision = cache.core.delete(b"k", Condition::Always, (true, stale), 1_000);
+    assert_eq!(decision, Ok(Delete::Read { at: put, version: put }), "what was read is not the value any more");
     let wrong = cache.core.read_back(b"j", put, &cache.log.record(put).unwrap());
     assert_eq!(wrong.map_err(|bad| bad.offset), Err(put));
 }
@@ -273,7 +273,7 @@ fn a_put_without_a_ttl_clears_the_previous_ttl() {
 }
 
 #[test]
-fn expired_keys_leave_memory_without_being_asked_for() {
+fn expired_keys_leave_memory_without_being_read() {
     let mut cache = Logged::new(1 << 20);
     for number in 0..10_000_u64 {
         cache.put_if(&number.to_le_bytes(), b"v", Some(100), Condition::Always).unwrap();

@@ -100,12 +100,12 @@ enum Phase {
     /// Current values are being read from the log, in log order.
     Values {
         left: VecDeque<Stored>,
-        asked: bool,
+        requested: bool,
     },
     /// Reading the log from `next`, or waiting for room to take the recent events.
     Behind {
         next: Offset,
-        asked: bool,
+        requested: bool,
     },
     Live,
     Lagged {
@@ -217,7 +217,7 @@ impl Watches {
         self.let_go();
         let id = WatchId(self.next_id);
         self.next_id += 1;
-        let phase = if collect { Phase::Collecting } else { Phase::Behind { next: resume, asked: false } };
+        let phase = if collect { Phase::Collecting } else { Phase::Behind { next: resume, requested: false } };
         let started =
             (!collect).then_some(Ok(Started { resume, resnapshot: false, values: 0, counted: false }));
         let queue = VecDeque::new();
@@ -246,8 +246,8 @@ impl Watches {
         held.into_iter().for_each(|event| self.queued_bytes += watch.push(event));
         stored.sort_unstable_by_key(|stored| stored.at);
         watch.phase = match stored.is_empty() {
-            true => Phase::Behind { next: watch.resume, asked: false },
-            false => Phase::Values { left: stored.into(), asked: false },
+            true => Phase::Behind { next: watch.resume, requested: false },
+            false => Phase::Values { left: stored.into(), requested: false },
         };
         self.ready.insert(id);
         self.join(id);
@@ -327,7 +327,7 @@ impl Watches {
             };
             if watch.is_full() {
                 let next = if planted::is(Defect::WatchGap) { Offset(at.0 + 1) } else { at };
-                watch.phase = Phase::Behind { next, asked: false };
+                watch.phase = Phase::Behind { next, requested: false };
                 overrun.push(id);
             } else {
                 *queued_bytes += watch.push(event.get_or_insert_with(make).clone());
@@ -376,8 +376,8 @@ impl Watches {
     pub fn needs_page(&self, id: WatchId) -> bool {
         let Some(watch) = self.watches.get(&id).filter(|watch| watch.has_room()) else { return false };
         match &watch.phase {
-            Phase::Values { asked, .. } => !asked,
-            Phase::Behind { asked, .. } => !asked && !self.in_memory,
+            Phase::Values { requested, .. } => !requested,
+            Phase::Behind { requested, .. } => !requested && !self.in_memory,
             _ => false,
         }
     }
@@ -387,12 +387,12 @@ impl Watches {
         let watch = self.watches.get_mut(&id)?;
         let room = watch.has_room();
         match &mut watch.phase {
-            Phase::Values { left, asked: asked @ false } if room => {
-                *asked = true;
+            Phase::Values { left, requested: requested @ false } if room => {
+                *requested = true;
                 left.front().map(|stored| stored.at)
             }
-            Phase::Behind { next, asked: asked @ false } if room && !self.in_memory => {
-                *asked = true;
+            Phase::Behind { next, requested: requested @ false } if room && !self.in_memory => {
+                *requested = true;
                 Some(*next)
             }
             _ => None,
@@ -419,8 +419,8 @@ impl Watches {
     pub fn no_page(&mut self, id: WatchId, start: Offset, find: impl Fn(Stored) -> Option<Offset>) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let resume_from = match &mut watch.phase {
-            Phase::Values { left, asked } => {
-                *asked = false;
+            Phase::Values { left, requested } => {
+                *requested = false;
                 match move_values(left, start, find) {
                     Ok(()) => return,
                     Err(resume_from) => resume_from,
@@ -462,7 +462,7 @@ impl Watches {
     /// Makes a watch live once it has reached the recent events and has room for them.
     fn join(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
-        let Phase::Behind { next, asked: false } = watch.phase else { return };
+        let Phase::Behind { next, requested: false } = watch.phase else { return };
         if !watch.has_room() {
             return;
         }
@@ -553,10 +553,10 @@ impl Watch {
             }
         }
         match &mut self.phase {
-            Phase::Values { left, asked } => {
-                *asked = false;
+            Phase::Values { left, requested } => {
+                *requested = false;
                 match left.front() {
-                    None => self.phase = Phase::Behind { next: self.resume, asked: false },
+                    None => self.phase = Phase::Behind { next: self.resume, requested: false },
                     // The read passed the record without finding it; a resumed watch gets all current values.
                     Some(stored) if stored.at < end => {
                         self.phase = Phase::Lagged { resume_from: stored.version };
@@ -564,7 +564,7 @@ impl Watch {
                     Some(_) => {}
                 }
             }
-            Phase::Behind { next, asked } => (*next, *asked) = ((*next).max(end), false),
+            Phase::Behind { next, requested } => (*next, *requested) = ((*next).max(end), false),
             _ => {}
         }
         Ok(())

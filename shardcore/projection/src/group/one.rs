@@ -23,7 +23,7 @@ use super::{
 
 /// A poll that is waiting for records, or whose records are being read.
 #[derive(Debug, Clone)]
-struct Asked {
+struct PollRequest {
     poll: Poll,
     visibility: Duration,
     /// When to answer the poll even if there are no records.
@@ -68,11 +68,11 @@ pub struct Group {
     /// Records at or above this offset were never delivered, by this process or an earlier one.
     handed_end: u64,
     /// Waiting polls, in the order in which they are served.
-    waiting: BTreeMap<i64, Asked>,
+    waiting: BTreeMap<i64, PollRequest>,
     /// The deadlines of the waiting polls.
     waits: BTreeSet<(Tick, i64)>,
     places: BTreeMap<PollId, i64>,
-    reading: BTreeMap<PollId, Asked>,
+    reading: BTreeMap<PollId, PollRequest>,
     /// The members that have reclaimed their predecessors' records, by connection.
     reclaims: BTreeSet<(ConnectionId, Box<[u8]>)>,
     changes: Vec<Change>,
@@ -158,11 +158,11 @@ impl Group {
         if let Some(member) = poll.member.as_deref().filter(|_| poll.reclaim) {
             self.reclaim(member, poll.connection, extent, settings);
         }
-        let asked = if poll.visibility.is_zero() { settings.visibility } else { poll.visibility };
-        let visibility = asked.min(settings.visibility_max);
+        let request = if poll.visibility.is_zero() { settings.visibility } else { poll.visibility };
+        let visibility = request.min(settings.visibility_max);
         let until = poll.wait_until.unwrap_or(now);
         let place = self.waiting.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.wait(place, Asked { poll, visibility, until, wanted: Vec::new() });
+        self.wait(place, PollRequest { poll, visibility, until, wanted: Vec::new() });
         Ok(())
     }
 
@@ -193,34 +193,34 @@ impl Group {
                 _ => self.fail(run, then, settings, extent),
             }
         }
-        let leased = |asked: &Asked| asked.poll.lease.is_some();
-        let waiting = self.waiting.iter().filter(|(_, asked)| leased(asked)).map(|(place, _)| *place);
+        let leased = |request: &PollRequest| request.poll.lease.is_some();
+        let waiting = self.waiting.iter().filter(|(_, request)| leased(request)).map(|(place, _)| *place);
         for place in waiting.collect::<Vec<_>>() {
-            let asked = self.stop_waiting(place);
-            self.fenced.extend(asked.map(|asked| asked.poll.id));
+            let request = self.stop_waiting(place);
+            self.fenced.extend(request.map(|request| request.poll.id));
         }
-        let reading = self.reading.iter_mut().filter(|(_, asked)| leased(asked));
+        let reading = self.reading.iter_mut().filter(|(_, request)| leased(request));
         let mut reserved = Vec::new();
-        for (id, asked) in reading {
-            asked.until = now;
-            reserved.push((*id, std::mem::take(&mut asked.wanted)));
+        for (id, request) in reading {
+            request.until = now;
+            reserved.push((*id, std::mem::take(&mut request.wanted)));
         }
         for (id, wanted) in reserved {
             self.give_back(id, &wanted);
         }
     }
 
-    fn wait(&mut self, place: i64, asked: Asked) {
-        self.waits.insert((asked.until, place));
-        self.places.insert(asked.poll.id, place);
-        self.waiting.insert(place, asked);
+    fn wait(&mut self, place: i64, request: PollRequest) {
+        self.waits.insert((request.until, place));
+        self.places.insert(request.poll.id, place);
+        self.waiting.insert(place, request);
     }
 
-    fn stop_waiting(&mut self, place: i64) -> Option<Asked> {
-        let asked = self.waiting.remove(&place)?;
-        self.waits.remove(&(asked.until, place));
-        self.places.remove(&asked.poll.id);
-        Some(asked)
+    fn stop_waiting(&mut self, place: i64) -> Option<PollRequest> {
+        let request = self.waiting.remove(&place)?;
+        self.waits.remove(&(request.until, place));
+        self.places.remove(&request.poll.id);
+        Some(request)
     }
 
     /// Assigns available records to waiting polls in arrival order, and ends expired waits.
@@ -232,15 +232,15 @@ impl Group {
             if wanted.is_empty() {
                 break;
             }
-            let Some(mut asked) = self.stop_waiting(place) else { break };
+            let Some(mut request) = self.stop_waiting(place) else { break };
             let offsets = wanted.iter().flat_map(|(start, end)| *start..*end).map(Offset).collect();
             out.push(Outcome::Fetch(Fetch { poll: id, offsets }));
-            asked.wanted = wanted;
-            self.reading.insert(id, asked);
+            request.wanted = wanted;
+            self.reading.insert(id, request);
         }
         while let Some((_, place)) = self.waits.first().copied().filter(|(until, _)| *until <= now) {
-            if let Some(asked) = self.stop_waiting(place) {
-                out.push(Outcome::Empty(asked.poll.id));
+            if let Some(request) = self.stop_waiting(place) {
+                out.push(Outcome::Empty(request.poll.id));
             }
         }
     }
@@ -307,7 +307,7 @@ impl Group {
         now: Tick,
         extent: Extent,
     ) -> Option<Vec<Handed>> {
-        let mut asked = self.reading.remove(&id)?;
+        let mut request = self.reading.remove(&id)?;
         self.used = now;
         for at in gone.iter().map(|at| at.0) {
             if self.reserved(at, at + 1, id).is_some() {
@@ -315,8 +315,8 @@ impl Group {
                 self.finish(at, 1, extent);
             }
         }
-        let member = asked.poll.member.as_deref().map(|name| self.claims.member(name));
-        let until = if planted::is(Defect::ClaimNotHeld) { now } else { now + asked.visibility };
+        let member = request.poll.member.as_deref().map(|name| self.claims.member(name));
+        let until = if planted::is(Defect::ClaimNotHeld) { now } else { now + request.visibility };
         let mut handed = Vec::with_capacity(taken.len());
         let mut left = taken;
         while let Some(at) = left.first().map(|at| at.0) {
@@ -327,7 +327,7 @@ impl Group {
                 continue;
             };
             let attempts = run.slot.attempts.saturating_add(1);
-            let Poll { connection, lease, .. } = asked.poll;
+            let Poll { connection, lease, .. } = request.poll;
             let state = State::Claimed { until, member, connection, lease };
             self.claims.set_run(Run { slot: Slot { attempts, state }, ..run });
             handed.extend((run.start..run.end).map(|at| {
@@ -342,10 +342,10 @@ impl Group {
             self.claims.release(member);
         }
         gone.iter().for_each(|at| self.note_gap(at.0..at.0 + 1));
-        self.give_back(id, &std::mem::take(&mut asked.wanted));
-        if handed.is_empty() && asked.until > now {
+        self.give_back(id, &std::mem::take(&mut request.wanted));
+        if handed.is_empty() && request.until > now {
             let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);
-            self.wait(place, asked);
+            self.wait(place, request);
             return None;
         }
         Some(handed)
@@ -356,16 +356,16 @@ impl Group {
         if let Some(place) = self.places.get(&id).copied() {
             self.stop_waiting(place);
         }
-        if let Some(asked) = self.reading.remove(&id) {
-            self.give_back(id, &asked.wanted);
+        if let Some(request) = self.reading.remove(&id) {
+            self.give_back(id, &request.wanted);
         }
     }
 
     /// Cancels and returns the polls of a closed connection. Its claims last until they expire.
     pub fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
-        let of = |asked: &Asked| asked.poll.connection == connection;
-        let waiting = self.waiting.values().filter(|asked| of(asked)).map(|asked| asked.poll.id);
-        let reading = self.reading.values().filter(|asked| of(asked)).map(|asked| asked.poll.id);
+        let of = |request: &PollRequest| request.poll.connection == connection;
+        let waiting = self.waiting.values().filter(|request| of(request)).map(|request| request.poll.id);
+        let reading = self.reading.values().filter(|request| of(request)).map(|request| request.poll.id);
         let polls: Vec<PollId> = waiting.chain(reading).collect();
         polls.iter().for_each(|id| self.cancel(*id));
         let theirs =
@@ -651,8 +651,8 @@ impl Group {
 
     fn void_claims(&mut self) {
         self.claims = Claims::default();
-        for asked in self.reading.values_mut() {
-            asked.wanted.clear();
+        for request in self.reading.values_mut() {
+            request.wanted.clear();
         }
     }
 
@@ -665,7 +665,7 @@ impl Group {
         }
         (self.waits, self.places) = Default::default();
         out.extend(
-            std::mem::take(&mut self.waiting).into_values().map(|asked| Outcome::Empty(asked.poll.id)),
+            std::mem::take(&mut self.waiting).into_values().map(|request| Outcome::Empty(request.poll.id)),
         );
         self.next = extent.start;
         existed

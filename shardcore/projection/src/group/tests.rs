@@ -27,7 +27,7 @@ impl Shard {
         Shard { core, log: TestLog::default(), now: Tick::ZERO, polls: 0, out }
     }
 
-    fn ask(&mut self, max: u32) -> Poll {
+    fn new_poll(&mut self, max: u32) -> Poll {
         self.polls += 1;
         Poll {
             id: PollId(self.polls),
@@ -49,7 +49,7 @@ impl Shard {
     }
 
     fn poll(&mut self, max: u32) -> Vec<(u64, u32)> {
-        let poll = self.ask(max);
+        let poll = self.new_poll(max);
         self.poll_with(poll).expect("it does not wait")
     }
 
@@ -256,7 +256,7 @@ fn a_record_that_is_given_back_unread_was_not_attempted() {
 #[test]
 fn a_claim_holds_as_long_as_its_poll_or_its_extension_says() {
     let mut shard = Shard::new(3, GroupSettings::default());
-    let poll = Poll { visibility: 2 * SECOND, ..shard.ask(3) };
+    let poll = Poll { visibility: 2 * SECOND, ..shard.new_poll(3) };
     shard.poll_with(poll);
     let extend = |shard: &mut Shard, at: u64, attempts, by| {
         shard.core.extend("g", (Offset(at), attempts), by, shard.now, &mut shard.out)
@@ -345,7 +345,7 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
     let settings = GroupSettings { in_flight_max: 2, ..GroupSettings::default() };
     let mut shard = Shard::new(0, settings);
     let wait = |shard: &mut Shard, max| {
-        let poll = Poll { wait_until: Some(shard.now + 60 * SECOND), ..shard.ask(max) };
+        let poll = Poll { wait_until: Some(shard.now + 60 * SECOND), ..shard.new_poll(max) };
         (poll.id, shard.poll_with(poll))
     };
     let (first, none) = wait(&mut shard, 1);
@@ -371,7 +371,7 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
     shard.pass(20 * SECOND);
     shard.ack(1).unwrap();
     shard.out.clear();
-    let late = Poll { wait_until: Some(shard.now), ..shard.ask(1) };
+    let late = Poll { wait_until: Some(shard.now), ..shard.new_poll(1) };
     assert!(shard.poll_with(late).is_some(), "a wait that is over");
     let (seventh, _) = wait(&mut shard, 9);
     shard.core.cancel(seventh, shard.now, &mut shard.out);
@@ -382,7 +382,7 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
 #[test]
 fn what_was_read_decides_what_is_handed_out_and_the_rest_is_owed() {
     let mut shard = Shard::new(6, GroupSettings::default());
-    let poll = shard.ask(6);
+    let poll = shard.new_poll(6);
     let id = poll.id;
     shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
     assert!(matches!(&shard.out[..], [GroupOutput::Fetch(fetch)] if fetch.offsets.len() == 6));
@@ -394,7 +394,7 @@ fn what_was_read_decides_what_is_handed_out_and_the_rest_is_owed() {
     assert_eq!(shard.core.fetched(id, (&taken, &gone), shard.now, &mut shard.out), None, "once");
     assert_eq!(shard.info().committed, Some(Offset(3)), "what will never be read is finished");
     assert_eq!(shard.poll(9), [(4, 1), (5, 1)], "not handed out is no attempt");
-    let waiting = Poll { wait_until: Some(shard.now + SECOND), ..shard.ask(1) };
+    let waiting = Poll { wait_until: Some(shard.now + SECOND), ..shard.new_poll(1) };
     let id = waiting.id;
     shard.core.shard_ends(Offset(8), shard.now, &mut shard.out);
     shard.core.poll("g", waiting, shard.now, &mut shard.out).unwrap();
@@ -405,7 +405,7 @@ fn what_was_read_decides_what_is_handed_out_and_the_rest_is_owed() {
         "it goes on waiting"
     );
     assert_eq!(shard.serve(), [(id, vec![(7, 1)])]);
-    let poll = shard.ask(1);
+    let poll = shard.new_poll(1);
     shard.pass(40 * SECOND);
     shard.core.poll("g", poll.clone(), shard.now, &mut shard.out).unwrap();
     shard.core.cancel(poll.id, shard.now, &mut shard.out);
@@ -418,8 +418,8 @@ fn what_was_read_decides_what_is_handed_out_and_the_rest_is_owed() {
 fn a_member_reclaims_what_it_holds_from_other_connections_once() {
     let mut shard = Shard::new(9, GroupSettings::default());
     let member = |shard: &mut Shard, connection, name: &[u8], max, reclaim| {
-        let ask = shard.ask(max);
-        let poll = Poll { connection: ConnectionId(connection), member: Some(name.into()), reclaim, ..ask };
+        let new_poll = shard.new_poll(max);
+        let poll = Poll { connection: ConnectionId(connection), member: Some(name.into()), reclaim, ..new_poll };
         shard.poll_with(poll).expect("it does not wait")
     };
     assert_eq!(offsets(&member(&mut shard, 1, b"a", 2, true)), [0, 1]);
@@ -441,8 +441,8 @@ fn a_consumer_that_dies_with_all_claims_gives_them_back_in_bounded_steps() {
     let mut shard = Shard::new(20_000, GroupSettings::default());
     let mut claimed = 0;
     loop {
-        let ask = shard.ask(5_000);
-        let found = shard.poll_with(Poll { member: Some((*b"dies").into()), ..ask }).unwrap();
+        let new_poll = shard.new_poll(5_000);
+        let found = shard.poll_with(Poll { member: Some((*b"dies").into()), ..new_poll }).unwrap();
         assert!(found.len() <= 1_000, "a poll has a bound");
         if found.is_empty() {
             break;
@@ -459,8 +459,8 @@ fn a_consumer_that_dies_with_all_claims_gives_them_back_in_bounded_steps() {
         shard.append();
     }
     assert_eq!((steps, shard.info().owed), (10_000_usize.div_ceil(LAPSES_MAX), 10_000));
-    let ask = shard.ask(1_000);
-    let heir = Poll { connection: ConnectionId(2), member: Some((*b"dies").into()), reclaim: true, ..ask };
+    let new_poll = shard.new_poll(1_000);
+    let heir = Poll { connection: ConnectionId(2), member: Some((*b"dies").into()), reclaim: true, ..new_poll };
     assert_eq!(shard.poll_with(heir).unwrap()[0], (0, 2));
 }
 
@@ -522,7 +522,7 @@ fn a_deleted_group_is_as_if_it_had_never_been() {
     assert_eq!(delete(&mut shard), Ok(false));
     shard.poll(9);
     shard.ack(0).unwrap();
-    let waiting = Poll { wait_until: Some(shard.now + 60 * SECOND), ..shard.ask(1) };
+    let waiting = Poll { wait_until: Some(shard.now + 60 * SECOND), ..shard.new_poll(1) };
     let id = waiting.id;
     assert_eq!(shard.poll_with(waiting), None);
     assert_eq!(delete(&mut shard), Ok(true));
@@ -564,7 +564,7 @@ impl Shard {
             lease: Some(LeaseId(lease)),
             connection: ConnectionId(lease),
             wait_until: wait,
-            ..self.ask(2)
+            ..self.new_poll(2)
         };
         self.core.check_lease("g", poll.lease)?;
         Ok(self.poll_with(poll))
@@ -589,7 +589,7 @@ fn a_later_lease_gets_what_is_claimed_under_those_before_it_which_poll_and_settl
     );
     // Requests without a lease are not affected.
     shard.ack(0).unwrap();
-    let again = Poll { lease: Some(LeaseId(9)), ..shard.ask(1) };
+    let again = Poll { lease: Some(LeaseId(9)), ..shard.new_poll(1) };
     let refused = shard.core.poll("g", again, shard.now, &mut shard.out);
     assert_eq!(refused, Err(GroupRefused::StaleLease), "the machine holds it by itself");
 }
@@ -598,13 +598,13 @@ fn a_later_lease_gets_what_is_claimed_under_those_before_it_which_poll_and_settl
 fn polls_of_an_earlier_lease_that_wait_or_are_read_for_get_nothing() {
     let mut shard = Shard::new(0, GroupSettings::default());
     let until = Some(shard.now + 60 * SECOND);
-    let waits = Poll { lease: Some(LeaseId(10)), wait_until: until, ..shard.ask(2) };
+    let waits = Poll { lease: Some(LeaseId(10)), wait_until: until, ..shard.new_poll(2) };
     let waiting = waits.id;
     assert_eq!(shard.poll_with(waits), None);
-    let other = Poll { wait_until: until, ..shard.ask(2) };
+    let other = Poll { wait_until: until, ..shard.new_poll(2) };
     let without = other.id;
     assert_eq!(shard.poll_with(other), None);
-    let newer = Poll { lease: Some(LeaseId(11)), wait_until: until, ..shard.ask(2) };
+    let newer = Poll { lease: Some(LeaseId(11)), wait_until: until, ..shard.new_poll(2) };
     shard.core.poll("g", newer, shard.now, &mut shard.out).unwrap();
     assert_eq!(shard.serve(), [(waiting, vec![])]);
     // The longest-waiting poll gets the records; then a read starts for the lease that is about to end.
@@ -638,10 +638,10 @@ fn a_group_that_rests_remembers_its_lease_and_one_that_starts_again_does_not() {
 #[test]
 fn bad_requests_are_refused_with_their_reason() {
     let mut shard = Shard::new(3, GroupSettings::default());
-    let none = shard.ask(0);
+    let none = shard.new_poll(0);
     assert_eq!(shard.core.poll("g", none, shard.now, &mut shard.out), Err(GroupRefused::NoRecords));
     for name in ["", "a\nb", "\u{7f}", &"x".repeat(256)] {
-        let poll = shard.ask(1);
+        let poll = shard.new_poll(1);
         assert_eq!(shard.core.poll(name, poll, shard.now, &mut shard.out), Err(GroupRefused::GroupName));
         assert_eq!(
             shard.core.ack(name, (Offset(0), 1), shard.now, &mut shard.out),
@@ -656,15 +656,15 @@ fn bad_requests_are_refused_with_their_reason() {
     assert_eq!(check_member_name(&"m".repeat(129)), Err(GroupRefused::MemberName));
     assert_eq!(check_member_name(&"m".repeat(128)), Ok(()));
     for number in 0..GROUPS_MAX {
-        let poll = shard.ask(1);
+        let poll = shard.new_poll(1);
         shard.core.poll(&number.to_string(), poll, shard.now, &mut shard.out).unwrap();
     }
-    let poll = shard.ask(1);
+    let poll = shard.new_poll(1);
     assert_eq!(shard.core.poll("more", poll, shard.now, &mut shard.out), Err(GroupRefused::TooManyGroups));
     let mut shard = Shard::new(0, GroupSettings::default());
     let mut refused = 0;
     for _ in 0..POLLS_MAX + 2 {
-        let poll = Poll { wait_until: Some(shard.now + SECOND), ..shard.ask(1) };
+        let poll = Poll { wait_until: Some(shard.now + SECOND), ..shard.new_poll(1) };
         refused += usize::from(shard.core.poll("g", poll, shard.now, &mut shard.out).is_err());
     }
     assert_eq!((refused, shard.pass(SECOND).len()), (2, POLLS_MAX));
@@ -677,7 +677,7 @@ fn groups_that_nobody_uses_keep_what_their_log_says() {
     for (at, _) in shard.poll(3) {
         shard.nack(at, 1, Duration::ZERO).unwrap();
     }
-    let poll = shard.ask(1);
+    let poll = shard.new_poll(1);
     shard.core.poll("only polled", poll, shard.now, &mut shard.out).unwrap();
     shard.out.clear();
     shard.core.cancel(PollId(shard.polls), shard.now, &mut shard.out);
@@ -761,7 +761,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         match core.replay(&log.batches[0]) {
             Ok(()) => {
                 core.replayed();
-                let poll = Shard::new(0, GroupSettings::default()).ask(10);
+                let poll = Shard::new(0, GroupSettings::default()).new_poll(10);
                 core.poll("g", poll, Tick::ZERO, &mut Vec::new()).unwrap();
                 core.shard_starts(Offset(50), Tick::ZERO, &mut Vec::new());
             }

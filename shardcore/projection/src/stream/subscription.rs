@@ -63,7 +63,7 @@ pub struct PageLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// Reading pages below its feed. The flag is set while a page request is in flight.
-    CatchUp { asked: bool },
+    CatchUp { requested: bool },
     /// Gets the feed's frames.
     Live,
 }
@@ -108,7 +108,7 @@ impl Subscription {
     /// A subscription whose first record is `start`; live from the beginning when `start` is the shard's `end`. `hello`
     /// goes out before everything else.
     pub fn new(start: Offset, end: Offset, kind: SubscriptionKind, hello: Bytes) -> Subscription {
-        let phase = if start >= end { Phase::Live } else { Phase::CatchUp { asked: false } };
+        let phase = if start >= end { Phase::Live } else { Phase::CatchUp { requested: false } };
         Subscription {
             phase,
             next: start,
@@ -190,8 +190,8 @@ impl Subscription {
         let frames_max = self.kind.limits.frames_max / 2;
         let room = self.queue.is_empty() || (self.queue_bytes <= bytes_max && self.queue.len() <= frames_max);
         match self.phase {
-            Phase::CatchUp { asked: false } if room && self.ending.is_none() => {
-                self.phase = Phase::CatchUp { asked: true };
+            Phase::CatchUp { requested: false } if room && self.ending.is_none() => {
+                self.phase = Phase::CatchUp { requested: true };
                 Some((self.next, bytes_max))
             }
             _ => None,
@@ -200,7 +200,7 @@ impl Subscription {
 
     /// Takes the requested page. Returns true if it reached `feed_end`, which makes the subscription live.
     pub fn take_page(&mut self, page: &Page, feed_end: Offset, limits: PageLimits) -> bool {
-        if self.phase != (Phase::CatchUp { asked: true }) || self.ending.is_some() {
+        if self.phase != (Phase::CatchUp { requested: true }) || self.ending.is_some() {
             return false;
         }
         for slot in &page.slots {
@@ -215,7 +215,7 @@ impl Subscription {
         }
         self.pass(page.next);
         let live = self.next >= feed_end;
-        self.phase = if live { Phase::Live } else { Phase::CatchUp { asked: false } };
+        self.phase = if live { Phase::Live } else { Phase::CatchUp { requested: false } };
         live
     }
 
@@ -240,13 +240,13 @@ impl Subscription {
         if self.queue.is_empty() {
             self.undelivered = self.undelivered.max(oldest);
         }
-        self.phase = Phase::CatchUp { asked: false };
+        self.phase = Phase::CatchUp { requested: false };
     }
 
     /// Gives a subscription that is catching up the records that the shard still held when it ended.
     pub fn take_rest(&mut self, rest: &Page, limits: PageLimits) {
-        if let Phase::CatchUp { asked } = &mut self.phase {
-            *asked = true;
+        if let Phase::CatchUp { requested } = &mut self.phase {
+            *requested = true;
             self.take_page(rest, rest.next, limits);
         }
     }
@@ -288,7 +288,7 @@ impl Subscription {
     fn offer_logged(&mut self, frame: &Arc<Frame>) -> bool {
         let gap = frame.base > self.next;
         if gap || self.is_over(frame.cost(), self.kind.limits.frames_max) {
-            self.phase = Phase::CatchUp { asked: false };
+            self.phase = Phase::CatchUp { requested: false };
             return gap;
         }
         let partial = frame.base < self.next;

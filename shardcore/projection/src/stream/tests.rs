@@ -90,7 +90,7 @@ fn a_large_record_among_small_ones_is_alone_in_its_frame() {
 }
 
 #[test]
-fn cutting_begins_inside_a_slot_where_it_is_asked_to() {
+fn cutting_begins_inside_a_slot_at_the_requested_offset() {
     let frames = frames_of(&slot(100, 10, 10), 107, LIVE);
     assert_eq!((frames.len(), frames[0].base, frames[0].count), (1, Offset(107), 3));
     assert!(frames_of(&slot(100, 10, 10), 110, LIVE).is_empty());
@@ -112,7 +112,7 @@ fn a_frame_without_offsets_is_the_plain_form() {
 }
 
 #[test]
-fn a_feed_asks_once_and_ignores_an_answer_it_did_not_ask_for() {
+fn a_feed_pulls_once_and_ignores_an_unrequested_page() {
     let mut feed = Feed::new(CoreId(0));
     assert_eq!(feed.wants_pull(|_| false), None, "it does not know where to begin");
     feed.confirmed(Offset(5));
@@ -122,13 +122,13 @@ fn a_feed_asks_once_and_ignores_an_answer_it_did_not_ask_for() {
     feed.take_page(&page, LIVE, |frame| seen.push(frame.base.0));
     assert_eq!((seen.len(), feed.end()), (0, Offset(5)));
     feed.subscribers.extend([SubToken(7), SubToken(8), SubToken(9)]);
-    let asked = Cell::new(0);
+    let requested = Cell::new(0);
     let full = |token| {
-        asked.set(asked.get() + 1);
+        requested.set(requested.get() + 1);
         token == SubToken(9)
     };
     assert_eq!(feed.wants_pull(full), None, "a full Block subscriber stops it");
-    assert_eq!((feed.wants_pull(full), asked.get()), (None, 4), "that one is asked first");
+    assert_eq!((feed.wants_pull(full), requested.get()), (None, 4), "that one is asked first");
     assert_eq!(feed.wants_pull(|_| false), Some(Offset(5)));
     assert_eq!(feed.wants_pull(|_| panic!("nobody is asked")), None, "one pull at a time");
     feed.take_page(&page, LIVE, |frame| seen.push(frame.base.0));
@@ -159,7 +159,7 @@ struct World {
     ring: Vec<Slot>,
     end: u64,
     feed_end: u64,
-    asked: Option<u64>,
+    requested: Option<u64>,
     start: u64,
     out: Vec<u8>,
     limits: QueueLimits,
@@ -179,7 +179,7 @@ impl World {
             ring,
             end,
             feed_end: end,
-            asked: None,
+            requested: None,
             start,
             out: Vec::new(),
             limits,
@@ -208,15 +208,15 @@ impl World {
         self.feed_end = self.end;
     }
 
-    fn ask(&mut self) {
+    fn request_page(&mut self) {
         if let Some((from, _)) = self.sub.wants_page() {
-            assert!(self.asked.is_none(), "one page at a time");
-            self.asked = Some(from.0);
+            assert!(self.requested.is_none(), "one page at a time");
+            self.requested = Some(from.0);
         }
     }
 
     fn page(&mut self) {
-        let Some(from) = self.asked.take() else { return };
+        let Some(from) = self.requested.take() else { return };
         let held: Vec<Slot> = self.ring.iter().filter(|s| s.end().0 > from).take(2).cloned().collect();
         let next = held.last().map_or(Offset(self.end), Slot::end);
         self.overdraft = held.iter().map(|s| s.records.encoded_len() + 64 * 3).sum();
@@ -263,7 +263,7 @@ proptest! {
             match what {
                 0 | 1 => world.publish(amount),
                 2 => world.feed(),
-                3 => world.ask(),
+                3 => world.request_page(),
                 4 => world.page(),
                 5 => world.evict(),
                 _ => {
@@ -276,7 +276,7 @@ proptest! {
             let bytes = drain(&mut world.sub, usize::MAX);
             world.out.extend_from_slice(&bytes);
             world.feed();
-            world.ask();
+            world.request_page();
             world.page();
         }
         let seen = world.check()?;
@@ -348,7 +348,7 @@ fn an_ending_that_drops_what_was_to_leave_before_another_ending_replaces_that_wh
 }
 
 /// The start of the page that the subscription requests.
-fn asks(sub: &mut Subscription) -> Option<Offset> {
+fn requested_from(sub: &mut Subscription) -> Option<Offset> {
     sub.wants_page().map(|(from, _)| from)
 }
 
@@ -357,7 +357,7 @@ fn history_that_has_gone_altogether_is_counted_as_lost() {
     let limits = QueueLimits { frames_max: 4, bytes_max: 1 << 20 };
     let kind = kind(limits, SlowSubscriber::DropNew);
     let mut sub = Subscription::new(Offset(2), Offset(9), kind, Bytes::new());
-    assert_eq!(asks(&mut sub), Some(Offset(2)));
+    assert_eq!(requested_from(&mut sub), Some(Offset(2)));
     assert!(sub.take_page(&Page { slots: Vec::new(), next: Offset(9) }, Offset(9), PAGE));
     assert_eq!(sub.dropped(), 7);
 }
@@ -392,11 +392,11 @@ fn a_durable_subscription_that_does_not_keep_up_reads_the_log_and_loses_nothing(
         offer(&mut sub, base);
     }
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1]);
-    assert_eq!(asks(&mut sub), Some(Offset(2)));
-    assert_eq!(asks(&mut sub), None, "one page at a time");
+    assert_eq!(requested_from(&mut sub), Some(Offset(2)));
+    assert_eq!(requested_from(&mut sub), None, "one page at a time");
     assert!(!sub.take_page(&Page { slots: vec![slot(2, 4, 8)], next: Offset(6) }, Offset(10), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [2, 3, 4, 5]);
-    assert_eq!(asks(&mut sub), Some(Offset(6)));
+    assert_eq!(requested_from(&mut sub), Some(Offset(6)));
     assert!(sub.take_page(&Page { slots: vec![slot(6, 4, 8)], next: Offset(10) }, Offset(10), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [6, 7, 8, 9]);
     assert!(offer(&mut sub, 10), "it is live again");
@@ -404,25 +404,25 @@ fn a_durable_subscription_that_does_not_keep_up_reads_the_log_and_loses_nothing(
 }
 
 #[test]
-fn the_next_page_is_asked_for_while_the_one_before_leaves() {
+fn the_next_page_is_requested_while_the_previous_one_is_sent() {
     let mut sub = logged(0, 100);
     let (from, bytes_max) = sub.wants_page().unwrap();
     assert_eq!(from, Offset(0));
     let small = Page { slots: vec![slot(0, 1, bytes_max / 2)], next: Offset(1) };
     assert!(!sub.take_page(&small, Offset(100), PAGE));
-    assert_eq!(asks(&mut sub), Some(Offset(1)), "less than a page is queued");
+    assert_eq!(requested_from(&mut sub), Some(Offset(1)), "less than a page is queued");
     let large = Page { slots: vec![slot(1, 1, bytes_max)], next: Offset(2) };
     assert!(!sub.take_page(&large, Offset(100), PAGE));
-    assert_eq!(asks(&mut sub), None, "more than a page is queued");
+    assert_eq!(requested_from(&mut sub), None, "more than a page is queued");
     drain(&mut sub, usize::MAX);
-    assert_eq!(asks(&mut sub), Some(Offset(2)));
+    assert_eq!(requested_from(&mut sub), Some(Offset(2)));
 }
 
 #[test]
 fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
     let mut sub = logged(0, 0);
     assert!(offer(&mut sub, 5), "it has to be looked at");
-    assert_eq!(asks(&mut sub), Some(Offset(0)));
+    assert_eq!(requested_from(&mut sub), Some(Offset(0)));
     assert!(sub.take_page(&Page { slots: vec![slot(0, 6, 8)], next: Offset(6) }, Offset(6), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1, 2, 3, 4, 5]);
     assert_eq!(sub.dropped(), 0);
@@ -431,7 +431,7 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
 #[test]
 fn offsets_without_records_are_reported_as_skipped_not_lost() {
     let mut sub = logged(0, 9);
-    assert_eq!(asks(&mut sub), Some(Offset(0)));
+    assert_eq!(requested_from(&mut sub), Some(Offset(0)));
     let page = Page { slots: vec![slot(0, 1, 8)], next: Offset(9) };
     assert!(sub.take_page(&page, Offset(9), PAGE));
     assert!(offer(&mut sub, 9));

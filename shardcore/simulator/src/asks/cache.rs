@@ -14,7 +14,7 @@ use super::{Refused, Ticket};
 use crate::ask_plan::CachePlan;
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
-use crate::history::register::{KeyAsk, KeyOpReply, Outcome};
+use crate::history::register::{KeyOp, KeyOpReply, Outcome};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The bytes of a value that identify its put.
@@ -44,7 +44,7 @@ impl CacheErrand {
         out: &mut BytesMut,
     ) -> Ticket {
         let (key, what) =
-            if self.plan.reads_all { (self.key_to_read(), KeyAsk::Get) } else { self.draw(around) };
+            if self.plan.reads_all { (self.key_to_read(), KeyOp::Get) } else { self.draw(around) };
         let op = around.histories.ask_key((self.plan.cache, key), around.now, what);
         let pad = around.rng.below(self.plan.value_max.max(1) as u64) as usize;
         self.message(key, what, || value(key, op, pad), request_id).encode_frame(out);
@@ -58,20 +58,20 @@ impl CacheErrand {
         })
     }
 
-    fn draw(&self, around: &mut Surroundings<'_>) -> (u32, KeyAsk) {
+    fn draw(&self, around: &mut Surroundings<'_>) -> (u32, KeyOp) {
         let rng = &mut *around.rng;
         let key = rng.below(u64::from(self.plan.keys)) as u32;
         let ttl_ms = rng.chance(self.plan.ttl_ppm).then(|| rng.below(6_000));
         let known = self.versions.get(&key).copied();
         let what = match (rng.below(12), known) {
-            _ if self.plan.reads_only => KeyAsk::Get,
-            (0..4, _) => KeyAsk::Get,
-            (4..7, _) => KeyAsk::Put { ttl_ms },
-            (7, _) => KeyAsk::PutIfAbsent { ttl_ms },
-            (8..10, Some(version)) => KeyAsk::PutIf { version, ttl_ms },
-            (10, Some(version)) => KeyAsk::DeleteIf { version },
-            (11, _) => KeyAsk::Delete,
-            _ => KeyAsk::Get,
+            _ if self.plan.reads_only => KeyOp::Get,
+            (0..4, _) => KeyOp::Get,
+            (4..7, _) => KeyOp::Put { ttl_ms },
+            (7, _) => KeyOp::PutIfAbsent { ttl_ms },
+            (8..10, Some(version)) => KeyOp::PutIf { version, ttl_ms },
+            (10, Some(version)) => KeyOp::DeleteIf { version },
+            (11, _) => KeyOp::Delete,
+            _ => KeyOp::Get,
         };
         (key, what)
     }
@@ -80,33 +80,33 @@ impl CacheErrand {
     fn message(
         &self,
         key: u32,
-        what: KeyAsk,
+        what: KeyOp,
         value: impl FnOnce() -> Bytes,
         request_id: RequestId,
     ) -> Message<'static> {
         let (tenant_id, namespace) = (TENANT.into(), NAMESPACE.into());
         let (cache, key) = (cache_name(self.plan.cache).into(), format!("k{key}").into());
         let (condition, ttl_ms) = match what {
-            KeyAsk::Get => {
+            KeyOp::Get => {
                 let request_id = Some(request_id);
                 return Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id });
             }
-            KeyAsk::Put { ttl_ms } => {
+            KeyOp::Put { ttl_ms } => {
                 let (value, request_id) = (value(), Some(request_id));
                 let put = CachePut { tenant_id, namespace, cache, key, value, request_id, ttl_ms };
                 return Message::CachePut(put);
             }
-            KeyAsk::Delete => {
+            KeyOp::Delete => {
                 let request_id = Some(request_id);
                 return Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id });
             }
-            KeyAsk::DeleteIf { version } => {
+            KeyOp::DeleteIf { version } => {
                 let delete = CacheDeleteIf { tenant_id, namespace, cache, key, version, request_id };
                 return Message::CacheDeleteIf(delete);
             }
-            KeyAsk::Wipe => unreachable!("nobody asks that"),
-            KeyAsk::PutIfAbsent { ttl_ms } => (CacheCondition::Absent, ttl_ms),
-            KeyAsk::PutIf { version, ttl_ms } => (CacheCondition::Version(version), ttl_ms),
+            KeyOp::Wipe => unreachable!("nobody asks that"),
+            KeyOp::PutIfAbsent { ttl_ms } => (CacheCondition::Absent, ttl_ms),
+            KeyOp::PutIf { version, ttl_ms } => (CacheCondition::Version(version), ttl_ms),
         };
         let value = value();
         let put = CachePutIf { tenant_id, namespace, cache, key, value, ttl_ms, condition, request_id };

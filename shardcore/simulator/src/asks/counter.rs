@@ -16,7 +16,7 @@ use super::{Refused, Ticket};
 use crate::ask_plan::{CounterPlan, shard_of};
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
-use crate::history::register::{Outcome, SumAsk, SumOpReply};
+use crate::history::register::{Outcome, SumOp, SumOpReply};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// An idempotent add whose outcome is not known yet.
@@ -45,7 +45,7 @@ impl Open {
 pub struct CounterErrand {
     plan: CounterPlan,
     producer: Option<ProducerId>,
-    asked_producer: bool,
+    requested_producer: bool,
     next: BTreeMap<u32, u64>,
     open: Option<Open>,
     /// The next key, for a workload that reads every counter.
@@ -59,7 +59,7 @@ impl CounterErrand {
         CounterErrand {
             plan,
             producer: None,
-            asked_producer: false,
+            requested_producer: false,
             next: BTreeMap::new(),
             open: None,
             next_key: 0,
@@ -76,7 +76,7 @@ impl CounterErrand {
     pub fn may_ask(&self, new: bool) -> bool {
         match self.open {
             Some(open) => !open.sent,
-            None => new && !self.asked_producer,
+            None => new && !self.requested_producer,
         }
     }
 
@@ -95,7 +95,7 @@ impl CounterErrand {
             return Ticket::Sum(open.key, open.op);
         }
         if self.plan.numbered && self.producer.is_none() {
-            self.asked_producer = true;
+            self.requested_producer = true;
             Message::ProducerInit(ProducerInit { request_id }).encode_frame(out);
             return Ticket::Producer;
         }
@@ -108,7 +108,7 @@ impl CounterErrand {
             false => rng.below(u64::from(self.plan.keys)) as u32,
         };
         if self.plan.reads_all || rng.chance(200_000) {
-            let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumAsk::Get);
+            let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumOp::Get);
             let (tenant_id, namespace) = (TENANT.into(), NAMESPACE.into());
             let (cache, name) = (cache_name(self.plan.cache).into(), format!("k{key}").into());
             Message::CounterGet(CounterGet { tenant_id, namespace, cache, key: name, request_id })
@@ -116,7 +116,7 @@ impl CounterErrand {
             return Ticket::Sum(key, op);
         }
         let delta = draw_delta(rng);
-        let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumAsk::Add(delta));
+        let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumOp::Add(delta));
         let mut number = None;
         if let Some(producer) = self.producer {
             let sequence = self.next.get(&self.shard_of(key)).copied().unwrap_or(0);
@@ -164,7 +164,7 @@ impl CounterErrand {
     ) -> Result<(), String> {
         match (ticket, message) {
             (Ticket::Producer, Message::ProducerInitOk(ok)) => {
-                (self.producer, self.asked_producer) = (Some(ok.producer_id), false);
+                (self.producer, self.requested_producer) = (Some(ok.producer_id), false);
             }
             (Ticket::Sum(key, op), Message::CounterValue(value)) => {
                 let incarnation = around.catalog.caches[self.plan.cache].incarnation;
@@ -172,7 +172,7 @@ impl CounterErrand {
                     self.open.filter(|open| open.is(key, op) && open.incarnation != incarnation)
                 {
                     // It may also have counted in the cache that was deleted.
-                    around.histories.ask_sum((self.plan.cache, key), open.call, SumAsk::Add(open.delta));
+                    around.histories.ask_sum((self.plan.cache, key), open.call, SumOp::Add(open.delta));
                 }
                 self.settled(key, op);
                 let sum_outcome = Outcome::Told(around.now, SumOpReply::Sum(value.value));
@@ -212,7 +212,7 @@ impl CounterErrand {
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         let (key, op) = match ticket {
             Ticket::Sum(key, op) => (key, op),
-            Ticket::Producer => return self.asked_producer = false,
+            Ticket::Producer => return self.requested_producer = false,
             _ => return,
         };
         let history = (self.plan.cache, key);

@@ -25,7 +25,7 @@ use self::cache::CacheErrand;
 use self::commit::CommitErrand;
 use self::counter::CounterErrand;
 use self::group::GroupErrand;
-use super::ask_plan::{AskerPlan, ErrandPlan};
+use super::ask_plan::{RequesterPlan, ErrandPlan};
 use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
@@ -94,8 +94,8 @@ enum Errand {
 
 /// One request stream of a simulated client, with its workload and its requests in flight.
 #[derive(Debug)]
-pub struct Asker {
-    pub plan: AskerPlan,
+pub struct Requester {
+    pub plan: RequesterPlan,
     pub wire: Option<(ConnKey, StreamId)>,
     is_ready: bool,
     left: u32,
@@ -110,16 +110,16 @@ pub struct Asker {
     redirected: bool,
 }
 
-impl Asker {
+impl Requester {
     /// A requester that has no stream yet.
-    pub fn new(plan: AskerPlan) -> Asker {
+    pub fn new(plan: RequesterPlan) -> Requester {
         let errand = match plan.errand {
             ErrandPlan::Cache(plan) => Errand::Cache(CacheErrand::new(plan)),
             ErrandPlan::Counter(plan) => Errand::Counter(CounterErrand::new(plan)),
             ErrandPlan::Group(plan) => Errand::Group(GroupErrand::new(plan)),
             ErrandPlan::Commit(plan) => Errand::Commit(CommitErrand::new(plan)),
         };
-        Asker {
+        Requester {
             left: plan.requests,
             retry_at: plan.begins,
             plan,
@@ -340,9 +340,9 @@ impl Asker {
     ///
     /// # Errors
     /// The client had not finished its own half, or requests are still unanswered.
-    pub fn finished(&mut self, asked: bool) -> Result<(), String> {
+    pub fn finished(&mut self, end_requested: bool) -> Result<(), String> {
         (self.wire, self.is_ready) = (None, false);
-        if !asked || !self.due.is_empty() {
+        if !end_requested || !self.due.is_empty() {
             return Err(format!("a stream of requests was ended with {:?} unanswered", self.due));
         }
         Ok(())

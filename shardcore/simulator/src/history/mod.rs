@@ -15,7 +15,7 @@ use felix_runtime::clock::Tick;
 
 use self::commit::CommitHistory;
 use self::queue::{QueueHistory, Rules};
-use self::register::{Entry, KeyAsk, KeyHistory, KeyOpReply, Outcome, SumAsk, SumHistory, SumOpReply};
+use self::register::{Entry, KeyOp, KeyHistory, KeyOpReply, Outcome, SumOp, SumHistory, SumOpReply};
 use self::watch::{Change, WatchHistory};
 use super::ask_plan::shard_of;
 use super::check::{Model, Reader, ShardKey};
@@ -58,16 +58,16 @@ impl Histories {
     pub fn agreed(&mut self, now: Tick) {
         for (cache, call) in std::mem::take(&mut self.wiping) {
             for key in (0..self.keys_max).map(|key| (cache, key)) {
-                let op = self.ask_key(key, call, KeyAsk::Wipe);
+                let op = self.ask_key(key, call, KeyOp::Wipe);
                 self.key_done(key, op, Outcome::Told(now, KeyOpReply::Written));
-                let op = self.ask_sum(key, call, SumAsk::Wipe);
+                let op = self.ask_sum(key, call, SumOp::Wipe);
                 self.sum_done(key, op, Outcome::Told(now, SumOpReply::Sum(None)));
             }
         }
     }
 
     /// Records a request for a key, and returns its number.
-    pub fn ask_key(&mut self, key: KeyOf, call: Tick, what: KeyAsk) -> usize {
+    pub fn ask_key(&mut self, key: KeyOf, call: Tick, what: KeyOp) -> usize {
         let history = self.keys.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
@@ -81,7 +81,7 @@ impl Histories {
     }
 
     /// Records a request for a counter, and returns its number.
-    pub fn ask_sum(&mut self, key: KeyOf, call: Tick, what: SumAsk) -> usize {
+    pub fn ask_sum(&mut self, key: KeyOf, call: Tick, what: SumOp) -> usize {
         let history = self.sums.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
@@ -158,16 +158,16 @@ impl Histories {
             history.iter().filter(|entry| matches!(entry.outcome, Outcome::Told(..))).count() as u64
         };
         let open = |history: &KeyHistory| {
-            history.iter().filter(|entry| entry.outcome == Outcome::Open && entry.what != KeyAsk::Get).count()
+            history.iter().filter(|entry| entry.outcome == Outcome::Open && entry.what != KeyOp::Get).count()
         };
         let conditions = |applied: bool| {
-            let of = |entry: &Entry<KeyAsk, KeyOpReply>| match entry.outcome {
+            let of = |entry: &Entry<KeyOp, KeyOpReply>| match entry.outcome {
                 Outcome::Told(_, KeyOpReply::Condition { applied: was, .. }) => was == applied,
                 _ => false,
             };
             self.keys.values().flatten().filter(|entry| of(entry)).count() as u64
         };
-        let sums = |pick: fn(&Entry<SumAsk, SumOpReply>) -> bool| {
+        let sums = |pick: fn(&Entry<SumOp, SumOpReply>) -> bool| {
             self.sums.values().flatten().filter(|entry| pick(entry)).count() as u64
         };
         let queues = self.queues.values().map(QueueHistory::counts);
@@ -186,7 +186,7 @@ impl Histories {
             ("conditions that held", conditions(true)),
             ("conditions that did not", conditions(false)),
             ("adds", sums(|entry| matches!(entry.outcome, Outcome::Told(_, SumOpReply::Sum(Some(_)))))),
-            ("unknown adds", sums(|entry| entry.outcome == Outcome::Open && entry.what != SumAsk::Get)),
+            ("unknown adds", sums(|entry| entry.outcome == Outcome::Open && entry.what != SumOp::Get)),
             ("sums that do not fit", sums(|e| matches!(e.outcome, Outcome::Told(_, SumOpReply::Overflow)))),
             ("records handed out", handed),
             ("records acknowledged", acked),

@@ -30,14 +30,14 @@ pub struct Handed {
 /// A request that affects the whole group. It took effect between `call` and `ret`, or any time after `call` if it has
 /// no `ret`.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct RequestSpan {
     call: Tick,
     ret: Option<Tick>,
 }
 
-impl Asked {
-    fn at(call: Tick) -> Asked {
-        Asked { call, ret: None }
+impl RequestSpan {
+    fn at(call: Tick) -> RequestSpan {
+        RequestSpan { call, ret: None }
     }
 
     /// Whether it may have taken effect between `from` and `to`.
@@ -50,7 +50,7 @@ impl Asked {
 #[derive(Clone, Copy, Debug)]
 struct Seek {
     to: u64,
-    asked: Asked,
+    span: RequestSpan,
     refused: bool,
 }
 
@@ -59,7 +59,7 @@ struct Seek {
 struct Moves {
     seeks: Vec<Seek>,
     /// Each reclaim, with the member that requested it.
-    reclaims: Vec<(u32, Asked)>,
+    reclaims: Vec<(u32, RequestSpan)>,
 }
 
 impl Moves {
@@ -69,18 +69,18 @@ impl Moves {
 
     /// Whether a seek or reclaim may have voided the claim of `before` by the time of the delivery `now`.
     fn may_void(&self, before: &Handed, now: &Handed) -> bool {
-        let within = |asked: &Asked| {
-            asked.may_be_within(before.call, now.ret) || asked.may_be_within(now.call, before.ret)
+        let within = |span: &RequestSpan| {
+            span.may_be_within(before.call, now.ret) || span.may_be_within(now.call, before.ret)
         };
         let mut reclaims = self.reclaims.iter();
-        self.seeks().any(|seek| within(&seek.asked))
-            || reclaims.any(|(member, asked)| before.member == Some(*member) && within(asked))
+        self.seeks().any(|seek| within(&seek.span))
+            || reclaims.any(|(member, span)| before.member == Some(*member) && within(span))
     }
 
     /// Whether a seek may have reopened the record at `offset` after it was finished.
     fn may_bring_back(&self, offset: u64, first: Option<&Handed>, until: Tick) -> bool {
         let from = first.map_or(Tick::ZERO, |first| first.call);
-        self.seeks().any(|seek| seek.to <= offset && seek.asked.may_be_within(from, until))
+        self.seeks().any(|seek| seek.to <= offset && seek.span.may_be_within(from, until))
     }
 
     fn may_skip(&self, offset: u64) -> bool {
@@ -89,10 +89,10 @@ impl Moves {
 
     /// The time of the last seek after which the record at `offset` had to be delivered again.
     fn due_again(&self, offset: u64) -> Option<Tick> {
-        let back = self.seeks().filter(|seek| seek.to <= offset && seek.asked.ret.is_some());
-        let last = back.map(|seek| seek.asked.call).max()?;
+        let back = self.seeks().filter(|seek| seek.to <= offset && seek.span.ret.is_some());
+        let last = back.map(|seek| seek.span.call).max()?;
         let skipped =
-            self.seeks().any(|seek| seek.to > offset && seek.asked.ret.is_none_or(|ret| ret >= last));
+            self.seeks().any(|seek| seek.to > offset && seek.span.ret.is_none_or(|ret| ret >= last));
         (!skipped).then_some(last)
     }
 }
@@ -197,7 +197,7 @@ impl QueueHistory {
 
     /// Registers a seek that is about to be sent, and returns its number.
     pub fn seeking(&mut self, to: u64, now: Tick) -> usize {
-        self.moves.seeks.push(Seek { to, asked: Asked::at(now), refused: false });
+        self.moves.seeks.push(Seek { to, span: RequestSpan::at(now), refused: false });
         self.moves.seeks.len() - 1
     }
 
@@ -207,7 +207,7 @@ impl QueueHistory {
     /// The group did not move, or moved to a different offset.
     pub fn sought(&mut self, number: usize, (to, moved): (u64, bool), now: Tick) -> Result<(), String> {
         let Some(seek) = self.moves.seeks.get_mut(number) else { return Ok(()) };
-        seek.asked.ret = Some(now);
+        seek.span.ret = Some(now);
         if moved && to == seek.to { Ok(()) } else { Err(format!("moved to {to} ({moved}): {seek:?}")) }
     }
 
@@ -220,14 +220,14 @@ impl QueueHistory {
 
     /// Registers a member's reclaim that is about to be sent, and returns its number.
     pub fn reclaiming(&mut self, member: u32, now: Tick) -> usize {
-        self.moves.reclaims.push((member, Asked::at(now)));
+        self.moves.reclaims.push((member, RequestSpan::at(now)));
         self.moves.reclaims.len() - 1
     }
 
     /// Notes that a reclaim succeeded.
     pub fn reclaimed(&mut self, number: usize, now: Tick) {
-        if let Some((_, asked)) = self.moves.reclaims.get_mut(number) {
-            asked.ret = Some(now);
+        if let Some((_, span)) = self.moves.reclaims.get_mut(number) {
+            span.ret = Some(now);
         }
     }
 

@@ -34,7 +34,7 @@ pub struct Entry<W, T> {
 
 /// A request for a key. A value is identified by the number of the put that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyAsk {
+pub enum KeyOp {
     Get,
     Put {
         ttl_ms: Option<u64>,
@@ -68,7 +68,7 @@ pub enum KeyOpReply {
 
 /// A request for a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SumAsk {
+pub enum SumOp {
     Get,
     Add(i64),
     /// Not a client request: the cache is deleted.
@@ -83,10 +83,10 @@ pub enum SumOpReply {
     Overflow,
 }
 
-pub type KeyHistory = Vec<Entry<KeyAsk, KeyOpReply>>;
-pub type SumHistory = Vec<Entry<SumAsk, SumOpReply>>;
+pub type KeyHistory = Vec<Entry<KeyOp, KeyOpReply>>;
+pub type SumHistory = Vec<Entry<SumOp, SumOpReply>>;
 
-impl KeyAsk {
+impl KeyOp {
     /// Whether it writes a value with a TTL.
     pub fn ends(self) -> bool {
         self.ttl().is_some_and(|ttl| ttl.is_some())
@@ -95,10 +95,10 @@ impl KeyAsk {
     /// The TTL of the value that it writes, or `None` if it writes no value.
     fn ttl(self) -> Option<Option<u64>> {
         match self {
-            KeyAsk::Put { ttl_ms } | KeyAsk::PutIfAbsent { ttl_ms } | KeyAsk::PutIf { ttl_ms, .. } => {
+            KeyOp::Put { ttl_ms } | KeyOp::PutIfAbsent { ttl_ms } | KeyOp::PutIf { ttl_ms, .. } => {
                 Some(ttl_ms)
             }
-            KeyAsk::Get | KeyAsk::Delete | KeyAsk::DeleteIf { .. } | KeyAsk::Wipe => None,
+            KeyOp::Get | KeyOp::Delete | KeyOp::DeleteIf { .. } | KeyOp::Wipe => None,
         }
     }
 }
@@ -146,15 +146,15 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
 ///
 /// # Errors
 /// No valid order exists, or none was found in time.
-pub fn check_sums(history: &[Entry<SumAsk, SumOpReply>]) -> Result<(), String> {
-    let (kept, spans) = placed(history, |entry| entry.what == SumAsk::Get);
+pub fn check_sums(history: &[Entry<SumOp, SumOpReply>]) -> Result<(), String> {
+    let (kept, spans) = placed(history, |entry| entry.what == SumOp::Get);
     let verdict = search(&spans, None, |state: &Option<i64>, at| {
         let entry = &history[kept[at]];
         let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
         let after = match entry.what {
-            SumAsk::Get => Some(*state),
-            SumAsk::Wipe => Some(None),
-            SumAsk::Add(delta) => state.unwrap_or(0).checked_add(delta).map(Some),
+            SumOp::Get => Some(*state),
+            SumOp::Wipe => Some(None),
+            SumOp::Add(delta) => state.unwrap_or(0).checked_add(delta).map(Some),
         };
         match (after, reply) {
             (Some(after), None) => vec![after],
@@ -184,8 +184,8 @@ impl Versions {
         Err(format!("the value of put {put} has version {of} and {version}, which put {owner} has"))
     }
 
-    fn gather(history: &[Entry<KeyAsk, KeyOpReply>]) -> Result<Versions, String> {
-        let again = history.iter().any(|entry| entry.what == KeyAsk::Wipe);
+    fn gather(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<Versions, String> {
+        let again = history.iter().any(|entry| entry.what == KeyOp::Wipe);
         let mut versions = Versions { again, ..Versions::default() };
         for (at, entry) in history.iter().enumerate() {
             match entry.outcome {
@@ -219,14 +219,14 @@ fn floor_ms(at: Tick) -> u64 {
 
 /// The states that a key may be in when an operation runs: its value may still be present, or may have expired.
 fn states(
-    history: &[Entry<KeyAsk, KeyOpReply>],
+    history: &[Entry<KeyOp, KeyOpReply>],
     held: Option<usize>,
-    entry: &Entry<KeyAsk, KeyOpReply>,
+    entry: &Entry<KeyOp, KeyOpReply>,
 ) -> Vec<Option<usize>> {
     let Some(put) = held else { return vec![None] };
     let wrote = &history[put];
     let Some(Some(ttl_ms)) = wrote.what.ttl() else { return vec![held] };
-    let ret = |entry: &Entry<KeyAsk, KeyOpReply>| match entry.outcome {
+    let ret = |entry: &Entry<KeyOp, KeyOpReply>| match entry.outcome {
         Outcome::Told(at, _) => floor_ms(at),
         _ => u64::MAX / 2,
     };
@@ -246,23 +246,23 @@ fn states(
 /// in that state.
 fn step(
     versions: &Versions,
-    (number, entry): (usize, &Entry<KeyAsk, KeyOpReply>),
+    (number, entry): (usize, &Entry<KeyOp, KeyOpReply>),
     held: Option<usize>,
 ) -> Vec<Option<usize>> {
     let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
     // Whether the condition can hold, and can fail, in that state.
     let (holds, fails) = match entry.what {
-        KeyAsk::Get | KeyAsk::Put { .. } | KeyAsk::Delete | KeyAsk::Wipe => (true, false),
-        KeyAsk::PutIfAbsent { .. } => (held.is_none(), held.is_some()),
-        KeyAsk::PutIf { version, .. } | KeyAsk::DeleteIf { version } => match held {
+        KeyOp::Get | KeyOp::Put { .. } | KeyOp::Delete | KeyOp::Wipe => (true, false),
+        KeyOp::PutIfAbsent { .. } => (held.is_none(), held.is_some()),
+        KeyOp::PutIf { version, .. } | KeyOp::DeleteIf { version } => match held {
             Some(put) => (versions.may_be(put, version), versions.may_differ(put, version)),
             None => (false, true),
         },
     };
     let after = match entry.what {
-        KeyAsk::Get => held,
-        KeyAsk::Put { .. } | KeyAsk::PutIfAbsent { .. } | KeyAsk::PutIf { .. } => Some(number),
-        KeyAsk::Delete | KeyAsk::DeleteIf { .. } | KeyAsk::Wipe => None,
+        KeyOp::Get => held,
+        KeyOp::Put { .. } | KeyOp::PutIfAbsent { .. } | KeyOp::PutIf { .. } => Some(number),
+        KeyOp::Delete | KeyOp::DeleteIf { .. } | KeyOp::Wipe => None,
     };
     let now_is = |version: Option<u64>| match (held, version) {
         (Some(put), Some(version)) => versions.may_be(put, version),
@@ -282,10 +282,10 @@ fn step(
 ///
 /// # Errors
 /// No valid order exists, none was found in time, or the versions are inconsistent.
-pub fn check_key(history: &[Entry<KeyAsk, KeyOpReply>]) -> Result<(), String> {
+pub fn check_key(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<(), String> {
     let versions = Versions::gather(history)?;
     let (kept, spans) = placed(history, |entry| {
-        entry.what == KeyAsk::Get
+        entry.what == KeyOp::Get
             || matches!(
                 entry.outcome,
                 Outcome::Told(_, KeyOpReply::Value(None, _) | KeyOpReply::Condition { applied: false, .. })
@@ -314,15 +314,15 @@ mod tests {
 
     const S: u64 = 1_000_000_000;
 
-    fn key(ops: &[(u64, u64, KeyAsk, Option<KeyOpReply>)]) -> Result<(), String> {
-        let entry = |(call, ret, what, reply): &(u64, u64, KeyAsk, Option<KeyOpReply>)| {
+    fn key(ops: &[(u64, u64, KeyOp, Option<KeyOpReply>)]) -> Result<(), String> {
+        let entry = |(call, ret, what, reply): &(u64, u64, KeyOp, Option<KeyOpReply>)| {
             let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(*ret), reply));
             Entry { call: Tick(*call), what: *what, outcome }
         };
         check_key(&ops.iter().map(entry).collect::<Vec<_>>())
     }
 
-    const PUT: KeyAsk = KeyAsk::Put { ttl_ms: None };
+    const PUT: KeyOp = KeyOp::Put { ttl_ms: None };
     const GOT_NONE: Option<KeyOpReply> = Some(KeyOpReply::Value(None, None));
 
     fn got(put: usize) -> Option<KeyOpReply> {
@@ -334,34 +334,34 @@ mod tests {
         let deleted = Some(KeyOpReply::Value(Some(0), None));
         let ops = [
             (0, 1, PUT, Some(KeyOpReply::Written)),
-            (2, 3, KeyAsk::Delete, deleted),
-            (4, 5, KeyAsk::Get, GOT_NONE),
+            (2, 3, KeyOp::Delete, deleted),
+            (4, 5, KeyOp::Get, GOT_NONE),
         ];
         assert_eq!(key(&ops), Ok(()));
         let mut back = ops.to_vec();
-        back.push((6, 7, KeyAsk::Get, got(0)));
+        back.push((6, 7, KeyOp::Get, got(0)));
         assert!(key(&back).is_err());
     }
 
     #[test]
     fn a_put_that_was_answered_and_is_gone_has_no_order_and_one_that_was_not_has() {
-        let ops = |reply| [(0, 1, PUT, reply), (2, 3, KeyAsk::Get, GOT_NONE)];
+        let ops = |reply| [(0, 1, PUT, reply), (2, 3, KeyOp::Get, GOT_NONE)];
         assert!(key(&ops(Some(KeyOpReply::Written))).is_err());
         assert_eq!(key(&ops(None)), Ok(()));
     }
 
     #[test]
     fn a_value_expires_with_its_ttl_and_never_returns() {
-        let put = KeyAsk::Put { ttl_ms: Some(5_000) };
+        let put = KeyOp::Put { ttl_ms: Some(5_000) };
         let ops =
-            |at: u64, reply| key(&[(0, 1, put, Some(KeyOpReply::Written)), (at, at + 1, KeyAsk::Get, reply)]);
+            |at: u64, reply| key(&[(0, 1, put, Some(KeyOpReply::Written)), (at, at + 1, KeyOp::Get, reply)]);
         assert!(ops(S, GOT_NONE).is_err(), "before its time");
         assert_eq!((ops(S, got(0)), ops(20 * S, GOT_NONE)), (Ok(()), Ok(())));
         assert!(ops(20 * S, got(0)).is_err(), "after its time");
         let again = [
             (0, 1, put, Some(KeyOpReply::Written)),
-            (4 * S, 4 * S + 1, KeyAsk::Get, GOT_NONE),
-            (5 * S, 5 * S + 1, KeyAsk::Get, got(0)),
+            (4 * S, 4 * S + 1, KeyOp::Get, GOT_NONE),
+            (5 * S, 5 * S + 1, KeyOp::Get, got(0)),
         ];
         assert!(key(&again).is_err(), "it was over");
     }
@@ -369,19 +369,19 @@ mod tests {
     #[test]
     fn conditions_hold_for_the_version_that_is_there() {
         let reply = |applied, version| Some(KeyOpReply::Condition { applied, version });
-        let put_if = KeyAsk::PutIf { version: 100, ttl_ms: None };
-        let begin = [(0, 1, PUT, Some(KeyOpReply::Written)), (2, 3, KeyAsk::Get, got(0))];
-        let with = |ops: &[(u64, u64, KeyAsk, Option<KeyOpReply>)]| key(&[&begin, ops].concat());
+        let put_if = KeyOp::PutIf { version: 100, ttl_ms: None };
+        let begin = [(0, 1, PUT, Some(KeyOpReply::Written)), (2, 3, KeyOp::Get, got(0))];
+        let with = |ops: &[(u64, u64, KeyOp, Option<KeyOpReply>)]| key(&[&begin, ops].concat());
         assert_eq!(with(&[(4, 5, put_if, reply(true, Some(102)))]), Ok(()));
         assert!(with(&[(4, 5, put_if, reply(false, Some(100)))]).is_err());
-        assert!(with(&[(4, 5, KeyAsk::PutIfAbsent { ttl_ms: None }, reply(true, Some(102)))]).is_err());
+        assert!(with(&[(4, 5, KeyOp::PutIfAbsent { ttl_ms: None }, reply(true, Some(102)))]).is_err());
         let twice = [(4, 5, put_if, reply(true, Some(102))), (6, 7, put_if, reply(true, Some(103)))];
         assert!(with(&twice).is_err(), "one version is replaced once");
-        assert_eq!(with(&[(4, 5, KeyAsk::DeleteIf { version: 100 }, reply(true, None))]), Ok(()));
+        assert_eq!(with(&[(4, 5, KeyOp::DeleteIf { version: 100 }, reply(true, None))]), Ok(()));
     }
 
-    fn sums(ops: &[(u64, SumAsk, Option<SumOpReply>)]) -> Result<(), String> {
-        let entry = |(at, what, reply): &(u64, SumAsk, Option<SumOpReply>)| {
+    fn sums(ops: &[(u64, SumOp, Option<SumOpReply>)]) -> Result<(), String> {
+        let entry = |(at, what, reply): &(u64, SumOp, Option<SumOpReply>)| {
             let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(at + 1), reply));
             Entry { call: Tick(*at), what: *what, outcome }
         };
@@ -391,8 +391,8 @@ mod tests {
     #[test]
     fn a_sum_has_every_confirmed_add_once_and_any_of_the_others() {
         let sum = |sum| Some(SumOpReply::Sum(Some(sum)));
-        let begin = [(0, SumAsk::Add(5), sum(5)), (10, SumAsk::Add(2), None)];
-        let with = |reply| sums(&[&begin[..], &[(20, SumAsk::Get, reply)]].concat());
+        let begin = [(0, SumOp::Add(5), sum(5)), (10, SumOp::Add(2), None)];
+        let with = |reply| sums(&[&begin[..], &[(20, SumOp::Get, reply)]].concat());
         assert_eq!((with(sum(5)), with(sum(7))), (Ok(()), Ok(())));
         for wrong in [sum(2), sum(9), sum(10), Some(SumOpReply::Sum(None))] {
             assert!(with(wrong).is_err(), "{wrong:?}");
@@ -402,10 +402,10 @@ mod tests {
     #[test]
     fn an_add_that_does_not_fit_changes_nothing() {
         let sum = |sum| Some(SumOpReply::Sum(Some(sum)));
-        let add = |delta, reply| [(0, SumAsk::Add(1), sum(1)), (10, SumAsk::Add(delta), reply)];
+        let add = |delta, reply| [(0, SumOp::Add(1), sum(1)), (10, SumOp::Add(delta), reply)];
         assert_eq!(sums(&add(i64::MAX, Some(SumOpReply::Overflow))), Ok(()));
         assert!(sums(&add(i64::MAX - 1, Some(SumOpReply::Overflow))).is_err());
-        let after = [&add(i64::MAX, Some(SumOpReply::Overflow))[..], &[(20, SumAsk::Get, sum(1))]].concat();
+        let after = [&add(i64::MAX, Some(SumOpReply::Overflow))[..], &[(20, SumOp::Get, sum(1))]].concat();
         assert_eq!(sums(&after), Ok(()));
     }
 }

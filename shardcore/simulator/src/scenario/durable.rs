@@ -278,7 +278,7 @@ impl Scenario {
             u64::from(storage.has(|what| matches!(what, StorageHappening::Reads(reads) if wrong(reads))))
         };
         let numbered = storage.numbered.iter().flatten().filter(|numbered| **numbered).count();
-        let asked = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
+        let request_counts = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
         let met = vec![
             ("stopped", ends(End::Stop)),
             ("killed", ends(End::Kill)),
@@ -295,7 +295,7 @@ impl Scenario {
             ("outcome unknown", self.count(Counter::PublishesUnknown)),
             ("offsets without records", self.shared.model.skipped),
         ];
-        met.into_iter().chain(asked).collect()
+        met.into_iter().chain(request_counts).collect()
     }
 
     pub(super) fn check_logs(&self) -> Result<(), String> {

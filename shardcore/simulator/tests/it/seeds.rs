@@ -8,7 +8,7 @@ use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
-use felix_simulator::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
+use felix_simulator::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, Happening, PublisherPlan, SubscriberPlan};
 use felix_simulator::storage_plan::{End, StorageHappening};
@@ -46,7 +46,7 @@ fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
     }
     println!("{seeds} seeds in {:?}: {met:?}", started.elapsed());
     if seeds >= enough {
-        met.retain(|what, _| kind != Kind::Asks || !NOT_ASKED.contains(what));
+        met.retain(|what, _| kind != Kind::Asks || !NOT_IN_REQUEST_PLANS.contains(what));
         for (what, count) in met {
             assert!(count > 0, "no seed met: {what}");
         }
@@ -55,7 +55,7 @@ fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
 
 /// Events that plans of requests never cause: their streams are neither deleted nor short of room, and their tokens are
 /// valid.
-const NOT_ASKED: [&str; 4] = ["auth refused", "offsets without records", "retention", "stream came back"];
+const NOT_IN_REQUEST_PLANS: [&str; 4] = ["auth refused", "offsets without records", "retention", "stream came back"];
 
 #[test]
 fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {
@@ -183,7 +183,7 @@ fn every_planted_cluster_defect_is_found() {
 /// leader a key without a pending write.
 fn isolated_broker(seed: u64) -> Plan {
     let (mut plan, at) = (Plan::of(2 * seed + 1, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
-    let asker = |index| AskerPlan {
+    let requester = |index| RequesterPlan {
         errand: ErrandPlan::Cache(CachePlan {
             cache: 0,
             keys: 1,
@@ -198,7 +198,7 @@ fn isolated_broker(seed: u64) -> Plan {
         pace: MS * 200,
         last: false,
     };
-    plan.clients = vec![ClientPlan { askers: (0..7).map(asker).collect(), ..ClientPlan::idle() }];
+    plan.clients = vec![ClientPlan { askers: (0..7).map(requester).collect(), ..ClientPlan::idle() }];
     (plan.brokers, plan.heal_at) = (3, at(8_000));
     plan.storage.as_mut().unwrap().happenings.clear();
     let faults = [

@@ -164,8 +164,8 @@ impl Catalog {
 
     /// When `next_fetch` may next return a request, unless a response arrives first.
     pub fn next_due(&self) -> Option<Tick> {
-        let asked_first = KINDS.iter().position(|kind| !self.has_snapshot(*kind)).unwrap_or(KINDS.len() - 1);
-        self.paces.iter().take(asked_first + 1).filter(|pace| !pace.in_flight).map(|pace| pace.due).min()
+        let first_unread = KINDS.iter().position(|kind| !self.has_snapshot(*kind)).unwrap_or(KINDS.len() - 1);
+        self.paces.iter().take(first_unread + 1).filter(|pace| !pace.in_flight).map(|pace| pace.due).min()
     }
 
     /// Takes the response to a request from `next_fetch`.

@@ -34,7 +34,7 @@ struct Entry {
     /// The request in flight may return the keys of a deleted tenant.
     outdated: bool,
     /// When the last fetch ended, and whether it failed.
-    asked_at: Option<Tick>,
+    attempted_at: Option<Tick>,
     /// When the keys were fetched.
     fetched_at: Option<Tick>,
 }
@@ -77,7 +77,7 @@ impl KeyCache {
             return Request::Wait;
         }
         let has = entry.keys.as_ref().is_some_and(|k| k.keys.iter().any(|(id, _)| **id == *kid));
-        let recent = entry.asked_at.is_some_and(|at| now.saturating_since(at) < RETRY_AFTER);
+        let recent = entry.attempted_at.is_some_and(|at| now.saturating_since(at) < RETRY_AFTER);
         if has || recent || self.queue.len() >= WAITING_MAX {
             return Request::Answer;
         }
@@ -109,7 +109,7 @@ impl KeyCache {
                 return None;
             }
             let stale = entry.fetched_at? + FRESH_FOR;
-            Some(entry.asked_at.map_or(stale, |at| stale.max(at + RETRY_AFTER)))
+            Some(entry.attempted_at.map_or(stale, |at| stale.max(at + RETRY_AFTER)))
         };
         self.tenants.values().filter_map(due).min()
     }
@@ -125,7 +125,7 @@ impl KeyCache {
             entry.waiting = true;
             return self.queue.push_back(Arc::clone(tenant));
         }
-        entry.asked_at = Some(now);
+        entry.attempted_at = Some(now);
         if let Some(jwks) = jwks {
             entry.fetched_at = Some(now);
             entry.keys = Some(usable(jwks));
@@ -171,7 +171,7 @@ impl KeyCache {
         let tenants = self
             .tenants
             .iter()
-            .filter(|(_, entry)| entry.asked_at.is_some())
+            .filter(|(_, entry)| entry.attempted_at.is_some())
             .map(|(tenant, entry)| (Arc::clone(tenant), entry.snapshot()))
             .collect();
         Keys { version: self.version, tenants, auth: Arc::clone(&self.auth) }
@@ -183,7 +183,7 @@ impl KeyCache {
             .find(|(_, entry)| {
                 !entry.in_flight
                     && entry.fetched_at.is_some_and(|at| now.saturating_since(at) >= FRESH_FOR)
-                    && entry.asked_at.is_none_or(|at| now.saturating_since(at) >= RETRY_AFTER)
+                    && entry.attempted_at.is_none_or(|at| now.saturating_since(at) >= RETRY_AFTER)
             })
             .map(|(tenant, _)| Arc::clone(tenant))
     }

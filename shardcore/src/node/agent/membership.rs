@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_control_plane_is_asked_again_with_growing_pauses() {
+    fn a_silent_control_plane_is_retried_with_backoff() {
         let mut member = Membership::default();
         let mut now = seconds(0);
         let mut last = Duration::ZERO;

@@ -241,8 +241,8 @@ fn bounds_of_the_whole_broker_are_dealt_to_the_cores() {
     assert_eq!(limits.connections_max, 3);
     assert_eq!(limits.rings_bytes_max, (2usize << 30) / 100 * 25);
     assert_eq!(limits.frame_bytes_max, 16 << 20);
-    let asked = Settings { ring_memory: Size(5 << 20), ..settings };
-    assert_eq!(asked.core_limits(4, 0).rings_bytes_max, 5 << 20);
+    let explicit = Settings { ring_memory: Size(5 << 20), ..settings };
+    assert_eq!(explicit.core_limits(4, 0).rings_bytes_max, 5 << 20);
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn a_live_watch_goes_on_after_its_last_change_and_repeats_none() {
 }
 
 #[test]
-fn current_values_are_counted_and_asked_for_again_until_all_are_there() {
+fn current_values_are_counted_and_requested_again_until_complete() {
     let mut cursor = Cursor::new(WatchStart::Current);
     wants(&cursor, None, true);
     assert_eq!(cursor.started(&answer(10, Some(2), false)), Begun { anew: false, values: Some(2) });

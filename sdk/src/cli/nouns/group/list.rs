@@ -57,7 +57,7 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
     let rows = on_runtime(async {
         let client = connect(&context.settings).await?;
         let named = Named::stream(stream, &context.settings);
-        let outcome = named.ask(&client, all(&client, stream)).await;
+        let outcome = named.run_request(&client, all(&client, stream)).await;
         client.close().await;
         outcome
     })?;

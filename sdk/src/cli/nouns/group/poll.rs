@@ -140,10 +140,10 @@ impl PollArgs {
                 group = group.visibility(visibility);
             }
             if !self.ack {
-                return named.ask(&client, self.once(&group)).await;
+                return named.run_request(&client, self.once(&group)).await;
             }
             // Only the first lookup fails fast. A running consumer waits for its stream to be recreated.
-            named.ask(&client, async { Ok(group.shard_count().await?) }).await?;
+            named.run_request(&client, async { Ok(group.shard_count().await?) }).await?;
             named.explain(&client, self.consume(&group).await).await
         };
         let outcome = outcome.await;

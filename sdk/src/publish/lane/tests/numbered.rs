@@ -142,7 +142,7 @@ fn what_was_refused_for_now_and_what_came_behind_it_goes_again_in_order() {
 }
 
 #[test]
-fn an_unknown_outcome_is_asked_again_under_the_same_number() {
+fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     for code in [ErrorCode::QuorumTimeout, ErrorCode::Storage, ErrorCode::Unacknowledged] {
         let mut rig = Rig::idempotent();
         rig.offer_all(&["a", "b"]);

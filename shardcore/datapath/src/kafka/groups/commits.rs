@@ -22,7 +22,7 @@ use felix_wire::kafka::messages::{
     OffsetFetchResponse, TopicName,
 };
 
-use super::group::Asker;
+use super::group::GroupAccess;
 use crate::kafka::errors::code;
 use crate::kafka::text;
 
@@ -74,17 +74,17 @@ impl Commits {
     pub fn commit(
         &mut self,
         request: &OffsetCommitRequest,
-        asker: &Asker<'_>,
+        group_access: &GroupAccess<'_>,
         scratch: &mut String,
     ) -> OffsetCommitResponse {
         let response = commit_response(request, |topic, partition| {
             let unknown = ResponseError::UnknownTopicOrPartition;
-            let name @ (_, namespace, stream) = asker.client.stream_name(topic, asker.env).ok_or(unknown)?;
-            if !asker.may_use(namespace, stream) {
+            let name @ (_, namespace, stream) = group_access.client.stream_name(topic, group_access.env).ok_or(unknown)?;
+            if !group_access.may_use(namespace, stream) {
                 return Err(ResponseError::TopicAuthorizationFailed);
             }
             let shard = partition.partition_index.cast_unsigned();
-            let route = asker
+            let route = group_access
                 .env
                 .routes
                 .stream(name, scratch)
@@ -98,19 +98,19 @@ impl Commits {
     pub fn fetch(
         &self,
         request: &OffsetFetchRequest,
-        asker: &Asker<'_>,
+        group_access: &GroupAccess<'_>,
         scratch: &mut String,
     ) -> OffsetFetchResponse {
-        let tenant = &*asker.client.principal.tenant;
+        let tenant = &*group_access.client.principal.tenant;
         let mut incarnation = |namespace: &str, stream: &str| {
-            asker.env.routes.stream((tenant, namespace, stream), scratch).map(|route| route.incarnation.0)
+            group_access.env.routes.stream((tenant, namespace, stream), scratch).map(|route| route.incarnation.0)
         };
         let mut response = OffsetFetchResponse::default();
         let Some(topics) = &request.topics else {
             for ((namespace, stream), stored) in self.streams().zip(self.stored.streams.values()) {
-                let is_shown = asker.may_use(namespace, stream)
+                let is_shown = group_access.may_use(namespace, stream)
                     && incarnation(namespace, stream) == Some(stored.incarnation);
-                if let Some(name) = asker.client.topic_name(namespace, stream, asker.env).filter(|_| is_shown)
+                if let Some(name) = group_access.client.topic_name(namespace, stream, group_access.env).filter(|_| is_shown)
                 {
                     let indexes = stored.offsets.keys().map(|shard| shard.cast_signed());
                     response.topics.push(fetched(TopicName(name.into()), indexes, Ok(Some(stored))));
@@ -120,8 +120,8 @@ impl Commits {
         };
         let mut seen = BTreeSet::new();
         for topic in topics {
-            let stored = match asker.client.stream_name(&topic.name, asker.env) {
-                Some((_, namespace, stream)) if asker.may_use(namespace, stream) => {
+            let stored = match group_access.client.stream_name(&topic.name, group_access.env) {
+                Some((_, namespace, stream)) if group_access.may_use(namespace, stream) => {
                     let stored = self.stored.streams.get(&format!("{namespace}/{stream}"));
                     Ok(stored.filter(|stored| incarnation(namespace, stream) <= Some(stored.incarnation)))
                 }
@@ -139,14 +139,14 @@ impl Commits {
     pub fn delete(
         &mut self,
         request: &OffsetDeleteRequest,
-        asker: &Asker<'_>,
+        group_access: &GroupAccess<'_>,
         subscribed: &[(&str, &str)],
     ) -> OffsetDeleteResponse {
         let mut response = OffsetDeleteResponse::default();
         for topic in &request.topics {
-            let mut stored = match asker.client.stream_name(&topic.name, asker.env) {
+            let mut stored = match group_access.client.stream_name(&topic.name, group_access.env) {
                 None => Err(ResponseError::UnknownTopicOrPartition),
-                Some((_, namespace, stream)) if !asker.may(Right::GroupManage, namespace, stream) => {
+                Some((_, namespace, stream)) if !group_access.may(Right::GroupManage, namespace, stream) => {
                     Err(ResponseError::TopicAuthorizationFailed)
                 }
                 Some((_, namespace, stream)) if subscribed.contains(&(namespace, stream)) => {

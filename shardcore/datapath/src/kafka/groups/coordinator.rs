@@ -183,7 +183,7 @@ impl Slot {
             accounted_bytes: 0,
         };
         for document in DOCUMENTS {
-            slot.ask(Some(document), Request::CacheGet { key: slot.key(document) }, cx);
+            slot.call_cache(Some(document), Request::CacheGet { key: slot.key(document) }, cx);
         }
         slot
     }
@@ -196,9 +196,9 @@ impl Slot {
         Bytes::copy_from_slice(self.keys[document as usize].as_bytes())
     }
 
-    fn ask(&mut self, document: Option<Document>, request: Request, cx: &mut Cx<'_>) {
+    fn call_cache(&mut self, document: Option<Document>, request: Request, cx: &mut Cx<'_>) {
         let caller = Caller::Group { shard: self.place.shard, key: self.keys[0].clone() };
-        self.calls.push((cx.ask_as(caller, &self.place, request), document));
+        self.calls.push((cx.send_as(caller, &self.place, request), document));
     }
 
     fn handle(&mut self, request: GroupRequest, cx: &mut Cx<'_>) {
@@ -269,10 +269,10 @@ impl Slot {
                     None if version.take().is_some() => Request::CacheDelete { key, condition },
                     None => continue,
                 };
-                self.ask(Some(document), request, cx);
+                self.call_cache(Some(document), request, cx);
             }
             if self.calls.is_empty() && !self.unsaved.is_empty() {
-                self.ask(None, Request::CacheGet { key: NO_KEY }, cx);
+                self.call_cache(None, Request::CacheGet { key: NO_KEY }, cx);
             }
             self.saving = std::mem::take(&mut self.unsaved);
         }

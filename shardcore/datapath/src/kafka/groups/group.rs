@@ -36,13 +36,13 @@ pub(super) struct Group {
 }
 
 /// A client's permissions on one group.
-pub(super) struct Asker<'a> {
+pub(super) struct GroupAccess<'a> {
     pub client: &'a Client,
     group: &'a str,
     pub env: &'a Env,
 }
 
-impl Asker<'_> {
+impl GroupAccess<'_> {
     pub fn may(&self, right: Right, namespace: &str, stream: &str) -> bool {
         let principal = &self.client.principal;
         principal.group(right, (&principal.tenant, namespace, stream), self.group, ()).is_ok()
@@ -134,17 +134,17 @@ impl Group {
         cx: &mut Cx<'_>,
     ) -> Result<Option<Response>, ResponseError> {
         let (env, version) = (cx.core.env, call.header.version);
-        let asker = Asker { client: &call.client, group: &call.group, env };
-        let consumes = |(namespace, stream)| asker.may(Right::GroupConsume, namespace, stream);
-        let uses = |(namespace, stream)| asker.may_use(namespace, stream);
-        let manages = |(namespace, stream)| asker.may(Right::GroupManage, namespace, stream);
-        let subscribed = || asker.streams(self.membership.topics());
+        let group_access = GroupAccess { client: &call.client, group: &call.group, env };
+        let consumes = |(namespace, stream)| group_access.may(Right::GroupConsume, namespace, stream);
+        let uses = |(namespace, stream)| group_access.may_use(namespace, stream);
+        let manages = |(namespace, stream)| group_access.may(Right::GroupManage, namespace, stream);
+        let subscribed = || group_access.streams(self.membership.topics());
         let all = || subscribed().chain(self.commits.streams());
         let is_allowed = match &*call.request {
             Request::JoinGroup(request) => {
                 let own = subscribed_topics(request)?;
-                let mut streams = asker.streams(own.into_iter()).chain(subscribed());
-                streams.all(|(namespace, stream)| asker.may(Right::GroupConsume, namespace, stream))
+                let mut streams = group_access.streams(own.into_iter()).chain(subscribed());
+                streams.all(|(namespace, stream)| group_access.may(Right::GroupConsume, namespace, stream))
             }
             Request::SyncGroup(_) | Request::Heartbeat(_) => subscribed().all(consumes),
             Request::LeaveGroup(_) => subscribed().all(uses),
@@ -180,15 +180,15 @@ impl Group {
                 let member =
                     Identity { id: &request.member_id, instance: request.group_instance_id.as_deref() };
                 self.membership.check_commit(member, request.generation_id_or_member_epoch, env.now)?;
-                self.commits.commit(request, &asker, cx.core.scratch).into()
+                self.commits.commit(request, &group_access, cx.core.scratch).into()
             }
-            Request::OffsetFetch(request) => self.commits.fetch(request, &asker, cx.core.scratch).into(),
+            Request::OffsetFetch(request) => self.commits.fetch(request, &group_access, cx.core.scratch).into(),
             Request::OffsetDelete(_) | Request::DeleteGroups(_) if !exists => {
                 return Err(ResponseError::GroupIdNotFound);
             }
             Request::OffsetDelete(request) => {
-                let subscribed: Vec<_> = asker.streams(self.membership.topics()).collect();
-                self.commits.delete(request, &asker, &subscribed).into()
+                let subscribed: Vec<_> = group_access.streams(self.membership.topics()).collect();
+                self.commits.delete(request, &group_access, &subscribed).into()
             }
             Request::DeleteGroups(_) if self.has_members() => return Err(ResponseError::NonEmptyGroup),
             Request::DeleteGroups(_) => {

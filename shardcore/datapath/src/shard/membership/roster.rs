@@ -26,7 +26,7 @@ const SHARD_BYTES: usize = 56;
 /// A heartbeat that waits for a change.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
-    asker: Requester,
+    requester: Requester,
     until: Tick,
     seen: u64,
 }
@@ -47,7 +47,7 @@ struct Lease {
     id: LeaseId,
     holder: MembershipId,
     ends: Tick,
-    asked_back: bool,
+    recalled: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,8 +113,8 @@ impl Roster {
     pub fn next_deadline(&self) -> Option<Tick> {
         let members = self.members.values().map(|member| member.ends);
         let waits = self.members.values().filter_map(|member| member.waiting.map(|waiting| waiting.until));
-        let asked = self.shards.iter().filter_map(|shard| shard.lease.filter(|lease| lease.asked_back));
-        members.chain(waits).chain(asked.map(|lease| lease.ends)).min()
+        let recalls = self.shards.iter().filter_map(|shard| shard.lease.filter(|lease| lease.recalled));
+        members.chain(waits).chain(recalls.map(|lease| lease.ends)).min()
     }
 
     /// Adds a member, or renews it if this instance has already joined. Another instance with the same name is
@@ -124,7 +124,7 @@ impl Roster {
     /// `TooManyMembers`. The join then has no effect.
     pub fn join(
         &mut self,
-        (asker, join): (Requester, Join),
+        (requester, join): (Requester, Join),
         now: Tick,
         numbers: &mut Numbers,
         out: &mut Vec<RosterReply>,
@@ -154,14 +154,14 @@ impl Roster {
             Self::renew(&mut self.shards, member, session, now);
         }
         self.deal(numbers, now);
-        out.extend(self.view(session, now).map(|view| (asker, Ok(view))));
+        out.extend(self.view(session, now).map(|view| (requester, Ok(view))));
         self.wake(now, out);
         Ok(())
     }
 
     fn replace(&mut self, before: MembershipId, by: MembershipId, out: &mut Vec<RosterReply>) {
         if let Some(waiting) = self.members.remove(&before).and_then(|member| member.waiting) {
-            out.push((waiting.asker, Err(LeaseRefused::MemberReplaced)));
+            out.push((waiting.requester, Err(LeaseRefused::MemberReplaced)));
         }
         for shard in &mut self.shards {
             shard.lease = shard.lease.filter(|lease| lease.holder != before);
@@ -174,7 +174,7 @@ impl Roster {
     fn renew(shards: &mut [Shard], member: &mut Member, session: MembershipId, now: Tick) {
         member.ends = now + member.term;
         for lease in shards.iter_mut().filter_map(|shard| shard.lease.as_mut()) {
-            if lease.holder == session && !lease.asked_back {
+            if lease.holder == session && !lease.recalled {
                 lease.ends = member.ends;
             }
         }
@@ -187,7 +187,7 @@ impl Roster {
     /// `UnknownMember`, `MemberReplaced`, `NoSuchShard` or `NeverHeld`. The heartbeat then has no effect.
     pub fn heartbeat(
         &mut self,
-        (asker, heartbeat): (Requester, &Heartbeat),
+        (requester, heartbeat): (Requester, &Heartbeat),
         now: Tick,
         numbers: &mut Numbers,
         out: &mut Vec<RosterReply>,
@@ -207,14 +207,14 @@ impl Roster {
         let earlier = member.waiting.take();
         self.deal(numbers, now);
         if let Some(earlier) = earlier {
-            out.extend(self.view(*session, now).map(|view| (earlier.asker, Ok(view))));
+            out.extend(self.view(*session, now).map(|view| (earlier.requester, Ok(view))));
         }
         match self.members.get_mut(session) {
             Some(member) if *seen == Some(member.version) && !wait.is_zero() => {
                 let until = now + (*wait).min(member.term / 3);
-                member.waiting = Some(Waiting { asker, until, seen: member.version });
+                member.waiting = Some(Waiting { requester, until, seen: member.version });
             }
-            _ => out.extend(self.view(*session, now).map(|view| (asker, Ok(view)))),
+            _ => out.extend(self.view(*session, now).map(|view| (requester, Ok(view)))),
         }
         self.wake(now, out);
         Ok(())
@@ -249,7 +249,7 @@ impl Roster {
         self.advance(now, numbers, out);
         if self.check(name, session).is_ok() {
             if let Some(waiting) = self.members.get_mut(&session).and_then(|member| member.waiting.take()) {
-                out.push((waiting.asker, Err(LeaseRefused::UnknownMember)));
+                out.push((waiting.requester, Err(LeaseRefused::UnknownMember)));
             }
             self.remove(session);
         }
@@ -278,13 +278,13 @@ impl Roster {
     /// Removes all members and fails their waiting heartbeats.
     pub fn close(&mut self, out: &mut Vec<RosterReply>) {
         let waiting = self.members.values().filter_map(|member| member.waiting);
-        out.extend(waiting.map(|waiting| (waiting.asker, Err(LeaseRefused::UnknownMember))));
+        out.extend(waiting.map(|waiting| (waiting.requester, Err(LeaseRefused::UnknownMember))));
         *self = Roster::new(0);
     }
 
     /// The member whose waiting heartbeat is this request.
-    pub fn waits(&self, asker: Requester) -> Option<MembershipId> {
-        let is = |member: &Member| member.waiting.is_some_and(|waiting| waiting.asker == asker);
+    pub fn waits(&self, requester: Requester) -> Option<MembershipId> {
+        let is = |member: &Member| member.waiting.is_some_and(|waiting| waiting.requester == requester);
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
     }
 
@@ -292,7 +292,7 @@ impl Roster {
         let Some(waiting) = self.members.get_mut(&session).and_then(|member| member.waiting.take()) else {
             return;
         };
-        out.extend(self.view(session, now).map(|view| (waiting.asker, Ok(view))));
+        out.extend(self.view(session, now).map(|view| (waiting.requester, Ok(view))));
     }
 
     /// Removes expired members and leases.
@@ -301,7 +301,7 @@ impl Roster {
             self.members.iter().filter(|(_, member)| member.ends <= now).map(|(at, _)| *at).collect();
         for session in over {
             let waiting = self.remove(session);
-            out.extend(waiting.map(|waiting| (waiting.asker, Err(LeaseRefused::UnknownMember))));
+            out.extend(waiting.map(|waiting| (waiting.requester, Err(LeaseRefused::UnknownMember))));
         }
         for at in 0..self.shards.len() {
             let Some(lease) = self.shards[at].lease.filter(|lease| lease.ends <= now) else { continue };
@@ -342,17 +342,17 @@ impl Roster {
                 None => {
                     let Some(member) = self.members.get(&to) else { continue };
                     let id = LeaseId(numbers.take(now));
-                    let lease = Lease { id, holder: to, ends: member.ends, asked_back: false };
+                    let lease = Lease { id, holder: to, ends: member.ends, recalled: false };
                     self.shards[at].lease = Some(lease);
                     self.change(to);
                 }
-                Some(held) if held.asked_back != (held.holder != to) => {
-                    let asked_back = held.holder != to;
+                Some(held) if held.recalled != (held.holder != to) => {
+                    let recalled = held.holder != to;
                     // A cancelled recall restores the full term: the holder counts from a heartbeat that may have been
                     // handled meanwhile.
                     let whole = self.members.get(&held.holder).map_or(held.ends, |member| member.ends);
-                    let ends = if asked_back { held.ends } else { whole };
-                    self.shards[at].lease = Some(Lease { asked_back, ends, ..held });
+                    let ends = if recalled { held.ends } else { whole };
+                    self.shards[at].lease = Some(Lease { recalled, ends, ..held });
                     self.change(held.holder);
                 }
                 Some(_) => {}
@@ -439,7 +439,7 @@ impl Roster {
             shard: ShardIndex(at),
             lease: lease.id,
             left: lease.ends.saturating_since(now),
-            give_back: lease.asked_back,
+            give_back: lease.recalled,
         };
         held.filter(|(_, lease)| lease.holder == session).map(view).collect()
     }

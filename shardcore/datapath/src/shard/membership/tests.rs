@@ -133,7 +133,7 @@ fn shards_are_dealt_evenly_and_only_those_that_must_move_do() {
 }
 
 #[test]
-fn a_member_that_is_not_heard_of_loses_its_shards_after_its_term_and_one_that_keeps_them_after_it_was_asked()
+fn silent_members_and_ignored_recalls_lose_their_shards_after_a_term()
 {
     let mut world = World::new(4);
     let a = world.join("a", 1).unwrap();
@@ -159,13 +159,13 @@ fn a_member_that_is_not_heard_of_loses_its_shards_after_its_term_and_one_that_ke
 }
 
 #[test]
-fn what_is_not_asked_back_any_more_holds_as_long_as_its_member_believes() {
+fn a_cancelled_recall_restores_the_term_that_the_member_expects() {
     let mut world = World::new(2);
     let a = world.join("a", 1).unwrap();
     let b = world.join("b", 1).unwrap();
-    let asked = world.beat("a", &a);
+    let recalled = world.beat("a", &a);
     world.pass(6 * SECOND);
-    let (session, seen) = (a.session, Some(asked.version));
+    let (session, seen) = (a.session, Some(recalled.version));
     let wait = 3 * SECOND;
     let heartbeat = Heartbeat { name: name("a"), session, released: vec![], seen, wait };
     let waiting = world.send(LeaseWhat::Heartbeat(heartbeat));
@@ -201,9 +201,9 @@ fn a_heartbeat_waits_for_a_change_and_is_answered_once() {
     assert_eq!(held(&world.answer(second).unwrap()), (vec![0, 1], vec![]));
     let third = world.send(waiting(&a, 2 * SECOND));
     let b = world.join("b", 1).unwrap();
-    let asked = world.answer(third).unwrap();
-    assert_eq!(held(&asked), (vec![0, 1], vec![1]));
-    let fourth = world.send(waiting(&asked, 2 * SECOND));
+    let recalled = world.answer(third).unwrap();
+    assert_eq!(held(&recalled), (vec![0, 1], vec![1]));
+    let fourth = world.send(waiting(&recalled, 2 * SECOND));
     // The recall is cancelled when the intended recipient leaves.
     world.send(LeaseWhat::Leave { name: name("b"), session: b.session });
     let a = world.answer(fourth).unwrap();

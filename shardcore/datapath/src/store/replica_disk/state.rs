@@ -25,7 +25,7 @@ pub(super) fn load(logs: [LogAt; LOGS], identity: Identity, store: &mut Store) -
     // Check all logs first, so that an unreplicated shard stays as it is.
     logs.iter().try_for_each(|at| check(store.log(*at).ok_or(Failure::Missing)?, identity))?;
     let voters = logs.map(|at| {
-        store.ask(at).replicate(at.log);
+        store.engine_for_work(at).replicate(at.log);
         store.log(at).and_then(Log::replica).unwrap_or_default().voter
     });
     let id = voters[0].id.filter(|id| voters.iter().all(|voter| voter.id == Some(*id)));

@@ -87,12 +87,12 @@ impl History {
         let known = self.value(&key, u64::MAX).map(|(value, _)| value.to_vec());
         let mut read = None;
         loop {
-            let asked = self
+            let decision = self
                 .cache
                 .core
                 .delete(&key, Condition::Always, (true, read.take()), self.cache.now_ms)
                 .unwrap();
-            match asked {
+            match decision {
                 Delete::Append { draft, removed } => {
                     assert_eq!(removed.as_deref(), known.as_deref());
                     let at = self.cache.claim(draft).0;

@@ -49,7 +49,7 @@ fn rejoining_after_a_restart_costs_no_attempt() {
     for old in 1..20 {
         shard = shard.restarted();
         for lease in [old, old + 1] {
-            let poll = Poll { lease: Some(LeaseId(lease)), ..shard.ask(1) };
+            let poll = Poll { lease: Some(LeaseId(lease)), ..shard.new_poll(1) };
             assert_eq!(shard.poll_with(poll), Some(vec![(0, 1)]));
         }
     }
@@ -59,7 +59,7 @@ fn rejoining_after_a_restart_costs_no_attempt() {
 fn a_gap_is_reported_when_the_next_record_goes_to_a_later_poll() {
     let mut shard = Shard::new(6, GroupSettings::default());
     let mut poll = |taken: &[Offset], gone: &[Offset]| {
-        let poll = shard.ask(2);
+        let poll = shard.new_poll(2);
         let id = poll.id;
         shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
         let handed = shard.core.fetched(id, (taken, gone), shard.now, &mut shard.out).unwrap();

@@ -97,7 +97,7 @@ impl History {
         let visibility = self.rng.duration(Duration::from_secs(130));
         let holds =
             if visibility.is_zero() { SETTINGS.visibility } else { visibility.min(SETTINGS.visibility_max) };
-        let poll = Poll { visibility, ..self.shard.ask(max) };
+        let poll = Poll { visibility, ..self.shard.new_poll(max) };
         let in_flight = self.count(|is| matches!(is, Is::Claimed(_)));
         let unfinished = in_flight + self.count(|is| matches!(is, Is::Ready | Is::Delayed(_)));
         let room = (SETTINGS.in_flight_max - in_flight).min(max as usize);

@@ -29,14 +29,14 @@ enum Sent {
 }
 
 #[derive(Clone, Debug)]
-struct Asked {
+struct KeyOp {
     sent: Sent,
     form: Form,
     cache: &'static str,
     key: &'static str,
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn key_op() -> impl Strategy<Value = KeyOp> {
     // A TTL that expires at once, one that does not, and one that is too large to represent.
     let ttl = prop_oneof![6 => Just(None), 1 => prop::sample::select(vec![Some(0), Some(3_600_000), Some(u64::MAX)])];
     let sent = prop_oneof![
@@ -50,15 +50,15 @@ fn asked() -> impl Strategy<Value = Asked> {
     let form = prop_oneof![8 => Just(Form::Binary), 1 => Just(Form::Json)];
     let cache = prop_oneof![10 => Just("s"), 1 => Just("nowhere"), 1 => Just("")];
     let key = prop_oneof![Just("open/a"), Just("open/b"), Just("shut/a"), Just("")];
-    (sent, form, cache, key).prop_map(|(sent, form, cache, key)| Asked { sent, form, cache, key })
+    (sent, form, cache, key).prop_map(|(sent, form, cache, key)| KeyOp { sent, form, cache, key })
 }
 
-fn encode(number: u64, asked: &Asked) -> BytesMut {
+fn encode(number: u64, key_op: &KeyOp) -> BytesMut {
     let (tenant_id, namespace) = (TENANT.into(), NAMESPACE.into());
-    let (cache, key) = (asked.cache.into(), asked.key.into());
+    let (cache, key) = (key_op.cache.into(), key_op.key.into());
     let request_id = RequestId(number);
     let named = Some(request_id);
-    let message = match asked.sent {
+    let message = match key_op.sent {
         Sent::Get | Sent::Broken { .. } => {
             Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id: named })
         }
@@ -76,8 +76,8 @@ fn encode(number: u64, asked: &Asked) -> BytesMut {
         Sent::Sum => Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id }),
     };
     let mut out = BytesMut::new();
-    message.encode_frame_as(asked.form, &mut out);
-    if let Sent::Broken { at, cut } = asked.sent {
+    message.encode_frame_as(key_op.form, &mut out);
+    if let Sent::Broken { at, cut } = key_op.sent {
         if cut {
             let payload = out.split_off(HEADER_LEN);
             let flags = u16::from_be_bytes([out[6], out[7]]);
@@ -102,7 +102,7 @@ fn outcome(pieces: &[Bytes], actions: &[&str]) -> (Vec<String>, Vec<String>) {
     let (reader, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
     for key in ["open/a", "open/b", "shut/a", ""] {
         for sent in [Sent::Get, Sent::Sum] {
-            pair.write(reader, &encode(1, &Asked { sent, form: Form::Binary, cache: "s", key }));
+            pair.write(reader, &encode(1, &KeyOp { sent, form: Form::Binary, cache: "s", key }));
         }
     }
     (responses, answers(&mut pair, reader))
@@ -115,7 +115,7 @@ proptest! {
     /// queued as a job, all later ones are too.
     #[test]
     fn requests_in_one_piece_are_decided_as_requests_that_are_cut(
-        asked in prop::collection::vec(asked(), 1..40),
+        key_op in prop::collection::vec(key_op(), 1..40),
         cut in 1_usize..12,
         rights in prop_oneof![
             4 => Just(&["cache.read", "cache.write"][..]),
@@ -125,12 +125,12 @@ proptest! {
     ) {
         // Eight violations would close the connection at an arbitrary point.
         let mut violations = 0..6;
-        let mut asked = asked;
-        asked.retain(|asked| !matches!(asked.sent, Sent::Broken { .. }) || violations.next().is_some());
+        let mut key_op = key_op;
+        key_op.retain(|key_op| !matches!(key_op.sent, Sent::Broken { .. }) || violations.next().is_some());
         let encoded: Vec<BytesMut> =
-            asked.iter().enumerate().map(|(at, asked)| encode(at as u64, asked)).collect();
+            key_op.iter().enumerate().map(|(at, key_op)| encode(at as u64, key_op)).collect();
         let together = Bytes::from(encoded.concat());
-        let first = encode(1_000, &Asked { sent: Sent::Sum, form: Form::Binary, cache: "s", key: "open/a" });
+        let first = encode(1_000, &KeyOp { sent: Sent::Sum, form: Form::Binary, cache: "s", key: "open/a" });
         let behind = Bytes::from([&first[..], &together].concat());
         let cut = cut_in_two(encoded, cut);
         let at_once = outcome(&[together], rights);

@@ -285,7 +285,7 @@ fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
 }
 
 #[test]
-fn a_key_that_is_too_long_is_refused_alike_whatever_is_asked() {
+fn an_oversized_key_is_refused_alike_in_every_request() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = client(&mut pair);
     let key = "k".repeat(65_536);

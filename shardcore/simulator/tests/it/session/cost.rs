@@ -42,12 +42,12 @@ fn warm() -> (Pair, StreamId) {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
     for puts in [true, true, false] {
-        ask(&mut pair, stream, puts, 2 * KEYS / TOGETHER);
+        send_requests(&mut pair, stream, puts, 2 * KEYS / TOGETHER);
     }
     (pair, stream)
 }
 
-fn ask(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
+fn send_requests(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
     for time in 0..times {
         let mut out = BytesMut::new();
         for number in time * TOGETHER..(time + 1) * TOGETHER {
@@ -67,7 +67,7 @@ fn ask(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
 /// Returns how many requests were answered. Callgrind finds this function by name.
 #[inline(never)]
 fn measured(pair: &mut Pair, stream: StreamId, puts: bool) -> u64 {
-    ask(pair, stream, puts, TIMES);
+    send_requests(pair, stream, puts, TIMES);
     TIMES * TOGETHER
 }
 

@@ -78,7 +78,7 @@ fn refusal(pair: &mut Pair, stream: StreamId, message: &Message<'_>) -> ErrorCod
 }
 
 #[test]
-fn what_is_asked_of_a_log_needs_the_right_of_its_kind_and_a_durable_stream() {
+fn a_log_request_needs_its_permission_and_a_durable_stream() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let both = pair.publisher();
     let writes = pair.authed(&token("w", &["stream.publish"]));

@@ -475,7 +475,7 @@ fn before_the_catalog_is_read_nobody_is_refused_for_what_is_not_known_yet() {
 }
 
 #[test]
-fn a_stream_that_waits_for_keys_is_asked_for_once_and_costs_no_turns() {
+fn a_stream_that_waits_for_keys_requests_them_once_and_costs_no_turns() {
     let mut pair = Pair::new(CoreLimits::default(), false);
     let stream = pair.open();
     pair.send(stream, &auth(&token("p", &BOTH)));

@@ -283,7 +283,7 @@ async fn an_outage_leaves_everything_served_and_heartbeats_come_back_by_a_new_re
 }
 
 #[tokio::test]
-async fn an_unknown_key_is_fetched_once_for_all_and_strangers_are_answered_without_asking() {
+async fn an_unknown_key_is_fetched_once_and_unknown_tenants_cause_no_fetch() {
     let mut world = World::start(fixed("a"), plane("a")).await;
     world.until("synced", |w| w.serves("s")).await;
     let tenant: Arc<str> = "t".into();

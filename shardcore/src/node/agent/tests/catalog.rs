@@ -45,11 +45,11 @@ fn first_snapshots_come_one_after_the_other_in_order() {
     let mut catalog = Catalog::new(SYNC);
     let mut order = Vec::new();
     while !catalog.is_synced() {
-        let asked = due(&mut catalog, at(0));
-        assert_eq!(asked.len(), 1, "{asked:?}");
-        assert_eq!(asked[0], Fetch::Snapshot(asked[0].kind()));
-        order.push(asked[0].kind());
-        catalog.answered(empty_snapshot(asked[0].kind()), at(0));
+        let fetches = due(&mut catalog, at(0));
+        assert_eq!(fetches.len(), 1, "{fetches:?}");
+        assert_eq!(fetches[0], Fetch::Snapshot(fetches[0].kind()));
+        order.push(fetches[0].kind());
+        catalog.answered(empty_snapshot(fetches[0].kind()), at(0));
     }
     assert_eq!(order, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Assignments]);
 }
@@ -67,14 +67,14 @@ fn a_failure_is_tried_again_later_and_syncs_nothing() {
 }
 
 #[test]
-fn after_the_first_reading_each_kind_is_asked_once_an_interval_and_assignments_wait_at_the_server() {
+fn after_the_first_read_each_kind_is_fetched_per_interval_and_assignments_long_poll() {
     let mut catalog = synced();
     assert!(due(&mut catalog, at(249)).is_empty());
     let poll = Fetch::Changes { kind: Kind::Assignments, since: 1, wait: LONG_POLL };
     assert_eq!(due(&mut catalog, at(250)), [poll]);
     assert_eq!(catalog.next_due(), Some(at(2_000)));
-    let asked: Vec<Kind> = due(&mut catalog, at(2_000)).iter().map(Fetch::kind).collect();
-    assert_eq!(asked, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes]);
+    let fetches: Vec<Kind> = due(&mut catalog, at(2_000)).iter().map(Fetch::kind).collect();
+    assert_eq!(fetches, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes]);
     assert!(due(&mut catalog, at(9_000)).is_empty(), "everything is in flight");
 }
 
@@ -92,9 +92,9 @@ fn a_new_assignment_makes_the_catalog_be_read_at_once() {
     };
     let answer = FeedAnswer::Changes { since: 1, changes: changes(vec![change], 2) };
     catalog.answered(Answer::Assignments(answer), at(300));
-    let asked: Vec<Kind> = due(&mut catalog, at(300)).iter().map(Fetch::kind).collect();
+    let fetches: Vec<Kind> = due(&mut catalog, at(300)).iter().map(Fetch::kind).collect();
     assert_eq!(
-        asked,
+        fetches,
         [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Assignments, Kind::Nodes]
     );
 }
@@ -115,8 +115,8 @@ fn an_answer_that_was_under_way_when_an_assignment_came_is_not_trusted_to_be_new
     catalog.answered(Answer::Assignments(answer), at(2_001));
     let old = FeedAnswer::Changes { since: 1, changes: changes(vec![], 1) };
     catalog.answered(Answer::Streams(old), at(2_002));
-    let asked: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
-    assert_eq!(asked, [Kind::Streams, Kind::Assignments]);
+    let fetches: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
+    assert_eq!(fetches, [Kind::Streams, Kind::Assignments]);
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn changes_follow_a_snapshot_without_gap_or_repeat() {
 }
 
 #[test]
-fn every_sign_of_missing_changes_asks_for_a_snapshot_and_removes_nothing() {
+fn every_sign_of_missing_changes_triggers_a_snapshot_and_removes_nothing() {
     let pages = [
         changes(vec![deleted(9, "a")], 10),
         changes(vec![], 9),

@@ -70,7 +70,7 @@ fn a_tenant_whose_first_question_failed_is_in_the_snapshot_without_keys() {
 }
 
 #[test]
-fn nobody_is_asked_about_a_tenant_that_the_catalog_does_not_hold() {
+fn no_keys_are_fetched_for_a_tenant_that_the_catalog_lacks() {
     let mut cache = KeyCache::default();
     assert_eq!(cache.request(&"stranger".into(), "k", false, at(0)), Request::Answer);
     assert_eq!(cache.next_fetch(at(0)), None);
@@ -131,7 +131,7 @@ fn questions_are_bounded_and_every_request_is_answered_in_the_end() {
         let mut rng = Rng(seed);
         let mut cache = KeyCache::default();
         let tenants: Vec<Arc<str>> = (0..20).map(|i| format!("t{i}").into()).collect();
-        let mut asked: Vec<Arc<str>> = Vec::new();
+        let mut in_flight: Vec<Arc<str>> = Vec::new();
         let mut waiting: Vec<Arc<str>> = Vec::new();
         for step in 0..500 {
             let now = at(step * 50);
@@ -141,12 +141,12 @@ fn questions_are_bounded_and_every_request_is_answered_in_the_end() {
             }
             while rng.below(3) > 0 {
                 let Some(tenant) = cache.next_fetch(now) else { break };
-                assert!(!asked.contains(&tenant), "seed {seed}: two questions for one tenant");
-                asked.push(tenant);
-                assert!(asked.len() <= FETCHES_MAX, "seed {seed}");
+                assert!(!in_flight.contains(&tenant), "seed {seed}: two questions for one tenant");
+                in_flight.push(tenant);
+                assert!(in_flight.len() <= FETCHES_MAX, "seed {seed}");
             }
-            if !asked.is_empty() && rng.below(2) == 0 {
-                let tenant = asked.swap_remove(rng.below(asked.len() as u64) as usize);
+            if !in_flight.is_empty() && rng.below(2) == 0 {
+                let tenant = in_flight.swap_remove(rng.below(in_flight.len() as u64) as usize);
                 cache.fetched(&tenant, (rng.below(2) == 0).then(|| jwks(&["k"])).as_ref(), now);
                 assert!(cache.take_changed());
                 waiting.retain(|w| *w != tenant);
@@ -154,8 +154,8 @@ fn questions_are_bounded_and_every_request_is_answered_in_the_end() {
         }
         let end = at(500 * 50);
         loop {
-            asked.extend(std::iter::from_fn(|| cache.next_fetch(end)));
-            let Some(tenant) = asked.pop() else { break };
+            in_flight.extend(std::iter::from_fn(|| cache.next_fetch(end)));
+            let Some(tenant) = in_flight.pop() else { break };
             cache.fetched(&tenant, None, end);
             waiting.retain(|w| *w != tenant);
         }

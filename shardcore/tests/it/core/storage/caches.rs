@@ -251,7 +251,7 @@ fn values_counters_and_versions_are_there_after_a_kill() {
 }
 
 #[test]
-fn nothing_is_answered_before_the_logs_were_read_and_what_is_asked_comes_back() {
+fn requests_are_returned_until_the_logs_are_loaded() {
     let mut world = open(Fsync::OnCommit);
     for number in 0..50 {
         send(&mut world, 1, put(number, &[7; 2_000]));
@@ -307,7 +307,7 @@ fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause(
 }
 
 #[test]
-fn a_disk_that_never_reads_is_asked_for_logs_less_and_less_often() {
+fn loading_logs_from_an_unreadable_disk_backs_off() {
     let mut world = open(Fsync::OnCommit);
     assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
     world.disk.kill();

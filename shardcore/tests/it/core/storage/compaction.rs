@@ -293,9 +293,9 @@ fn damage_that_compaction_meets_stops_it_and_nothing_goes() {
         }
         world.run(Duration::from_millis(20));
     }
-    world.disk.choose_faults(|asked| {
-        let segment = asked.path.is_some_and(|path| path.as_str().contains("shards/"));
-        (segment && asked.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.choose_faults(|disk_op| {
+        let segment = disk_op.path.is_some_and(|path| path.as_str().contains("shards/"));
+        (segment && disk_op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     for round in 8..40 {
         for number in 0..100 {

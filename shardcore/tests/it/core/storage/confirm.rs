@@ -4,9 +4,9 @@ use super::*;
 
 /// Makes slot writes take `stall` from now on.
 fn stall_rounds(world: &mut World, stall: Duration) {
-    world.disk.choose_faults(move |asked| {
-        let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && asked.kind == OpKind::Write).then_some(Fault::Stall(stall))
+    world.disk.choose_faults(move |disk_op| {
+        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
+        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Stall(stall))
     });
 }
 

@@ -140,8 +140,8 @@ fn polls_at_once_share_what_was_read_ahead_and_each_record_is_handed_out_once() 
     assert_eq!(polled(&mut world, 1), [(0, 0, 1)]);
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&reads);
-    world.disk.choose_faults(move |asked| {
-        counted.fetch_add(usize::from(asked.kind == OpKind::Read), Ordering::Relaxed);
+    world.disk.choose_faults(move |disk_op| {
+        counted.fetch_add(usize::from(disk_op.kind == OpKind::Read), Ordering::Relaxed);
         None
     });
     // Records that were read for the first poll are eventually evicted.
@@ -171,8 +171,8 @@ fn a_log_of_groups_that_cannot_be_read_is_read_again_after_a_pause() {
     grant(&mut next, &mut logs);
     let log = logs.into_iter().find(|log| log.end.0 > 0).expect("the log of the records");
     let mut fails = 2;
-    next.disk.choose_faults(move |asked| {
-        let hit = fails > 0 && asked.kind == OpKind::Read;
+    next.disk.choose_faults(move |disk_op| {
+        let hit = fails > 0 && disk_op.kind == OpKind::Read;
         fails -= u32::from(hit);
         hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
@@ -362,9 +362,9 @@ fn a_failed_groups_log_is_reported_and_the_stream_continues() {
     send(&mut world, 11, poll(9, MS * 20_000));
     world.run(MS * 20);
     answers(&mut world);
-    world.disk.choose_faults(|asked| {
-        let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.choose_faults(|disk_op| {
+        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
+        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     send(&mut world, 1, GroupWhat::Ack { offset: Offset(0), count: 1 });
     world.run(MS * 50);

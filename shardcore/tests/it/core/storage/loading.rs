@@ -143,9 +143,9 @@ fn is_ready_despite(
     world.disk.kill();
     let (mut world, logs) = World::over(world.disk, POLICY, 1);
     assert!(!world.cores[0].is_loaded(), "it has no routes");
-    world.disk.choose_faults(move |asked| {
-        let hit = asked.path.is_some_and(|path| path.as_str().contains(&key.to_string()));
-        (hit && asked.kind == OpKind::Read).then_some(fault)
+    world.disk.choose_faults(move |disk_op| {
+        let hit = disk_op.path.is_some_and(|path| path.as_str().contains(&key.to_string()));
+        (hit && disk_op.kind == OpKind::Read).then_some(fault)
     });
     serve(&mut world, logs);
     world.run(MS * 100);

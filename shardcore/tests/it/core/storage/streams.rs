@@ -321,9 +321,9 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     let mut world = world(0);
     assert_eq!(ask(&mut world, commit(0, &[put("k", "1")])), Reply::Placed(Offset(0)));
     assert_eq!(state(&mut world, "k"), is("1", 0, 0));
-    world.disk.choose_faults(|asked| {
-        let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.choose_faults(|disk_op| {
+        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
+        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     send(&mut world, 1, commit(1, &[put("k", "2")]));
     send(&mut world, 2, publish_if(9, 0));
@@ -383,7 +383,7 @@ fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, 
 }
 
 #[test]
-fn what_was_asked_of_a_shard_that_moves_is_asked_again_and_of_a_deleted_one_refused() {
+fn requests_are_returned_when_a_shard_moves_and_refused_when_it_is_deleted() {
     let moved = replies_when_the_log_goes(|key| LogOrder::Release { key });
     let unknown = refused(RequestRefused::Unknown(Doubt::Moved));
     assert_eq!(moved, [(1, Some(unknown)), (2, None), (3, None)]);
@@ -395,8 +395,8 @@ fn what_was_asked_of_a_shard_that_moves_is_asked_again_and_of_a_deleted_one_refu
 #[test]
 fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long() {
     let mut world = world(1);
-    world.disk.choose_faults(|asked| {
-        (asked.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(20)))
+    world.disk.choose_faults(|disk_op| {
+        (disk_op.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(20)))
     });
     let value = "v".repeat(1 << 19);
     for token in 0..100 {

@@ -264,9 +264,9 @@ fn a_failed_log_sends_no_unsettled_change_and_history_stays_readable() {
     ask(&mut world, put(1, b"one"));
     watch(&mut world, 1, ALL, WatchFrom::Now);
     pull(&mut world, 1);
-    world.disk.choose_faults(|asked| {
-        let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.choose_faults(|disk_op| {
+        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
+        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     send(&mut world, 9, put(1, b"two"));
     world.run(Duration::from_millis(20));
@@ -289,8 +289,8 @@ fn a_page_that_cannot_be_read_ends_the_watch_that_wanted_it_and_no_other() {
     fill(&mut world, 2_000, 70, &[5; 700]);
     let mut world = restart(world, Fsync::OnCommit);
     watch(&mut world, 1, ALL, WatchFrom::Now);
-    world.disk.choose_faults(|asked| {
-        (asked.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.choose_faults(|disk_op| {
+        (disk_op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     watch(&mut world, 2, ALL, WatchFrom::Offset(Offset(3)));
     let (found, end) = events(&mut world, 2);
@@ -319,8 +319,8 @@ fn many_that_read_the_log_at_once_do_not_keep_a_get_waiting() {
     let mut world = restart(world, Fsync::OnCommit);
     world.cores[0].hosts_mut().cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
     ask(&mut world, put(71, &[6; 60_000]));
-    world.disk.choose_faults(|asked| {
-        (asked.kind == OpKind::Read).then_some(Fault::Stall(Duration::from_millis(10)))
+    world.disk.choose_faults(|disk_op| {
+        (disk_op.kind == OpKind::Read).then_some(Fault::Stall(Duration::from_millis(10)))
     });
     let alone = time_of_get(&mut world, 3);
     for token in 100..300 {

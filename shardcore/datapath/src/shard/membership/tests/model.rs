@@ -19,7 +19,7 @@ struct Client {
     giving_back: BTreeMap<u32, Tick>,
     released: Vec<ShardLease>,
     /// The latest request. Replies to earlier ones are ignored.
-    asked: Option<(u64, Tick, Vec<ShardLease>)>,
+    requested: Option<(u64, Tick, Vec<ShardLease>)>,
     next: Tick,
 }
 
@@ -97,7 +97,7 @@ impl Model {
                 wait: TERM / 3,
             }),
         };
-        client.asked = Some((number, now, releases));
+        client.requested = Some((number, now, releases));
         client.next = now + TERM * 2 / 3;
         self.post(Sent::Request { client: at, number, what });
     }
@@ -106,10 +106,10 @@ impl Model {
         let now = self.world.now;
         let pause = Duration::from_millis(self.rng.below(if self.calm { 100 } else { 6_000 }));
         let client = &mut self.clients[at];
-        if !client.alive || client.asked.as_ref().is_none_or(|(asked, ..)| *asked != number) {
+        if !client.alive || client.requested.as_ref().is_none_or(|(requested, ..)| *requested != number) {
             return;
         }
-        let Some((_, asked, releases)) = client.asked.take() else { return };
+        let Some((_, requested, releases)) = client.requested.take() else { return };
         client.next = now;
         let view = match reply {
             Reply::Leases(view) => *view,
@@ -131,14 +131,14 @@ impl Model {
         for of in &view.leases {
             let shard = of.shard.0;
             match client.holds.get_mut(&shard) {
-                Some((_, ends)) if !of.give_back => *ends = (*ends).max(asked + TERM),
+                Some((_, ends)) if !of.give_back => *ends = (*ends).max(requested + TERM),
                 Some(_) => {
                     client.giving_back.entry(shard).or_insert(now + pause);
                 }
                 None if client.released.contains(&named(of)) => {}
                 None if of.give_back => client.released.push(named(of)),
                 None => {
-                    client.holds.insert(shard, (of.lease, asked + TERM));
+                    client.holds.insert(shard, (of.lease, requested + TERM));
                     let before = self.newest.insert(shard, (of.lease, at));
                     assert!(before.is_none_or(|(lease, _)| lease < of.lease), "leases of a shard grow");
                     self.moves += usize::from(before.is_some_and(|(_, whose)| whose != at));

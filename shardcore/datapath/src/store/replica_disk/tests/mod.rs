@@ -72,7 +72,7 @@ fn assert_history(world: &World, log: usize, start: Position, batches: &[Batch])
 /// Appends a record as a leader's machine does.
 fn write(world: &mut World, at: LogAt, payload: &[u8]) {
     let meta = AppendMeta { generation: Generation(9), timestamp_ms: 1, producer: None, annotated: false };
-    while let Err(error) = world.store.ask(at).write(at.log, meta, payload) {
+    while let Err(error) = world.store.engine_for_work(at).write(at.log, meta, payload) {
         assert_eq!(error, ClaimError::NoRoom);
         world.step();
         world.step();
@@ -198,8 +198,8 @@ fn opening_finds_the_terms_without_reading_the_whole_log() {
     let mut world = world.restart(1);
     let reads = std::rc::Rc::new(std::cell::Cell::new(0));
     let counter = reads.clone();
-    world.disk.inner().choose_faults(move |asked| {
-        counter.set(counter.get() + usize::from(asked.kind == OpKind::Read));
+    world.disk.inner().choose_faults(move |operation| {
+        counter.set(counter.get() + usize::from(operation.kind == OpKind::Read));
         None
     });
     world.open(2).unwrap();
@@ -225,8 +225,8 @@ fn a_power_loss_clears_intact_until_the_replica_restores_it() {
 #[test]
 fn a_failed_sync_clears_intact_without_a_reboot() {
     let mut world = filled(Fsync::None, 1);
-    world.disk.inner().choose_faults(|asked| {
-        (asked.kind == OpKind::Sync).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    world.disk.inner().choose_faults(|operation| {
+        (operation.kind == OpKind::Sync).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     world.push(DiskOp::Sync(in_term(10)));
     world.pass(1);
@@ -262,8 +262,8 @@ fn losing_either_log_loses_the_replica_id() {
 fn a_replica_can_be_opened_again_after_creating_one_log_failed() {
     let mut world = World::boot(empty(), Fsync::OnCommit, 1);
     let directory = names::shard(VolumeId(1), key(0, 1));
-    world.disk.inner().choose_faults(move |asked| {
-        (asked.path == Some(&directory)).then_some(Fault::Error(DiskError::NoSpace))
+    world.disk.inner().choose_faults(move |operation| {
+        (operation.path == Some(&directory)).then_some(Fault::Error(DiskError::NoSpace))
     });
     assert!(world.open(1).is_err());
     world.disk.inner().choose_faults(|_| None);
@@ -303,7 +303,7 @@ fn slots_are_version_2_only_while_the_volume_has_a_replica() {
     world.open(1).unwrap();
     assert!(has_version_2(&mut world));
     for at in world.replicas[1].logs {
-        world.store.ask(at).delete(at.log);
+        world.store.engine_for_work(at).delete(at.log);
     }
     world.pass(1);
     let mut world = world.restart(1);
@@ -361,14 +361,14 @@ fn a_snapshot_survives_only_a_cut_at_or_above_it() {
     for (op, survives) in [(cut(22), true), (cut(20), true), (cut(18), false), (reset, false)] {
         let mut world = filled(Fsync::OnCommit, 20);
         let (at, saved) = (world.replicas[0].logs[0], Snapshot { end: Offset(20), body: "state".into() });
-        world.store.ask(at).save_snapshot(at.log, Kind::Producers, saved.clone());
+        world.store.engine_for_work(at).save_snapshot(at.log, Kind::Producers, saved.clone());
         world.pass(1);
         world.push(op);
         world.settle();
         let end = world.log(0).claimed_end().0;
         (0..5).for_each(|index| world.append(records(9, end + 2 * index, 10_000)));
         world.settle();
-        world.store.ask(at).load_snapshot(ReadId(0), at.log, Kind::Producers);
+        world.store.engine_for_work(at).load_snapshot(ReadId(0), at.log, Kind::Producers);
         world.pass(1);
         assert_eq!(world.snapshots, [survives.then_some(saved)]);
     }
