@@ -320,10 +320,10 @@ impl<'a> Tx<'a> {
     pub fn append<T: Serialize>(
         &mut self,
         feed: Feed,
-        make: impl FnOnce(u64) -> T,
+        build: impl FnOnce(u64) -> T,
     ) -> Result<(), StoreError> {
         let seq: u64 = self.get(&feed::seq_key(feed))?.expect("opening the store sets every sequence");
-        self.put(row::change(feed, seq), &make(seq));
+        self.put(row::change(feed, seq), &build(seq));
         if let Some(evicted) = seq.checked_sub(self.retention_rows) {
             self.delete(row::change(feed, evicted));
         }

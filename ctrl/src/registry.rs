@@ -197,12 +197,12 @@ pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
 fn change(
     tx: &mut Tx<'_>,
     node_id: &str,
-    make: impl FnOnce(&mut Node) -> Result<(), RegistryError>,
+    update: impl FnOnce(&mut Node) -> Result<(), RegistryError>,
 ) -> Result<Node, RegistryError> {
     let key = row::node(node_id);
     let found: Node = tx.get(&key)?.ok_or(RegistryError::NotFound)?;
     let mut node = found.clone();
-    make(&mut node)?;
+    update(&mut node)?;
     if node != found {
         tx.put(key, &node);
     }

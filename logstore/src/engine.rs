@@ -64,9 +64,9 @@ const LOG_MEMORY_SHARE: usize = 2;
 struct Shard {
     log: Log,
     /// Its directory is durable.
-    made: bool,
+    created: bool,
     /// A segment file is being created.
-    making_segment: bool,
+    creating_segment: bool,
     /// The last attempt to create a segment failed for lack of space. It is retried when there is space.
     starved: bool,
     /// The next segment may use the disk reserve, because its records will free older segments.
@@ -237,11 +237,11 @@ impl Engine {
         let (desk, dir) = (self.desk.clone(), names::shard(self.config.volume, key));
         if let Some(shard) = self.logs.get_mut(&log) {
             // Blocks the creation of segments until the directory exists.
-            shard.making_segment = true;
+            shard.creating_segment = true;
         }
         self.scripts.start(async move {
             let result = scripts::make_log(&desk, dir).await;
-            Ended::LogMade { log, result }
+            Ended::LogCreated { log, result }
         });
         Some(log)
     }
@@ -273,8 +273,8 @@ impl Engine {
         self.slots.replicated |= log.is_replicated();
         let shard = Shard {
             log,
-            made: known_elsewhere,
-            making_segment: false,
+            created: known_elsewhere,
+            creating_segment: false,
             starved: false,
             frees: false,
             copy_waits: None,
@@ -621,12 +621,12 @@ impl Engine {
 
     fn handle(&mut self, ended: Ended, now: Tick) {
         match ended {
-            Ended::SlotMade { index, files } => self.slot_made(index, files),
+            Ended::SlotCreated { index, files } => self.slot_created(index, files),
             Ended::SlotOpened { index, result } => self.slot_opened(index, result),
             Ended::RoundWritten { result } => self.round_written(result, now),
             Ended::PieceWritten { log, written, result } => self.piece_written(log, written, result, now),
-            Ended::LogMade { log, result } => self.log_made(log, result),
-            Ended::SegmentMade { log, made } => self.segment_made(log, made),
+            Ended::LogCreated { log, result } => self.log_created(log, result),
+            Ended::SegmentCreated { log, created } => self.segment_created(log, created),
             Ended::HeadWritten { log, head, result } => self.head_written(log, &head, result),
             Ended::RunSpilled { slot, log, segment, run, result } => {
                 self.run_spilled(slot, log, segment, run, result)
@@ -644,7 +644,7 @@ impl Engine {
             }
             Ended::Page { read, log, page } => self.page_read(read, log, *page),
             Ended::CutFound { log, point } => self.cut_found(log, point),
-            Ended::Space { free_bytes, made } => self.space_checked(free_bytes, made),
+            Ended::Space { free_bytes, created } => self.space_checked(free_bytes, created),
             Ended::Trimmed { log, seq, result } => self.trimmed(log, seq, result),
             Ended::PoolEmptied => self.pool_emptied(),
             Ended::FillBegun { result } => self.fill_begun(result, now),

@@ -25,8 +25,8 @@ const NEW: &str = ".new";
 
 /// Generated names use only safe characters, so they are always valid paths.
 fn path(volume: VolumeId, text: &str) -> DiskPath {
-    let made: Result<DiskPath, BadPath> = DiskPath::new(volume, text);
-    made.expect("a name made of letters and digits")
+    let parsed: Result<DiskPath, BadPath> = DiskPath::new(volume, text);
+    parsed.expect("a name made of letters and digits")
 }
 
 /// A file or directory right below the root.

@@ -316,7 +316,7 @@ impl Desk {
     pub async fn make_dir_again(&self, path: DiskPath) -> Result<(), DiskError> {
         match self.ask(Op::MakeDir { path: path.clone() }).await {
             Err(DiskError::Exists) => {}
-            made => return made.and_then(done),
+            other => return other.and_then(done),
         }
         match self.remove_dir(path.clone()).await {
             Ok(()) => self.make_dir(path).await,

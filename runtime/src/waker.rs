@@ -138,20 +138,20 @@ mod tests {
     /// Wakes `PER_THREAD` times from each of three threads, and calls `wait` until it has seen every wakeup.
     fn ring_from_three_threads(waker: &CoreWaker, mut wait: impl FnMut(&CoreWaker)) {
         const PER_THREAD: u64 = 30_000;
-        let made = Arc::new(AtomicU64::new(0));
+        let produced = Arc::new(AtomicU64::new(0));
         let threads: Vec<_> = (0..3)
             .map(|_| {
-                let (waker, made) = (waker.clone(), made.clone());
+                let (waker, produced) = (waker.clone(), produced.clone());
                 thread::spawn(move || {
                     for _ in 0..PER_THREAD {
-                        made.fetch_add(1, Ordering::Release);
+                        produced.fetch_add(1, Ordering::Release);
                         waker.wake();
                     }
                 })
             })
             .collect();
         // Only a wakeup ends a wait, so the test would detect a lost final wakeup.
-        while made.load(Ordering::Acquire) < 3 * PER_THREAD {
+        while produced.load(Ordering::Acquire) < 3 * PER_THREAD {
             wait(waker);
         }
         for thread in threads {

@@ -450,14 +450,14 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
         generators: matrix.generators,
         sets_cores: matrix.server_cores.is_some(),
     };
-    let mut made = vec![first];
+    let mut expanded = vec![first];
     for dimension in dimensions(raw, matrix) {
-        let found = made.len().saturating_mul(dimension.values.len());
+        let found = expanded.len().saturating_mul(dimension.values.len());
         if found == 0 || found + cells.len() > CELLS_MAX {
             return Err(FileError::Cells { found: found + cells.len() });
         }
-        let each = made.iter().flat_map(|cell| dimension.values.iter().map(move |value| (cell, value)));
-        made = each
+        let each = expanded.iter().flat_map(|cell| dimension.values.iter().map(move |value| (cell, value)));
+        expanded = each
             .map(|(cell, (label, change))| {
                 let mut cell = cell.clone();
                 change(&mut cell);
@@ -468,7 +468,7 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
             })
             .collect();
     }
-    for mut cell in made {
+    for mut cell in expanded {
         if cell.system == System::Sink {
             cell.broker.clear();
         }

@@ -64,7 +64,7 @@ impl RunFolder {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 return Err(FolderError::Exists { path });
             }
-            made => made.map_err(failed)?,
+            created => created.map_err(failed)?,
         }
         let folder = RunFolder { path };
         folder.write(UNFINISHED, UNFINISHED_TEXT)?;

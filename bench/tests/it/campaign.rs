@@ -38,10 +38,10 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     let out = place.join("runs");
     let output = bench(&["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
     assert!(output.status.success(), "{}", said(&output));
-    let made: Vec<PathBuf> = std::fs::read_dir(&out).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(made.len(), 1);
-    let (_, result) = RunFolder::open(&made[0]).unwrap();
-    (made[0].clone(), result)
+    let created: Vec<PathBuf> = std::fs::read_dir(&out).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(created.len(), 1);
+    let (_, result) = RunFolder::open(&created[0]).unwrap();
+    (created[0].clone(), result)
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_campaign_leaves_a_folder_with_everything() {
         "{SMALL}data_dir = '{dir}'\nwith_sink = true\n[[cells]]\nname = 'memory'\nsubscribers = [0, 1]\nrate = 200\n\
          [[cells]]\nname = 'durable'\nstorage = 'fsync_on_commit'\nrecord_bytes = 256\n"
     );
-    let (made, result) = run(place.path(), &text);
+    let (created, result) = run(place.path(), &text);
     let names: Vec<&str> = result.cells.iter().map(|cell| cell.cell.name.as_str()).collect();
     assert_eq!(names, ["memory-subs0-sink", "memory-subs0", "memory-subs1", "durable"]);
     assert!(result.preflight.disk.is_some() && !result.preflight.noise.is_empty());
@@ -61,7 +61,7 @@ fn a_campaign_leaves_a_folder_with_everything() {
         let ledger = &trial.ledger;
         assert!(ledger.is_clean() && ledger.sent > 0, "{}: {ledger:?}", cell.cell.name);
         assert!(trial.mb_per_s > 0.0 && trial.ack.count > 0, "{}", cell.cell.name);
-        let place = made.join("cells").join(&cell.cell.name).join("trial-1");
+        let place = created.join("cells").join(&cell.cell.name).join("trial-1");
         assert!(place.join("ack.hdr").is_file() && place.join("counters.json").is_file());
     }
     let of = |name: &str| &result.cells.iter().find(|cell| cell.cell.name == name).unwrap().trials[0];
@@ -75,16 +75,16 @@ fn a_campaign_leaves_a_folder_with_everything() {
     assert_eq!((read.delivered, read.accepted), (read.sent, Some(read.sent)), "every record, at both ends");
     assert!(of("memory-subs1").delivery.count > 0 && of("durable").disk.is_some());
     assert!(of("memory-subs0").queueing.count > 0, "an open loop tells the wait before sending");
-    let report = std::fs::read_to_string(made.join("report.html")).unwrap();
+    let report = std::fs::read_to_string(created.join("report.html")).unwrap();
     assert!(report.contains("<svg") && report.contains("Durable cells and the disk"));
     for file in ["preflight.json", "campaign.toml", "result.json"] {
-        assert!(made.join(file).is_file(), "{file}");
+        assert!(created.join(file).is_file(), "{file}");
     }
-    assert!(!made.join("UNFINISHED.txt").exists());
+    assert!(!created.join("UNFINISHED.txt").exists());
     let left = std::fs::read_dir(place.path()).unwrap().count();
     assert_eq!(left, 2, "the campaign and its runs; data directories are gone");
-    against_itself(&made);
-    rewritten(&made);
+    against_itself(&created);
+    rewritten(&created);
 }
 
 #[test]
@@ -114,21 +114,21 @@ fn a_run_that_is_interrupted_leaves_no_data_and_a_folder_that_says_so() {
     assert!(Command::new("kill").args(["-INT", &run.id().to_string()]).status().unwrap().success());
     assert!(!run.wait().unwrap().success());
     soon("the end of its data", &|| count(&dir) == 0);
-    let made = std::fs::read_dir(&out).unwrap().next().unwrap().unwrap().path();
-    assert!(made.join("UNFINISHED.txt").is_file() && !made.join("result.json").exists());
+    let created = std::fs::read_dir(&out).unwrap().next().unwrap().unwrap().path();
+    assert!(created.join("UNFINISHED.txt").is_file() && !created.join("result.json").exists());
 }
 
 /// A run compared with itself is never worse, and a single trial is inconclusive.
-fn against_itself(made: &Path) {
-    let path = made.to_str().unwrap();
+fn against_itself(created: &Path) {
+    let path = created.to_str().unwrap();
     let output = bench(&["compare", path, path]);
     assert_eq!(output.status.code(), Some(5), "{}", said(&output));
     assert!(said(&output).contains("cannot tell"), "{}", said(&output));
 }
 
 /// The same directory with the throughput of one cell replaced in `b`.
-fn rewritten(made: &Path) {
-    let text = std::fs::read_to_string(made.join("result.json")).unwrap();
+fn rewritten(created: &Path) {
+    let text = std::fs::read_to_string(created.join("result.json")).unwrap();
     let with = |speeds: [f64; 3]| {
         let mut value: Value = serde_json::from_str(&text).unwrap();
         let cells = value["cells"].as_array_mut().unwrap();
@@ -207,10 +207,10 @@ fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
     ];
     let shared = "nodes = 3\nreplicas = 3\nshards = 3\nstorage = 'fsync_on_commit'\nrecord_bytes = 256";
     let cells = cells.map(|keys| format!("[[cells]]\n{keys}\n{shared}\n")).concat();
-    let (made, result) =
+    let (created, result) =
         run(place.path(), &format!("{SMALL}data_dir = '{}'\n{cells}", place.path().display()));
     let counter = |cell: &str, name: &str| {
-        let text = std::fs::read_to_string(made.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
+        let text = std::fs::read_to_string(created.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
         let intervals: Vec<Value> = serde_json::from_str(&text).unwrap();
         intervals.iter().filter_map(|interval| interval["counters"][name].as_f64()).sum::<f64>()
     };
@@ -336,8 +336,8 @@ fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
         let output = bench(&["campaign", file.to_str().unwrap(), "--out", dev.to_str().unwrap()]);
         assert!(output.status.code() == Some(1) && said(&output).contains(expected), "{}", said(&output));
     }
-    let (made, result) = run(place.path(), &text);
-    let report = std::fs::read_to_string(made.join("report.html")).unwrap();
+    let (created, result) = run(place.path(), &text);
+    let report = std::fs::read_to_string(created.join("report.html")).unwrap();
     assert!(report.contains("fsync=none mtu_upper_bound=8900 shed=false spin_us=7"), "{report}");
     for trial in &result.cells[0].trials {
         let ledger = &trial.ledger;

@@ -373,9 +373,9 @@ impl Volume {
         let (image, root) = (folder.join("image"), folder.join("volume"));
         fs::create_dir_all(&root).unwrap();
         fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
-        let made = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
-        let ok = made(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
-            && made(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&root));
+        let succeeds = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
+        let ok = succeeds(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&root));
         ok.then_some(Volume { root })
     }
 

@@ -16,18 +16,18 @@ async fn every_group_is_listed_once_with_its_shards_in_the_order_of_names() {
     let dev = Dev::start(1, &[]);
     dev.broker.create_durable_stream("work", 3).unwrap();
     let client = dev.client().await;
-    let mut making = JoinSet::new();
+    let mut creating = JoinSet::new();
     for number in 0..GROUPS {
         let group = client.group("work", &format!("g{number:04}")).unwrap();
-        making.spawn(async move {
+        creating.spawn(async move {
             match number.is_multiple_of(2) {
                 true => drop(group.create(SeekTo::Earliest).await.unwrap()),
                 false => drop(group.seek(1, SeekTo::Earliest).await.unwrap()),
             }
         });
     }
-    while let Some(made) = making.join_next().await {
-        made.unwrap();
+    while let Some(created) = creating.join_next().await {
+        created.unwrap();
     }
     let (mut listing, mut listed) = (client.groups("work").unwrap(), Vec::new());
     while let Some(group) = listing.next().await.unwrap() {

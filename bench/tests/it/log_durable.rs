@@ -158,44 +158,44 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
     let committing = client.clone();
     let committer = tokio::spawn(async move {
         let state = committing.state(STREAM).unwrap();
-        let (mut made, mut failed) = (Vec::new(), 0);
+        let (mut applied, mut failed) = (Vec::new(), 0);
         for number in 0.. {
             let value = format!("commit {number}");
             let commit = state.commit("e", value.clone()).put("newest", value.clone());
             match commit.put(format!("key {}", number % 50), value.clone()).send().await {
-                Ok(committed) => made.push((committed.offset, value)),
+                Ok(committed) => applied.push((committed.offset, value)),
                 // The commit timed out, or was certainly not applied.
                 Err(error) => {
                     eprintln!("{error:?}");
                     failed += 1;
                 }
             }
-            if progress_sender.is_closed() || progress_sender.send(made.len()).is_err() {
+            if progress_sender.is_closed() || progress_sender.send(applied.len()).is_err() {
                 break;
             }
         }
-        (made, failed)
+        (applied, failed)
     });
     for _ in 0..KILLS {
         let due = *progress.borrow() + 30;
-        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|made| *made >= due)).await.unwrap().unwrap();
+        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|applied| *applied >= due)).await.unwrap().unwrap();
         broker.kill();
         broker = stage.start_well();
     }
     drop(progress);
-    let (made, failed) = tokio::time::timeout(durable::DEADLINE, committer).await.unwrap().unwrap();
+    let (applied, failed) = tokio::time::timeout(durable::DEADLINE, committer).await.unwrap().unwrap();
     broker.kill();
     broker = stage.start_well();
     let there = pages(&client, 0, PageLimits::default()).await;
     let text = |found: &LogRecord| (found.offset, String::from_utf8(found.payload.to_vec()).unwrap());
     let there: Vec<(Offset, String)> = there.iter().map(text).collect();
     assert!(
-        made.iter().all(|commit| there.contains(commit)),
+        applied.iter().all(|commit| there.contains(commit)),
         "what was answered is there, where it was said"
     );
     let values: std::collections::BTreeSet<&String> = there.iter().map(|(_, value)| value).collect();
     assert_eq!(values.len(), there.len(), "none is there twice");
-    assert!(there.len() <= made.len() + failed, "{} of {} and {failed}", there.len(), made.len());
+    assert!(there.len() <= applied.len() + failed, "{} of {} and {failed}", there.len(), applied.len());
     let state = client.state(STREAM).unwrap();
     let (newest, value) = there.last().unwrap();
     let found = state.get("e", "newest").await.unwrap();

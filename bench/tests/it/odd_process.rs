@@ -25,10 +25,10 @@ fn write_certificate(cert: &Path, key: &Path) -> String {
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.is_ca = IsCa::ExplicitNoCa;
     params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-    let made = params.self_signed(&pair).unwrap();
+    let generated = params.self_signed(&pair).unwrap();
     std::fs::write(key, pair.serialize_pem()).unwrap();
-    std::fs::write(cert, made.pem()).unwrap();
-    made.pem()
+    std::fs::write(cert, generated.pem()).unwrap();
+    generated.pem()
 }
 
 /// A world whose broker listens on `bind` with its own certificate. Also returns the certificate and its directory.

@@ -89,7 +89,7 @@ async fn add_one(interruptions: u32) -> Result<u64, WriteError> {
 }
 
 #[tokio::test]
-async fn a_decision_on_rows_that_changed_is_made_anew() {
+async fn a_decision_on_rows_that_changed_is_retried() {
     assert_eq!(add_one(0).await.unwrap(), 1);
     assert_eq!(add_one(2).await.unwrap(), 41);
     assert!(matches!(add_one(1_000).await, Err(WriteError::Busy)));

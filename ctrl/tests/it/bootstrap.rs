@@ -43,7 +43,7 @@ async fn a_tenant_is_bootstrapped_once() {
 }
 
 #[tokio::test]
-async fn a_tenant_made_over_the_api_keeps_its_key_when_bootstrapped() {
+async fn a_tenant_created_over_the_api_keeps_its_key_when_bootstrapped() {
     let world = World::new().await;
     world.post("/v1/tenants", json!({"tenant_id": "new", "display_name": ""})).await;
     let jwks = world.send("GET", "/v1/tenants/new/.well-known/jwks.json", None, None).await.json();

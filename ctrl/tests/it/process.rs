@@ -41,8 +41,8 @@ fn a_catalog_is_found_again_and_a_second_process_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut first = Program::start(folder.path(), Start::default());
     let token = first.bootstrap_and_token("t");
-    let made = first.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap();
-    assert_eq!(made.0, 201);
+    let created = first.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap();
+    assert_eq!(created.0, 201);
     let second = Command::new(BINARY)
         .args(["--dev", "--bind", "127.0.0.1:0", "--metrics-bind", "127.0.0.1:0", "--data-dir"])
         .arg(folder.path().join("data"))

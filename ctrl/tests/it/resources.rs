@@ -33,8 +33,8 @@ async fn a_repeated_create_is_200_and_a_differing_one_409() {
 async fn a_tenant_or_namespace_that_exists_is_409() {
     let world = World::new().await;
     let tenant = json!({"tenant_id": "u", "display_name": "U"});
-    let made = world.post("/v1/tenants", tenant.clone()).await;
-    assert_eq!((made.outcome().0, made.json()), (201, tenant.clone()));
+    let creation = world.post("/v1/tenants", tenant.clone()).await;
+    assert_eq!((creation.outcome().0, creation.json()), (201, tenant.clone()));
     assert_eq!(world.post("/v1/tenants", tenant).await.outcome(), (409, "conflict".into()));
     let namespace = json!({"namespace": "m"});
     assert_eq!(world.post("/v1/tenants/t/namespaces", namespace.clone()).await.outcome().0, 201);
@@ -95,12 +95,12 @@ async fn unknown_fields_are_ignored_and_defaults_are_returned() {
     let mut body = stream("s");
     body["a_later_member"] = json!({"deep": [1, 2]});
     body["retention"] = json!({"max_age_seconds": 60, "unit": "s"});
-    let made = world.create_stream(body).await;
-    assert_eq!(made.outcome().0, 201);
-    let made = made.json();
-    assert_eq!((&made["replication_factor"], &made["routing"]), (&json!(1), &json!("jump_hash")));
-    assert_eq!(made["retention"], json!({"max_age_seconds": 60, "max_size_bytes": null}));
-    assert!(made.get("region").is_none(), "unset members are left out");
+    let creation = world.create_stream(body).await;
+    assert_eq!(creation.outcome().0, 201);
+    let creation = creation.json();
+    assert_eq!((&creation["replication_factor"], &creation["routing"]), (&json!(1), &json!("jump_hash")));
+    assert_eq!(creation["retention"], json!({"max_age_seconds": 60, "max_size_bytes": null}));
+    assert!(creation.get("region").is_none(), "unset members are left out");
     let mut modulo = stream("m");
     modulo["routing"] = json!("modulo");
     assert!(world.create_stream(modulo).await.json().get("routing").is_none());
@@ -214,9 +214,9 @@ async fn a_batch_is_created_whole_or_not_at_all() {
     let world = World::new().await;
     let path = "/v1/tenants/t/namespaces/n/resources";
     let both = json!({"streams": [stream("a"), stream("b")], "caches": [{"cache": "a"}]});
-    let made = world.post(path, both.clone()).await;
-    assert_eq!(made.outcome().0, 201);
-    let body = made.json();
+    let creation = world.post(path, both.clone()).await;
+    assert_eq!(creation.outcome().0, 201);
+    let body = creation.json();
     assert_eq!(
         (&body["streams"][1]["status"], &body["streams"][1]["stream"]),
         (&json!("created"), &json!("b"))

@@ -84,7 +84,7 @@ fn slot() -> SlotHead {
 }
 
 #[test]
-fn one_damaged_copy_of_a_slot_head_is_made_good_by_the_other() {
+fn a_slot_header_survives_damage_to_one_copy() {
     let good = slot().encode();
     assert_eq!(good.len(), 2 * BLOCK as usize);
     for bit in 0..slot::SLOT_HEAD_BYTES * 8 {

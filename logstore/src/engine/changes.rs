@@ -139,7 +139,7 @@ impl Engine {
         let Some(shard) = self.logs.get(&log) else { return };
         let Some(change) = shard.change else { return };
         let quiet =
-            shard.log.in_flight() == (0, 0) && !shard.making_segment && !shard.flushing && !shard.trimming;
+            shard.log.in_flight() == (0, 0) && !shard.creating_segment && !shard.flushing && !shard.trimming;
         let stopped = shard.log.stopped().is_some();
         let settled = quiet && (shard.log.is_settled() || stopped);
         let durable = shard.log.durable_end() == shard.log.settled_end();

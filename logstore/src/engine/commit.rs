@@ -271,8 +271,8 @@ impl Engine {
     /// The marks for the next round: of every log in a slot's first round, or of the logs that advanced when idle.
     fn due_marks(&self, idle: bool) -> Vec<(Option<LogId>, Mark)> {
         if self.slots.owes_marks {
-            let made = self.logs.iter().filter(|(_, shard)| shard.made);
-            let states = made.map(|(id, shard)| (Some(*id), shard.log.mark(MarkKind::State)));
+            let created = self.logs.iter().filter(|(_, shard)| shard.created);
+            let states = created.map(|(id, shard)| (Some(*id), shard.log.mark(MarkKind::State)));
             let gone = self.tombstones.iter().map(|tombstone| (None, tombstone.mark));
             return states.chain(gone).collect();
         }

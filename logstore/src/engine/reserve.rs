@@ -20,27 +20,27 @@ struct Counts {
     /// Total bytes ever reserved.
     taken: AtomicU64,
     /// The part of `taken` whose files have been created or abandoned.
-    made: AtomicU64,
+    created: AtomicU64,
     /// Total failed directory syncs.
     dirs_failed: AtomicU64,
 }
 
 impl Reservations {
     /// Total bytes of files created or abandoned so far. Any later space check reflects them.
-    pub(super) fn made(&self) -> u64 {
-        self.0.made.load(SeqCst)
+    pub(super) fn created(&self) -> u64 {
+        self.0.created.load(SeqCst)
     }
 
-    /// Reserved bytes that a space check may not reflect, given the value of `made` before the check.
-    pub(super) fn unseen(&self, made: u64) -> u64 {
-        self.0.taken.load(SeqCst).wrapping_sub(made)
+    /// Reserved bytes that a space check may not reflect, given the value of `created` before the check.
+    pub(super) fn unseen(&self, created: u64) -> u64 {
+        self.0.taken.load(SeqCst).wrapping_sub(created)
     }
 
     /// Reserves `bytes` if `fits` accepts the unseen bytes, including these.
-    pub(super) fn try_take(&self, bytes: u64, made: u64, fits: impl Fn(u64) -> bool) -> bool {
+    pub(super) fn try_take(&self, bytes: u64, created: u64, fits: impl Fn(u64) -> bool) -> bool {
         let with = |taken: u64| {
             let taken = taken.wrapping_add(bytes);
-            fits(taken.wrapping_sub(made)).then_some(taken)
+            fits(taken.wrapping_sub(created)).then_some(taken)
         };
         self.0.taken.fetch_update(SeqCst, SeqCst, with).is_ok()
     }
@@ -63,6 +63,6 @@ impl Reservations {
 
     /// Records that the file for a reservation of `bytes` has been created or abandoned.
     pub(super) fn settle(&self, bytes: u64) {
-        self.0.made.fetch_add(bytes, SeqCst);
+        self.0.created.fetch_add(bytes, SeqCst);
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Written {
 }
 
 /// The result of creating a segment file.
-pub(super) struct Made {
+pub(super) struct NewSegment {
     pub seq: SegmentSeq,
     pub size_bytes: u64,
     /// Bytes reserved from the volume's free space.
@@ -37,7 +37,7 @@ pub(super) struct Made {
 
 /// The result of a script.
 pub(super) enum Ended {
-    SlotMade {
+    SlotCreated {
         index: usize,
         files: Result<Handles, DiskError>,
     },
@@ -53,13 +53,13 @@ pub(super) enum Ended {
         written: Written,
         result: Result<(), DiskError>,
     },
-    LogMade {
+    LogCreated {
         log: LogId,
         result: Result<(), DiskError>,
     },
-    SegmentMade {
+    SegmentCreated {
         log: LogId,
-        made: Made,
+        created: NewSegment,
     },
     HeadWritten {
         log: LogId,
@@ -101,8 +101,8 @@ pub(super) enum Ended {
     },
     Space {
         free_bytes: Result<u64, DiskError>,
-        /// The value of `Reservations::made` when the check began.
-        made: u64,
+        /// The value of `Reservations::created` when the check began.
+        created: u64,
     },
     Trimmed {
         log: LogId,

@@ -24,7 +24,7 @@ const SLOT_FILES_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotState {
     /// Its file is being created.
-    Making,
+    Creating,
     /// Nothing in it is needed.
     Free,
     /// Its header is being written.
@@ -68,7 +68,7 @@ pub(super) struct Slot {
     /// A round of this use is durable; the first repeats the mark of every log.
     pub marked: bool,
     /// An earlier attempt to create its file failed.
-    pub unmade: bool,
+    pub create_failed: bool,
     /// Its header allows replica states.
     pub replicated: bool,
 }
@@ -87,7 +87,7 @@ pub(super) enum Ways {
 impl Slot {
     /// Whether its rounds are still needed.
     fn is_needed(&self) -> bool {
-        !matches!(self.state, SlotState::Making | SlotState::Free | SlotState::Opening | SlotState::Standing)
+        !matches!(self.state, SlotState::Creating | SlotState::Free | SlotState::Opening | SlotState::Standing)
     }
 
     /// Whether a segment of `log` still has to be synced before the slot is free.
@@ -127,9 +127,9 @@ impl Slots {
             SlotState::Closed | SlotState::Spilled => {
                 !slot.pinned && !slot.failed && self.is_followed(slot.number)
             }
-            SlotState::Making | SlotState::Aside => false,
+            SlotState::Creating | SlotState::Aside => false,
         };
-        let coming = |slot: &Slot| slot.state == SlotState::Making && !slot.unmade;
+        let coming = |slot: &Slot| slot.state == SlotState::Creating && !slot.create_failed;
         match () {
             () if self.all.iter().any(ready) => Ways::Ready,
             () if self.all.iter().any(coming) => Ways::Coming,
@@ -152,7 +152,7 @@ impl Slots {
         let ready = |slot: &Slot| {
             matches!(
                 slot.state,
-                SlotState::Making | SlotState::Free | SlotState::Opening | SlotState::Standing
+                SlotState::Creating | SlotState::Free | SlotState::Opening | SlotState::Standing
             )
         };
         !self.all.iter().any(ready)
@@ -207,7 +207,7 @@ impl Engine {
         let at = self.slots.all.len();
         self.slots.all.push(Slot {
             index,
-            state: SlotState::Making,
+            state: SlotState::Creating,
             files: None,
             epoch: Epoch(0),
             number: 0,
@@ -221,7 +221,7 @@ impl Engine {
             pinned: false,
             failed: false,
             marked: false,
-            unmade: false,
+            create_failed: false,
             replicated: false,
         });
         self.start_slot(at);
@@ -231,25 +231,25 @@ impl Engine {
         let name = self.slots.all[at].index;
         let path = names::slot(self.config.volume, self.config.run, self.config.core, name);
         let (desk, bytes, buffered) = (self.desk.clone(), self.config.slot_bytes, self.config.buffered);
-        self.slots.all[at].state = SlotState::Making;
+        self.slots.all[at].state = SlotState::Creating;
         self.scripts.start(async move {
             let files = scripts::make_slot(&desk, path, bytes, buffered).await;
-            Ended::SlotMade { index: at, files }
+            Ended::SlotCreated { index: at, files }
         });
     }
 
-    pub(super) fn slot_made(&mut self, index: usize, files: Result<Handles, DiskError>) {
+    pub(super) fn slot_created(&mut self, index: usize, files: Result<Handles, DiskError>) {
         self.space.settle(self.config.slot_bytes);
         let slot = &mut self.slots.all[index];
         match files {
             Ok(files) => {
                 slot.files = Some(files);
                 slot.state = SlotState::Free;
-                slot.unmade = false;
+                slot.create_failed = false;
             }
             Err(error) => {
                 slot.state = SlotState::Aside;
-                slot.unmade = true;
+                slot.create_failed = true;
                 self.slots.missing.push(index);
                 self.trouble("creating a commit slot", error);
             }
@@ -262,7 +262,7 @@ impl Engine {
     pub(super) fn slots_retry(&mut self) {
         let bytes = self.config.slot_bytes;
         while let Some(index) = self.slots.missing.last().copied() {
-            let some = self.slots.ways() == Ways::Ready || self.slots.find(SlotState::Making).is_some();
+            let some = self.slots.ways() == Ways::Ready || self.slots.find(SlotState::Creating).is_some();
             let kept = if some { self.config.space_low_bytes } else { 0 };
             if (kept > 0 && !self.space_ok) || !self.space.try_take(bytes, kept) {
                 return;

@@ -38,8 +38,8 @@ enum Free {
     Unchecked,
     /// Every check so far has failed.
     Unknown,
-    /// The free bytes, and the value of `Reservations::made` before the check.
-    Bytes { free: u64, made: u64 },
+    /// The free bytes, and the value of `Reservations::created` before the check.
+    Bytes { free: u64, created: u64 },
 }
 
 /// The result of reserving space for a segment.
@@ -86,16 +86,16 @@ impl Space {
 
     /// The estimated free bytes in excess of `kept`, if free space is known.
     pub fn above(&self, kept: u64) -> Option<u64> {
-        let Free::Bytes { free, made } = self.free else { return None };
-        Some(free.saturating_sub(self.reservations.unseen(made)).saturating_sub(kept))
+        let Free::Bytes { free, created } = self.free else { return None };
+        Some(free.saturating_sub(self.reservations.unseen(created)).saturating_sub(kept))
     }
 
     /// Reserves `bytes` for a file if at least `kept` bytes stay free. [`Space::settle`] must follow.
     pub fn try_take(&self, bytes: u64, kept: u64) -> bool {
         match self.free {
-            Free::Bytes { free, made } => {
+            Free::Bytes { free, created } => {
                 let fits = |unseen: u64| unseen.saturating_add(kept) <= free;
-                self.reservations.try_take(bytes, made, fits)
+                self.reservations.try_take(bytes, created, fits)
             }
             Free::Unchecked | Free::Unknown => {
                 self.reservations.take(bytes);
@@ -136,7 +136,7 @@ impl Engine {
         self.next_space = now + self.config.space_every;
         self.space.checking = true;
         self.space.without_pool = self.pool.is_emptied();
-        let made = self.space.reservations.made();
+        let created = self.space.reservations.created();
         let (desk, volume) = (self.desk.clone(), self.config.volume);
         self.scripts.start(async move {
             let free_bytes = match desk.ask(Op::Space { volume }).await {
@@ -144,12 +144,12 @@ impl Engine {
                 Ok(_) => Err(DiskError::Io { errno: 0 }),
                 Err(error) => Err(error),
             };
-            Ended::Space { free_bytes, made }
+            Ended::Space { free_bytes, created }
         });
         self.sweep();
     }
 
-    pub(super) fn space_checked(&mut self, free_bytes: Result<u64, DiskError>, made: u64) {
+    pub(super) fn space_checked(&mut self, free_bytes: Result<u64, DiskError>, created: u64) {
         self.space.checking = false;
         if std::mem::take(&mut self.space.without_pool) {
             self.pool.finish_emptying();
@@ -165,8 +165,8 @@ impl Engine {
         };
         self.counts.space_asked += 1;
         self.counts.free_bytes = free;
-        self.space.free = Free::Bytes { free, made };
-        let left = free.saturating_sub(self.space.reservations.unseen(made));
+        self.space.free = Free::Bytes { free, created };
+        let left = free.saturating_sub(self.space.reservations.unseen(created));
         if left < self.config.space_low_bytes {
             self.set_space(false);
         } else if left >= self.config.space_high_bytes {

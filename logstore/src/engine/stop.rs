@@ -43,7 +43,7 @@ impl Engine {
             Closing::Settling => self.close_settling(),
             Closing::Spilling => {
                 let busy =
-                    |state| matches!(state, SlotState::Closed | SlotState::Opening | SlotState::Making);
+                    |state| matches!(state, SlotState::Closed | SlotState::Opening | SlotState::Creating);
                 if !self.slots.all.iter().any(|slot| busy(slot.state)) && !self.is_filling() {
                     self.closing = Closing::LastRound;
                     self.slots.owes_marks = true;

@@ -74,7 +74,7 @@ impl Engine {
                 Ended::Trimmed { log, seq, result: desk.truncate(path, len).await.map(|()| len) }
             });
         } else if !shard.wants_room
-            && !shard.making_segment
+            && !shard.creating_segment
             && let Some(spare) = shard.log.shed_preallocation()
         {
             self.remove_spare(log, &spare);

@@ -7,7 +7,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 
 use super::changes::Change;
-use super::scripts::{self, Ended, Made};
+use super::scripts::{self, Ended, NewSegment};
 use super::space::{Reserve, SegmentSpace};
 use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen};
@@ -18,7 +18,7 @@ use crate::segment::format::SegmentHead;
 
 impl Engine {
     pub(super) fn tend(&mut self, log: LogId, now: Tick) {
-        let Some(shard) = self.logs.get_mut(&log).filter(|shard| shard.made) else { return };
+        let Some(shard) = self.logs.get_mut(&log).filter(|shard| shard.created) else { return };
         if let Some(after) = shard.log.config().roll_after
             && shard.log.is_old(now, after)
         {
@@ -80,7 +80,7 @@ impl Engine {
 
     fn make_segments(&mut self, log: LogId) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
-        if shard.making_segment || shard.starved || shard.change.is_some() {
+        if shard.creating_segment || shard.starved || shard.change.is_some() {
             return;
         }
         // An idle log needs no spare segment.
@@ -113,19 +113,19 @@ impl Engine {
             },
         };
         let Some(shard) = self.logs.get_mut(&log) else { return };
-        shard.making_segment = true;
+        shard.creating_segment = true;
         let seq = shard.log.take_seq();
         let path = names::segment(self.config.volume, shard.log.key(), seq);
         let desk = self.desk.clone();
         let taken_bytes = if pooled.is_some() { 0 } else { size_bytes };
         self.scripts.start(async move {
             let files = scripts::make_segment(&desk, pooled, path, size_bytes).await;
-            Ended::SegmentMade { log, made: Made { seq, size_bytes, taken_bytes, files } }
+            Ended::SegmentCreated { log, created: NewSegment { seq, size_bytes, taken_bytes, files } }
         });
     }
 
-    pub(super) fn segment_made(&mut self, log: LogId, made: Made) {
-        let Made { seq, size_bytes, taken_bytes, files } = made;
+    pub(super) fn segment_created(&mut self, log: LogId, created: NewSegment) {
+        let NewSegment { seq, size_bytes, taken_bytes, files } = created;
         self.space.settle(taken_bytes);
         self.due.insert(log);
         let epoch = self.take_epoch();
@@ -139,7 +139,7 @@ impl Engine {
             }
             return;
         };
-        shard.making_segment = false;
+        shard.creating_segment = false;
         match files {
             Ok(files) => shard.log.add_segment(seq, epoch, size_bytes, files),
             Err(error) => {
@@ -151,12 +151,12 @@ impl Engine {
         }
     }
 
-    pub(super) fn log_made(&mut self, log: LogId, result: Result<(), DiskError>) {
+    pub(super) fn log_created(&mut self, log: LogId, result: Result<(), DiskError>) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
-        shard.making_segment = false;
+        shard.creating_segment = false;
         match result {
             Ok(()) => {
-                shard.made = true;
+                shard.created = true;
                 // Recovery can notice a missing directory only once a mark names the log.
                 self.notes.push_back(Note { mark: shard.log.mark(MarkKind::State), then: NoteThen::Nothing });
                 self.due.insert(log);

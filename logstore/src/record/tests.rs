@@ -31,12 +31,12 @@ fn batch(payloads: &[&[u8]]) -> Batch {
 
 #[test]
 fn a_batch_comes_back_as_it_was_written() {
-    let made = batch(&[b"one", b"", b"three"]);
-    assert_eq!(made.bytes().len(), encoded_len(3, 8));
-    let mut longer = made.bytes().to_vec();
+    let encoded = batch(&[b"one", b"", b"three"]);
+    assert_eq!(encoded.bytes().len(), encoded_len(3, 8));
+    let mut longer = encoded.bytes().to_vec();
     longer.extend_from_slice(b"something behind it");
     let read = Batch::from_bytes(&Bytes::from(longer), EPOCH).expect("a batch");
-    assert_eq!(read, made);
+    assert_eq!(read, encoded);
     let records: Vec<_> = read.records().collect();
     assert_eq!(records.len(), 3);
     assert_eq!((records[2].offset, records[2].timestamp_ms), (Offset(1_002), 1_700_000_000_002));
@@ -49,28 +49,28 @@ fn a_large_batch_can_be_written_from_its_own_memory() {
         let payload: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let mut encoder = Encoder::new(head(1), EPOCH, len);
         encoder.push(1_700_000_000_000, &payload);
-        let (made, blocks) = encoder.finish_blocks();
+        let (encoded, blocks) = encoder.finish_blocks();
         let blocks = felix_runtime::file::SharedBuf::from_blocks(blocks.expect("large")).expect("aligned");
-        assert_eq!(blocks.as_ptr(), made.bytes().as_ptr());
-        assert!(blocks[made.bytes().len()..].iter().all(|byte| *byte == 0));
+        assert_eq!(blocks.as_ptr(), encoded.bytes().as_ptr());
+        assert!(blocks[encoded.bytes().len()..].iter().all(|byte| *byte == 0));
         let read = Batch::from_bytes(&Bytes::copy_from_slice(&blocks), EPOCH).expect("a batch");
-        assert!(read == made && read.record_refs().map(|record| record.payload).eq([&payload[..]]));
+        assert!(read == encoded && read.record_refs().map(|record| record.payload).eq([&payload[..]]));
     }
 }
 
 #[test]
 fn bytes_of_an_earlier_use_of_the_file_are_no_batch() {
-    let made = batch(&[b"one"]);
-    assert_eq!(decode(made.bytes(), Epoch(EPOCH.0 + 1)), Err(BatchFault::NotABatch));
-    let mut forged = made.bytes().to_vec();
+    let encoded = batch(&[b"one"]);
+    assert_eq!(decode(encoded.bytes(), Epoch(EPOCH.0 + 1)), Err(BatchFault::NotABatch));
+    let mut forged = encoded.bytes().to_vec();
     forged[80..88].copy_from_slice(&(EPOCH.0 + 1).to_le_bytes());
     assert!(decode(&forged, Epoch(EPOCH.0 + 1)).is_err(), "the seed is in every checksum");
 }
 
 #[test]
 fn every_flipped_bit_and_every_truncation_of_a_batch_is_seen() {
-    let made = batch(&[b"payload of the first", b"second"]);
-    let good = made.bytes().to_vec();
+    let encoded = batch(&[b"payload of the first", b"second"]);
+    let good = encoded.bytes().to_vec();
     for bit in 0..good.len() * 8 {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
@@ -98,8 +98,8 @@ fn a_later_version_flag_or_codec_is_named() {
 #[test]
 fn a_skip_takes_offsets_and_has_no_records() {
     let skip = BatchHead { kind: BatchKind::Skip, count: 70_000, producer: None, ..head(1) };
-    let made = Encoder::new(skip, EPOCH, 0).finish();
-    let read = Batch::from_bytes(made.bytes(), EPOCH).expect("a batch");
+    let encoded = Encoder::new(skip, EPOCH, 0).finish();
+    let read = Batch::from_bytes(encoded.bytes(), EPOCH).expect("a batch");
     assert_eq!((read.head().end(), read.records().count()), (Offset(71_000), 0));
 }
 
@@ -117,8 +117,8 @@ proptest! {
     #[test]
     fn any_records_come_back(payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 1..20)) {
         let slices: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
-        let made = batch(&slices);
-        let read = Batch::from_bytes(made.bytes(), EPOCH).expect("a batch");
+        let encoded = batch(&slices);
+        let read = Batch::from_bytes(encoded.bytes(), EPOCH).expect("a batch");
         let back: Vec<Vec<u8>> = read.records().map(|record| record.payload.to_vec()).collect();
         prop_assert_eq!(back, payloads);
     }

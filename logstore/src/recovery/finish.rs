@@ -143,12 +143,12 @@ async fn find_logs(
     let dir = names::top(config.volume, names::SHARDS);
     let entries = desk.list(dir.clone()).await.map_err(at(&dir))?;
     let directories = entries.iter().filter(|entry| entry.kind == EntryKind::Directory);
-    let (unmade, made): (Vec<&Entry>, Vec<&Entry>) =
+    let (unfinished, complete): (Vec<&Entry>, Vec<&Entry>) =
         directories.partition(|entry| names::is_new_shard(&entry.name));
-    for path in unmade.iter().filter_map(|entry| dir.join(&entry.name).ok()) {
+    for path in unfinished.iter().filter_map(|entry| dir.join(&entry.name).ok()) {
         desk.remove_dir(path.clone()).await.map_err(at(&path))?;
     }
-    let keys: Vec<ShardKey> = made.iter().filter_map(|entry| names::shard_of(&entry.name)).collect();
+    let keys: Vec<ShardKey> = complete.iter().filter_map(|entry| names::shard_of(&entry.name)).collect();
     let unmarked = |key: &&ShardKey| evidence.logs.get(*key).is_none_or(|known| known.mark.is_none());
     for key in keys.iter().filter(unmarked) {
         make_again(desk, config, *key).await?;

@@ -565,7 +565,7 @@ fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
 
 /// Recovery must not record a log whose directory entry is not yet durable.
 #[test]
-fn a_log_whose_making_was_cut_short_is_there_or_not_and_never_refused() {
+fn a_log_whose_creation_was_interrupted_is_never_refused() {
     for steps in 0..60 {
         let mut world = World::empty(steps);
         world.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");

@@ -446,10 +446,10 @@ fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_
                 let fails = matches!(op.kind, OpKind::SyncDir | OpKind::RemoveDir);
                 (here && fails && failed.get()).then_some(EIO)
             });
-            let made =
+            let create_failed =
                 |world: &World| world.events.iter().any(|event| matches!(event, Event::CreateFailed { .. }));
             world.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
-            world.run_until(made);
+            world.run_until(create_failed);
             on.set(false);
             // The same failed sync lost the names of slots, so wait until they are recreated.
             world.pass(Duration::from_secs(3));

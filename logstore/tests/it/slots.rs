@@ -153,7 +153,7 @@ fn check_after_power_loss(mut world: World, name: u128, end: Offset) {
 }
 
 #[test]
-fn without_a_slot_and_without_room_for_one_claims_are_refused_until_one_can_be_made() {
+fn claims_are_refused_until_a_slot_can_be_created() {
     let (mut world, logs, switches) = world(1);
     switches.full.set(true);
     fail_open(&mut world, &switches, 0, logs[0]);

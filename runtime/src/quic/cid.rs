@@ -32,7 +32,7 @@ pub(super) struct CidSource {
     key: hmac::Key,
     /// Separates sources that share a key.
     purpose: u8,
-    made: u64,
+    generated: u64,
     core: u16,
     cores: u16,
 }
@@ -40,15 +40,15 @@ pub(super) struct CidSource {
 impl CidSource {
     /// `core` is below `cores`, `cores` at most 256: checked by the settings.
     pub(super) fn new(secret: &[u8; 32], purpose: u8, core: u16, cores: u16) -> CidSource {
-        CidSource { key: hmac::Key::new(hmac::HMAC_SHA256, secret), purpose, made: 0, core, cores }
+        CidSource { key: hmac::Key::new(hmac::HMAC_SHA256, secret), purpose, generated: 0, core, cores }
     }
 
     fn next_random(&mut self) -> [u8; 32] {
         let mut input = [0u8; 9];
         let (purpose, counter) = input.split_at_mut(1);
         purpose.fill(self.purpose);
-        counter.copy_from_slice(&self.made.to_be_bytes());
-        self.made += 1;
+        counter.copy_from_slice(&self.generated.to_be_bytes());
+        self.generated += 1;
         let mut out = [0u8; 32];
         out.copy_from_slice(hmac::sign(&self.key, &input).as_ref());
         out

@@ -235,7 +235,7 @@ fn thread_cpu() -> Duration {
 }
 
 #[test]
-fn directories_and_names_are_made_listed_renamed_and_removed() {
+fn directories_and_names_are_created_listed_renamed_and_removed() {
     let dir = Dir::on_disk("names");
     on_core(&dir, SETTINGS, |mut core| async move {
         let (sub, inner) = (core.path("sub"), core.path("sub/x"));

@@ -175,7 +175,7 @@ fn directory() -> Outcome<PathBuf> {
     let directory = any.as_deref().and_then(Path::parent);
     let directory = directory
         .ok_or_else(|| Failure::usage("no directory for contexts; set FELIX_CONTEXT_DIR or HOME"))?;
-    private_file::make_folder(directory)
+    private_file::create_private_dir(directory)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     Ok(directory.to_owned())
 }

@@ -70,7 +70,7 @@ impl DevArgs {
 }
 
 /// Prepares the paths of the context and of this cluster's running file. Prints a remark and returns `None` on failure.
-fn make_places(context: PathBuf, data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
+fn prepare_paths(context: PathBuf, data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
     match running_path(&context, data_dir) {
         Ok(running) => Some((context, running)),
         Err(error) => {
@@ -88,7 +88,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
     let kafka_tls = plan.broker_settings.get("kafka_tls").is_none_or(|on| input::boolean(on) != Ok(false));
     let data_dir = plan.data_dir.clone();
     let mut cluster = Cluster::prepare(plan)?;
-    let places = context.and_then(|context| make_places(context, &data_dir));
+    let places = context.and_then(|context| prepare_paths(context, &data_dir));
     let (context, running) = places.unzip();
     let before = context.as_deref().and_then(|path| find_context(path).ok().flatten()).filter(DevFile::runs);
     let in_folder = cluster.own_file();

@@ -120,7 +120,7 @@ impl DevFile {
 /// # Errors The directory cannot be created.
 pub fn running_path(context: &Path, data_dir: &Path) -> std::io::Result<PathBuf> {
     let folder = running_folder(context);
-    private_file::make_folder(&folder)?;
+    private_file::create_private_dir(&folder)?;
     for (path, _) in files_in(&folder) {
         if DevFile::read(&path).is_ok_and(|file| !file.runs()) {
             // Another process may have removed it.

@@ -166,7 +166,7 @@ impl InitArgs {
     fn new_directory(&self) -> Outcome<PathBuf> {
         let invalid = |why: String| Failure::usage(format!("{}: {why}", self.dir.display()));
         let dir = std::path::absolute(&self.dir).map_err(|error| invalid(error.to_string()))?;
-        let entries = private_file::make_folder(&dir)
+        let entries = private_file::create_private_dir(&dir)
             .and_then(|()| dir.read_dir())
             .map_err(|error| invalid(error.to_string()))?;
         match entries.flatten().any(|entry| entry.file_name() != "lost+found") {

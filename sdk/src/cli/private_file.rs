@@ -20,7 +20,7 @@ pub fn save(path: &Path, text: impl AsRef<[u8]>) -> Outcome {
 ///
 /// # Errors
 /// As `mkdir`.
-pub fn make_folder(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
@@ -35,7 +35,7 @@ mod tests {
     fn a_file_is_whole_private_and_alone() {
         let folder = tempfile::tempdir().unwrap();
         let inner = folder.path().join("a/b");
-        make_folder(&inner).unwrap();
+        create_private_dir(&inner).unwrap();
         let path = inner.join("secret");
         write(&path, b"first").unwrap();
         write(&path, b"2").unwrap();

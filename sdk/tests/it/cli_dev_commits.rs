@@ -33,9 +33,9 @@ fn commits_and_their_state_outlive_a_killed_broker() {
     assert_eq!(json(&["state", "get", "orders", "order-7", "paid"]), paid);
     place.run(&["state", "get", "orders", "order-7", "items"]).fails(5, "`items` has no value");
     at("0").fails(4, "next offset is");
-    let (offset, made) =
+    let (offset, applied) =
         (2..).map(|next: u64| (next, at(&next.to_string()))).find(|(_, done)| done.status == 0).unwrap();
-    assert_eq!(made.ok(), format!("{shard}/{offset}\n"));
+    assert_eq!(applied.ok(), format!("{shard}/{offset}\n"));
     let sent = json!({ "key": "sent", "value": "yes", "version": offset, "as_of": offset });
     assert_eq!(json(&["state", "get", "orders", "order-7", "sent"]), sent);
     assert_eq!(place.run(&["sub", "orders", "--from", "earliest", "--until-end"]).ok(), "made\npaid\nsent\n");
@@ -50,7 +50,7 @@ fn commits_and_their_state_outlive_a_killed_broker() {
 }
 
 #[test]
-fn a_commit_is_made_once_or_certainly_not_over_a_killed_broker() {
+fn a_commit_applies_once_or_certainly_not_across_a_broker_kill() {
     let place = Place::new();
     let dev = place.start(&[]);
     let commits = |committer: usize| {
@@ -69,12 +69,12 @@ fn a_commit_is_made_once_or_certainly_not_over_a_killed_broker() {
         committers.into_iter().flat_map(|committer| committer.join().unwrap()).collect()
     });
     assert!(done.iter().all(|(_, commit)| [0, 3].contains(&commit.status)), "{done:?}");
-    let mut made: Vec<&str> =
+    let mut applied: Vec<&str> =
         done.iter().filter(|(_, commit)| commit.status == 0).map(|(event, _)| event.as_str()).collect();
     let read = place.run(&["sub", "orders", "--from", "earliest", "--until-end"]).ok();
     let mut there: Vec<&str> = read.lines().collect();
-    made.sort_unstable();
+    applied.sort_unstable();
     there.sort_unstable();
-    assert_eq!(there, made, "{done:?}");
+    assert_eq!(there, applied, "{done:?}");
     dev.stop();
 }

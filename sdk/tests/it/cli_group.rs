@@ -128,10 +128,10 @@ async fn a_consumer_whose_claims_were_lost_goes_on_and_says_that_records_come_ag
 async fn groups_are_created_moved_shown_and_deleted() {
     let rig = Rig::start(2).await;
     rig.put(0..5);
-    let made = rig.run(&["group", "create", "s", "g", "--at", "latest", "--output", "json"]).await.json();
+    let created = rig.run(&["group", "create", "s", "g", "--at", "latest", "--output", "json"]).await.json();
     let expected = serde_json::json!([{ "shard": 0, "offset": 5, "moved": true },
                                       { "shard": 1, "offset": 0, "moved": true }]);
-    assert_eq!(made, expected);
+    assert_eq!(created, expected);
     rig.run(&["group", "seek", "s", "g", "--to", "3"]).await.fails(2, "name one with --shard");
     let moved = rig.run(&["group", "seek", "s", "g", "--to", "3", "--shard", "0"]).await.ok();
     assert_eq!(moved.lines().nth(1).unwrap().split_whitespace().collect::<Vec<_>>(), ["0", "3", "true"]);
@@ -163,7 +163,7 @@ async fn dead_letters_are_added_listed_redriven_and_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_are_made_once_and_their_state_is_read() {
+async fn commits_apply_once_and_their_state_is_read() {
     let rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.features = s.features | Features::NUMBERED_WRITES);
     rig.run(&["state", "get", "s", "e", "k"]).await.fails(5, "`k` has no value");

@@ -155,7 +155,7 @@ async fn a_stream_without_a_namespace_needs_a_default_one() {
 }
 
 #[tokio::test]
-async fn a_closed_client_ends_everything_made_from_it() {
+async fn closing_a_client_ends_all_its_handles() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();

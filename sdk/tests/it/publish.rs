@@ -370,7 +370,7 @@ async fn a_broker_that_allows_few_streams_gets_more_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_no_more_connections_may_be_made_the_error_says_what_was_waited_for() {
+async fn at_the_connection_limit_the_error_names_what_was_awaited() {
     let broker = FakeBroker::start_with_streams(12, 1).await;
     let deadlines = Deadlines { request: SHORT_TIMEOUT / 2, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();

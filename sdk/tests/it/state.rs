@@ -49,7 +49,7 @@ async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
 }
 
 #[tokio::test]
-async fn a_commit_at_an_expected_offset_is_made_there_or_not_at_all() {
+async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
     let broker = numbering(1).await;
     let state = broker.connect().await.state("s").unwrap();
     assert_eq!(state.commit("e", "a").expect_offset(Offset(0)).send().await, Ok(committed(0)));
@@ -67,12 +67,12 @@ async fn a_commit_at_an_expected_offset_is_made_there_or_not_at_all() {
 async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown() {
     let broker = numbering(1).await;
     let state = broker.connect().await.state("s").unwrap();
-    for (made, lost) in
+    for (applied, lost) in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt].iter().enumerate()
     {
         trick(&broker, lost.clone());
         let outcome = state.commit("e", "event").put("k", "v").send().await;
-        assert_eq!(outcome, Ok(committed(made as u64)), "{lost:?}");
+        assert_eq!(outcome, Ok(committed(applied as u64)), "{lost:?}");
     }
     assert_eq!(broker.state.lock().record_count(), 3);
     broker.state.change(|s| s.features = s.features.without(Features::NUMBERED_WRITES));
@@ -89,8 +89,8 @@ async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
     let mut shards = std::collections::BTreeSet::new();
     for entity in 0..20 {
         let entity = format!("entity-{entity}");
-        let made = state.commit(entity.clone(), "event").put(entity.clone(), "v").send().await.unwrap();
-        shards.insert(made.shard);
+        let applied = state.commit(entity.clone(), "event").put(entity.clone(), "v").send().await.unwrap();
+        shards.insert(applied.shard);
         assert_eq!(state.get(entity.clone(), &entity).await.unwrap().value.unwrap(), "v");
     }
     assert!(shards.len() > 1);

@@ -21,8 +21,8 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
 /// The first directory that cannot be created or inspected.
 pub fn make_roots(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, (PathBuf, std::io::Error)> {
     let make = |dir: &PathBuf| {
-        let made = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
-        made.map_err(|error| (dir.clone(), error))
+        let created = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
+        created.map_err(|error| (dir.clone(), error))
     };
     dirs.iter().map(make).collect()
 }

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_made_once_for_a_folder_and_then_read_back() {
+    fn keys_are_created_once_per_directory_and_then_read_back() {
         let folder = tempfile::tempdir().unwrap();
         let first = TransportKeys::load(Some(folder.path())).unwrap();
         let second = TransportKeys::load(Some(folder.path())).unwrap();

@@ -56,9 +56,9 @@ impl Stage {
     /// A control plane with the tenant; no broker yet. `args` are the broker's at every start.
     pub fn set(args: &[&str]) -> Stage {
         let folder = tempfile::tempdir().unwrap();
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        std::fs::write(folder.path().join("leaf.pem"), made.cert.pem()).unwrap();
-        std::fs::write(folder.path().join("leaf.key"), made.signing_key.serialize_pem()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        std::fs::write(folder.path().join("leaf.pem"), generated.cert.pem()).unwrap();
+        std::fs::write(folder.path().join("leaf.key"), generated.signing_key.serialize_pem()).unwrap();
         let plane = Plane::start(folder.path());
         plane.tenant(TENANT, NAMESPACE);
         let mut args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();

@@ -73,8 +73,8 @@ impl World {
         };
         world.bootstrap_tenant("t").await;
         world.admin = world.token("t", &ADMIN).await;
-        let made = world.post("/v1/tenants/t/namespaces", json!({"namespace": "n"})).await;
-        assert!(matches!(made.status.as_u16(), 201 | 409));
+        let created = world.post("/v1/tenants/t/namespaces", json!({"namespace": "n"})).await;
+        assert!(matches!(created.status.as_u16(), 201 | 409));
         world
     }
 

@@ -192,8 +192,8 @@ impl Core {
 
     pub async fn create_as(&mut self, engine: &mut Engine, key: ShardKey, config: LogConfig) -> LogId {
         let log = engine.create(key, config).expect("a new key");
-        let made = |event: &Event| matches!(event, Event::Created { log: made } if *made == log);
-        self.until(engine, |_, events| events.iter().any(made)).await;
+        let created = |event: &Event| matches!(event, Event::Created { log: created } if *created == log);
+        self.until(engine, |_, events| events.iter().any(created)).await;
         log
     }
 

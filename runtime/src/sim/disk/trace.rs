@@ -158,7 +158,7 @@ impl Trace {
             // Lift the size limit, so that the replay can store whatever the recorded run did.
             machine.set_volume_bytes(volume, u64::MAX);
         }
-        Replay { trace: self, machine, position: 0, tickets: BTreeMap::new(), made_up: FileId(u64::MAX) }
+        Replay { trace: self, machine, position: 0, tickets: BTreeMap::new(), synthetic_id: FileId(u64::MAX) }
     }
 
     /// What a machine may find when power was lost at `position`. Costs a replay up to there; for many images step one
@@ -178,7 +178,7 @@ pub struct Replay<'a> {
     position: usize,
     tickets: BTreeMap<usize, Ticket>,
     /// Ids for files whose open never completed, taken from the top of the range, which no disk uses.
-    made_up: FileId,
+    synthetic_id: FileId,
 }
 
 impl Replay<'_> {
@@ -224,8 +224,8 @@ impl Replay<'_> {
         let action = match &step.what {
             What::Open { path, flags, file } => {
                 let file = file.unwrap_or_else(|| {
-                    self.made_up.0 -= 1;
-                    self.made_up
+                    self.synthetic_id.0 -= 1;
+                    self.synthetic_id
                 });
                 Action::Open { file, path: path.clone(), flags: *flags }
             }

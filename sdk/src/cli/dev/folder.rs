@@ -33,7 +33,7 @@ impl Folder {
         for folder in
             [root.to_owned(), root.join("run"), root.join("log"), root.join("tls"), root.join("tokens")]
         {
-            private_file::make_folder(&folder).map_err(|error| failed(&folder, error))?;
+            private_file::create_private_dir(&folder).map_err(|error| failed(&folder, error))?;
         }
         let path = root.join(LOCK);
         let mut options = File::options();

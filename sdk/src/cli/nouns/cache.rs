@@ -215,10 +215,10 @@ impl Verb {
                 context.format.one(&api.get::<CacheView>(&path).map_err(no_cache(&cache))?)
             }
             Verb::Create(args) => {
-                let made = args.create(&api, &all).map_err(no_namespace)?;
-                warn_if_unsupported(made.document.copies, made.document.cache.replication_factor);
+                let response = args.create(&api, &all).map_err(no_namespace)?;
+                warn_if_unsupported(response.document.copies, response.document.cache.replication_factor);
                 wait_until_known(&context.settings, &args.cache);
-                show_created(context.format, &made)
+                show_created(context.format, &response)
             }
             Verb::Set { cache, replication_factor, consistency, .. } => {
                 let consistency = consistency.map(Into::into);

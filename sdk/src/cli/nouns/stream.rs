@@ -335,13 +335,13 @@ impl Verb {
                 };
                 let create =
                     |factor, consistency| api.post::<StreamView>(&all, &args.body(factor, consistency));
-                let made = requested.create(&api, create).map_err(no_namespace)?;
-                warn_if_unsupported(made.document.copies, made.document.stream.replication_factor);
+                let response = requested.create(&api, create).map_err(no_namespace)?;
+                warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
                 }
-                let document = details(context.format, &made.document);
-                show_created(context.format, &Answer { created: made.created, document })
+                let document = details(context.format, &response.document);
+                show_created(context.format, &Answer { created: response.created, document })
             }
             Verb::Set(args) => {
                 let path = [&all[..], &[&args.stream]].concat();

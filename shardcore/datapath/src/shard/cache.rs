@@ -255,7 +255,7 @@ impl CacheShard {
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), Request> {
-        let made = match request {
+        let outcome = match request {
             Request::CachePut { .. } => self.put(requester, request, cx),
             Request::CacheDelete { ref key, condition } => {
                 match self.delete(requester, key, condition, known, cx) {
@@ -277,14 +277,14 @@ impl CacheShard {
             | Request::Lease(_)
             | Request::Stream(_) => Ok(()),
         };
-        match made {
+        match outcome {
             Ok(()) => Ok(()),
-            Err((NotMade::Full, request)) => Err(request),
-            Err((NotMade::Gone, request)) => {
+            Err((NotApplied::Full, request)) => Err(request),
+            Err((NotApplied::Gone, request)) => {
                 self.instance.give_back(requester, request, cx.out);
                 Ok(())
             }
-            Err((NotMade::Refused(why), _)) => {
+            Err((NotApplied::Refused(why), _)) => {
                 self.instance.refuse(requester, why, cx.out);
                 Ok(())
             }
@@ -297,7 +297,7 @@ impl CacheShard {
         requester: Requester,
         request: Request,
         cx: &mut ShardCx<'_>,
-    ) -> Result<(), (NotMade, Request)> {
+    ) -> Result<(), (NotApplied, Request)> {
         let Request::CachePut { key, value, ttl_ms, condition } = request else { return Ok(()) };
         let decided = Expiry::after(cx.unix_ms, ttl_ms)
             .map_err(|why| RequestRefused::Invalid(why.to_string().into()))
@@ -352,7 +352,7 @@ impl CacheShard {
         condition: Condition,
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
-    ) -> Result<Option<(Offset, Offset)>, NotMade> {
+    ) -> Result<Option<(Offset, Offset)>, NotApplied> {
         let wanted = condition == Condition::Always;
         let (draft, removed) = match self.cache.delete(key, condition, (wanted, known), cx.unix_ms)? {
             Delete::Append { draft, removed } => (draft, removed),
@@ -397,14 +397,14 @@ impl CacheShard {
         delta: i64,
         number: Option<(ProducerId, Sequence)>,
         cx: &mut ShardCx<'_>,
-    ) -> Result<(), NotMade> {
+    ) -> Result<(), NotApplied> {
         let decided = match number {
             None => self.counters.add(key, delta).map(IdempotentAdd::Append),
             Some(number) => self.counters.add_numbered(number, key, delta),
         };
         let draft = match decided {
             Ok(IdempotentAdd::Append(draft)) => draft,
-            Ok(IdempotentAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
+            Ok(IdempotentAdd::Again { sum: None, .. }) => return Err(NotApplied::number(NumberRefusal::Expired)),
             Ok(IdempotentAdd::Again { sum, after }) => {
                 self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
                 return Ok(());
@@ -415,11 +415,11 @@ impl CacheShard {
                 self.reply_after(LogRole::Counters, after, requester, reply, cx);
                 return Ok(());
             }
-            Err(AddRefused::Number(why)) => return Err(NotMade::number(number_refusal(why))),
+            Err(AddRefused::Number(why)) => return Err(NotApplied::number(number_refusal(why))),
             Err(why @ AddRefused::KeyTooLong) => {
-                return Err(NotMade::Refused(RequestRefused::Invalid(why.to_string().into())));
+                return Err(NotApplied::Refused(RequestRefused::Invalid(why.to_string().into())));
             }
-            Err(why) => return Err(NotMade::Refused(RequestRefused::Limit(why.to_string().into()))),
+            Err(why) => return Err(NotApplied::Refused(RequestRefused::Limit(why.to_string().into()))),
         };
         let sum = draft.sum();
         self.scratch.clear();
@@ -578,18 +578,18 @@ impl CacheShard {
 }
 
 /// Why a write was not applied.
-enum NotMade {
+enum NotApplied {
     Full,
     Gone,
     Refused(RequestRefused),
 }
 
-impl From<NoClaim> for NotMade {
-    fn from(why: NoClaim) -> NotMade {
+impl From<NoClaim> for NotApplied {
+    fn from(why: NoClaim) -> NotApplied {
         match why {
-            NoClaim::Full => NotMade::Full,
-            NoClaim::Gone => NotMade::Gone,
-            NoClaim::Refused(why) => NotMade::Refused(RequestRefused::NotWritten(why)),
+            NoClaim::Full => NotApplied::Full,
+            NoClaim::Gone => NotApplied::Gone,
+            NoClaim::Refused(why) => NotApplied::Refused(RequestRefused::NotWritten(why)),
         }
     }
 }
@@ -606,15 +606,15 @@ impl From<WriteRefused> for RequestRefused {
     }
 }
 
-impl From<WriteRefused> for NotMade {
-    fn from(why: WriteRefused) -> NotMade {
-        NotMade::Refused(why.into())
+impl From<WriteRefused> for NotApplied {
+    fn from(why: WriteRefused) -> NotApplied {
+        NotApplied::Refused(why.into())
     }
 }
 
-impl NotMade {
-    fn number(why: NumberRefusal) -> NotMade {
-        NotMade::Refused(RequestRefused::NotWritten(NotWritten::Number(why)))
+impl NotApplied {
+    fn number(why: NumberRefusal) -> NotApplied {
+        NotApplied::Refused(RequestRefused::NotWritten(NotWritten::Number(why)))
     }
 }
 

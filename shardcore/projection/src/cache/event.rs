@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_made_once_and_costs_no_more_than_is_counted() {
+    fn a_frame_is_encoded_once_and_costs_no_more_than_is_counted() {
         for (key, value) in [(0, None), (3, Some(0)), (20, Some(1_000)), (65_535, Some(300_000))] {
             let bytes = value.map(|len| Bytes::from(vec![b'v'; len]));
             let event =

@@ -69,12 +69,12 @@ impl CommitErrand {
     fn commit(&self, request_id: RequestId, around: &mut Surroundings<'_>, out: &mut BytesMut) -> Ticket {
         let shard = self.shard();
         let lane = around.model.lane();
-        let made = RecordId { lane, seq: around.model.send(around.now, shard, lane, true) };
+        let commit_id = RecordId { lane, seq: around.model.send(around.now, shard, lane, true) };
         let first = around.rng.below(u64::from(self.plan.keys)) as u32;
         let count = 1 + around.rng.below(u64::from(self.plan.keys)) as u32;
         let keys = (0..count).map(|next| (first + next) % self.plan.keys);
         let changes: Changes = keys.map(|key| (key, around.rng.chance(800_000))).collect();
-        let value = Bytes::from(record(made, shard, RECORD_HEAD + around.rng.below(300) as usize));
+        let value = Bytes::from(record(commit_id, shard, RECORD_HEAD + around.rng.below(300) as usize));
         let change = |(key, puts): &(u32, bool)| match puts {
             true => Change::Put { key: format!("k{key}").into(), value: value.clone() },
             false => Change::Delete { key: format!("k{key}").into() },
@@ -93,8 +93,8 @@ impl CommitErrand {
             sequence: None,
         };
         Message::Commit(commit).encode_frame(out);
-        around.histories.commits.commit(shard, made, changes);
-        Ticket::Commit(made)
+        around.histories.commits.commit(shard, commit_id, changes);
+        Ticket::Commit(commit_id)
     }
 
     /// Handles a response.
@@ -109,9 +109,9 @@ impl CommitErrand {
     ) -> Result<(), String> {
         let shard = self.shard();
         match (ticket, message) {
-            (Ticket::Commit(made), Message::CommitOk(ok)) => {
-                around.model.settle(around.now, (shard, made, 1), Fate::Acked, Some(ok.offset.0));
-                around.histories.commits.committed(shard, made, ok.offset.0, around.now);
+            (Ticket::Commit(commit_id), Message::CommitOk(ok)) => {
+                around.model.settle(around.now, (shard, commit_id, 1), Fate::Acked, Some(ok.offset.0));
+                around.histories.commits.committed(shard, commit_id, ok.offset.0, around.now);
             }
             (Ticket::State { key, call }, Message::StateValue(state)) => {
                 let value = match (&state.value, state.version) {
@@ -131,8 +131,8 @@ impl CommitErrand {
     /// Handles a request that was refused or whose response was lost.
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         match ticket {
-            Ticket::Commit(made) if !refused.unknown => {
-                around.model.settle(around.now, (self.shard(), made, 1), Fate::Refused, None);
+            Ticket::Commit(commit_id) if !refused.unknown => {
+                around.model.settle(around.now, (self.shard(), commit_id, 1), Fate::Refused, None);
             }
             Ticket::State { key, .. } if self.plan.reads_all => self.again.push(key),
             _ => {}

@@ -13,7 +13,7 @@ use crate::check::{RecordId, ShardKey};
 pub type Changes = Vec<(u32, bool)>;
 
 #[derive(Debug)]
-struct Made {
+struct Commit {
     changes: Changes,
     /// When it was acked, and its offset.
     done: Option<(Tick, u64)>,
@@ -34,20 +34,20 @@ pub struct StateRead {
 /// All commits and state reads of a simulation.
 #[derive(Debug, Default)]
 pub struct CommitHistory {
-    made: BTreeMap<(ShardKey, RecordId), Made>,
+    submitted: BTreeMap<(ShardKey, RecordId), Commit>,
     told: Vec<StateRead>,
 }
 
 impl CommitHistory {
     /// Registers a commit that is about to be sent, with `record` as its event.
     pub fn commit(&mut self, shard: ShardKey, record: RecordId, changes: Changes) {
-        self.made.insert((shard, record), Made { changes, done: None });
+        self.submitted.insert((shard, record), Commit { changes, done: None });
     }
 
     /// Notes that a commit was acked at `offset`.
     pub fn committed(&mut self, shard: ShardKey, record: RecordId, offset: u64, now: Tick) {
-        if let Some(made) = self.made.get_mut(&(shard, record)) {
-            made.done = Some((now, offset));
+        if let Some(submitted) = self.submitted.get_mut(&(shard, record)) {
+            submitted.done = Some((now, offset));
         }
     }
 
@@ -58,7 +58,7 @@ impl CommitHistory {
 
     /// The numbers of acked commits, of reads, and of reads that returned a value.
     pub fn counts(&self) -> (u64, u64, u64) {
-        let done = self.made.values().filter(|made| made.done.is_some()).count();
+        let done = self.submitted.values().filter(|submitted| submitted.done.is_some()).count();
         let values = self.told.iter().filter(|told| told.value.is_some()).count();
         (done as u64, self.told.len() as u64, values as u64)
     }
@@ -82,22 +82,22 @@ impl CommitHistory {
     fn check_one(&self, told: &StateRead, log: &BTreeMap<u64, RecordId>) -> Result<(), String> {
         let commits = || {
             log.iter().filter_map(|(offset, record)| {
-                Some((*offset, *record, self.made.get(&(told.shard, *record))?))
+                Some((*offset, *record, self.submitted.get(&(told.shard, *record))?))
             })
         };
         if let Some(as_of) = told.as_of.filter(|as_of| commits().all(|(offset, ..)| offset != *as_of)) {
             return Err(format!("{told:?}: there is no commit at {as_of}"));
         }
         let reflected = |offset: u64| told.as_of.is_some_and(|as_of| offset <= as_of);
-        let answered = |made: &Made| made.done.is_some_and(|(at, _)| at < told.call);
-        if let Some(missed) = commits().find(|(offset, _, made)| answered(made) && !reflected(*offset)) {
+        let answered = |submitted: &Commit| submitted.done.is_some_and(|(at, _)| at < told.call);
+        if let Some(missed) = commits().find(|(offset, _, submitted)| answered(submitted) && !reflected(*offset)) {
             return Err(format!("{told:?} does not reflect {missed:?}, which was answered before"));
         }
         let of_key =
-            |made: &Made| made.changes.iter().find(|(key, _)| *key == told.key).map(|(_, puts)| *puts);
+            |submitted: &Commit| submitted.changes.iter().find(|(key, _)| *key == told.key).map(|(_, puts)| *puts);
         let last = commits()
             .filter(|(offset, ..)| reflected(*offset))
-            .filter_map(|(offset, record, made)| Some((offset, record, of_key(made)?)))
+            .filter_map(|(offset, record, submitted)| Some((offset, record, of_key(submitted)?)))
             .next_back();
         let due = last.and_then(|(offset, record, puts)| puts.then_some((record, offset)));
         if told.value == due { Ok(()) } else { Err(format!("{told:?}: it is {due:?}, by {last:?}")) }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_what_the_commits_up_to_the_one_it_names_have_made() {
+    fn a_read_reflects_the_commits_up_to_the_one_it_names() {
         let commits = [(3, vec![(1, true), (2, true)]), (5, vec![(2, false)]), (12, vec![(1, false)])];
         assert_eq!(check(&commits, Some(3), Some(5)), Ok(()));
         assert_eq!(check(&commits, None, Some(12)), Ok(()), "one that was not answered yet may be in it");

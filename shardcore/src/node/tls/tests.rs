@@ -28,9 +28,9 @@ impl Folder {
     fn with(pair: &Pair) -> Folder {
         let folder = tempfile::tempdir().unwrap();
         let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
-        let made = Folder { _folder: folder, cert, key };
-        made.put(&pair.cert, &pair.key);
-        made
+        let created = Folder { _folder: folder, cert, key };
+        created.put(&pair.cert, &pair.key);
+        created
     }
 
     fn put(&self, cert: &str, key: &str) {

@@ -212,7 +212,7 @@ fn small_disk(bytes: u64) -> World {
 }
 
 #[test]
-fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() {
+fn compaction_frees_a_full_volume_and_writes_resume() {
     let mut world = small_disk(64 * MIB);
     let full = |reply: &Option<Reply>| {
         matches!(reply, Some(Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace))))

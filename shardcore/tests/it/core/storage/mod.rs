@@ -455,7 +455,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_
 
 /// Creating the log must be retried, or its shard would be unavailable until the broker restarts.
 #[test]
-fn a_log_that_could_not_be_made_is_made_when_the_disk_works_again() {
+fn log_creation_is_retried_when_the_disk_works_again() {
     let mut world = World::new(Fsync::OnCommit);
     world.disk.choose_faults(|asked| {
         (asked.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 }))
