@@ -99,7 +99,7 @@ fn a_forgotten_node_counts_as_never_heard() {
 }
 
 #[test]
-fn a_node_read_before_it_registered_anew_is_left_alone() {
+fn a_node_read_before_it_registered_again_is_left_alone() {
     let mut leases = Leases::new(RULES, secs(0));
     leases.registered("n", 2, secs(100), 0);
     assert!(!leases.condemn(&node(1, Lifecycle::Live), secs(101)));

@@ -135,7 +135,7 @@ async fn a_delete_takes_a_json_body_and_answers_an_empty_one() {
 }
 
 #[tokio::test]
-async fn a_reused_name_is_created_anew_with_a_greater_incarnation() {
+async fn a_reused_name_is_recreated_with_a_greater_incarnation() {
     let world = World::new().await;
     let first = world.create_stream(stream("s")).await.json()["incarnation"].as_u64().unwrap();
     world.delete(&format!("{STREAMS}/s")).await;

@@ -60,7 +60,7 @@ fn what_nobody_could_read_is_not_complained_about() {
 }
 
 #[test]
-fn a_missing_io_uring_is_fatal_and_the_mend_depends_on_why() {
+fn a_missing_io_uring_is_fatal_and_the_remedy_depends_on_why() {
     let missing = only(|facts, _| facts.io_uring = Err(libc::ENOSYS));
     let forbidden = only(|facts, _| facts.io_uring = Err(libc::EPERM));
     assert_eq!((missing.severity, forbidden.severity), (Severity::Fatal, Severity::Fatal));

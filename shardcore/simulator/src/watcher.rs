@@ -91,7 +91,7 @@ impl Watcher {
             Message::SubscribeCursorError(_)
                 if self.from.is_some() && around.catalog.caches[self.plan.cache].was_deleted() =>
             {
-                self.begin_anew(around.now);
+                self.start_over(around.now);
             }
             Message::NotLeader(_) if around.excuses.cluster => self.state = State::Idle { until: around.now },
             Message::Error(error) => {
@@ -224,14 +224,14 @@ impl Watcher {
 
     fn cache_gone(&mut self, around: &mut Surroundings<'_>) {
         self.lost(around.now, around);
-        self.begin_anew(around.now + RETRY);
+        self.start_over(around.now + RETRY);
         if around.catalog.caches[self.plan.cache].gone && around.now >= around.heal_at {
             self.state = State::Over;
         }
     }
 
     /// Starts over as if it had received nothing.
-    fn begin_anew(&mut self, at: Tick) {
+    fn start_over(&mut self, at: Tick) {
         (self.run, self.from, self.cache_incarnation) = (None, None, None);
         self.state = State::Idle { until: at };
     }

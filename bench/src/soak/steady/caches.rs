@@ -245,7 +245,7 @@ struct WatchChecker {
     /// Changes of each key before the watch began.
     before: BTreeMap<String, u64>,
     /// The watch restarted from a snapshot, so it missed the changes in between.
-    anew: bool,
+    restarted: bool,
     ledger: Ledger,
 }
 
@@ -261,7 +261,7 @@ impl WatchChecker {
             WatchItem::Change(change) => change,
             WatchItem::Notice(notice) => return self.ledger.say(Part::Watch, || format!("{notice:?}")),
             WatchItem::Error(error) => {
-                self.anew |= matches!(error, WatchError::BeginsAnew { .. });
+                self.restarted |= matches!(error, WatchError::BeginsAnew { .. });
                 return self.ledger.say(Part::Watch, || error.to_string());
             }
         };
@@ -281,7 +281,7 @@ impl WatchChecker {
     }
 
     fn missing(&self, writers: &[Writer]) -> u64 {
-        if self.anew {
+        if self.restarted {
             return 0;
         }
         let keys = writers.iter().flat_map(|writer| {

@@ -44,7 +44,7 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Begun {
     /// History is gone: the current values follow.
-    pub(crate) anew: bool,
+    pub(crate) restarted: bool,
     /// How many current values follow, when that is known.
     pub(crate) values: Option<u64>,
 }
@@ -98,7 +98,7 @@ impl Cursor {
             let left = answer.retained_count.unwrap_or(0);
             self.phase = Phase::Current { left, live };
             self.finish_current();
-            return Begun { anew: continued, values: Some(left) };
+            return Begun { restarted: continued, values: Some(left) };
         }
         if answer.resnapshot {
             self.phase = Phase::Snapshot { live };
@@ -106,11 +106,11 @@ impl Cursor {
             // history the next broker has.
             self.next = None;
             self.start = WatchStart::Current;
-            return Begun { anew: true, values: None };
+            return Begun { restarted: true, values: None };
         }
         self.phase = Phase::Changes;
         self.next = self.next.or(Some(live));
-        Begun { anew: false, values: None }
+        Begun { restarted: false, values: None }
     }
 
     /// The requested offset is out of range.

@@ -155,7 +155,7 @@ impl Reader {
                         continue;
                     }
                     let begun = self.cursor.started(&answer);
-                    if begun.anew {
+                    if begun.restarted {
                         drop(self.report(WatchError::BeginsAnew { shard: self.shard }).await);
                     }
                     if let Some(values) = begun.values {

@@ -171,7 +171,7 @@ fn a_replay_of_what_is_known_changes_nothing() {
 }
 
 #[test]
-fn a_producer_that_begins_anew_in_the_log_is_believed() {
+fn replay_accepts_a_producer_that_restarts_its_sequence() {
     let mut core = with_batches(7, 5, 0);
     core.replay(&sent(7, 0, 1), Offset(20));
     assert_eq!(core.check(&sent(7, 0, 1), SETTLED), duplicate(20, 1, true));

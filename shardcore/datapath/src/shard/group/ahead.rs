@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waited_for_a_read_in_vain_goes_on_and_a_gap_begins_anew() {
+    fn waiters_continue_after_a_failed_read_and_a_gap_resets_the_buffer() {
         let log = log(30);
         let mut ahead = begun(&log);
         assert!(ahead.batches(Offset(19)).is_some());
