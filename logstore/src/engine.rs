@@ -45,7 +45,7 @@ use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::log::{AppendMeta, Claim, ClaimError, CutPoint, Log, LogConfig, StopReason};
 use crate::names;
 use crate::record::{Batch, BatchKind, encoded_len};
-use crate::script::{Desk, Scripts};
+use crate::script::{DiskQueue, Scripts};
 
 pub use config::EngineConfig;
 pub use counts::{Counts, Gauges};
@@ -118,7 +118,7 @@ enum NoteThen {
 /// The storage engine of one core and volume: a state machine that emits disk operations and events.
 pub struct Engine {
     config: EngineConfig,
-    desk: Desk,
+    disk_queue: DiskQueue,
     scripts: Scripts<Ended>,
     logs: BTreeMap<LogId, Shard>,
     by_key: BTreeMap<ShardKey, LogId>,
@@ -179,10 +179,10 @@ impl Engine {
     /// Describes the invalid limit in `config`.
     pub fn new(config: EngineConfig, pool: BufPool, now: Tick) -> Result<Engine, &'static str> {
         config.check()?;
-        let desk = Desk::new(config.first_token, pool, config.reservations.clone());
+        let disk_queue = DiskQueue::new(config.first_token, pool, config.reservations.clone());
         let mut engine = Engine {
-            scripts: Scripts::new(desk.clone()),
-            desk,
+            scripts: Scripts::new(disk_queue.clone()),
+            disk_queue,
             logs: BTreeMap::new(),
             by_key: BTreeMap::new(),
             next_log: 1,
@@ -234,13 +234,13 @@ impl Engine {
     /// already exists, the engine is closing, or it has as many logs as its slots can mark.
     pub fn create(&mut self, key: ShardKey, config: LogConfig) -> Option<LogId> {
         let log = self.insert(Log::new(key, config), false)?;
-        let (desk, dir) = (self.desk.clone(), names::shard(self.config.volume, key));
+        let (disk_queue, dir) = (self.disk_queue.clone(), names::shard(self.config.volume, key));
         if let Some(shard) = self.logs.get_mut(&log) {
             // Blocks the creation of segments until the directory exists.
             shard.creating_segment = true;
         }
         self.scripts.start(async move {
-            let result = scripts::make_log(&desk, dir).await;
+            let result = scripts::make_log(&disk_queue, dir).await;
             Ended::LogCreated { log, result }
         });
         Some(log)
@@ -500,7 +500,7 @@ impl Engine {
 
     /// The next disk operation to execute.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
-        let (token, op) = self.desk.poll_op()?;
+        let (token, op) = self.disk_queue.poll_op()?;
         self.waits.started(self.now, token, &op);
         Some((token, op))
     }

@@ -27,7 +27,7 @@ use felix_wire::id::Offset;
 use crate::engine::Reservations;
 use crate::id::{Run, ShardKey};
 use crate::log::LogState;
-use crate::script::{Desk, Scripts};
+use crate::script::{DiskQueue, Scripts};
 
 /// How long recovery waits for the locks of a dead process.
 pub const LOCK_WAIT: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ pub enum RecoveryError {
 
 /// A recovery in progress: a state machine that emits disk operations and ends with the recovered logs.
 pub struct Recovery {
-    desk: Desk,
+    disk_queue: DiskQueue,
     scripts: Scripts<Result<Recovered, RecoveryError>>,
 }
 
@@ -112,17 +112,17 @@ impl Recovery {
     /// Starts a recovery. `pool` must hold 8 MiB.
     #[must_use]
     pub fn new(config: RecoveryConfig, pool: BufPool) -> Recovery {
-        let desk = Desk::new(config.first_token, pool, Reservations::default());
-        let mut scripts = Scripts::new(desk.clone());
-        let own = desk.clone();
+        let disk_queue = DiskQueue::new(config.first_token, pool, Reservations::default());
+        let mut scripts = Scripts::new(disk_queue.clone());
+        let own = disk_queue.clone();
         scripts.start(async move { finish::recover(&own, config).await });
-        Recovery { desk, scripts }
+        Recovery { disk_queue, scripts }
     }
 
     /// The next disk operation to execute.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
         self.scripts.retry_starved();
-        self.desk.poll_op()
+        self.disk_queue.poll_op()
     }
 
     /// Handles a completed operation. Returns false if the token belongs to another component.

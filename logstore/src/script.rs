@@ -1,4 +1,4 @@
-//! Scripts: sequences of disk operations, written as async functions. Scope: one [`Desk`] and [`Scripts`] per engine or
+//! Scripts: sequences of disk operations, written as async functions. Scope: one [`DiskQueue`] and [`Scripts`] per engine or
 //! recovery.
 //! Owns: the operations that scripts requested, and which script waits for which completion.
 //! Invariants: a script only requests operations, receives their results and computes; it reads no clock and does no
@@ -32,13 +32,16 @@ const READ_BYTES_MAX: usize = 2 << 20;
 /// It is reference-counted, because each script holds it while waiting and the engine delivers completions meanwhile.
 /// Everything runs on one thread, and no borrow is held while a script is resumed.
 #[derive(Clone)]
-pub struct Desk {
+pub struct DiskQueue {
     inner: Rc<RefCell<Inner>>,
     pool: BufPool,
     volume: Reservations,
 }
 
-/// A point in time before a directory entry was created; see [`Desk::sync_name`].
+#[doc(hidden)]
+pub use DiskQueue as Desk;
+
+/// A point in time before a directory entry was created; see [`DiskQueue::sync_name`].
 #[derive(Debug, Clone, Copy)]
 pub struct NameSince(u64);
 
@@ -113,11 +116,11 @@ fn done(outcome: Outcome) -> Result<(), DiskError> {
     }
 }
 
-impl Desk {
+impl DiskQueue {
     /// Creates a queue whose tokens start at `first_token` and whose buffers come from `pool`. All queues of one volume
     /// share `volume`.
     #[must_use]
-    pub fn new(first_token: u64, pool: BufPool, volume: Reservations) -> Desk {
+    pub fn new(first_token: u64, pool: BufPool, volume: Reservations) -> DiskQueue {
         let inner = Inner {
             next_token: first_token,
             current: 0,
@@ -125,7 +128,7 @@ impl Desk {
             pending: BTreeMap::new(),
             starved: Vec::new(),
         };
-        Desk { inner: Rc::new(RefCell::new(inner)), pool, volume }
+        DiskQueue { inner: Rc::new(RefCell::new(inner)), pool, volume }
     }
 
     /// The next disk operation to execute.
@@ -286,7 +289,7 @@ impl Desk {
         result
     }
 
-    /// Call this before creating a name that [`Desk::sync_name`] will make durable.
+    /// Call this before creating a name that [`DiskQueue::sync_name`] will make durable.
     #[must_use]
     pub fn before_name(&self) -> NameSince {
         NameSince(self.volume.dirs_failed())
@@ -364,7 +367,7 @@ type Running<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// The running scripts of one engine or recovery. `T` is the result of a script.
 pub struct Scripts<T> {
-    desk: Desk,
+    disk_queue: DiskQueue,
     next: u64,
     running: BTreeMap<u64, Running<T>>,
     ended: VecDeque<T>,
@@ -372,8 +375,8 @@ pub struct Scripts<T> {
 
 impl<T> Scripts<T> {
     #[must_use]
-    pub fn new(desk: Desk) -> Scripts<T> {
-        Scripts { desk, next: 1, running: BTreeMap::new(), ended: VecDeque::new() }
+    pub fn new(disk_queue: DiskQueue) -> Scripts<T> {
+        Scripts { disk_queue, next: 1, running: BTreeMap::new(), ended: VecDeque::new() }
     }
 
     /// Begins a script and runs it up to its first operations.
@@ -387,7 +390,7 @@ impl<T> Scripts<T> {
     /// Delivers a completion to the script that waits for it. Returns false if the token is not from this queue.
     pub fn answer(&mut self, answer: Done) -> bool {
         let script = {
-            let mut inner = self.desk.inner.borrow_mut();
+            let mut inner = self.disk_queue.inner.borrow_mut();
             let Some(pending) = inner.pending.get_mut(&answer.token.0) else { return false };
             pending.answer = Some(answer.result);
             if let Some(waker) = pending.waker.take() {
@@ -402,7 +405,7 @@ impl<T> Scripts<T> {
 
     /// Resumes the scripts that are waiting for memory, since some may have been freed.
     pub fn retry_starved(&mut self) {
-        let starved = std::mem::take(&mut self.desk.inner.borrow_mut().starved);
+        let starved = std::mem::take(&mut self.disk_queue.inner.borrow_mut().starved);
         let due: BTreeSet<u64> = starved.iter().map(|(script, _)| *script).collect();
         for (_, waker) in starved {
             waker.wake();
@@ -430,7 +433,7 @@ impl<T> Scripts<T> {
 
     fn run(&mut self, id: u64) {
         let Some(script) = self.running.get_mut(&id) else { return };
-        self.desk.inner.borrow_mut().current = id;
+        self.disk_queue.inner.borrow_mut().current = id;
         if let Poll::Ready(end) = script.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             self.running.remove(&id);
             self.ended.push_back(end);

@@ -207,12 +207,12 @@ impl Engine {
         // The batch that ends at the cut holds the offset before it.
         match shard.log.plan_read(Offset(at.0.saturating_sub(1)), end, usize::MAX) {
             ReadPlan::File(plan) => {
-                let desk = self.desk.clone();
+                let disk_queue = self.disk_queue.clone();
                 let path = names::segment(self.config.volume, key, plan.segment);
                 // Uses the newest time of the whole segment, which can only delay retention.
                 let newest_ms = shard.log.newest_in(plan.segment);
                 self.scripts.start(async move {
-                    let point = super::page::find_cut(&desk, plan, path, at, newest_ms).await;
+                    let point = super::page::find_cut(&disk_queue, plan, path, at, newest_ms).await;
                     Ended::CutFound { log, point }
                 });
             }
@@ -312,16 +312,16 @@ impl Engine {
         self.indexes.retain(log, |_| false);
         self.jobs.due.insert(log);
         self.events.push_back(Event::Cut { log, end: point.at });
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
             for file in files {
-                desk.close(file).await;
+                disk_queue.close(file).await;
             }
             for handles in handles {
-                desk.close_both(handles).await;
+                disk_queue.close_both(handles).await;
             }
             for path in paths {
-                let _ = desk.unlink(path).await;
+                let _ = disk_queue.unlink(path).await;
             }
             Ended::Tidied
         });
@@ -337,12 +337,12 @@ impl Engine {
         let handles = shard.log.handles();
         let mut files = Vec::new();
         self.reads.forget_log(log, &mut files);
-        let (desk, dir) = (self.desk.clone(), names::shard(self.config.volume, key));
+        let (disk_queue, dir) = (self.disk_queue.clone(), names::shard(self.config.volume, key));
         self.scripts.start(async move {
             for file in files {
-                desk.close(file).await;
+                disk_queue.close(file).await;
             }
-            let result = scripts::remove_log(&desk, dir, handles).await;
+            let result = scripts::remove_log(&disk_queue, dir, handles).await;
             Ended::Removed { key, result }
         });
     }
@@ -384,16 +384,16 @@ impl Engine {
         let paths: Vec<DiskPath> = bare.chain(shard.kept.take().map(|(_, path)| path)).collect();
         let mut files = Vec::new();
         self.reads.forget_log(log, &mut files);
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
             for file in files {
-                desk.close(file).await;
+                disk_queue.close(file).await;
             }
             for handles in handles {
-                desk.close_both(handles).await;
+                disk_queue.close_both(handles).await;
             }
             for path in paths {
-                let _ = desk.unlink(path).await;
+                let _ = disk_queue.unlink(path).await;
             }
             Ended::LogClosed { machine: Box::new(shard.log), log }
         });
@@ -419,9 +419,9 @@ impl Engine {
         for seq in closable {
             let files = self.logs.get_mut(&log).and_then(|shard| shard.log.sealed_mut(seq)?.files.take());
             if let Some(files) = files {
-                let desk = self.desk.clone();
+                let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {
-                    desk.close_both(files).await;
+                    disk_queue.close_both(files).await;
                     Ended::Tidied
                 });
             }

@@ -125,7 +125,7 @@ impl Engine {
             if keeps_up && shard.log.next_batch_len() >= DEEP_BYTES { DEEP_BYTES } else { PIECE_BYTES_MAX };
         let in_place = shard.log.next_piece_blocks(max).and_then(SharedBuf::from_blocks);
         let copied = if in_place.is_some() { 0 } else { shard.log.next_piece_len(max) };
-        let Ok(mut buffer) = self.desk.pool().take(copied) else { return false };
+        let Ok(mut buffer) = self.disk_queue.pool().take(copied) else { return false };
         let dsync = shard.log.config().policy == Fsync::OnCommit;
         let Some(piece) = shard.log.take_piece(None, max, now) else { return false };
         let Some(files) = shard.log.files_of(piece.place.segment) else { return false };
@@ -135,7 +135,7 @@ impl Engine {
         });
         shard.gathers = piece.batches.len() > 1 && !self.config.buffered;
         let file = if dsync { files.dsync } else { files.plain };
-        let (desk, at) = (self.desk.clone(), piece.place.byte);
+        let (disk_queue, at) = (self.disk_queue.clone(), piece.place.byte);
         self.directs.begin(now);
         let written = Written {
             piece: piece.id,
@@ -145,7 +145,7 @@ impl Engine {
             started: now,
         };
         self.scripts.start(async move {
-            let result = desk.write(file, at, data).await;
+            let result = disk_queue.write(file, at, data).await;
             Ended::PieceWritten { log, written, result }
         });
         true
@@ -226,7 +226,7 @@ impl Engine {
         let (taken, rest) = self.choose(logs, room);
         let bytes: usize = taken.iter().map(|(_, bytes)| bytes + PIECE_HEAD_BYTES).sum();
         let total = (fixed + bytes).next_multiple_of(BLOCK as usize);
-        let Ok(buffer) = self.desk.pool().take(total) else {
+        let Ok(buffer) = self.disk_queue.pool().take(total) else {
             return taken.into_iter().map(|(log, _)| log).chain(rest).collect();
         };
         if total as u64 > left {
@@ -346,9 +346,9 @@ impl Engine {
             marked,
         });
         let synced = dsync && !planted::is(Defect::AckBeforeSync);
-        let (desk, file) = (self.desk.clone(), if synced { files.dsync } else { files.plain });
+        let (disk_queue, file) = (self.disk_queue.clone(), if synced { files.dsync } else { files.plain });
         self.scripts.start(async move {
-            let result = desk.write(file, at, buffer.freeze()).await;
+            let result = disk_queue.write(file, at, buffer.freeze()).await;
             Ended::RoundWritten { result }
         });
     }

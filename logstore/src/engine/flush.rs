@@ -86,11 +86,11 @@ impl Engine {
             return;
         }
         self.flushes.slots = true;
-        let (desk, started) = (self.desk.clone(), self.now);
+        let (disk_queue, started) = (self.disk_queue.clone(), self.now);
         self.scripts.start(async move {
             let mut results = Vec::with_capacity(dirty.len());
             for (index, file) in dirty {
-                results.push((index, desk.sync(file).await));
+                results.push((index, disk_queue.sync(file).await));
             }
             Ended::SlotsSynced { logs: points, results, started }
         });
@@ -155,9 +155,9 @@ impl Engine {
         while self.flushes.syncing < LOGS_AT_ONCE {
             let Some((log, point, files)) = self.flushes.queue.pop_front() else { return };
             self.flushes.syncing += 1;
-            let (desk, started) = (self.desk.clone(), self.now);
+            let (disk_queue, started) = (self.disk_queue.clone(), self.now);
             self.scripts.start(async move {
-                let result = scripts::sync_all(&desk, files).await;
+                let result = scripts::sync_all(&disk_queue, files).await;
                 Ended::Flushed { log, point, result, started }
             });
         }

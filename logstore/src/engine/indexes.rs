@@ -19,7 +19,7 @@ use crate::id::SegmentSeq;
 use crate::limits::{BLOCK, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
 use crate::log::{Extent, FilePlan};
 use crate::names;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::index::{Entries, Index, entry_bytes_max};
 use crate::sidecar::{Contents, Kind, Sidecar, file_bytes};
 
@@ -102,9 +102,9 @@ pub(super) struct IndexFile {
 
 impl IndexFile {
     /// Maps the file and narrows `plan` with it. Returns its entries, or `None` if it is unusable.
-    pub async fn map(self, desk: &Desk, plan: &mut FilePlan) -> Option<Bytes> {
+    pub async fn map(self, disk_queue: &DiskQueue, plan: &mut FilePlan) -> Option<Bytes> {
         let bytes_max = file_bytes(entry_bytes_max(SEGMENT_BYTES_MAX)) as usize;
-        let Ok(Outcome::Mapped(file)) = desk.ask(Op::Map { path: self.path, bytes_max }).await else {
+        let Ok(Outcome::Mapped(file)) = disk_queue.ask(Op::Map { path: self.path, bytes_max }).await else {
             return None;
         };
         let contents =
@@ -134,10 +134,10 @@ pub(super) struct Rebuild {
 }
 
 impl Rebuild {
-    async fn step(mut self: Box<Self>, desk: &Desk) -> Option<Box<Rebuild>> {
-        let page = read_page(desk, self.plan, self.path.clone(), STEP_BYTES).await;
+    async fn step(mut self: Box<Self>, disk_queue: &DiskQueue) -> Option<Box<Rebuild>> {
+        let page = read_page(disk_queue, self.plan, self.path.clone(), STEP_BYTES).await;
         if let Some(file) = page.opened {
-            desk.close(file).await;
+            disk_queue.close(file).await;
         }
         let places = page.seen.iter().filter(|(base, _)| *base >= self.plan.wanted);
         for (batch, (base, byte)) in page.batches.iter().zip(places) {
@@ -227,8 +227,8 @@ impl Engine {
             && shard.is_some_and(|shard| shard.log.has_segment(rebuild.plan.segment))
         {
             self.indexes.scanning = true;
-            let desk = self.desk.clone();
-            self.start_job(rebuild.log, async move { Finished::Scanned(rebuild.step(&desk).await) });
+            let disk_queue = self.disk_queue.clone();
+            self.start_job(rebuild.log, async move { Finished::Scanned(rebuild.step(&disk_queue).await) });
         }
     }
 

@@ -14,7 +14,7 @@ use crate::id::SegmentSeq;
 use crate::limits::BLOCK;
 use crate::log::{CutError, CutPoint, FilePlan};
 use crate::record::{Batch, BatchFault};
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::format::SegmentEnd;
 use crate::segment::walk::{Resync, Search, Step, Walk};
 
@@ -58,7 +58,7 @@ impl From<DiskError> for PageError {
 
 /// Reads batches, starting with the one that holds the requested offset, until `bytes_max` (but at least one batch),
 /// the plan's limit or the next damage.
-pub(super) async fn read_page(desk: &Desk, plan: FilePlan, path: DiskPath, bytes_max: usize) -> Page {
+pub(super) async fn read_page(disk_queue: &DiskQueue, plan: FilePlan, path: DiskPath, bytes_max: usize) -> Page {
     let mut page = Page {
         segment: plan.segment,
         batches: Vec::new(),
@@ -69,14 +69,14 @@ pub(super) async fn read_page(desk: &Desk, plan: FilePlan, path: DiskPath, bytes
         opened: None,
         mapped: None,
     };
-    if let Err(error) = fill_page(desk, plan, path, bytes_max, &mut page).await {
+    if let Err(error) = fill_page(disk_queue, plan, path, bytes_max, &mut page).await {
         page.error = Some(error);
     }
     page
 }
 
 async fn fill_page(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     mut plan: FilePlan,
     path: DiskPath,
     bytes_max: usize,
@@ -85,16 +85,16 @@ async fn fill_page(
     let file = match plan.file {
         Some(file) => file,
         None => {
-            let (file, _) = desk.open(path, OpenFlags::plain(OpenMode::Read)).await?;
+            let (file, _) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await?;
             page.opened = Some(file);
             file
         }
     };
-    let found = seek(desk, &plan, file).await?;
+    let found = seek(disk_queue, &plan, file).await?;
     plan.hint = found.last().copied().unwrap_or(plan.hint);
     page.seen.extend(found);
     let mut reader =
-        Reader { desk, plan, file, begun: false, left: bytes_max, window: Bytes::new(), window_at: 0 };
+        Reader { disk_queue, plan, file, begun: false, left: bytes_max, window: Bytes::new(), window_at: 0 };
     reader.read(page).await
 }
 
@@ -110,7 +110,7 @@ enum Next {
 
 /// The state of one read of a segment.
 struct Reader<'a> {
-    desk: &'a Desk,
+    disk_queue: &'a DiskQueue,
     plan: FilePlan,
     file: FileId,
     /// The page has a batch.
@@ -229,7 +229,7 @@ impl Reader<'_> {
         let before = (self.window_at, self.window.len());
         // Two windows are never in memory at once.
         self.window = Bytes::new();
-        self.window = Bytes::from(self.desk.read_all(self.file, from, want).await?);
+        self.window = Bytes::from(self.disk_queue.read_all(self.file, from, want).await?);
         self.window_at = from;
         Ok(from != before.0 || self.window.len() > before.1)
     }
@@ -238,15 +238,15 @@ impl Reader<'_> {
 /// Finds the batch boundary at offset `at`. `plan` locates the preceding offset, and `newest_ms` is the newest record
 /// time in that segment.
 pub(super) async fn find_cut(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     plan: FilePlan,
     path: DiskPath,
     at: Offset,
     newest_ms: u64,
 ) -> Result<CutPoint, CutError> {
-    let page = read_page(desk, plan, path, WINDOW_BYTES).await;
+    let page = read_page(disk_queue, plan, path, WINDOW_BYTES).await;
     if let Some(file) = page.opened {
-        desk.close(file).await;
+        disk_queue.close(file).await;
     }
     let batch = page.batches.first().ok_or(CutError::Unreadable)?;
     let head = batch.head();

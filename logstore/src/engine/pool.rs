@@ -19,7 +19,7 @@ use super::{Engine, LogId};
 use crate::limits::SEGMENT_BYTES_MIN;
 use crate::log::{Log, Sealed};
 use crate::names;
-use crate::script::{Desk, Handles};
+use crate::script::{DiskQueue, Handles};
 use crate::segment::size_class;
 
 /// The size limit of one engine's pool.
@@ -203,9 +203,9 @@ impl Engine {
 
     /// Removes a file without syncing the directory. If the file reappears after a crash, it is removed again.
     pub(super) fn tidy(&mut self, path: DiskPath) {
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            let _ = desk.unlink(path).await;
+            let _ = disk_queue.unlink(path).await;
             Ended::Tidied
         });
     }
@@ -250,28 +250,28 @@ impl Engine {
             shard.kept = Kept::Coming;
         }
         let to = self.next_pooled();
-        let (desk, size_bytes) = (self.desk.clone(), sealed.size_bytes);
+        let (disk_queue, size_bytes) = (self.disk_queue.clone(), sealed.size_bytes);
         self.pool.coming += usize::from(pooled);
         let handles = sealed.files;
         self.scripts.start(async move {
             for file in files {
-                desk.close(file).await;
+                disk_queue.close(file).await;
             }
             if let Some(handles) = handles {
-                desk.close_both(handles).await;
+                disk_queue.close_both(handles).await;
             }
             if keeps {
                 return Ended::Kept { log, path: from, size_bytes };
             }
             if let Some(path) = given_up {
-                let _ = desk.unlink(path).await;
+                let _ = disk_queue.unlink(path).await;
             }
             if pooled {
-                let result = scripts::pool_segment(&desk, from, to.clone()).await;
+                let result = scripts::pool_segment(&disk_queue, from, to.clone()).await;
                 return Ended::Pooled { path: to, size_bytes, result };
             }
-            let _ = desk.unlink(from.clone()).await;
-            let _ = desk.sync_dir(from.parent()).await;
+            let _ = disk_queue.unlink(from.clone()).await;
+            let _ = disk_queue.sync_dir(from.parent()).await;
             Ended::Tidied
         });
     }
@@ -320,7 +320,7 @@ impl Engine {
                 }
                 if fill.zeros.is_none() {
                     // No buffer is available; retry shortly.
-                    let Ok(mut buffer) = self.desk.pool().take(FILL_BYTES.min(bytes) as usize) else {
+                    let Ok(mut buffer) = self.disk_queue.pool().take(FILL_BYTES.min(bytes) as usize) else {
                         return;
                     };
                     buffer.push_zeros(buffer.capacity());
@@ -331,9 +331,9 @@ impl Engine {
                 let at = fill.at.min(bytes - zeros.len() as u64);
                 fill.at = at + zeros.len() as u64;
                 fill.busy = true;
-                let desk = self.desk.clone();
+                let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {
-                    let result = desk.write(files.plain, at, zeros).await;
+                    let result = disk_queue.write(files.plain, at, zeros).await;
                     Ended::FillWritten { result }
                 });
             }
@@ -358,7 +358,7 @@ impl Engine {
         }
         self.pool.coming += 1;
         let path = self.next_pooled();
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.pool.fill = Some(Fill {
             size_bytes: bytes,
             path: path.clone(),
@@ -369,7 +369,7 @@ impl Engine {
             zeros: None,
         });
         self.scripts
-            .start(async move { Ended::FillBegun { result: scripts::begin_fill(&desk, path, bytes).await } });
+            .start(async move { Ended::FillBegun { result: scripts::begin_fill(&disk_queue, path, bytes).await } });
     }
 
     pub(super) fn fill_begun(&mut self, result: Result<Handles, DiskError>, now: Tick) {
@@ -393,11 +393,11 @@ impl Engine {
 
     fn end_fill(&mut self) {
         let Some(Fill { size_bytes, path, files: Some(files), .. }) = self.pool.fill.take() else { return };
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.pool.filled += 1;
         self.scripts.start(async move {
-            let result = desk.sync(files.plain).await;
-            desk.close_both(files).await;
+            let result = disk_queue.sync(files.plain).await;
+            disk_queue.close_both(files).await;
             Ended::Filled { path, size_bytes, result }
         });
     }
@@ -429,14 +429,14 @@ impl Engine {
         }
         let fill = if filling { self.pool.fill.take() } else { None };
         self.pool.coming -= usize::from(filling);
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.pool.emptying = true;
         self.scripts.start(async move {
             if let Some(fill) = fill {
-                drop_filling(&desk, fill).await;
+                drop_filling(&disk_queue, fill).await;
             }
             for path in paths {
-                let _ = desk.unlink(path).await;
+                let _ = disk_queue.unlink(path).await;
             }
             Ended::PoolEmptied
         });
@@ -450,9 +450,9 @@ impl Engine {
         }
         let Some(fill) = self.pool.fill.take() else { return };
         self.pool.coming -= 1;
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            drop_filling(&desk, fill).await;
+            drop_filling(&disk_queue, fill).await;
             Ended::Tidied
         });
     }
@@ -463,9 +463,9 @@ impl Engine {
     }
 }
 
-async fn drop_filling(desk: &Desk, fill: Fill) {
+async fn drop_filling(disk_queue: &DiskQueue, fill: Fill) {
     if let Some(files) = fill.files {
-        desk.close_both(files).await;
+        disk_queue.close_both(files).await;
     }
-    let _ = desk.unlink(fill.path).await;
+    let _ = disk_queue.unlink(fill.path).await;
 }

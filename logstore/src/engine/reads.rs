@@ -135,14 +135,14 @@ impl Engine {
                 *self.reads.users.entry(key).or_default() += 1;
                 let path = names::segment(self.config.volume, shard.log.key(), plan.segment);
                 let index = self.consult_index(log, &mut plan);
-                let desk = self.desk.clone();
+                let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {
                     let mapped = match index {
-                        Some(index) => Some(index.map(&desk, &mut plan).await),
+                        Some(index) => Some(index.map(&disk_queue, &mut plan).await),
                         None => None,
                     };
                     let page =
-                        Box::new(Page { mapped, ..page::read_page(&desk, plan, path, bytes_max).await });
+                        Box::new(Page { mapped, ..page::read_page(&disk_queue, plan, path, bytes_max).await });
                     Ended::Page { read, log, page }
                 });
                 return;
@@ -231,9 +231,9 @@ impl Engine {
 
     fn close_read_files(&mut self, files: Vec<FileId>) {
         for file in files {
-            let desk = self.desk.clone();
+            let disk_queue = self.disk_queue.clone();
             self.scripts.start(async move {
-                desk.close(file).await;
+                disk_queue.close(file).await;
                 Ended::Tidied
             });
         }

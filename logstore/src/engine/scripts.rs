@@ -10,7 +10,7 @@ use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode};
 use super::event::{LogId, ReadId};
 use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutPoint, Log, PieceId, Point, RunId};
-use crate::script::{Desk, Handles};
+use crate::script::{DiskQueue, Handles};
 use crate::segment::format::SegmentHead;
 use crate::sidecar::{Contents, Sidecar};
 
@@ -156,46 +156,46 @@ pub(super) enum Ended {
 
 /// Creates the directory of a log. On failure it is removed, so that a retry creates a new one. A directory that
 /// remained anyway is recreated.
-pub(super) async fn make_log(desk: &Desk, dir: DiskPath) -> Result<(), DiskError> {
-    let since = desk.before_name();
-    desk.make_dir_again(dir.clone()).await?;
-    let synced = desk.sync_name(dir.parent(), since).await;
+pub(super) async fn make_log(disk_queue: &DiskQueue, dir: DiskPath) -> Result<(), DiskError> {
+    let since = disk_queue.before_name();
+    disk_queue.make_dir_again(dir.clone()).await?;
+    let synced = disk_queue.sync_name(dir.parent(), since).await;
     if synced.is_err() {
-        let _ = desk.remove_dir(dir).await;
+        let _ = disk_queue.remove_dir(dir).await;
     }
     synced
 }
 
 /// Opens a new or recycled file for writing. An open that fails halfway, for lack of descriptors say, leaves no file.
-async fn open_or_remove(desk: &Desk, path: &DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
-    let opened = desk.open_writer(path.clone(), flags).await;
+async fn open_or_remove(disk_queue: &DiskQueue, path: &DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
+    let opened = disk_queue.open_writer(path.clone(), flags).await;
     if opened.is_err_and(|error| error != DiskError::Exists) {
-        let _ = desk.unlink(path.clone()).await;
+        let _ = disk_queue.unlink(path.clone()).await;
     }
     opened
 }
 
 /// Creates the file of a slot.
 pub(super) async fn make_slot(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     path: DiskPath,
     bytes: u64,
     buffered: bool,
 ) -> Result<Handles, DiskError> {
-    let since = desk.before_name();
+    let since = disk_queue.before_name();
     let files =
-        open_or_remove(desk, &path, OpenFlags { buffered, ..OpenFlags::plain(OpenMode::CreateNew) }).await?;
+        open_or_remove(disk_queue, &path, OpenFlags { buffered, ..OpenFlags::plain(OpenMode::CreateNew) }).await?;
     let ready = async {
-        desk.presize(files.plain, bytes).await?;
-        desk.sync(files.plain).await?;
-        desk.sync_name(path.parent(), since).await
+        disk_queue.presize(files.plain, bytes).await?;
+        disk_queue.sync(files.plain).await?;
+        disk_queue.sync_name(path.parent(), since).await
     };
     match ready.await {
         Ok(()) => Ok(files),
         Err(error) => {
-            desk.close_both(files).await;
+            disk_queue.close_both(files).await;
             // Free the space for other uses, and the name for a retry.
-            let _ = desk.unlink(path).await;
+            let _ = disk_queue.unlink(path).await;
             Err(error)
         }
     }
@@ -203,39 +203,39 @@ pub(super) async fn make_slot(
 
 /// Creates a segment file, reusing `pooled` if given. Its name is durable on return.
 pub(super) async fn make_segment(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     pooled: Option<DiskPath>,
     path: DiskPath,
     bytes: u64,
 ) -> Result<Handles, DiskError> {
-    let since = desk.before_name();
+    let since = disk_queue.before_name();
     let recycled = match &pooled {
-        Some(from) => desk.rename(from.clone(), path.clone()).await.is_ok(),
+        Some(from) => disk_queue.rename(from.clone(), path.clone()).await.is_ok(),
         None => false,
     };
     let mode = if recycled { OpenMode::Write } else { OpenMode::CreateNew };
-    let files = open_or_remove(desk, &path, OpenFlags::plain(mode)).await?;
+    let files = open_or_remove(disk_queue, &path, OpenFlags::plain(mode)).await?;
     let ready = async {
         if !recycled {
-            desk.presize(files.plain, bytes).await?;
+            disk_queue.presize(files.plain, bytes).await?;
         }
         if let Some(from) = pooled
             && from.parent() != path.parent()
         {
-            desk.sync_dir(from.parent()).await?;
+            disk_queue.sync_dir(from.parent()).await?;
         }
-        desk.sync_name(path.parent(), since).await
+        disk_queue.sync_name(path.parent(), since).await
     };
     if let Err(error) = ready.await {
-        desk.close_both(files).await;
-        let _ = desk.unlink(path).await;
+        disk_queue.close_both(files).await;
+        let _ = disk_queue.unlink(path).await;
         return Err(error);
     }
     Ok(files)
 }
 
 /// Writes the bytes of a run, padded with zeros, to its segment.
-pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes>) -> Result<(), DiskError> {
+pub(super) async fn spill(disk_queue: &DiskQueue, file: FileId, byte: u64, bytes: Vec<Bytes>) -> Result<(), DiskError> {
     const CHUNK: usize = 512 << 10;
     let mut at = byte;
     let mut left: usize = bytes.iter().map(Bytes::len).sum();
@@ -243,7 +243,7 @@ pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes
     let mut part = Bytes::new();
     while left > 0 {
         let take = left.min(CHUNK);
-        let mut buffer = desk.buffer(take).await;
+        let mut buffer = disk_queue.buffer(take).await;
         while buffer.len() < take {
             if part.is_empty() {
                 part = parts.next().unwrap_or_default();
@@ -251,7 +251,7 @@ pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes
             let some = part.split_to(part.len().min(take - buffer.len()));
             buffer.push(&some);
         }
-        desk.write(file, at, buffer.freeze()).await?;
+        disk_queue.write(file, at, buffer.freeze()).await?;
         at += take as u64;
         left -= take;
     }
@@ -259,40 +259,40 @@ pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes
 }
 
 /// Syncs files in order, stopping at the first failure.
-pub(super) async fn sync_all(desk: &Desk, files: Vec<FileId>) -> Result<(), DiskError> {
+pub(super) async fn sync_all(disk_queue: &DiskQueue, files: Vec<FileId>) -> Result<(), DiskError> {
     for file in files {
-        desk.sync(file).await?;
+        disk_queue.sync(file).await?;
     }
     Ok(())
 }
 
 /// Removes a log's directory and its contents. After a failure, recovery sees the deletion mark and removes the rest.
-pub(super) async fn remove_log(desk: &Desk, dir: DiskPath, files: Vec<Handles>) -> Result<(), DiskError> {
+pub(super) async fn remove_log(disk_queue: &DiskQueue, dir: DiskPath, files: Vec<Handles>) -> Result<(), DiskError> {
     for handles in files {
-        desk.close_both(handles).await;
+        disk_queue.close_both(handles).await;
     }
-    for entry in desk.list(dir.clone()).await? {
+    for entry in disk_queue.list(dir.clone()).await? {
         if let Ok(path) = dir.join(&entry.name) {
-            desk.unlink(path).await?;
+            disk_queue.unlink(path).await?;
         }
     }
-    desk.remove_dir(dir.clone()).await?;
-    desk.sync_dir(dir.parent()).await
+    disk_queue.remove_dir(dir.clone()).await?;
+    disk_queue.sync_dir(dir.parent()).await
 }
 
 /// Moves a retired segment into the pool. The removal of its old name is durable before it counts as pooled.
-pub(super) async fn pool_segment(desk: &Desk, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
-    desk.rename(from.clone(), to.clone()).await?;
-    desk.sync_dir(from.parent()).await?;
-    desk.sync_dir(to.parent()).await
+pub(super) async fn pool_segment(disk_queue: &DiskQueue, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
+    disk_queue.rename(from.clone(), to.clone()).await?;
+    disk_queue.sync_dir(from.parent()).await?;
+    disk_queue.sync_dir(to.parent()).await
 }
 
 /// Creates a pool file for zero-filling.
-pub(super) async fn begin_fill(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
-    let files = open_or_remove(desk, &path, OpenFlags::plain(OpenMode::CreateNew)).await?;
-    if let Err(error) = desk.presize(files.plain, bytes).await {
-        desk.close_both(files).await;
-        let _ = desk.unlink(path).await;
+pub(super) async fn begin_fill(disk_queue: &DiskQueue, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
+    let files = open_or_remove(disk_queue, &path, OpenFlags::plain(OpenMode::CreateNew)).await?;
+    if let Err(error) = disk_queue.presize(files.plain, bytes).await {
+        disk_queue.close_both(files).await;
+        let _ = disk_queue.unlink(path).await;
         return Err(error);
     }
     Ok(files)

@@ -10,7 +10,7 @@ use felix_wire::id::Offset;
 use crate::limits::{BATCH_ALIGN, BLOCK};
 use crate::log::FilePlan;
 use crate::record::{BATCH_HEAD_BYTES, BATCH_MAGIC, BatchFault, decode};
-use crate::script::Desk;
+use crate::script::DiskQueue;
 
 /// A range of at most this many bytes is walked instead of searched.
 const WALK_BYTES: u64 = 512 << 10;
@@ -22,7 +22,7 @@ const PROBE_ON_BYTES: u64 = 256 << 10;
 /// The base offsets and positions of batches between the plan's hint and the requested offset, each nearer than the
 /// last. Empty if the hint is near enough.
 pub(super) async fn seek(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     plan: &FilePlan,
     file: FileId,
 ) -> Result<Vec<(Offset, u64)>, DiskError> {
@@ -34,7 +34,7 @@ pub(super) async fn seek(
     while high.saturating_sub(low.1) > WALK_BYTES {
         let middle = low.1 + (high - low.1) / 2;
         let middle = middle - middle % BLOCK;
-        match first_batch(desk, plan, file, (middle, high)).await? {
+        match first_batch(disk_queue, plan, file, (middle, high)).await? {
             Some((base, byte)) if base > low.0 && base <= plan.wanted => {
                 low = (base, byte);
                 found.push(low);
@@ -62,7 +62,7 @@ fn expected_bytes(plan: &FilePlan) -> u64 {
 
 /// The first valid batch that begins in `from..to`. `from` must be block-aligned.
 async fn first_batch(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     plan: &FilePlan,
     file: FileId,
     (from, to): (u64, u64),
@@ -72,14 +72,14 @@ async fn first_batch(
     while at < to {
         // Windows overlap by a block, because a header may begin just before the end of a window.
         let want = (probe + BLOCK).min((plan.limit_byte - at).next_multiple_of(BLOCK)) as usize;
-        let window = Bytes::from(desk.read_all(file, at, want).await?);
+        let window = Bytes::from(disk_queue.read_all(file, at, want).await?);
         let within = (to - at).min(probe).min(window.len() as u64) as usize;
         for begin in (0..within).step_by(BATCH_ALIGN) {
             if window.get(begin..begin + BATCH_MAGIC.len()) != Some(&BATCH_MAGIC[..]) {
                 continue;
             }
             let byte = at + begin as u64;
-            if let Some(base) = batch_at(desk, plan, file, (&window.slice(begin..), byte)).await? {
+            if let Some(base) = batch_at(disk_queue, plan, file, (&window.slice(begin..), byte)).await? {
                 return Ok(Some((base, byte)));
             }
         }
@@ -94,7 +94,7 @@ async fn first_batch(
 
 /// The base offset of the batch at `byte`, if there is one. `bytes` holds the data already read from that position.
 async fn batch_at(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     plan: &FilePlan,
     file: FileId,
     (bytes, byte): (&[u8], u64),
@@ -106,7 +106,7 @@ async fn batch_at(
         {
             let from = byte - byte % BLOCK;
             let skip = (byte - from) as usize;
-            let whole = desk.read_all(file, from, (skip + need).next_multiple_of(BLOCK as usize)).await?;
+            let whole = disk_queue.read_all(file, from, (skip + need).next_multiple_of(BLOCK as usize)).await?;
             let found = decode(whole.get(skip..).unwrap_or_default(), plan.epoch);
             Ok(found.ok().map(|found| found.head.base))
         }

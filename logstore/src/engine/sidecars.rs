@@ -20,7 +20,7 @@ use crate::id::Fsync;
 use crate::limits::BLOCK;
 use crate::log::Log;
 use crate::names;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::sidecar::{Contents, Kind, SNAPSHOT_BYTES_MAX, Sidecar, file_bytes};
 
 /// Jobs in flight. They share the core's four file threads with the creation of segments.
@@ -88,9 +88,9 @@ impl Engine {
         let Some((sidecar, epoch, path)) = found else {
             return self.events.push_back(Event::Snapshot { read, log, snapshot: None });
         };
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            let file = read_file(&desk, path).await.ok();
+            let file = read_file(&disk_queue, path).await.ok();
             let contents = file.and_then(|file| Contents::decode(&file, kind, epoch));
             Ended::SnapshotRead { read, log, sidecar, contents }
         });
@@ -173,11 +173,11 @@ impl Engine {
         }
         if !paths.is_empty() {
             self.indexes.retain(log, |segment| shard.log.has_segment(segment));
-            let desk = self.desk.clone();
+            let disk_queue = self.disk_queue.clone();
             self.start_job(log, async move {
                 for path in paths {
                     // Recovery finds a file that could not be removed.
-                    let _ = desk.unlink(path).await;
+                    let _ = disk_queue.unlink(path).await;
                 }
                 Finished::Removed
             });
@@ -196,14 +196,14 @@ impl Engine {
         if !self.space_ok || self.counts.free_bytes < self.config.space_high_bytes.saturating_add(bytes) {
             return;
         }
-        let (desk, volume) = (self.desk.clone(), self.config.volume);
+        let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
         self.start_job(log, async move {
             let parts = vec![contents.header(sidecar.kind, epoch).into(), contents.body];
             let partial = names::partial(volume, key);
             let result =
-                replace_file(&desk, partial.clone(), names::sidecar(volume, key, sidecar), parts).await;
+                replace_file(&disk_queue, partial.clone(), names::sidecar(volume, key, sidecar), parts).await;
             if result.is_err() {
-                let _ = desk.unlink(partial).await;
+                let _ = disk_queue.unlink(partial).await;
             }
             Finished::Written(sidecar, result.map(|()| bytes))
         });
@@ -237,22 +237,22 @@ impl Engine {
 }
 
 async fn replace_file(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     partial: DiskPath,
     path: DiskPath,
     parts: Vec<Bytes>,
 ) -> Result<(), DiskError> {
-    let (file, _) = desk.open(partial.clone(), OpenFlags::plain(OpenMode::CreateNew)).await?;
-    let written = scripts::spill(desk, file, 0, parts).await;
-    desk.close(file).await;
+    let (file, _) = disk_queue.open(partial.clone(), OpenFlags::plain(OpenMode::CreateNew)).await?;
+    let written = scripts::spill(disk_queue, file, 0, parts).await;
+    disk_queue.close(file).await;
     written?;
-    desk.rename(partial, path).await
+    disk_queue.rename(partial, path).await
 }
 
-async fn read_file(desk: &Desk, path: DiskPath) -> Result<Bytes, DiskError> {
-    let (file, len) = desk.open(path, OpenFlags::plain(OpenMode::Read)).await?;
+async fn read_file(disk_queue: &DiskQueue, path: DiskPath) -> Result<Bytes, DiskError> {
+    let (file, len) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await?;
     let len = len.min(file_bytes(SNAPSHOT_BYTES_MAX)).next_multiple_of(BLOCK);
-    let bytes = desk.read_all(file, 0, len as usize).await;
-    desk.close(file).await;
+    let bytes = disk_queue.read_all(file, 0, len as usize).await;
+    disk_queue.close(file).await;
     bytes.map(Bytes::from)
 }

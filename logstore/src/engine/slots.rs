@@ -230,10 +230,10 @@ impl Engine {
     fn start_slot(&mut self, at: usize) {
         let name = self.slots.all[at].index;
         let path = names::slot(self.config.volume, self.config.run, self.config.core, name);
-        let (desk, bytes, buffered) = (self.desk.clone(), self.config.slot_bytes, self.config.buffered);
+        let (disk_queue, bytes, buffered) = (self.disk_queue.clone(), self.config.slot_bytes, self.config.buffered);
         self.slots.all[at].state = SlotState::Creating;
         self.scripts.start(async move {
-            let files = scripts::make_slot(&desk, path, bytes, buffered).await;
+            let files = scripts::make_slot(&disk_queue, path, bytes, buffered).await;
             Ended::SlotCreated { index: at, files }
         });
     }
@@ -280,7 +280,7 @@ impl Engine {
         }
         let Some(index) = self.slots.find(SlotState::Free) else { return };
         let epoch = self.take_epoch();
-        let (desk, config) = (self.desk.clone(), &self.config);
+        let (disk_queue, config) = (self.disk_queue.clone(), &self.config);
         let number = self.slots.next_number;
         self.slots.next_number += 1;
         let slot = &mut self.slots.all[index];
@@ -301,7 +301,7 @@ impl Engine {
             first_round: 0,
         };
         self.scripts.start(async move {
-            let result = desk.write_bytes(files.dsync, 0, &head.encode()).await;
+            let result = disk_queue.write_bytes(files.dsync, 0, &head.encode()).await;
             Ended::SlotOpened { index, result }
         });
     }
@@ -366,11 +366,11 @@ impl Engine {
         slot.state = SlotState::Aside;
         let (volume, run, core, name) = (self.config.volume, self.config.run, self.config.core, slot.index);
         let (from, to) = (names::slot(volume, run, core, name), names::slot_aside(volume, run, core, name));
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
             // The name is only for operators: recovery reads every slot regardless of its name.
-            let _ = desk.rename(from.clone(), to).await;
-            let _ = desk.sync_dir(from.parent()).await;
+            let _ = disk_queue.rename(from.clone(), to).await;
+            let _ = disk_queue.sync_dir(from.parent()).await;
             Ended::Tidied
         });
         self.slots.closed.retain(|closed| *closed != index);

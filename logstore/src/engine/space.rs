@@ -137,9 +137,9 @@ impl Engine {
         self.space.checking = true;
         self.space.without_pool = self.pool.is_emptied();
         let created = self.space.reservations.created();
-        let (desk, volume) = (self.desk.clone(), self.config.volume);
+        let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
         self.scripts.start(async move {
-            let free_bytes = match desk.ask(Op::Space { volume }).await {
+            let free_bytes = match disk_queue.ask(Op::Space { volume }).await {
                 Ok(Outcome::Space(space)) => Ok(space.free_bytes),
                 Ok(_) => Err(DiskError::Io { errno: 0 }),
                 Err(error) => Err(error),

@@ -88,9 +88,9 @@ impl Engine {
             };
             self.spills.writing += 1;
             self.spills.busy.insert(log, self.now);
-            let desk = self.desk.clone();
+            let disk_queue = self.disk_queue.clone();
             self.scripts.start(async move {
-                let result = scripts::spill(&desk, file, byte, bytes).await;
+                let result = scripts::spill(&disk_queue, file, byte, bytes).await;
                 Ended::RunSpilled { slot, log, segment, run, result }
             });
         }
@@ -104,11 +104,11 @@ impl Engine {
             };
             self.spills.syncing += 1;
             self.spills.busy.insert(log, self.now);
-            let desk = self.desk.clone();
+            let disk_queue = self.disk_queue.clone();
             self.scripts.start(async move {
                 let result = match planted::is(Defect::SpillNotSynced) {
                     true => Ok(()),
-                    false => desk.sync(file.plain).await,
+                    false => disk_queue.sync(file.plain).await,
                 };
                 Ended::SegmentSynced { slot, log, segment, result }
             });

@@ -106,13 +106,13 @@ impl Engine {
         let mut handles: Vec<Handles> = self.logs.values().flat_map(|shard| shard.log.handles()).collect();
         handles.extend(self.slots.all.iter_mut().filter_map(|slot| slot.files.take()));
         let files = self.reads.take_all();
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
             for file in files {
-                desk.close(file).await;
+                disk_queue.close(file).await;
             }
             for handles in handles {
-                desk.close_both(handles).await;
+                disk_queue.close_both(handles).await;
             }
             Ended::AllClosed
         });

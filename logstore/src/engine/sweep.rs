@@ -69,9 +69,9 @@ impl Engine {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         if let Some((seq, len)) = oversized {
             shard.trimming = true;
-            let (desk, path) = (self.desk.clone(), names::segment(self.config.volume, shard.log.key(), seq));
+            let (disk_queue, path) = (self.disk_queue.clone(), names::segment(self.config.volume, shard.log.key(), seq));
             self.scripts.start(async move {
-                Ended::Trimmed { log, seq, result: desk.truncate(path, len).await.map(|()| len) }
+                Ended::Trimmed { log, seq, result: disk_queue.truncate(path, len).await.map(|()| len) }
             });
         } else if !shard.wants_room
             && !shard.creating_segment
@@ -102,10 +102,10 @@ impl Engine {
     pub(super) fn remove_spare(&mut self, log: LogId, spare: &OpenSegment) {
         let Some(shard) = self.logs.get(&log) else { return };
         let path = names::segment(self.config.volume, shard.log.key(), spare.seq);
-        let (desk, files) = (self.desk.clone(), spare.files);
+        let (disk_queue, files) = (self.disk_queue.clone(), spare.files);
         self.scripts.start(async move {
-            desk.close_both(files).await;
-            let _ = desk.unlink(path).await;
+            disk_queue.close_both(files).await;
+            let _ = disk_queue.unlink(path).await;
             Ended::Tidied
         });
     }

@@ -55,9 +55,9 @@ impl Engine {
             return;
         }
         let Some((head, files)) = shard.log.take_head() else { return };
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            let result = desk.write_bytes(files.dsync, 0, &head.encode()).await;
+            let result = disk_queue.write_bytes(files.dsync, 0, &head.encode()).await;
             Ended::HeadWritten { log, head, result }
         });
     }
@@ -116,10 +116,10 @@ impl Engine {
         shard.creating_segment = true;
         let seq = shard.log.take_seq();
         let path = names::segment(self.config.volume, shard.log.key(), seq);
-        let desk = self.desk.clone();
+        let disk_queue = self.disk_queue.clone();
         let taken_bytes = if pooled.is_some() { 0 } else { size_bytes };
         self.scripts.start(async move {
-            let files = scripts::make_segment(&desk, pooled, path, size_bytes).await;
+            let files = scripts::make_segment(&disk_queue, pooled, path, size_bytes).await;
             Ended::SegmentCreated { log, created: NewSegment { seq, size_bytes, taken_bytes, files } }
         });
     }
@@ -131,9 +131,9 @@ impl Engine {
         let epoch = self.take_epoch();
         let Some(shard) = self.logs.get_mut(&log) else {
             if let Ok(files) = files {
-                let desk = self.desk.clone();
+                let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {
-                    desk.close_both(files).await;
+                    disk_queue.close_both(files).await;
                     Ended::Tidied
                 });
             }

@@ -12,7 +12,7 @@ use felix_wire::id::Offset;
 
 use super::look::{read, read_agreed};
 use crate::limits::BLOCK;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::walk::{Step, Walk};
 
 /// Bytes of one read and write.
@@ -22,7 +22,7 @@ const WINDOW_BYTES: usize = 128 << 10;
 
 /// The position of the first batch of `walk` that ends above `durable`, or the end of the walk if there is none.
 pub(super) async fn first_above(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     mut walk: Walk,
     durable: Offset,
@@ -38,7 +38,7 @@ pub(super) async fn first_above(
                 let from = walk.byte - walk.byte % BLOCK;
                 let want =
                     ((walk.byte - from) as usize + need.max(WINDOW_BYTES)).next_multiple_of(BLOCK as usize);
-                let read = read(desk, file, from, want).await?;
+                let read = read(disk_queue, file, from, want).await?;
                 if from == window_at && read.len() <= window.len() {
                     return Ok(walk.byte);
                 }
@@ -50,15 +50,15 @@ pub(super) async fn first_above(
 }
 
 /// Rewrites, unchanged, the blocks that cover bytes `from` to `to`. Does not sync.
-pub(super) async fn write_again(desk: &Desk, file: FileId, from: u64, to: u64) -> Result<(), DiskError> {
+pub(super) async fn write_again(disk_queue: &DiskQueue, file: FileId, from: u64, to: u64) -> Result<(), DiskError> {
     let mut at = from - from % BLOCK;
     while at < to {
         let want = (to - at).min(CHUNK_BYTES).next_multiple_of(BLOCK);
-        let bytes = read_agreed(desk, file, at, want as usize).await?;
+        let bytes = read_agreed(disk_queue, file, at, want as usize).await?;
         if bytes.is_empty() {
             return Ok(());
         }
-        desk.write_bytes(file, at, &bytes).await?;
+        disk_queue.write_bytes(file, at, &bytes).await?;
         at += want;
     }
     Ok(())

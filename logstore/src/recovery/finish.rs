@@ -23,20 +23,20 @@ use crate::id::{Place, RoundNumber, Run, SegmentSeq, ShardKey};
 use crate::limits::BLOCK;
 use crate::log::LogState;
 use crate::names;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 
 /// Logs recovered at once.
 const LOGS_AT_ONCE: usize = 32;
 /// The most marks in one round of the recovery slot.
 const MARKS_PER_ROUND: usize = 4_096;
 
-pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recovered, RecoveryError> {
-    let lock = take_lock(desk, &config).await?;
-    let (files, slots): (Vec<FileId>, Vec<SlotRead>) = read_slots(desk, &config).await?.into_iter().unzip();
+pub(super) async fn recover(disk_queue: &DiskQueue, config: RecoveryConfig) -> Result<Recovered, RecoveryError> {
+    let lock = take_lock(disk_queue, &config).await?;
+    let (files, slots): (Vec<FileId>, Vec<SlotRead>) = read_slots(disk_queue, &config).await?.into_iter().unzip();
     let files = Rc::new(files);
     let mut evidence = Evidence::gather(&slots);
     let setting = Setting {
-        desk: desk.clone(),
+        disk_queue: disk_queue.clone(),
         volume: config.volume,
         wait: config.lock_wait,
         boot: config.boot,
@@ -44,7 +44,7 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
             || slots.iter().any(|slot| slot.sync_failed),
         slots: files.clone(),
     };
-    let (keys, mut refused) = find_logs(desk, &config, &evidence).await?;
+    let (keys, mut refused) = find_logs(disk_queue, &config, &evidence).await?;
     for key in &keys {
         evidence.logs.entry(*key).or_default();
     }
@@ -68,34 +68,34 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
     let marks = all_marks(&found, &refused, &evidence, &keys);
     let mut old: Vec<(FileId, DiskPath)> =
         files.iter().copied().zip(slots.iter().map(|slot| slot.path.clone())).collect();
-    match write_slot(desk, &config, run, &marks).await {
+    match write_slot(disk_queue, &config, run, &marks).await {
         Err(RecoveryError::Disk { error: DiskError::NoSpace, .. }) => {
             if refused.is_empty() {
-                old = remove_unused(desk, &config, old, &unused(&slots)).await?;
+                old = remove_unused(disk_queue, &config, old, &unused(&slots)).await?;
             }
-            remove_pool(desk, &config).await?;
-            remove_deleted(desk, &config, &evidence, &keys).await?;
-            write_slot(desk, &config, run, &marks).await?;
+            remove_pool(disk_queue, &config).await?;
+            remove_deleted(disk_queue, &config, &evidence, &keys).await?;
+            write_slot(disk_queue, &config, run, &marks).await?;
         }
         written => written?,
     }
-    remove_deleted(desk, &config, &evidence, &keys).await?;
-    remove_slots(desk, &config, old, &reclaim::slots_to_keep(&slots, &refused)).await?;
-    remove_pool(desk, &config).await?;
-    remove_leftovers(desk, &mut found).await;
+    remove_deleted(disk_queue, &config, &evidence, &keys).await?;
+    remove_slots(disk_queue, &config, old, &reclaim::slots_to_keep(&slots, &refused)).await?;
+    remove_pool(disk_queue, &config).await?;
+    remove_leftovers(disk_queue, &mut found).await;
     let mut merged = false;
     for log in &mut found {
-        merged |= merge::prepare(desk, &config, log).await.is_some();
+        merged |= merge::prepare(disk_queue, &config, log).await.is_some();
     }
     if merged {
         run.0 += 1;
-        write_slot(desk, &config, run, &all_marks(&found, &refused, &evidence, &keys)).await?;
-        remove_leftovers(desk, &mut found).await;
+        write_slot(disk_queue, &config, run, &all_marks(&found, &refused, &evidence, &keys)).await?;
+        remove_leftovers(disk_queue, &mut found).await;
     }
     let torn =
         found.iter().filter(|found| found.torn).map(|found| (found.state.key, found.state.end)).collect();
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
-    reclaim::trim_segments(desk, config.volume, &mut logs).await;
+    reclaim::trim_segments(disk_queue, config.volume, &mut logs).await;
     Ok(Recovered { run, lock, logs, refused, torn })
 }
 
@@ -108,27 +108,27 @@ fn at(path: &DiskPath) -> impl Fn(DiskError) -> RecoveryError + use<> {
 }
 
 /// Locks the volume and creates its directories.
-async fn take_lock(desk: &Desk, config: &RecoveryConfig) -> Result<FileId, RecoveryError> {
+async fn take_lock(disk_queue: &DiskQueue, config: &RecoveryConfig) -> Result<FileId, RecoveryError> {
     let path = names::top(config.volume, names::LOCK);
     let flags = OpenFlags::plain(OpenMode::Create);
-    let (lock, _) = desk.open(path.clone(), flags).await.map_err(at(&path))?;
-    desk.lock(lock, LockKind::Exclusive, config.lock_wait).await.map_err(at(&path))?;
+    let (lock, _) = disk_queue.open(path.clone(), flags).await.map_err(at(&path))?;
+    disk_queue.lock(lock, LockKind::Exclusive, config.lock_wait).await.map_err(at(&path))?;
     for name in [names::SLOTS, names::POOL, names::SHARDS] {
         let dir = names::top(config.volume, name);
-        desk.make_dir_again(dir.clone()).await.map_err(at(&dir))?;
+        disk_queue.make_dir_again(dir.clone()).await.map_err(at(&dir))?;
     }
     let root = DiskPath::root(config.volume);
-    desk.sync_dir(root.clone()).await.map_err(at(&root))?;
+    disk_queue.sync_dir(root.clone()).await.map_err(at(&root))?;
     Ok(lock)
 }
 
-async fn read_slots(desk: &Desk, config: &RecoveryConfig) -> Result<Vec<(FileId, SlotRead)>, RecoveryError> {
+async fn read_slots(disk_queue: &DiskQueue, config: &RecoveryConfig) -> Result<Vec<(FileId, SlotRead)>, RecoveryError> {
     let dir = names::top(config.volume, names::SLOTS);
     let mut slots = Vec::new();
-    for entry in desk.list(dir.clone()).await.map_err(at(&dir))? {
+    for entry in disk_queue.list(dir.clone()).await.map_err(at(&dir))? {
         let ours = entry.kind == EntryKind::File && names::run_of_slot(&entry.name).is_some();
         if let (true, Ok(path)) = (ours, dir.join(&entry.name)) {
-            slots.push(read_slot(desk, path, config.lock_wait).await?);
+            slots.push(read_slot(disk_queue, path, config.lock_wait).await?);
         }
     }
     Ok(slots)
@@ -136,25 +136,25 @@ async fn read_slots(desk: &Desk, config: &RecoveryConfig) -> Result<Vec<(FileId,
 
 /// Returns the logs that have a directory, and refusals for those whose directory is missing.
 async fn find_logs(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     evidence: &Evidence,
 ) -> Result<(Vec<ShardKey>, Vec<Refused>), RecoveryError> {
     let dir = names::top(config.volume, names::SHARDS);
-    let entries = desk.list(dir.clone()).await.map_err(at(&dir))?;
+    let entries = disk_queue.list(dir.clone()).await.map_err(at(&dir))?;
     let directories = entries.iter().filter(|entry| entry.kind == EntryKind::Directory);
     let (unfinished, complete): (Vec<&Entry>, Vec<&Entry>) =
         directories.partition(|entry| names::is_new_shard(&entry.name));
     for path in unfinished.iter().filter_map(|entry| dir.join(&entry.name).ok()) {
-        desk.remove_dir(path.clone()).await.map_err(at(&path))?;
+        disk_queue.remove_dir(path.clone()).await.map_err(at(&path))?;
     }
     let keys: Vec<ShardKey> = complete.iter().filter_map(|entry| names::shard_of(&entry.name)).collect();
     let unmarked = |key: &&ShardKey| evidence.logs.get(*key).is_none_or(|known| known.mark.is_none());
     for key in keys.iter().filter(unmarked) {
-        make_again(desk, config, *key).await?;
+        make_again(disk_queue, config, *key).await?;
     }
     // Directories that we record must survive a power loss, and the process that created them may not have synced them.
-    desk.sync_dir(dir.clone()).await.map_err(at(&dir))?;
+    disk_queue.sync_dir(dir.clone()).await.map_err(at(&dir))?;
     let refused = evidence.without_directory(&keys).map(|key| Refused {
         key,
         path: names::shard(config.volume, key),
@@ -167,14 +167,14 @@ async fn find_logs(
 
 /// Recreates the directory of an unmarked log, if it is empty. The sync that should have stored it may have failed, and
 /// no later sync would store it. A directory exists under the name at all times.
-async fn make_again(desk: &Desk, config: &RecoveryConfig, key: ShardKey) -> Result<(), RecoveryError> {
+async fn make_again(disk_queue: &DiskQueue, config: &RecoveryConfig, key: ShardKey) -> Result<(), RecoveryError> {
     let dir = names::shard(config.volume, key);
-    if !desk.list(dir.clone()).await.map_err(at(&dir))?.is_empty() {
+    if !disk_queue.list(dir.clone()).await.map_err(at(&dir))?.is_empty() {
         return Ok(());
     }
     let new = names::new_shard(config.volume, key);
-    desk.make_dir(new.clone()).await.map_err(at(&new))?;
-    desk.rename(new, dir.clone()).await.map_err(at(&dir))
+    disk_queue.make_dir(new.clone()).await.map_err(at(&new))?;
+    disk_queue.rename(new, dir.clone()).await.map_err(at(&dir))
 }
 
 /// The marks of the recovery slot: the state of each log, and the deletion of logs that may still be referenced.
@@ -216,22 +216,22 @@ fn mark_of(state: &LogState) -> Mark {
 /// Writes the recovery slot, rounds first and header last, so that it counts only when complete. A failed write removes
 /// the file.
 async fn write_slot(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     run: Run,
     marks: &[Mark],
 ) -> Result<(), RecoveryError> {
     let path = names::recovered(config.volume, run);
     let disk = at(&path);
-    let (file, _) = desk.open(path.clone(), OpenFlags::plain(OpenMode::CreateNew)).await.map_err(&disk)?;
-    let written = write_rounds(desk, config, (run, file), marks).await;
-    desk.close(file).await;
+    let (file, _) = disk_queue.open(path.clone(), OpenFlags::plain(OpenMode::CreateNew)).await.map_err(&disk)?;
+    let written = write_rounds(disk_queue, config, (run, file), marks).await;
+    disk_queue.close(file).await;
     if written.is_err() {
-        let _ = desk.unlink(path.clone()).await;
+        let _ = disk_queue.unlink(path.clone()).await;
     }
     written.map_err(&disk)?;
     let dir = path.parent();
-    desk.sync_dir(dir.clone()).await.map_err(at(&dir))
+    disk_queue.sync_dir(dir.clone()).await.map_err(at(&dir))
 }
 
 /// The rounds of a recovery slot, at least one.
@@ -248,7 +248,7 @@ pub(crate) fn rounds_of(marks: &[Mark]) -> impl Iterator<Item = Round> {
 }
 
 async fn write_rounds(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     (run, file): (Run, FileId),
     marks: &[Mark],
@@ -256,10 +256,10 @@ async fn write_rounds(
     let epoch = Epoch(config.entropy ^ run.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mut byte = ROUNDS_AT;
     for round in rounds_of(marks) {
-        desk.write_bytes(file, byte, &round.encode_meta(epoch)).await?;
+        disk_queue.write_bytes(file, byte, &round.encode_meta(epoch)).await?;
         byte += round.total_len() as u64;
     }
-    desk.sync(file).await?;
+    disk_queue.sync(file).await?;
     let head = SlotHead {
         epoch,
         run,
@@ -270,8 +270,8 @@ async fn write_rounds(
         first_round: 1,
         replicated: marks.iter().any(|mark| mark.replica.is_some()),
     };
-    desk.write_bytes(file, 0, &head.encode()).await?;
-    desk.sync(file).await
+    disk_queue.write_bytes(file, 0, &head.encode()).await?;
+    disk_queue.sync(file).await
 }
 
 /// Which slots hold nothing needed: they were never written, or all their rounds precede the first round that is needed
@@ -292,7 +292,7 @@ fn unused(slots: &[SlotRead]) -> Vec<bool> {
 
 /// Removes the unused slots of `old`, and returns the others.
 async fn remove_unused(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     old: Vec<(FileId, DiskPath)>,
     unused: &[bool],
@@ -303,74 +303,74 @@ async fn remove_unused(
             kept.push((file, path));
             continue;
         }
-        desk.close(file).await;
-        desk.unlink(path.clone()).await.map_err(at(&path))?;
+        disk_queue.close(file).await;
+        disk_queue.unlink(path.clone()).await.map_err(at(&path))?;
     }
     let dir = names::top(config.volume, names::SLOTS);
-    desk.sync_dir(dir.clone()).await.map_err(at(&dir))?;
+    disk_queue.sync_dir(dir.clone()).await.map_err(at(&dir))?;
     Ok(kept)
 }
 
 /// Removes the files of deleted logs.
 async fn remove_deleted(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     evidence: &Evidence,
     keys: &[ShardKey],
 ) -> Result<(), RecoveryError> {
     for key in keys.iter().filter(|key| evidence.logs.get(*key).is_some_and(|known| known.deleted)) {
         let dir = names::shard(config.volume, *key);
-        let entries = match desk.list(dir.clone()).await {
+        let entries = match disk_queue.list(dir.clone()).await {
             Err(DiskError::Missing) => continue,
             entries => entries.map_err(at(&dir))?,
         };
         for entry in entries {
             if let Ok(path) = dir.join(&entry.name) {
-                desk.unlink(path.clone()).await.map_err(at(&path))?;
+                disk_queue.unlink(path.clone()).await.map_err(at(&path))?;
             }
         }
-        desk.remove_dir(dir.clone()).await.map_err(at(&dir))?;
-        desk.sync_dir(dir.parent()).await.map_err(at(&dir))?;
+        disk_queue.remove_dir(dir.clone()).await.map_err(at(&dir))?;
+        disk_queue.sync_dir(dir.parent()).await.map_err(at(&dir))?;
     }
     Ok(())
 }
 
 /// Removes the slots before this recovery's, except those in `keep`.
 async fn remove_slots(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     old: Vec<(FileId, DiskPath)>,
     keep: &BTreeSet<DiskPath>,
 ) -> Result<(), RecoveryError> {
     for (file, path) in old {
-        desk.close(file).await;
+        disk_queue.close(file).await;
         if !keep.contains(&path) {
-            desk.unlink(path.clone()).await.map_err(at(&path))?;
+            disk_queue.unlink(path.clone()).await.map_err(at(&path))?;
         }
     }
     let dir = names::top(config.volume, names::SLOTS);
-    desk.sync_dir(dir.clone()).await.map_err(at(&dir))
+    disk_queue.sync_dir(dir.clone()).await.map_err(at(&dir))
 }
 
 /// Removes the spare segment files.
-async fn remove_pool(desk: &Desk, config: &RecoveryConfig) -> Result<(), RecoveryError> {
+async fn remove_pool(disk_queue: &DiskQueue, config: &RecoveryConfig) -> Result<(), RecoveryError> {
     let pool = names::top(config.volume, names::POOL);
-    for entry in desk.list(pool.clone()).await.map_err(at(&pool))? {
+    for entry in disk_queue.list(pool.clone()).await.map_err(at(&pool))? {
         if let Ok(path) = pool.join(&entry.name) {
-            desk.unlink(path.clone()).await.map_err(at(&path))?;
+            disk_queue.unlink(path.clone()).await.map_err(at(&path))?;
         }
     }
-    desk.sync_dir(pool.clone()).await.map_err(at(&pool))
+    disk_queue.sync_dir(pool.clone()).await.map_err(at(&pool))
 }
 
 /// Removes segments that no longer belong to their log. The next start finds any that cannot be removed.
-async fn remove_leftovers(desk: &Desk, found: &mut [Found]) {
+async fn remove_leftovers(disk_queue: &DiskQueue, found: &mut [Found]) {
     for leftovers in found.iter_mut().map(|found| std::mem::take(&mut found.leftovers)) {
         for path in &leftovers {
-            let _ = desk.unlink(path.clone()).await;
+            let _ = disk_queue.unlink(path.clone()).await;
         }
         if let Some(first) = leftovers.first() {
-            let _ = desk.sync_dir(first.parent()).await;
+            let _ = disk_queue.sync_dir(first.parent()).await;
         }
     }
 }

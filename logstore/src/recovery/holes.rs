@@ -37,10 +37,10 @@ pub(super) async fn collect(setting: &Setting, chain: &[Link]) -> Holes {
 
 /// Notes the holes in the first `bytes` of a segment.
 async fn scan(setting: &Setting, head: &SegmentHead, end: SegmentEnd, bytes: u64, holes: &mut Holes) {
-    let (desk, path) = (&setting.desk, names::segment(setting.volume, head.key, head.seq));
-    let Ok((file, _)) = desk.open(path, OpenFlags::plain(OpenMode::Read)).await else { return };
-    let window = read(desk, file, 0, bytes.next_multiple_of(BLOCK) as usize).await;
-    desk.close(file).await;
+    let (disk_queue, path) = (&setting.disk_queue, names::segment(setting.volume, head.key, head.seq));
+    let Ok((file, _)) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await else { return };
+    let window = read(disk_queue, file, 0, bytes.next_multiple_of(BLOCK) as usize).await;
+    disk_queue.close(file).await;
     let window = Bytes::from(window.unwrap_or_default());
     let mut walk = Walk { epoch: head.epoch, byte: BLOCK, due: head.base, limit: end.byte };
     while let Step::Batch { batch, .. } = walk.step(&window, 0) {

@@ -6,40 +6,40 @@
 
 use felix_runtime::file::{DiskError, FileId};
 
-use crate::script::Desk;
+use crate::script::DiskQueue;
 
 /// The most attempts to get two consecutive reads that agree.
 const READS_MAX: usize = 6;
 
-/// Like [`Desk::read_all`], but retries a failed read once.
-pub(super) async fn read(desk: &Desk, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
-    match desk.read_all(file, at, bytes).await {
-        Err(_) => desk.read_all(file, at, bytes).await,
+/// Like [`DiskQueue::read_all`], but retries a failed read once.
+pub(super) async fn read(disk_queue: &DiskQueue, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
+    match disk_queue.read_all(file, at, bytes).await {
+        Err(_) => disk_queue.read_all(file, at, bytes).await,
         read => read,
     }
 }
 
 /// Like `read`, but if the bytes are not `sound`, reads them once more and returns that result unchecked.
 pub(super) async fn read_checked(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     (at, bytes): (u64, usize),
     sound: impl Fn(&[u8]) -> bool,
 ) -> Result<Vec<u8>, DiskError> {
-    let first = read(desk, file, at, bytes).await?;
-    if sound(&first) { Ok(first) } else { read(desk, file, at, bytes).await }
+    let first = read(disk_queue, file, at, bytes).await?;
+    if sound(&first) { Ok(first) } else { read(disk_queue, file, at, bytes).await }
 }
 
 /// Reads until two consecutive reads agree. For data that will be rewritten and has no checksum to verify.
 pub(super) async fn read_agreed(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     at: u64,
     bytes: usize,
 ) -> Result<Vec<u8>, DiskError> {
-    let mut before = read(desk, file, at, bytes).await?;
+    let mut before = read(disk_queue, file, at, bytes).await?;
     for _ in 1..READS_MAX {
-        let again = read(desk, file, at, bytes).await?;
+        let again = read(disk_queue, file, at, bytes).await?;
         if again == before {
             return Ok(again);
         }

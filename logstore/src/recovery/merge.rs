@@ -20,7 +20,7 @@ use crate::limits::{BLOCK, SEGMENT_BYTES_MAX};
 use crate::log::{LogState, SealedState};
 use crate::names;
 use crate::record::{Batch, Encoder};
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::size_class;
 use crate::segment::walk::{Step, Walk};
@@ -34,17 +34,17 @@ const FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// Runs step 1 and updates `found` for the other steps. Returns `None` if the log needs no merge or cannot be copied;
 /// it then keeps its segments. A mark of `found.state` must already be durable.
-pub(super) async fn prepare(desk: &Desk, config: &RecoveryConfig, found: &mut Found) -> Option<()> {
+pub(super) async fn prepare(disk_queue: &DiskQueue, config: &RecoveryConfig, found: &mut Found) -> Option<()> {
     let (volume, Found { state, leftovers, .. }) = (config.volume, found);
     let first = first_to_merge(&state.segments)?;
-    match desk.ask(Op::Space { volume }).await {
+    match disk_queue.ask(Op::Space { volume }).await {
         Ok(Outcome::Space(space)) if space.free_bytes >= FREE_BYTES_MIN => {}
         _ => return None,
     }
-    let merged = copy(desk, config, state, state.segments.get(first..)?).await?;
+    let merged = copy(disk_queue, config, state, state.segments.get(first..)?).await?;
     // The number is used up even if storing fails, because the file may exist.
     state.next_seq.0 += 1;
-    store(desk, volume, &merged).await.ok()?;
+    store(disk_queue, volume, &merged).await.ok()?;
 
     let oldest = state.segments.get(first)?.end.segment;
     let originals = state.segments.drain(first..);
@@ -80,7 +80,7 @@ struct Merged {
 
 /// Builds the merged segment, unless an original is damaged or unreadable.
 async fn copy(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     log: &LogState,
     originals: &[SealedState],
@@ -91,9 +91,9 @@ async fn copy(
     let (mut heads, mut batches) = (Vec::new(), Vec::new());
     for original in originals {
         let path = names::segment(config.volume, log.key, original.end.segment);
-        let (file, _) = desk.open(path, OpenFlags::plain(OpenMode::Read)).await.ok()?;
-        let bytes = read(desk, file, 0, original.end.byte.next_multiple_of(BLOCK) as usize).await;
-        desk.close(file).await;
+        let (file, _) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await.ok()?;
+        let bytes = read(disk_queue, file, 0, original.end.byte.next_multiple_of(BLOCK) as usize).await;
+        disk_queue.close(file).await;
         let bytes = Bytes::from(bytes.ok()?);
         heads.push(SegmentHead::decode(bytes.get(..BLOCK as usize)?).ok()?);
         let mut walk =
@@ -124,23 +124,23 @@ fn with_epoch(batch: &Batch, epoch: Epoch) -> Batch {
 }
 
 /// Writes under a temporary name, because recovery refuses a log whose newest segment has a torn header.
-async fn store(desk: &Desk, volume: VolumeId, merged: &Merged) -> Result<(), DiskError> {
+async fn store(disk_queue: &DiskQueue, volume: VolumeId, merged: &Merged) -> Result<(), DiskError> {
     let Merged { head, batches, .. } = merged;
     let mut bytes = head.encode();
     bytes.resize(BLOCK as usize, 0);
     bytes.extend_from_slice(batches);
-    let (partial, since) = (names::partial(volume, head.key), desk.before_name());
-    let (file, _) = desk.open(partial.clone(), OpenFlags::plain(OpenMode::CreateNew)).await?;
+    let (partial, since) = (names::partial(volume, head.key), disk_queue.before_name());
+    let (file, _) = disk_queue.open(partial.clone(), OpenFlags::plain(OpenMode::CreateNew)).await?;
     let stored = async {
-        desk.write_bytes(file, 0, &bytes).await?;
-        desk.sync(file).await?;
-        desk.rename(partial.clone(), names::segment(volume, head.key, head.seq)).await?;
-        desk.sync_name(partial.parent(), since).await
+        disk_queue.write_bytes(file, 0, &bytes).await?;
+        disk_queue.sync(file).await?;
+        disk_queue.rename(partial.clone(), names::segment(volume, head.key, head.seq)).await?;
+        disk_queue.sync_name(partial.parent(), since).await
     };
     let stored = stored.await;
-    desk.close(file).await;
+    disk_queue.close(file).await;
     if stored.is_err() {
-        let _ = desk.unlink(partial).await;
+        let _ = disk_queue.unlink(partial).await;
     }
     stored
 }

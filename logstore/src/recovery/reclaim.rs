@@ -14,18 +14,18 @@ use crate::commit::slot::RECOVERY_CORE;
 use crate::id::{Run, ShardKey};
 use crate::log::LogState;
 use crate::names;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::trimmed_len;
 
 /// Logs truncated concurrently.
 const LOGS_AT_ONCE: usize = 8;
 
 /// Truncates segments to their contents. The engine retries the ones that fail.
-pub(super) async fn trim_segments(desk: &Desk, volume: VolumeId, logs: &mut [LogState]) {
+pub(super) async fn trim_segments(disk_queue: &DiskQueue, volume: VolumeId, logs: &mut [LogState]) {
     let trims = futures::stream::iter(logs).for_each_concurrent(LOGS_AT_ONCE, |log| async move {
         for segment in &mut log.segments {
             if let Some(len) = trimmed_len(segment.end.byte, segment.size_bytes)
-                && desk.truncate(names::segment(volume, log.key, segment.end.segment), len).await.is_ok()
+                && disk_queue.truncate(names::segment(volume, log.key, segment.end.segment), len).await.is_ok()
             {
                 segment.size_bytes = len;
             }

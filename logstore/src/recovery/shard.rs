@@ -25,7 +25,7 @@ use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
 use crate::log::{LogState, SealedState};
 use crate::names;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::walk::{Evidence, Step, Walk, search};
 use crate::sidecar::Sidecars;
@@ -36,7 +36,7 @@ const HEADS_AT_ONCE: usize = 8;
 /// What every log's recovery needs.
 #[derive(Clone)]
 pub(super) struct Setting {
-    pub desk: Desk,
+    pub disk_queue: DiskQueue,
     pub volume: VolumeId,
     pub wait: Duration,
     /// The kernel's boot id.
@@ -93,9 +93,9 @@ impl Shard<'_> {
 
     /// Reads the header of every segment. Returns the listing of the directory.
     async fn read_heads(&mut self) -> Result<Vec<Entry>, Refused> {
-        let desk = &self.setting.desk;
+        let disk_queue = &self.setting.disk_queue;
         let dir = names::shard(self.setting.volume, self.picture.key);
-        let entries = desk.list(dir.clone()).await.map_err(|error| Refused {
+        let entries = disk_queue.list(dir.clone()).await.map_err(|error| Refused {
             key: self.picture.key,
             path: dir,
             byte: 0,
@@ -108,10 +108,10 @@ impl Shard<'_> {
                 let (path, disk) = (self.picture.path(seq), self.disk(seq));
                 async move {
                     let (file, len) =
-                        desk.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
+                        disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
                     let sound = |block: &[u8]| SegmentHead::decode(block).is_ok();
-                    let block = read_checked(desk, file, (0, BLOCK as usize), sound).await;
-                    desk.close(file).await;
+                    let block = read_checked(disk_queue, file, (0, BLOCK as usize), sound).await;
+                    disk_queue.close(file).await;
                     Ok((seq, len, block.map_err(&disk)?))
                 }
             })
@@ -130,7 +130,7 @@ impl Shard<'_> {
 
     /// Replays pieces into their segments, and syncs the segments that recovery relies on.
     async fn replay(&self, chain: &[Link]) -> Result<(), Refused> {
-        let desk = &self.setting.desk;
+        let disk_queue = &self.setting.disk_queue;
         for (index, link) in chain.iter().enumerate() {
             let mut moves: Vec<Move> = Vec::new();
             for (piece, slot, slot_byte) in self.picture.pieces_of(link) {
@@ -145,14 +145,14 @@ impl Shard<'_> {
             let seq = link.head.seq;
             let disk = self.disk(seq);
             let (file, _) =
-                desk.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Write)).await.map_err(&disk)?;
+                disk_queue.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Write)).await.map_err(&disk)?;
             let done = async {
-                desk.lock(file, LockKind::Exclusive, self.setting.wait).await?;
-                write_pieces(desk, file, &moves).await?;
-                desk.sync(file).await
+                disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
+                write_pieces(disk_queue, file, &moves).await?;
+                disk_queue.sync(file).await
             };
             let done = done.await;
-            desk.close(file).await;
+            disk_queue.close(file).await;
             done.map_err(&disk)?;
         }
         Ok(())
@@ -207,7 +207,7 @@ impl Shard<'_> {
     /// Rewrites and syncs the part of the last segment that is not known to be durable, because recovery now relies on
     /// the end that it found. `start` is where the scan began.
     async fn make_sure(&self, head: &SegmentHead, start: Walk, scanned: &Scanned) -> Result<(), DiskError> {
-        let desk = &self.setting.desk;
+        let disk_queue = &self.setting.disk_queue;
         let durable = self.picture.durable(head, scanned);
         let marked = self.picture.mark_in(head).is_some();
         let (head_sure, tail_sure) = (marked || durable > head.base, scanned.end.offset <= durable);
@@ -215,36 +215,36 @@ impl Shard<'_> {
             return Ok(());
         }
         let path = self.picture.path(head.seq);
-        let (file, _) = desk.open(path, OpenFlags::plain(OpenMode::Write)).await?;
+        let (file, _) = disk_queue.open(path, OpenFlags::plain(OpenMode::Write)).await?;
         let done = async {
-            desk.lock(file, LockKind::Exclusive, self.setting.wait).await?;
+            disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
             if !head_sure {
-                doubt::write_again(desk, file, 0, BLOCK).await?;
+                doubt::write_again(disk_queue, file, 0, BLOCK).await?;
             }
             if !tail_sure {
                 let (due, byte) = scanned.place_before(durable).unwrap_or((start.due, start.byte));
                 let walk = Walk { byte, due, ..start };
-                let from = doubt::first_above(desk, file, walk, durable).await?;
-                doubt::write_again(desk, file, from, scanned.end.byte).await?;
+                let from = doubt::first_above(disk_queue, file, walk, durable).await?;
+                doubt::write_again(disk_queue, file, from, scanned.end.byte).await?;
             }
-            desk.sync(file).await
+            disk_queue.sync(file).await
         };
         let done = done.await;
-        desk.close(file).await;
+        disk_queue.close(file).await;
         done
     }
 
     /// Scans a segment as far as it is readable, then searches past that for proof that more was durable.
     async fn scan(&self, seq: SegmentSeq, mut walk: Walk, newest_ms: u64) -> Result<Scanned, Refused> {
-        let desk = &self.setting.desk;
+        let disk_queue = &self.setting.disk_queue;
         let disk = self.disk(seq);
         let (file, len) =
-            desk.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
+            disk_queue.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
         walk.limit = walk.limit.min(len);
         let end = SegmentEnd { segment: seq, offset: walk.due, byte: walk.byte, newest_ms, checksum: 0 };
         let mut scanned = Scanned::begin(end);
-        let result = scan_file(desk, file, len, &mut walk, &mut scanned).await;
-        desk.close(file).await;
+        let result = scan_file(disk_queue, file, len, &mut walk, &mut scanned).await;
+        disk_queue.close(file).await;
         result.map_err(&disk)?;
         Ok(scanned)
     }
@@ -336,7 +336,7 @@ const WINDOW_BYTES: usize = 512 << 10;
 
 /// Scans a segment file. When the walk stops, it rereads once from the end of the last intact batch.
 async fn scan_file(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     len: u64,
     walk: &mut Walk,
@@ -356,7 +356,7 @@ async fn scan_file(
                 let from = walk.byte - walk.byte % BLOCK;
                 let want =
                     ((walk.byte - from) as usize + need.max(WINDOW_BYTES)).next_multiple_of(BLOCK as usize);
-                let read = read(desk, file, from, want).await?;
+                let read = read(disk_queue, file, from, want).await?;
                 if from != window_at || read.len() > window.len() {
                     (window, window_at) = (Bytes::from(read), from);
                     continue;
@@ -378,7 +378,7 @@ async fn scan_file(
     }
     if scanned.stopped_at < len {
         let mut evidence = Evidence::default();
-        look_behind(desk, file, (scanned.end.byte, len.min(walk.limit)), walk, &mut evidence).await?;
+        look_behind(disk_queue, file, (scanned.end.byte, len.min(walk.limit)), walk, &mut evidence).await?;
         scanned.durable = scanned.durable.max(Offset(evidence.durable_end));
     }
     Ok(())
@@ -386,7 +386,7 @@ async fn scan_file(
 
 /// Searches for intact batches after the end.
 async fn look_behind(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     (end, len): (u64, u64),
     walk: &Walk,
@@ -394,6 +394,6 @@ async fn look_behind(
 ) -> Result<(), DiskError> {
     let at = end - end % BLOCK;
     let want = len.saturating_sub(at).min(EVIDENCE_SEARCH_BYTES).next_multiple_of(BLOCK);
-    search(&read(desk, file, at, want as usize).await?, walk.epoch, evidence);
+    search(&read(disk_queue, file, at, want as usize).await?, walk.epoch, evidence);
     Ok(())
 }

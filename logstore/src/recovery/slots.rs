@@ -15,7 +15,7 @@ use crate::commit::slot::ROUNDS_AT;
 use crate::commit::{PieceHead, Round, SlotFault, SlotHead};
 use crate::limits::BLOCK;
 use crate::record;
-use crate::script::Desk;
+use crate::script::DiskQueue;
 
 /// Bytes to reread where a round is expected; more than any round has.
 const LOOK_BYTES: usize = 16 << 20;
@@ -44,7 +44,7 @@ pub(crate) struct RoundRead {
 
 /// Opens, locks and reads one slot, which stays open.
 pub(super) async fn read_slot(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     path: DiskPath,
     wait: Duration,
 ) -> Result<(FileId, SlotRead), RecoveryError> {
@@ -52,20 +52,20 @@ pub(super) async fn read_slot(
         DiskError::Locked => RecoveryError::Locked { path: path.clone() },
         error => RecoveryError::Disk { path: path.clone(), error },
     };
-    let (file, len) = desk.open(path.clone(), OpenFlags::plain(OpenMode::Write)).await.map_err(disk)?;
-    desk.lock(file, LockKind::Exclusive, wait).await.map_err(disk)?;
-    let sync_failed = desk.sync(file).await.is_err();
+    let (file, len) = disk_queue.open(path.clone(), OpenFlags::plain(OpenMode::Write)).await.map_err(disk)?;
+    disk_queue.lock(file, LockKind::Exclusive, wait).await.map_err(disk)?;
+    let sync_failed = disk_queue.sync(file).await.is_err();
     let whole = usize::try_from(len - len % BLOCK).unwrap_or(usize::MAX);
-    let mut bytes = look::read(desk, file, 0, whole).await.map_err(disk)?;
+    let mut bytes = look::read(disk_queue, file, 0, whole).await.map_err(disk)?;
     if SlotHead::decode(&bytes).is_err() {
-        read_again(desk, file, &mut bytes, 0, BLOCK as usize).await.map_err(disk)?;
+        read_again(disk_queue, file, &mut bytes, 0, BLOCK as usize).await.map_err(disk)?;
     }
     let mut read =
         SlotRead { path: path.clone(), head: None, damaged: false, sync_failed, rounds: Vec::new() };
     match SlotHead::decode(&bytes) {
         Ok(head) => {
             read.head = Some(head);
-            read.rounds = rounds(desk, file, bytes, &head).await.map_err(disk)?;
+            read.rounds = rounds(disk_queue, file, bytes, &head).await.map_err(disk)?;
         }
         Err(SlotFault::NotASlot) => {}
         Err(SlotFault::Version(version)) => return Err(RecoveryError::Version { path, version }),
@@ -76,7 +76,7 @@ pub(super) async fn read_slot(
 
 /// All rounds of a slot's current epoch. An incomplete or missing round is reread once before it is accepted as such.
 async fn rounds(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     mut bytes: Vec<u8>,
     head: &SlotHead,
@@ -89,7 +89,7 @@ async fn rounds(
             round::decode(left, head.epoch).map(|round| (round.total_len, pieces_of(round, left, at as u64)));
         if !looks_again && !matches!(&round, Ok((_, round)) if !round.torn) {
             looks_again = true;
-            read_again(desk, file, &mut bytes, at, LOOK_BYTES).await?;
+            read_again(disk_queue, file, &mut bytes, at, LOOK_BYTES).await?;
             continue;
         }
         // Damaged lists make the whole round unreadable. Keep searching after it.
@@ -105,7 +105,7 @@ async fn rounds(
 
 /// Rereads up to `count` bytes of `bytes`, starting at `at`, which must be block-aligned.
 async fn read_again(
-    desk: &Desk,
+    disk_queue: &DiskQueue,
     file: FileId,
     bytes: &mut [u8],
     at: usize,
@@ -113,7 +113,7 @@ async fn read_again(
 ) -> Result<(), DiskError> {
     let behind = bytes.get_mut(at..).unwrap_or_default();
     let count = behind.len().min(count);
-    let read = look::read(desk, file, at as u64, count).await?;
+    let read = look::read(disk_queue, file, at as u64, count).await?;
     if let Some((into, from)) = behind.get_mut(..read.len()).zip(read.get(..)) {
         into.copy_from_slice(from);
     }

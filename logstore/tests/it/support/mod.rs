@@ -399,16 +399,16 @@ pub fn dump_volume(image: &DiskImage) -> String {
 
 /// A disk with the files of a dump.
 pub fn load_volume(text: &str) -> AnyDisk {
-    use felix_logstore::script::{Desk, Scripts};
+    use felix_logstore::script::{DiskQueue, Scripts};
     use felix_runtime::file::{DiskPath, OpenFlags, OpenMode};
     let mut disk = fresh_disk(1);
-    let desk = Desk::new(1, pool(), Reservations::default());
-    let mut scripts: Scripts<()> = Scripts::new(desk.clone());
+    let disk_queue = DiskQueue::new(1, pool(), Reservations::default());
+    let mut scripts: Scripts<()> = Scripts::new(disk_queue.clone());
     for file in text.split("file ").skip(1) {
         let (name, rest) = file.split_once('\n').expect("a name");
         let path = DiskPath::new(VOLUME, name).expect("a path");
         let bytes = from_text(rest);
-        let own = desk.clone();
+        let own = disk_queue.clone();
         scripts.start(async move {
             let parent = path.parent();
             if !parent.parent().is_root() {
@@ -425,7 +425,7 @@ pub fn load_volume(text: &str) -> AnyDisk {
             own.close(file).await;
         });
         while !scripts.is_empty() {
-            while let Some((token, op)) = desk.poll_op() {
+            while let Some((token, op)) = disk_queue.poll_op() {
                 disk.submit(token, op).expect("room");
             }
             if let Some(due) = disk.sim().next_due() {
