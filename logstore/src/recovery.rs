@@ -12,7 +12,7 @@ pub(crate) mod finish;
 mod holes;
 mod look;
 mod merge;
-pub(crate) mod picture;
+pub(crate) mod layout;
 mod reclaim;
 mod replay;
 mod shard;

@@ -16,7 +16,7 @@ use super::{BatchRow, SegmentRow};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
 use crate::record::{Batch, BatchFault, BatchKind};
 use crate::recovery::Refusal;
-use crate::recovery::picture::{Picture, Scanned};
+use crate::recovery::layout::{SegmentLayout, Scanned};
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::walk::{Resync, Search, Step, Walk};
 
@@ -26,7 +26,7 @@ const WINDOW_BYTES: usize = 512 << 10;
 /// A segment that is being read.
 pub(super) struct Segment<'a> {
     overlay: Overlay<'a>,
-    picture: &'a Picture<'a>,
+    layout: &'a SegmentLayout<'a>,
     head: SegmentHead,
     window: Bytes,
     window_at: u64,
@@ -69,16 +69,16 @@ struct Whole {
 impl<'a> Segment<'a> {
     pub fn new(
         overlay: Overlay<'a>,
-        picture: &'a Picture<'a>,
+        layout: &'a SegmentLayout<'a>,
         head: SegmentHead,
         row: SegmentRow,
     ) -> Segment<'a> {
-        Segment { overlay, picture, head, window: Bytes::new(), window_at: 0, checksum: 0, row }
+        Segment { overlay, layout, head, window: Bytes::new(), window_at: 0, checksum: 0, row }
     }
 
     fn finding(&self, byte: u64, what: What) -> Finding {
-        let path = self.picture.path(self.head.seq);
-        Finding::of_segment(self.picture.key, self.head.seq, &path, byte, what)
+        let path = self.layout.path(self.head.seq);
+        Finding::of_segment(self.layout.key, self.head.seq, &path, byte, what)
     }
 
     fn damage(&mut self, byte: u64, what: What, sink: &mut Sink<'_>) {
@@ -101,7 +101,7 @@ impl<'a> Segment<'a> {
             }
             let next = self.find_whole(read_to, end.byte, (walk.due, end.offset))?;
             let to = next.as_ref().map_or(end.offset, |next| next.base);
-            if to > self.picture.known.start {
+            if to > self.layout.known.start {
                 self.damage(byte, What::Unreadable { fault, from: walk.due, to }, sink);
             } else {
                 sink.note(self.finding(byte, What::BelowStart { fault, from: walk.due, to }));
@@ -150,7 +150,7 @@ impl<'a> Segment<'a> {
         scanned.ended(byte, fault);
         let whole_behind = self.look_behind(&mut scanned)?;
         let found = scanned.end.offset;
-        let Err(refused) = self.picture.judge(&self.head, &scanned) else {
+        let Err(refused) = self.layout.judge(&self.head, &scanned) else {
             let torn = scanned.torn || whole_behind > 0;
             if torn {
                 sink.note(self.finding(byte, What::TornTail { fault, from: found, whole_behind }));
@@ -240,7 +240,7 @@ impl<'a> Segment<'a> {
             version: head.version(),
             keys: entries().filter(|entry| entry.key.is_some()).count(),
             headers: entries().map(|entry| entry.headers.iter().count()).sum(),
-            key: self.picture.key,
+            key: self.layout.key,
             segment: self.head.seq,
             byte,
             bytes,

@@ -2,7 +2,7 @@
 //! inspection.
 //! Invariants: `Refused` matches exactly what recovery refuses; every byte of the log is read, even those that recovery
 //! skips.
-//! Not here: batches (`segment`), what slots prove (`recovery::evidence`), the order of segments (`recovery::picture`).
+//! Not here: batches (`segment`), what slots prove (`recovery::evidence`), the order of segments (`recovery::layout`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use crate::id::{Lineage, SegmentSeq, ShardKey};
 use crate::limits::BLOCK;
 use crate::names;
 use crate::recovery::evidence::Known;
-use crate::recovery::picture::{Link, Picture, end_of};
+use crate::recovery::layout::{Link, SegmentLayout, end_of};
 use crate::recovery::{Refusal, Refused};
 use crate::sidecar::Sidecar;
 
@@ -27,7 +27,7 @@ use crate::sidecar::Sidecar;
 struct Shard<'a> {
     tree: &'a Tree,
     slots: &'a [DiskPath],
-    picture: &'a Picture<'a>,
+    layout: &'a SegmentLayout<'a>,
     lengths: BTreeMap<SegmentSeq, u64>,
     refused: bool,
     torn: bool,
@@ -42,18 +42,18 @@ pub(super) fn inspect(
     known: &Known,
     sink: &mut Sink<'_>,
 ) -> Result<ShardRow, InspectError> {
-    let mut picture = Picture::new(VOLUME, key, known);
-    let (lengths, unreadable) = read_heads(tree, &mut picture, sink)?;
+    let mut layout = SegmentLayout::new(VOLUME, key, known);
+    let (lengths, unreadable) = read_heads(tree, &mut layout, sink)?;
     let refused = unreadable;
     let mut shard =
-        Shard { tree, slots, picture: &picture, lengths, refused, torn: false, damaged: unreadable };
+        Shard { tree, slots, layout: &layout, lengths, refused, torn: false, damaged: unreadable };
     if known.deleted {
         sink.note(Finding::of_shard(key, &names::shard(VOLUME, key), What::Deleted));
         let rows = shard.others(&BTreeSet::new(), Some(SegmentRole::Retired), sink);
         return Ok(shard.row(&[], rows, ShardState::Deleted));
     }
     let mut lost = Vec::new();
-    let chain = picture.chain(&mut lost);
+    let chain = layout.chain(&mut lost);
     shard.report_lost(&lost, sink);
     let mut rows = Vec::with_capacity(shard.lengths.len());
     for (index, link) in chain.iter().enumerate() {
@@ -82,32 +82,32 @@ fn seq_of(refused: &Refused) -> Option<SegmentSeq> {
 /// was unreadable.
 fn read_heads(
     tree: &Tree,
-    picture: &mut Picture<'_>,
+    layout: &mut SegmentLayout<'_>,
     sink: &mut Sink<'_>,
 ) -> Result<(BTreeMap<SegmentSeq, u64>, bool), InspectError> {
-    let dir = names::shard(VOLUME, picture.key);
+    let dir = names::shard(VOLUME, layout.key);
     let (mut lengths, mut unreadable) = (BTreeMap::new(), false);
     for entry in tree.list(&dir)? {
         if Sidecar::from_file_name(&entry.name).is_some()
-            || entry.name == names::partial(VOLUME, picture.key).name()
+            || entry.name == names::partial(VOLUME, layout.key).name()
         {
             continue;
         }
         let seq = names::segment_of(&entry.name).filter(|_| entry.kind == EntryKind::File);
-        let Some(seq) = seq.filter(|seq| picture.path(*seq).name() == entry.name) else {
+        let Some(seq) = seq.filter(|seq| layout.path(*seq).name() == entry.name) else {
             let file = format!("{}/{}", dir.as_str(), entry.name);
             sink.note(Finding::of_file(file, What::ForeignFile));
             continue;
         };
-        let path = picture.path(seq);
+        let path = layout.path(seq);
         let (file, len) = tree.file(&path)?;
         tree.wait_for_writers(&file, &path)?;
         lengths.insert(seq, len);
         match read_at(&file, 0, BLOCK as usize) {
-            Ok(block) => picture.add(seq, &block),
+            Ok(block) => layout.add(seq, &block),
             Err(error) => {
                 let what = What::Io(error.to_string());
-                sink.damage(Finding::of_segment(picture.key, seq, &path, 0, what));
+                sink.damage(Finding::of_segment(layout.key, seq, &path, 0, what));
                 unreadable = true;
             }
         }
@@ -117,14 +117,14 @@ fn read_heads(
 
 impl Shard<'_> {
     fn finding(&self, seq: SegmentSeq, byte: u64, what: What) -> Finding {
-        Finding::of_segment(self.picture.key, seq, &self.picture.path(seq), byte, what)
+        Finding::of_segment(self.layout.key, seq, &self.layout.path(seq), byte, what)
     }
 
     /// Reports required segments that are missing or have no valid header.
     fn report_lost(&mut self, lost: &[Refused], sink: &mut Sink<'_>) {
         for refused in lost.iter().rev() {
             let Some(seq) = seq_of(refused) else { continue };
-            let what = match (refused.why, self.picture.foreign.get(&seq)) {
+            let what = match (refused.why, self.layout.foreign.get(&seq)) {
                 (Refusal::Version(version), _) => What::Version(version),
                 (Refusal::HeadDamaged, Some(head)) => What::HeadForeign { key: head.key, seq: head.seq },
                 (Refusal::HeadDamaged, None) => What::HeadDamaged,
@@ -138,7 +138,7 @@ impl Shard<'_> {
     /// Reads a segment of the chain.
     fn read(&mut self, link: &Link, is_last: bool, sink: &mut Sink<'_>) -> Result<SegmentRow, InspectError> {
         let head = &link.head;
-        let path = self.picture.path(head.seq);
+        let path = self.layout.path(head.seq);
         let (file, len) = self.tree.file(&path)?;
         let role = if is_last && link.end.is_none() { SegmentRole::Newest } else { SegmentRole::Sealed };
         let row = SegmentRow {
@@ -149,8 +149,8 @@ impl Shard<'_> {
             bytes: len,
             ..self.blank(head.seq, role)
         };
-        let overlay = Overlay::new(self.tree, (Some(file), len), self.picture.pieces_of(link), self.slots);
-        let mut segment = Segment::new(overlay, self.picture, *head, row);
+        let overlay = Overlay::new(self.tree, (Some(file), len), self.layout.pieces_of(link), self.slots);
+        let mut segment = Segment::new(overlay, self.layout, *head, row);
         if let Err(error) = self.read_batches(&mut segment, link, sink) {
             segment.row.damage += 1;
             sink.damage(self.finding(head.seq, segment.row.end_byte, What::Io(error.to_string())));
@@ -182,7 +182,7 @@ impl Shard<'_> {
                 return segment.read_unended(first, sink);
             }
             let mut from = first;
-            if let Some(mark) = self.picture.mark_in(head) {
+            if let Some(mark) = self.layout.mark_in(head) {
                 // Recovery starts scanning here; everything earlier was durable.
                 segment.read_to(first, end_of(mark), sink)?;
                 from = From { byte: mark.place.byte, due: mark.end };
@@ -195,8 +195,8 @@ impl Shard<'_> {
         };
         let whole = segment.read_to(first, end, sink)?;
         // After a lost round recovery reads sealed segments too.
-        let looked_at = head.seq.0 >= self.picture.known.first_segment.unwrap_or(0);
-        self.refused |= !whole && self.picture.known.suspect && looked_at;
+        let looked_at = head.seq.0 >= self.layout.known.first_segment.unwrap_or(0);
+        self.refused |= !whole && self.layout.known.suspect && looked_at;
         segment.row.end = segment.row.end.max(end.offset);
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Shard<'_> {
     /// Reports the offsets that are missing between segments because a segment is lost.
     fn report_gaps(&mut self, rows: &[SegmentRow], sink: &mut Sink<'_>) {
         for (before, after) in rows.iter().zip(rows.iter().skip(1)) {
-            let start = self.picture.known.start.max(before.end);
+            let start = self.layout.known.start.max(before.end);
             if start < after.base {
                 let what = What::OffsetsMissing { from: start, to: after.base };
                 sink.damage(self.finding(before.seq, before.end_byte, what));
@@ -223,14 +223,14 @@ impl Shard<'_> {
         let first = skip.first().copied();
         let mut rows = Vec::new();
         for seq in self.lengths.keys().filter(|seq| !skip.contains(seq)) {
-            let head = self.picture.heads.get(seq);
-            let is_damaged = self.picture.damaged.iter().any(|(damaged, _)| damaged == seq);
+            let head = self.layout.heads.get(seq);
+            let is_damaged = self.layout.damaged.iter().any(|(damaged, _)| damaged == seq);
             let retired = first.is_none_or(|first| *seq < first);
             let (own, what) = match head {
                 Some(_) if retired => (SegmentRole::Retired, What::Retired),
                 None if is_damaged => (SegmentRole::Headless, What::HeadDamaged),
                 Some(_) => (SegmentRole::LeftOver, What::LeftOver),
-                None => match self.picture.foreign.get(seq) {
+                None => match self.layout.foreign.get(seq) {
                     Some(head) => {
                         let what = What::HeadForeign { key: head.key, seq: head.seq };
                         (SegmentRole::LeftOver, what)
@@ -268,16 +268,16 @@ impl Shard<'_> {
 
     fn row(&self, log: &[SegmentRow], mut segments: Vec<SegmentRow>, state: ShardState) -> ShardRow {
         segments.sort_by_key(|segment| segment.seq);
-        let known = self.picture.known;
-        let newest = self.picture.newest();
-        let mark = self.picture.mark_in_force();
+        let known = self.layout.known;
+        let newest = self.layout.newest();
+        let mark = self.layout.mark_in_force();
         let lineage = known.mark.map_or(Lineage(0), |mark| mark.lineage);
         let marked_end = known.mark.map(|mark| mark.end).unwrap_or_default();
         let end = log.last().map_or(marked_end, |last| last.end);
         let first = log.first().map_or(end, |first| first.base);
         let policy = mark.map(|mark| mark.policy).or(newest.map(|head| head.policy));
         ShardRow {
-            key: self.picture.key,
+            key: self.layout.key,
             state,
             policy: policy.unwrap_or_default(),
             lineage: lineage.max(newest.map_or(Lineage(0), |head| head.lineage)),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use felix_runtime::file::{OpenFlags, OpenMode};
 
 use super::look::read;
-use super::picture::Link;
+use super::layout::Link;
 use super::shard::Setting;
 use crate::holes::Holes;
 use crate::limits::{BLOCK, CEILING_STEP};

@@ -16,7 +16,7 @@ use futures::StreamExt;
 use super::doubt;
 use super::evidence::Known;
 use super::look::{read, read_checked};
-use super::picture::{Link, Picture, Scanned};
+use super::layout::{Link, SegmentLayout, Scanned};
 use super::replay::{Move, write_pieces};
 use super::{Refusal, Refused};
 use crate::commit::ReplicaState;
@@ -59,7 +59,7 @@ pub(super) struct Found {
 
 struct Shard<'a> {
     setting: &'a Setting,
-    picture: Picture<'a>,
+    layout: SegmentLayout<'a>,
     /// File lengths. A sealed segment may be shorter than its header says.
     lengths: BTreeMap<SegmentSeq, u64>,
 }
@@ -67,10 +67,10 @@ struct Shard<'a> {
 /// Recovers one log.
 pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> Result<Found, Refused> {
     let mut shard =
-        Shard { setting, picture: Picture::new(setting.volume, key, known), lengths: BTreeMap::new() };
+        Shard { setting, layout: SegmentLayout::new(setting.volume, key, known), lengths: BTreeMap::new() };
     let entries = shard.read_heads().await?;
     let mut lost = Vec::new();
-    let chain = shard.picture.chain(&mut lost);
+    let chain = shard.layout.chain(&mut lost);
     if let Some(lost) = lost.into_iter().next() {
         return Err(lost);
     }
@@ -87,16 +87,16 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
 
 impl Shard<'_> {
     fn disk(&self, seq: SegmentSeq) -> impl Fn(DiskError) -> Refused + use<> {
-        let (key, path) = (self.picture.key, self.picture.path(seq));
+        let (key, path) = (self.layout.key, self.layout.path(seq));
         move |error| Refused { key, path: path.clone(), byte: 0, why: Refusal::Disk(error) }
     }
 
     /// Reads the header of every segment. Returns the listing of the directory.
     async fn read_heads(&mut self) -> Result<Vec<Entry>, Refused> {
         let disk_queue = &self.setting.disk_queue;
-        let dir = names::shard(self.setting.volume, self.picture.key);
+        let dir = names::shard(self.setting.volume, self.layout.key);
         let entries = disk_queue.list(dir.clone()).await.map_err(|error| Refused {
-            key: self.picture.key,
+            key: self.layout.key,
             path: dir,
             byte: 0,
             why: Refusal::Disk(error),
@@ -105,7 +105,7 @@ impl Shard<'_> {
             entries.iter().filter_map(|entry| names::segment_of(&entry.name)).collect();
         let mut blocks = futures::stream::iter(seqs)
             .map(|seq| {
-                let (path, disk) = (self.picture.path(seq), self.disk(seq));
+                let (path, disk) = (self.layout.path(seq), self.disk(seq));
                 async move {
                     let (file, len) =
                         disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
@@ -123,7 +123,7 @@ impl Shard<'_> {
         drop(blocks);
         for (seq, len, block) in heads {
             self.lengths.insert(seq, len);
-            self.picture.add(seq, &block);
+            self.layout.add(seq, &block);
         }
         Ok(entries)
     }
@@ -133,7 +133,7 @@ impl Shard<'_> {
         let disk_queue = &self.setting.disk_queue;
         for (index, link) in chain.iter().enumerate() {
             let mut moves: Vec<Move> = Vec::new();
-            for (piece, slot, slot_byte) in self.picture.pieces_of(link) {
+            for (piece, slot, slot_byte) in self.layout.pieces_of(link) {
                 if let Some(file) = self.setting.slots.get(slot) {
                     moves.push(Move { slot: *file, slot_byte, piece });
                 }
@@ -145,7 +145,7 @@ impl Shard<'_> {
             let seq = link.head.seq;
             let disk = self.disk(seq);
             let (file, _) =
-                disk_queue.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Write)).await.map_err(&disk)?;
+                disk_queue.open(self.layout.path(seq), OpenFlags::plain(OpenMode::Write)).await.map_err(&disk)?;
             let done = async {
                 disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
                 write_pieces(disk_queue, file, &moves).await?;
@@ -160,14 +160,14 @@ impl Shard<'_> {
 
     /// Verifies the sealed segments after the loss of a round that may have held data of this log.
     async fn scan_sealed(&self, chain: &[Link]) -> Result<(), Refused> {
-        let first = self.picture.known.first_segment.unwrap_or(0);
+        let first = self.layout.known.first_segment.unwrap_or(0);
         for link in chain.iter().filter(|link| link.head.seq.0 >= first) {
             let Some(end) = link.end else { continue };
             let walk = Walk { epoch: link.head.epoch, byte: BLOCK, due: link.head.base, limit: end.byte };
             let scanned = self.scan(link.head.seq, walk, 0).await?;
             if scanned.end.offset < end.offset {
                 let (found, durable) = (scanned.end.offset, end.offset);
-                return Err(self.picture.refuse(
+                return Err(self.layout.refuse(
                     link.head.seq,
                     scanned.stopped_at,
                     Refusal::Damaged { found, durable },
@@ -184,7 +184,7 @@ impl Shard<'_> {
             return Ok((chain, false));
         }
         let head = last.head;
-        let mark = self.picture.mark_in(&head);
+        let mark = self.layout.mark_in(&head);
         let (from, newest_ms) = match mark {
             Some(mark) => (Some((mark.place.byte, mark.end, mark.checksum)), mark.newest_ms),
             None => (None, 0),
@@ -195,7 +195,7 @@ impl Shard<'_> {
         if scanned.end.byte == byte {
             scanned.end.checksum = checksum;
         }
-        self.picture.judge(&head, &scanned)?;
+        self.layout.judge(&head, &scanned)?;
         let start = Walk { epoch: head.epoch, byte, due, limit: scanned.end.byte };
         self.make_sure(&head, start, &scanned).await.map_err(self.disk(head.seq))?;
         if let Some(last) = chain.last_mut() {
@@ -208,13 +208,13 @@ impl Shard<'_> {
     /// the end that it found. `start` is where the scan began.
     async fn make_sure(&self, head: &SegmentHead, start: Walk, scanned: &Scanned) -> Result<(), DiskError> {
         let disk_queue = &self.setting.disk_queue;
-        let durable = self.picture.durable(head, scanned);
-        let marked = self.picture.mark_in(head).is_some();
+        let durable = self.layout.durable(head, scanned);
+        let marked = self.layout.mark_in(head).is_some();
         let (head_sure, tail_sure) = (marked || durable > head.base, scanned.end.offset <= durable);
         if head_sure && tail_sure {
             return Ok(());
         }
-        let path = self.picture.path(head.seq);
+        let path = self.layout.path(head.seq);
         let (file, _) = disk_queue.open(path, OpenFlags::plain(OpenMode::Write)).await?;
         let done = async {
             disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
@@ -239,7 +239,7 @@ impl Shard<'_> {
         let disk_queue = &self.setting.disk_queue;
         let disk = self.disk(seq);
         let (file, len) =
-            disk_queue.open(self.picture.path(seq), OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
+            disk_queue.open(self.layout.path(seq), OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
         walk.limit = walk.limit.min(len);
         let end = SegmentEnd { segment: seq, offset: walk.due, byte: walk.byte, newest_ms, checksum: 0 };
         let mut scanned = Scanned::begin(end);
@@ -250,8 +250,8 @@ impl Shard<'_> {
     }
 
     fn found(&self, chain: &[Link], torn: bool) -> Found {
-        let mark = self.picture.known.mark.as_ref();
-        let newest = self.picture.newest();
+        let mark = self.layout.known.mark.as_ref();
+        let newest = self.layout.newest();
         let lineage = mark.map_or(0, |mark| mark.lineage.0).max(newest.map_or(0, |head| head.lineage.0));
         let segments: Vec<SealedState> = chain
             .iter()
@@ -267,26 +267,26 @@ impl Shard<'_> {
             .collect();
         let end =
             segments.last().map(|last| last.end.offset).or(mark.map(|mark| mark.end)).unwrap_or_default();
-        let policy = self.picture.mark_in_force().map(|mark| mark.policy).or(newest.map(|head| head.policy));
+        let policy = self.layout.mark_in_force().map(|mark| mark.policy).or(newest.map(|head| head.policy));
         let policy = policy.unwrap_or_default();
         let replica = self.replica_state();
         // Only a leader skips offsets of a replicated log.
         let next = if replica.is_some() { end } else { self.next_offset(end, policy) };
         let first = segments.first().map_or(end, |first| first.base);
         let last =
-            self.picture.all.iter().map(|seq| seq.0).chain(mark.map(|mark| mark.place.segment.0)).max();
+            self.layout.all.iter().map(|seq| seq.0).chain(mark.map(|mark| mark.place.segment.0)).max();
         let kept: Vec<SegmentSeq> = chain.iter().map(|link| link.head.seq).collect();
         let leftovers = self
-            .picture
+            .layout
             .all
             .iter()
             .filter(|seq| !kept.contains(seq))
-            .map(|seq| self.picture.path(*seq))
+            .map(|seq| self.layout.path(*seq))
             .collect();
         let state = LogState {
-            key: self.picture.key,
+            key: self.layout.key,
             lineage: Lineage(lineage + 1),
-            start: self.picture.known.start.max(first).min(end),
+            start: self.layout.known.start.max(first).min(end),
             end,
             next,
             ceiling: if policy == Fsync::OnCommit { Offset(0) } else { next },
@@ -302,16 +302,16 @@ impl Shard<'_> {
 
     /// Whether the machine restarted without a graceful shutdown of the log.
     fn lost_power(&self) -> bool {
-        let known = self.picture.known;
+        let known = self.layout.known;
         (self.setting.rebooted || known.is_from_before(self.setting.boot)) && !known.clean
     }
 
     /// The state of a replicated log, which is no longer intact if settled writes may be gone.
     fn replica_state(&self) -> Option<ReplicaState> {
-        let known = self.picture.known;
+        let known = self.layout.known;
         let mark = known.mark?;
         // A lineage begins with everything durable, and appends nothing before it has a durable segment header.
-        let active = self.picture.newest().filter(|head| head.lineage >= mark.lineage);
+        let active = self.layout.newest().filter(|head| head.lineage >= mark.lineage);
         let unsynced = active.is_some_and(|head| head.policy != Fsync::OnCommit);
         let lost = (unsynced && self.lost_power()) || (known.state_in_doubt && !known.clean);
         mark.replica.map(|state| {
@@ -321,9 +321,9 @@ impl Shard<'_> {
 
     /// The next offset to use. This is the ceiling if offsets below it may have been seen and then lost.
     fn next_offset(&self, end: Offset, policy: Fsync) -> Offset {
-        let mark = self.picture.mark_in_force();
+        let mark = self.layout.mark_in_force();
         let owed = mark.map(|mark| mark.next);
-        let newest = self.picture.newest();
+        let newest = self.layout.newest();
         let raised = newest.is_none_or(|head| mark.is_some_and(|mark| mark.lineage > head.lineage));
         let of_head = newest.filter(|_| !raised).map(|head| head.ceiling);
         let lost = policy != Fsync::OnCommit && self.lost_power();

@@ -23,7 +23,7 @@ use crate::limits::{BLOCK, SEGMENT_BYTES_MAX};
 use crate::names;
 use crate::record::{Batch, BatchHead, BatchKind, Encoder};
 use crate::recovery::finish::rounds_of;
-use crate::recovery::picture::Scanned;
+use crate::recovery::layout::Scanned;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::size_class;
 

@@ -17,7 +17,7 @@ use crate::inspect::files::VOLUME;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
 use crate::names;
 use crate::recovery::evidence::Known;
-use crate::recovery::picture::{Link, Picture, Scanned, end_of};
+use crate::recovery::layout::{Link, SegmentLayout, Scanned, end_of};
 use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
 use crate::sidecar::{Kind, Sidecar};
 
@@ -47,16 +47,16 @@ pub(super) struct Plan {
 
 impl Plan {
     pub fn new(reader: &Reader<'_>, key: ShardKey, known: &Known) -> Result<Plan, RepairError> {
-        let mut picture = Picture::new(VOLUME, key, known);
-        let mut dropped = read_directory(reader, &mut picture)?;
-        let mut parts = find_parts(reader, &picture)?;
+        let mut layout = SegmentLayout::new(VOLUME, key, known);
+        let mut dropped = read_directory(reader, &mut layout)?;
+        let mut parts = find_parts(reader, &layout)?;
         let ends = known.durable.values().copied().chain(parts.last().map(|last| last.end.offset));
         let written_end = ends.max().unwrap_or_default();
         // The log ends at its last batch, so that readers do not wait for records in a lost tail.
         while parts.pop_if(|last| last.end.byte == BLOCK).is_some() {}
-        let start = choose_start(&mut parts, &picture, written_end);
+        let start = choose_start(&mut parts, &layout, written_end);
         let readable_end = parts.last().map_or(known.start, |last| last.end.offset);
-        let next = readable_end.max(written_end).max(reserved_end(&picture));
+        let next = readable_end.max(written_end).max(reserved_end(&layout));
         let end = if parts.is_empty() { next } else { readable_end };
         let mut until = end;
         for part in parts.iter_mut().rev() {
@@ -64,21 +64,21 @@ impl Plan {
             part.rewrite |= !part.holes.is_empty() || part.end.offset < until || loses_tail;
             (part.until, until) = (until, part.source.head.base);
         }
-        let unused = picture.all.iter().filter(|seq| parts.iter().all(|part| part.source.head.seq != **seq));
-        dropped.extend(unused.map(|seq| picture.path(*seq)));
+        let unused = layout.all.iter().filter(|seq| parts.iter().all(|part| part.source.head.seq != **seq));
+        dropped.extend(unused.map(|seq| layout.path(*seq)));
         let rewritten = parts.iter().filter(|part| part.rewrite).map(|part| &part.source.path);
         let files = rewritten.filter(|path| reader.exists(path)).chain(&dropped).cloned().collect();
         let start = start.unwrap_or(end);
         let lost = lost_ranges(&parts, known.start.min(start)..written_end);
 
-        let heads = parts.iter().map(|part| &part.source.head).chain(picture.heads.values());
+        let heads = parts.iter().map(|part| &part.source.head).chain(layout.heads.values());
         let pieces = known.pieces.iter().map(|(piece, ..)| (piece.place.segment, piece.lineage));
         let marked = known.mark.map(|mark| (mark.place.segment, mark.lineage));
         let used = heads.map(|head| (head.seq, head.lineage)).chain(pieces).chain(marked);
         let seq =
-            used.clone().map(|(seq, _)| seq).chain(picture.all.iter().copied()).max().map_or(0, |seq| seq.0);
+            used.clone().map(|(seq, _)| seq).chain(layout.all.iter().copied()).max().map_or(0, |seq| seq.0);
         let lineage = used.map(|(_, lineage)| lineage.0).max().unwrap_or(0);
-        let last = new_head(&picture, SegmentSeq(seq + 1), Epoch(0), end, Lineage(lineage + 1));
+        let last = new_head(&layout, SegmentSeq(seq + 1), Epoch(0), end, Lineage(lineage + 1));
         let replica = known.mark.and_then(|mark| mark.replica).map(|state| {
             ReplicaState {
                 // A replica leaves lost offsets to its next term, which skips to the ceiling.
@@ -123,41 +123,41 @@ pub(super) fn empty_end(head: &SegmentHead) -> SegmentEnd {
     SegmentEnd { segment: head.seq, offset: head.base, byte: BLOCK, newest_ms: 0, checksum: 0 }
 }
 
-/// Adds the segment headers to `picture`. Returns the snapshots, which may describe records that are lost.
-fn read_directory(reader: &Reader<'_>, picture: &mut Picture<'_>) -> Result<Vec<DiskPath>, RepairError> {
+/// Adds the segment headers to `layout`. Returns the snapshots, which may describe records that are lost.
+fn read_directory(reader: &Reader<'_>, layout: &mut SegmentLayout<'_>) -> Result<Vec<DiskPath>, RepairError> {
     let mut snapshots = Vec::new();
-    for entry in reader.tree.list(&names::shard(VOLUME, picture.key))? {
+    for entry in reader.tree.list(&names::shard(VOLUME, layout.key))? {
         let snapshot = Sidecar::from_file_name(&entry.name).filter(|sidecar| sidecar.kind != Kind::Index);
-        snapshots.extend(snapshot.map(|sidecar| names::sidecar(VOLUME, picture.key, sidecar)));
+        snapshots.extend(snapshot.map(|sidecar| names::sidecar(VOLUME, layout.key, sidecar)));
         let Some(seq) = names::segment_of(&entry.name) else { continue };
-        let block = reader.prefix(&picture.path(seq), BLOCK)?;
+        let block = reader.prefix(&layout.path(seq), BLOCK)?;
         // A number that no release could have reached is damage.
         if let Err(SegmentFault::Version(version @ 1..=255)) = SegmentHead::decode(&block)
             && SegmentHead::decode_ignoring_version(&block).is_none()
         {
-            return Err(RepairError::Version { path: reader.tree.full(&picture.path(seq)), version });
+            return Err(RepairError::Version { path: reader.tree.full(&layout.path(seq)), version });
         }
-        picture.add(seq, &block);
+        layout.add(seq, &block);
     }
     Ok(snapshots)
 }
 
 /// Scans every segment that has a file or pieces in a commit slot.
-fn find_parts(reader: &Reader<'_>, picture: &Picture<'_>) -> Result<Vec<Part>, RepairError> {
-    let in_slots = picture.known.pieces.iter().map(|(piece, ..)| piece.place.segment);
-    let seqs: BTreeSet<SegmentSeq> = picture.all.iter().copied().chain(in_slots).collect();
+fn find_parts(reader: &Reader<'_>, layout: &SegmentLayout<'_>) -> Result<Vec<Part>, RepairError> {
+    let in_slots = layout.known.pieces.iter().map(|(piece, ..)| piece.place.segment);
+    let seqs: BTreeSet<SegmentSeq> = layout.all.iter().copied().chain(in_slots).collect();
     let mut parts: Vec<Part> = Vec::new();
-    for seq in seqs.into_iter().filter(|seq| !is_superseded(picture, *seq)) {
+    for seq in seqs.into_iter().filter(|seq| !is_superseded(layout, *seq)) {
         let due = parts.last().map(|last| last.end.offset);
-        let successor = picture.heads.range(seq..).map(|(_, head)| head).find(|head| head.seq > seq);
+        let successor = layout.heads.range(seq..).map(|(_, head)| head).find(|head| head.seq > seq);
         let limit = successor.map_or(Offset(u64::MAX), |head| head.base);
-        let head = match picture.heads.get(&seq) {
+        let head = match layout.heads.get(&seq) {
             Some(head) => Some(*head),
-            None => infer_head(reader, picture, seq, due)?,
+            None => infer_head(reader, layout, seq, due)?,
         };
         let Some(head) = head.filter(|head| Some(head.base) >= due && head.base <= limit) else { continue };
         let source =
-            Source { path: picture.path(seq), head, pieces: picture.pieces_of(&Link { head, end: None }) };
+            Source { path: layout.path(seq), head, pieces: layout.pieces_of(&Link { head, end: None }) };
         let (mut scanned, mut holes, mut generation) = (Scanned::begin(empty_end(&head)), Vec::new(), None);
         reader.scan(&source, limit, |batch, byte| {
             if scanned.end.offset < batch.head().base {
@@ -167,54 +167,54 @@ fn find_parts(reader: &Reader<'_>, picture: &Picture<'_>) -> Result<Vec<Part>, R
             generation = Some(batch.head().generation);
             Ok(())
         })?;
-        let (end, rewrite) = (scanned.end, !picture.heads.contains_key(&seq));
+        let (end, rewrite) = (scanned.end, !layout.heads.contains_key(&seq));
         parts.push(Part { source, end, until: end.offset, rewrite, generation, holes });
     }
     Ok(parts)
 }
 
 /// Whether a later segment took over the offsets of segment `seq`, as after an interrupted merge.
-fn is_superseded(picture: &Picture<'_>, seq: SegmentSeq) -> bool {
-    let Some(own) = picture.heads.get(&seq) else { return false };
-    let mut later = picture.heads.range(seq..).skip(1).map(|(_, head)| head);
+fn is_superseded(layout: &SegmentLayout<'_>, seq: SegmentSeq) -> bool {
+    let Some(own) = layout.heads.get(&seq) else { return false };
+    let mut later = layout.heads.range(seq..).skip(1).map(|(_, head)| head);
     later.any(|head| head.base <= own.base && head.before.is_none_or(|before| before.segment < seq))
 }
 
 /// Reconstructs a lost header from the segment's batches or pieces. `due` is where the previous segment ends.
 fn infer_head(
     reader: &Reader<'_>,
-    picture: &Picture<'_>,
+    layout: &SegmentLayout<'_>,
     seq: SegmentSeq,
     due: Option<Offset>,
 ) -> Result<Option<SegmentHead>, RepairError> {
-    if !picture.foreign.contains_key(&seq) {
-        let ends = picture.heads.values().filter_map(|head| head.before);
-        let end = ends.chain(picture.known.mark.as_ref().map(end_of)).find(|end| end.segment == seq);
+    if !layout.foreign.contains_key(&seq) {
+        let ends = layout.heads.values().filter_map(|head| head.before);
+        let end = ends.chain(layout.known.mark.as_ref().map(end_of)).find(|end| end.segment == seq);
         // Past its end a recycled file holds batches of other logs. If the end is unknown, only the first position is safe.
         if let Some((epoch, batch)) =
-            reader.first_batch(&picture.path(seq), end.map_or(BLOCK + 1, |end| end.byte))?
+            reader.first_batch(&layout.path(seq), end.map_or(BLOCK + 1, |end| end.byte))?
             && end.map_or(due.is_none_or(|due| due == batch.base), |end| batch.end() <= end.offset)
         {
-            return Ok(Some(new_head(picture, seq, epoch, batch.base, batch.lineage)));
+            return Ok(Some(new_head(layout, seq, epoch, batch.base, batch.lineage)));
         }
     }
     let pieces =
-        picture.known.pieces.iter().map(|(piece, ..)| piece).filter(|piece| piece.place.segment == seq);
+        layout.known.pieces.iter().map(|(piece, ..)| piece).filter(|piece| piece.place.segment == seq);
     Ok(pieces
         .min_by_key(|piece| piece.base)
-        .map(|piece| new_head(picture, seq, piece.epoch, piece.base, piece.lineage)))
+        .map(|piece| new_head(layout, seq, piece.epoch, piece.base, piece.lineage)))
 }
 
 fn new_head(
-    picture: &Picture<'_>,
+    layout: &SegmentLayout<'_>,
     seq: SegmentSeq,
     epoch: Epoch,
     base: Offset,
     lineage: Lineage,
 ) -> SegmentHead {
-    let policy = picture.known.mark.map(|mark| mark.policy).or(picture.newest().map(|head| head.policy));
+    let policy = layout.known.mark.map(|mark| mark.policy).or(layout.newest().map(|head| head.policy));
     SegmentHead {
-        key: picture.key,
+        key: layout.key,
         seq,
         epoch,
         base,
@@ -228,9 +228,9 @@ fn new_head(
 }
 
 /// Chooses the start of the log, if it has any parts, and drops the retired segments that a gap separates from it.
-fn choose_start(parts: &mut Vec<Part>, picture: &Picture<'_>, written_end: Offset) -> Option<Offset> {
-    let start = picture.known.start;
-    let has_file = |part: &Part| picture.all.contains(&part.source.head.seq);
+fn choose_start(parts: &mut Vec<Part>, layout: &SegmentLayout<'_>, written_end: Offset) -> Option<Offset> {
+    let start = layout.known.start;
+    let has_file = |part: &Part| layout.all.contains(&part.source.head.seq);
     let retired = parts.windows(2).rposition(|pair| {
         let base = pair[1].source.head.base;
         pair[0].end.offset < base && base <= start && has_file(&pair[1])
@@ -243,10 +243,10 @@ fn choose_start(parts: &mut Vec<Part>, picture: &Picture<'_>, written_end: Offse
 }
 
 /// Offsets below this may have been handed out without being durable.
-fn reserved_end(picture: &Picture<'_>) -> Offset {
-    let mark = picture.known.mark;
-    let ceiling = mark.map(|mark| mark.ceiling).max(picture.newest().map(|head| head.ceiling));
-    mark.map(|mark| mark.next).max(ceiling.filter(|_| !picture.known.clean)).unwrap_or_default()
+fn reserved_end(layout: &SegmentLayout<'_>) -> Offset {
+    let mark = layout.known.mark;
+    let ceiling = mark.map(|mark| mark.ceiling).max(layout.newest().map(|head| head.ceiling));
+    mark.map(|mark| mark.next).max(ceiling.filter(|_| !layout.known.clean)).unwrap_or_default()
 }
 
 /// The gaps between and within `parts`, and the rest of `written` that they do not cover.

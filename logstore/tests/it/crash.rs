@@ -463,7 +463,7 @@ fn check(
 }
 
 /// A summary of the logs, on which two recoveries must agree.
-fn picture(world: &World) -> Vec<String> {
+fn layout(world: &World) -> Vec<String> {
     let mut logs: Vec<String> = (0..8)
         .flat_map(|name| (1..400).map(move |incarnation| key(name, incarnation)))
         .filter_map(|key| {
@@ -536,7 +536,7 @@ fn images_of_one_run(seed: u64, images: u64) {
 
 /// Checks that a second recovery finds the same logs, and that they accept new records.
 fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
-    let before = picture(&world);
+    let before = layout(&world);
     match loss {
         Loss::Power => world.disk.sim().crash(rng),
         Loss::Process => {
@@ -546,7 +546,7 @@ fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
     let boot = world.boot;
     // Keep the boot id, so that only the first recovery's decisions are tested.
     let mut world = World::start(world.disk, boot);
-    assert_eq!(picture(&world), before, "{what}: recovery twice gives the same");
+    assert_eq!(layout(&world), before, "{what}: recovery twice gives the same");
     let logs: Vec<LogId> = (0..8)
         .flat_map(|name| (1..400).map(move |incarnation| key(name, incarnation)))
         .filter_map(|key| world.engine.find(key))

@@ -20,7 +20,7 @@ use crate::record::BatchFault;
 use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
 
 /// The segments of one log, according to the slots and segment headers.
-pub(crate) struct Picture<'a> {
+pub(crate) struct SegmentLayout<'a> {
     pub volume: VolumeId,
     pub key: ShardKey,
     pub known: &'a Known,
@@ -100,9 +100,9 @@ impl Scanned {
     }
 }
 
-impl<'a> Picture<'a> {
-    pub fn new(volume: VolumeId, key: ShardKey, known: &'a Known) -> Picture<'a> {
-        Picture {
+impl<'a> SegmentLayout<'a> {
+    pub fn new(volume: VolumeId, key: ShardKey, known: &'a Known) -> SegmentLayout<'a> {
+        SegmentLayout {
             volume,
             key,
             known,
