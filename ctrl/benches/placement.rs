@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use felix_ctrl::placement::{self, NodeFacts, PlannedSeat, ShardFacts, Standing};
+use felix_ctrl::placement::{self, NodeFacts, PlannedPlacement, ShardFacts, Standing};
 use felix_ctrl::supervisor::{Spec, Supervisor};
 use felix_wire::control::{Assignment, BrokerReport, Node, ReplicaStatus};
 use serde::de::DeserializeOwned;
@@ -95,7 +95,7 @@ fn shard(stream: u64, index: u32) -> ShardFacts {
     }
 }
 
-fn row(PlannedSeat { key, incarnation, leader, replicas, .. }: &PlannedSeat) -> Assignment {
+fn row(PlannedPlacement { key, incarnation, leader, replicas, .. }: &PlannedPlacement) -> Assignment {
     let voters: Vec<Value> =
         replicas.iter().chain([leader]).map(|id| json!({"node_id": id, "replica": "1"})).collect();
     parse(json!({"tenant_id": "t", "namespace": "n", "stream": key.stream, "shard": key.shard,

@@ -9,13 +9,13 @@ use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, Res
 use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::{Counter, Tx, WriteError};
-use crate::placement::PlannedSeat;
+use crate::placement::PlannedPlacement;
 use crate::redundancy::Redundancy;
 use crate::row;
 use crate::store::StoreError;
 
 /// Placements per write batch. A plan may have more.
-pub const SEATS_PER_WRITE_MAX: usize = 4_096;
+pub const PLACEMENTS_PER_WRITE_MAX: usize = 4_096;
 
 /// Permission to write plans, acquired once per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
 }
 
 /// Writes the placements that are still valid and skips the stale ones.
-pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> Result<Applied, ApplyError> {
+pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedPlacement]) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
     let mut applied = Applied::default();
@@ -141,7 +141,7 @@ fn put(tx: &mut Tx<'_>, op: AssignmentOp, row: Assignment) -> Result<(), StoreEr
 }
 
 /// Whether the placement's stream or cache still exists, with settings that fit the placement.
-fn is_wanted(tx: &mut Tx<'_>, seat: &PlannedSeat) -> Result<bool, StoreError> {
+fn is_wanted(tx: &mut Tx<'_>, seat: &PlannedPlacement) -> Result<bool, StoreError> {
     let key = &seat.key;
     let fits = |incarnation, redundancy: Redundancy<'_>| {
         incarnation == seat.incarnation && (seat.quorum.is_none() || redundancy.wants_quorum())

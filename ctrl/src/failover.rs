@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
 
-use crate::assignment::{self, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
+use crate::assignment::{self, ApplyError, PlacementToken, PLACEMENTS_PER_WRITE_MAX};
 use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
@@ -155,7 +155,7 @@ async fn decide(
 /// Writes the decisions whose rows have not changed, and returns how many.
 async fn write(plane: &Plane, token: PlacementToken, decisions: Vec<Decision>) -> Result<usize, ApplyError> {
     let (began, mut count) = (clock::since_boot(), 0);
-    for decisions in decisions.chunks(SEATS_PER_WRITE_MAX) {
+    for decisions in decisions.chunks(PLACEMENTS_PER_WRITE_MAX) {
         let decisions = decisions.to_vec();
         let written = plane.ledger.write(move |tx| apply(tx, Some(token), &decisions)).await?;
         announce(plane, &written, began)?;

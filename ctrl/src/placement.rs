@@ -56,12 +56,15 @@ pub struct NodeFacts {
 
 /// Where a shard is now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct Placement {
     pub leader: String,
     pub replicas: Vec<String>,
     pub generation: u64,
     pub quorum: Option<Quorum>,
 }
+
+#[doc(hidden)]
+pub use Placement as Seat;
 
 /// A shard, as far as placement cares.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,12 +80,12 @@ pub struct ShardFacts {
     pub has_log: bool,
     /// Whether its settings ask for replication.
     pub wants_quorum: bool,
-    pub seat: Option<Seat>,
+    pub seat: Option<Placement>,
 }
 
 /// A placement to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlannedSeat {
+pub struct PlannedPlacement {
     pub key: AssignmentKey,
     pub incarnation: u64,
     pub leader: String,
@@ -93,6 +96,9 @@ pub struct PlannedSeat {
     pub replaces: Option<u64>,
     pub quorum: Option<Quorum>,
 }
+
+#[doc(hidden)]
+pub use PlannedPlacement as PlannedSeat;
 
 /// Why a shard has no serving leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +116,7 @@ pub enum Unplaceable {
 /// The placements to write, and the shards that cannot be placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    pub seats: Vec<PlannedSeat>,
+    pub seats: Vec<PlannedPlacement>,
     pub unplaceable: Vec<(AssignmentKey, Unplaceable)>,
     /// Shards that have, or would have after this plan, fewer replicas than requested.
     pub under_replicated: usize,
@@ -265,7 +271,7 @@ impl<'a> Planner<'a> {
         node.is_none_or(|node| node.facts.standing == Standing::Gone)
     }
 
-    fn seat(&mut self, shard: &ShardFacts, replicated: bool) -> Result<PlannedSeat, Unplaceable> {
+    fn seat(&mut self, shard: &ShardFacts, replicated: bool) -> Result<PlannedPlacement, Unplaceable> {
         let usable = |node: &Candidate<'_>| {
             node.facts.standing == Standing::Eligible
                 && node.in_region(shard)
@@ -300,7 +306,7 @@ impl<'a> Planner<'a> {
             false => (shard.replication_factor, allowed),
         };
         let replicas = self.followers(shard, count.saturating_sub(1), vec![leader], pool);
-        Ok(PlannedSeat {
+        Ok(PlannedPlacement {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
             leader: self.nodes[leader].facts.node_id.clone(),
@@ -347,7 +353,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-impl Seat {
+impl Placement {
     fn members(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.leader).chain(&self.replicas)
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stream};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::assignment::{self, Applied, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
+use crate::assignment::{self, Applied, ApplyError, PlacementToken, PLACEMENTS_PER_WRITE_MAX};
 use crate::features::Feature;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
-use crate::placement::{self, NodeFacts, Plan, Seat, ShardFacts, Standing, Unplaceable};
+use crate::placement::{self, NodeFacts, Plan, Placement, ShardFacts, Standing, Unplaceable};
 use crate::plane::Plane;
 use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};
@@ -80,7 +80,7 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
     let mut total = Applied::default();
-    for seats in plan.seats.chunks(SEATS_PER_WRITE_MAX).take_while(|_| !plane.is_draining()) {
+    for seats in plan.seats.chunks(PLACEMENTS_PER_WRITE_MAX).take_while(|_| !plane.is_draining()) {
         let seats = seats.to_vec();
         let applied = plane.ledger.write(move |tx| assignment::apply(tx, token, &seats)).await?;
         total.written += applied.written;
@@ -137,7 +137,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         if let Some(shard) = rest.next_if(|shard| shard.key == key) {
             // Like a log, what it acknowledges exists nowhere else.
             shard.has_log |= unfenced.contains(&leader);
-            shard.seat = Some(Seat { leader, replicas, generation, quorum });
+            shard.seat = Some(Placement { leader, replicas, generation, quorum });
         }
     }
     Ok(placement::plan(&facts, &shards))

@@ -43,8 +43,8 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation
 }
 
-fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedSeat {
-    PlannedSeat {
+fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlacement {
+    PlannedPlacement {
         key: AssignmentKey {
             tenant_id: "t".into(),
             namespace: "n".into(),
@@ -65,7 +65,7 @@ fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedSeat {
 async fn apply_one(
     ledger: &Arc<Ledger>,
     token: PlacementToken,
-    seat: PlannedSeat,
+    seat: PlannedPlacement,
 ) -> Result<Applied, ApplyError> {
     ledger.write(move |tx| apply(tx, token, std::slice::from_ref(&seat))).await
 }

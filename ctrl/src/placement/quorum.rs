@@ -4,12 +4,12 @@
 
 use felix_wire::control::{AssignmentState, Quorum};
 
-use super::{PlannedSeat, Planner, Seat, ShardFacts, Standing, Unplaceable};
+use super::{PlannedPlacement, Planner, Placement, ShardFacts, Standing, Unplaceable};
 use crate::limits::VOTERS_MAX;
 
 impl Planner<'_> {
     /// Places a new shard, with a quorum if it asks for one and at least two brokers can hold replicas.
-    pub(super) fn first_seat(&mut self, shard: &ShardFacts) -> Result<PlannedSeat, Unplaceable> {
+    pub(super) fn first_seat(&mut self, shard: &ShardFacts) -> Result<PlannedPlacement, Unplaceable> {
         if !shard.wants_quorum {
             return self.seat(shard, false);
         }
@@ -37,9 +37,9 @@ impl Planner<'_> {
     pub(super) fn replace_absent(
         &mut self,
         shard: &ShardFacts,
-        seat: &Seat,
+        seat: &Placement,
         quorum: &Quorum,
-    ) -> Option<PlannedSeat> {
+    ) -> Option<PlannedPlacement> {
         if *quorum != Quorum::default() {
             return None;
         }
@@ -57,7 +57,7 @@ impl Planner<'_> {
                 members.retain(|member| member != id);
             }
         }
-        members.iter().ne(seat.members()).then(|| PlannedSeat {
+        members.iter().ne(seat.members()).then(|| PlannedPlacement {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
             leader: members.remove(0),

@@ -46,9 +46,9 @@ fn shards(stream: &str, count: u32) -> Vec<ShardFacts> {
     (0..count).map(|n| shard(stream, n)).collect()
 }
 
-fn seat(leader: &str, replicas: &[&str], generation: u64) -> Option<Seat> {
+fn seat(leader: &str, replicas: &[&str], generation: u64) -> Option<Placement> {
     let replicas = replicas.iter().map(|id| (*id).to_owned()).collect();
-    Some(Seat { leader: leader.into(), replicas, generation, quorum: None })
+    Some(Placement { leader: leader.into(), replicas, generation, quorum: None })
 }
 
 fn leaders(plan: &Plan) -> HashMap<String, usize> {
@@ -88,7 +88,7 @@ fn leaderships_are_spread_per_stream_and_over_the_cluster() {
     let plan = plan(&nodes(4), &all);
     assert!(leaders(&plan).values().all(|&count| count == 30), "{:?}", leaders(&plan));
     for stream in 0..30 {
-        let of = |s: &&PlannedSeat| s.key.stream == format!("stream-{stream}");
+        let of = |s: &&PlannedPlacement| s.key.stream == format!("stream-{stream}");
         let mut used: Vec<_> = plan.seats.iter().filter(of).map(|s| &s.leader).collect();
         used.sort();
         used.dedup();
@@ -296,7 +296,7 @@ fn a_lost_member_is_replaced_only_while_the_shard_has_no_voters() {
             .map(|(node, id)| Voter { node_id: node.node_id.clone(), replica: id.map(RandomId) });
         let quorum = Some(Quorum { voters: voters.collect(), ..Quorum::default() });
         let mut shards = quorum_shard(3);
-        shards[0].seat = seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Seat { quorum, ..seat });
+        shards[0].seat = seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Placement { quorum, ..seat });
         plan(&nodes, &shards).seats.pop()
     };
     let vacant = [Some(1), Some(2), None];
