@@ -13,8 +13,8 @@ use felix_runtime::sim::SimRng;
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use crate::catalog::Entry;
-use crate::plan::{Happening, Plan, on};
-use crate::storage_plan::{End, StorageHappening, StoragePlan};
+use crate::plan::{ScheduledEvent, Plan, on};
+use crate::storage_plan::{End, ScheduledStorageEvent, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
 /// The most clients in a plan, and the most publishing streams per client.
@@ -152,7 +152,7 @@ pub fn add(plan: &mut Plan) {
         let shard = rng.below(u64::from(asks.caches[cache])) as u32;
         let core = rng.below(u64::from(plan.cores)) as u16;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
-        plan.happenings.push((at, Happening::MoveCache { cache, shard, core }));
+        plan.happenings.push((at, ScheduledEvent::MoveCache { cache, shard, core }));
     }
     name_members(plan);
     commit(plan, &asks);
@@ -239,10 +239,10 @@ fn delete_caches(plan: &mut Plan, asks: &RequestPlan) {
     for _ in 0..1 + rng.below(3) {
         let cache = rng.below(asks.caches.len() as u64) as usize;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
-        plan.happenings.push((at, Happening::DeleteCache { cache }));
+        plan.happenings.push((at, ScheduledEvent::DeleteCache { cache }));
         if rng.chance(800_000) {
             let later = if on(rng) { rng.duration(MS * 20) } else { rng.duration(MS * 1_000) };
-            plan.happenings.push(((at + later).min(plan.heal_at), Happening::CreateCache { cache }));
+            plan.happenings.push(((at + later).min(plan.heal_at), ScheduledEvent::CreateCache { cache }));
         }
     }
 }
@@ -272,12 +272,12 @@ fn shrink(plan: &mut Plan) {
     }
     let clients = plan.clients.len();
     plan.happenings.retain(|(_, what)| match what {
-        Happening::Delete { .. } | Happening::Drain => false,
-        Happening::Kill { client, .. } => *client < clients,
+        ScheduledEvent::Delete { .. } | ScheduledEvent::Drain => false,
+        ScheduledEvent::Kill { client, .. } => *client < clients,
         _ => true,
     });
     for (_, what) in &mut plan.happenings {
-        if let Happening::Move { stream, shard, .. } = what {
+        if let ScheduledEvent::Move { stream, shard, .. } = what {
             *shard %= shards[*stream];
         }
     }
@@ -287,7 +287,7 @@ fn shrink(plan: &mut Plan) {
 fn calm(rng: &mut SimRng, storage: &mut StoragePlan) {
     storage.retention = Retention::default();
     storage.happenings.retain(|(_, what)| {
-        !matches!(what, StorageHappening::Delete { .. } | StorageHappening::Create { .. })
+        !matches!(what, ScheduledStorageEvent::Delete { .. } | ScheduledStorageEvent::Create { .. })
     });
     if rng.chance(750_000) {
         storage.policy = Fsync::OnCommit;
@@ -298,7 +298,7 @@ fn calm(rng: &mut SimRng, storage: &mut StoragePlan) {
     let spare = |how: &mut End| *how = if *how == End::Power { End::Kill } else { *how };
     storage.last.iter_mut().for_each(spare);
     for (_, what) in &mut storage.happenings {
-        if let StorageHappening::Restart { how, .. } = what {
+        if let ScheduledStorageEvent::Restart { how, .. } = what {
             spare(how);
         }
     }

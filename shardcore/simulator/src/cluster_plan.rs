@@ -9,8 +9,8 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
 use crate::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
-use crate::plan::{Happening, Plan, before, chance, on};
-use crate::storage_plan::{End, StorageHappening};
+use crate::plan::{ScheduledEvent, Plan, before, chance, on};
+use crate::storage_plan::{End, ScheduledStorageEvent};
 
 const MS: Duration = Duration::from_millis(1);
 /// Longer than health may take to notice.
@@ -65,7 +65,7 @@ pub fn add(plan: &mut Plan) {
     plan.heal_at += MS * rng.below(8_000) as u32;
     let outage_at = matches!(plan.seed % 16, 13 | 14).then_some(plan.heal_at);
     plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
-    plan.happenings.retain(|(_, what)| !matches!(what, Happening::Move { .. } | Happening::MoveCache { .. }));
+    plan.happenings.retain(|(_, what)| !matches!(what, ScheduledEvent::Move { .. } | ScheduledEvent::MoveCache { .. }));
     let length = plan.heal_at.saturating_since(Tick::ZERO);
     for client in &mut plan.clients {
         for publisher in &mut client.publishers {
@@ -104,7 +104,7 @@ pub fn add(plan: &mut Plan) {
             1 if synced => (victim, ClusterFault::Demote),
             _ => (rng.below(u64::from(plan.brokers)) as u8, ClusterFault::HandOver),
         };
-        plan.happenings.push((before(rng, plan.heal_at), Happening::Cluster { broker, fault }));
+        plan.happenings.push((before(rng, plan.heal_at), ScheduledEvent::Cluster { broker, fault }));
     }
     add_old_copies(plan, victim, synced);
     outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
@@ -114,7 +114,7 @@ pub fn add(plan: &mut Plan) {
         use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
         let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
         plan.happenings
-            .retain(|(_, what)| !matches!(*what, Happening::Cluster { fault, .. } if costs_a_vote(fault)));
+            .retain(|(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)));
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
 }
@@ -134,8 +134,8 @@ fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
         _ => vec![dead],
     };
     plan.happenings
-        .extend(faults.into_iter().map(|(broker, fault)| (at, Happening::Cluster { broker, fault })));
-    plan.happenings.push((plan.heal_at, Happening::Cluster { broker, fault: ClusterFault::Reconnect }));
+        .extend(faults.into_iter().map(|(broker, fault)| (at, ScheduledEvent::Cluster { broker, fault })));
+    plan.happenings.push((plan.heal_at, ScheduledEvent::Cluster { broker, fault: ClusterFault::Reconnect }));
 }
 
 /// Brings back an old copy of the victim's volumes, or of the catalog, in a quarter of the plans.
@@ -151,18 +151,18 @@ fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
         1 => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
         _ => &[],
     };
-    let happening = |fault: &ClusterFault| Happening::Cluster { broker: victim, fault: *fault };
-    plan.happenings.extend(times.into_iter().zip(faults.iter().map(happening)));
+    let scheduled = |fault: &ClusterFault| ScheduledEvent::Cluster { broker: victim, fault: *fault };
+    plan.happenings.extend(times.into_iter().zip(faults.iter().map(scheduled)));
 }
 
 /// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.
 fn may_suspend_votes(plan: &Plan) -> bool {
-    let suspends = |what: &StorageHappening| match what {
-        StorageHappening::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
-        _ => matches!(what, StorageHappening::Restart { how: End::Power, .. }),
+    let suspends = |what: &ScheduledStorageEvent| match what {
+        ScheduledStorageEvent::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
+        _ => matches!(what, ScheduledStorageEvent::Restart { how: End::Power, .. }),
     };
     plan.has(|what| {
-        matches!(what, Happening::Cluster { fault: ClusterFault::Restart { how: End::Power, .. }, .. })
+        matches!(what, ScheduledEvent::Cluster { fault: ClusterFault::Restart { how: End::Power, .. }, .. })
     }) || plan
         .storage
         .as_ref()
@@ -175,7 +175,7 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
     let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
     let others = (0..plan.brokers).filter(move |other| *other != broker);
-    let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
+    let mut add = |at, broker, fault| plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
         2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),

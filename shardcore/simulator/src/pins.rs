@@ -9,7 +9,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{CoreId, ShardIndex};
 
 use crate::catalog::{cache_name, stream_name};
-use crate::plan::{Happening, Plan, before, chance};
+use crate::plan::{ScheduledEvent, Plan, before, chance};
 use felix_datapath::admin::moves::CoreMoves;
 use felix_datapath::cluster::Cluster;
 use felix_datapath::id::{Resource, ShardId};
@@ -51,7 +51,7 @@ pub fn add(plan: &mut Plan) {
             let core = chance(rng, 90).then(|| rng.below(plan.cores.into()) as u16);
             let pin = Pin { resource, index, shard, core };
             plan.happenings.extend(
-                (0..).zip(&delays).map(|(broker, delay)| (at + *delay, Happening::Pin { broker, pin })),
+                (0..).zip(&delays).map(|(broker, delay)| (at + *delay, ScheduledEvent::Pin { broker, pin })),
             );
         }
     }

@@ -18,7 +18,7 @@ const MS: Duration = Duration::from_millis(1);
 
 /// An event that occurs at a fixed time, regardless of the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happening {
+pub enum ScheduledEvent {
     /// The shard goes to the core at the next generation.
     Move {
         stream: usize,
@@ -61,6 +61,9 @@ pub enum Happening {
         pin: pins::Pin,
     },
 }
+
+#[doc(hidden)]
+pub use ScheduledEvent as Happening;
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +192,7 @@ pub struct Plan {
     pub keys_delay: Duration,
     pub shards: Vec<u32>,
     pub clients: Vec<ClientPlan>,
-    pub happenings: Vec<(Tick, Happening)>,
+    pub happenings: Vec<(Tick, ScheduledEvent)>,
     pub heal_at: Tick,
     /// If set, the streams are durable, with these disk settings and faults.
     pub storage: Option<StoragePlan>,
@@ -297,7 +300,7 @@ impl Plan {
     fn draw_durable(seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         // A durable plan has its own ways of ending the process.
-        plan.happenings.retain(|(_, what)| *what != Happening::Drain);
+        plan.happenings.retain(|(_, what)| *what != ScheduledEvent::Drain);
         let storage = StoragePlan::draw(&plan);
         for (client, numbered) in plan.clients.iter_mut().zip(&storage.numbered) {
             for (publisher, numbered) in client.publishers.iter_mut().zip(numbered) {
@@ -336,7 +339,7 @@ impl Plan {
     }
 
     /// Whether something of that kind is planned.
-    pub fn has(&self, pick: impl Fn(&Happening) -> bool) -> bool {
+    pub fn has(&self, pick: impl Fn(&ScheduledEvent) -> bool) -> bool {
         self.happenings.iter().any(|(_, what)| pick(what))
     }
 }
@@ -463,32 +466,32 @@ fn shard(rng: &mut SimRng, plan: &Plan) -> (usize, u32) {
     (stream, rng.below(u64::from(plan.shards[stream])) as u32)
 }
 
-fn happenings(rng: &mut SimRng, plan: &Plan) -> Vec<(Tick, Happening)> {
+fn happenings(rng: &mut SimRng, plan: &Plan) -> Vec<(Tick, ScheduledEvent)> {
     let mut all = Vec::new();
     if chance(rng, 40) {
         for _ in 0..1 + rng.below(4) {
             let (stream, shard) = shard(rng, plan);
             let core = rng.below(u64::from(plan.cores)) as u16;
-            all.push((before(rng, plan.heal_at), Happening::Move { stream, shard, core }));
+            all.push((before(rng, plan.heal_at), ScheduledEvent::Move { stream, shard, core }));
         }
     }
     if chance(rng, 20) {
         let stream = rng.below(plan.shards.len() as u64) as usize;
-        all.push((before(rng, plan.heal_at), Happening::Delete { stream }));
+        all.push((before(rng, plan.heal_at), ScheduledEvent::Delete { stream }));
     }
     if chance(rng, 40) {
         for _ in 0..1 + rng.below(3) {
             let time = MS * (1 + rng.below(300) as u32);
             let core = rng.below(u64::from(plan.cores)) as u16;
-            all.push((before(rng, plan.heal_at), Happening::Pause { core, time }));
+            all.push((before(rng, plan.heal_at), ScheduledEvent::Pause { core, time }));
         }
     }
     if chance(rng, 30) {
         let client = rng.below(plan.clients.len() as u64) as usize;
-        all.push((before(rng, plan.heal_at), Happening::Kill { client, silent: on(rng) }));
+        all.push((before(rng, plan.heal_at), ScheduledEvent::Kill { client, silent: on(rng) }));
     }
     if chance(rng, 15) {
-        all.push((before(rng, plan.heal_at), Happening::Drain));
+        all.push((before(rng, plan.heal_at), ScheduledEvent::Drain));
     }
     all.sort_by_key(|(at, _)| *at);
     all

@@ -7,8 +7,8 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::plan::{Happening, Plan};
-use crate::storage_plan::{End, StorageHappening};
+use crate::plan::{ScheduledEvent, Plan};
+use crate::storage_plan::{End, ScheduledStorageEvent};
 
 /// The first seed with an irregular workload.
 pub const FIRST_SEED: u64 = 1_000_000;
@@ -47,7 +47,7 @@ fn long_pauses(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
         }
     }
     let core = rng.below(u64::from(plan.cores)) as u16;
-    let pause = Happening::Pause { core, time: SECOND + rng.duration(SECOND * 2) };
+    let pause = ScheduledEvent::Pause { core, time: SECOND + rng.duration(SECOND * 2) };
     plan.happenings.push((Tick::ZERO + rng.duration(busy), pause));
 }
 
@@ -80,12 +80,12 @@ fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
 fn many_restarts(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     let Some(storage) = &mut plan.storage else { return };
     // The checkers of caches and groups rely on their plan having no power loss that may drop acknowledged writes.
-    let power = storage.has(|what| matches!(what, StorageHappening::Restart { how: End::Power, .. }));
+    let power = storage.has(|what| matches!(what, ScheduledStorageEvent::Restart { how: End::Power, .. }));
     let ends = [End::Stop, End::Kill, if power { End::Power } else { End::Kill }];
     plan.heal_at += SECOND * 6;
     for _ in 0..10 + rng.below(16) {
         let restart =
-            StorageHappening::Restart { how: ends[rng.below(3) as usize], down: rng.duration(SECOND / 10) };
+            ScheduledStorageEvent::Restart { how: ends[rng.below(3) as usize], down: rng.duration(SECOND / 10) };
         storage.happenings.push((Tick(rng.below(plan.heal_at.as_nanos())), restart));
     }
     storage.happenings.sort_by_key(|(at, _)| *at);

@@ -20,7 +20,7 @@ use crate::client::{Client, Surroundings};
 use crate::control::Control;
 use crate::health::HealthCheck;
 use crate::history::Histories;
-use crate::plan::{Happening, Plan};
+use crate::plan::{ScheduledEvent, Plan};
 use crate::replica_check::ReplicaCheck;
 use crate::trace::Trace;
 use crate::world::Report;
@@ -84,7 +84,7 @@ pub struct Scenario {
     /// Wraps each run of a broker, so that the cost tests can count it without the clients.
     pub meter: Meter,
     durable: Durable,
-    next_happening: usize,
+    next_scheduled: usize,
     draining: bool,
 }
 
@@ -132,7 +132,7 @@ impl Scenario {
             clients,
             shared,
             durable,
-            next_happening: 0,
+            next_scheduled: 0,
             draining: false,
         }
     }
@@ -180,10 +180,10 @@ impl Scenario {
 
     /// When it must next run if no datagram arrives.
     pub fn next(&mut self) -> Option<Tick> {
-        let happening = self.plan.happenings.get(self.next_happening).map(|(at, _)| *at);
+        let scheduled = self.plan.happenings.get(self.next_scheduled).map(|(at, _)| *at);
         let clients = self.clients.iter().filter_map(|client| client.wake).min();
         [
-            happening,
+            scheduled,
             clients,
             self.machines().filter_map(Broker::next).min(),
             self.next_control,
@@ -197,10 +197,10 @@ impl Scenario {
     /// Applies the planned events that are due.
     pub fn inject_faults(&mut self, net: &mut SimNet) {
         net.set_faults(self.plan.faults);
-        while let Some(&(at, what)) = self.plan.happenings.get(self.next_happening)
+        while let Some(&(at, what)) = self.plan.happenings.get(self.next_scheduled)
             && at <= self.now
         {
-            self.next_happening += 1;
+            self.next_scheduled += 1;
             self.happen(what, net);
         }
         self.happen_storage();
@@ -265,44 +265,44 @@ impl Scenario {
         }
     }
 
-    fn happen(&mut self, what: Happening, net: &mut SimNet) {
+    fn happen(&mut self, what: ScheduledEvent, net: &mut SimNet) {
         let now = self.now;
         match what {
-            Happening::Move { stream, shard, core } => {
+            ScheduledEvent::Move { stream, shard, core } => {
                 self.shared.trace.note(now, "move", [stream as u64, u64::from(shard), u64::from(core)]);
                 self.change(Resource::Stream, stream, Change::Move { shard, core });
                 self.shared.histories.void_claims(now);
                 self.shared.excuses.unsettled = true;
             }
-            Happening::MoveCache { cache, shard, core } => {
+            ScheduledEvent::MoveCache { cache, shard, core } => {
                 self.shared.trace.note(now, "move cache", [cache as u64, u64::from(shard), u64::from(core)]);
                 self.change(Resource::Cache, cache, Change::Move { shard, core });
                 self.shared.excuses.unsettled = true;
             }
-            Happening::DeleteCache { cache } => {
+            ScheduledEvent::DeleteCache { cache } => {
                 self.shared.trace.note(now, "delete cache", [cache as u64, 0, 0]);
                 if self.change(Resource::Cache, cache, Change::Delete) {
                     self.shared.histories.cache_deleted(cache, now);
                     self.shared.excuses.unsettled = true;
                 }
             }
-            Happening::CreateCache { cache } => {
+            ScheduledEvent::CreateCache { cache } => {
                 self.shared.trace.note(now, "create cache", [cache as u64, 0, 0]);
                 self.change(Resource::Cache, cache, Change::Recreate);
             }
-            Happening::Delete { stream } => self.delete(stream),
-            Happening::Pause { core, time } => {
+            ScheduledEvent::Delete { stream } => self.delete(stream),
+            ScheduledEvent::Pause { core, time } => {
                 self.shared.trace.note(now, "pause", [u64::from(core), time.as_micros() as u64, 0]);
                 let victim = self.victim();
                 self.brokers[victim].pause(core, now + time);
             }
-            Happening::Kill { client, silent } => {
+            ScheduledEvent::Kill { client, silent } => {
                 self.shared.trace.note(now, "kill", [client as u64, u64::from(silent), 0]);
                 let mut around = self.shared.around(now, &self.brokers[0].catalog, false, false);
                 self.clients[client].end(now, silent, net, &mut around);
             }
-            Happening::Cluster { broker, fault } => self.inject(usize::from(broker), fault, net),
-            Happening::Pin { broker, pin } => {
+            ScheduledEvent::Cluster { broker, fault } => self.inject(usize::from(broker), fault, net),
+            ScheduledEvent::Pin { broker, pin } => {
                 self.shared.trace.note(
                     now,
                     "pin",
@@ -314,7 +314,7 @@ impl Scenario {
                 );
                 self.brokers[usize::from(broker)].pin(now, pin);
             }
-            Happening::Drain => {
+            ScheduledEvent::Drain => {
                 self.shared.trace.note(now, "drain", [0; 3]);
                 self.draining = true;
                 self.brokers[0].drain(now);
@@ -428,7 +428,7 @@ impl Scenario {
                 reader.gap_at, reader.shard
             ));
         }
-        if !self.plan.has(|h| matches!(h, Happening::Move { .. }))
+        if !self.plan.has(|h| matches!(h, ScheduledEvent::Move { .. }))
             && let Some(wrong) = self.shared.model.mistold()
         {
             return Err(wrong);
@@ -454,7 +454,7 @@ impl Scenario {
     }
 
     pub fn add_to(&self, report: &mut Report) {
-        let planned = |pick: fn(&Happening) -> bool| u64::from(self.plan.has(pick));
+        let planned = |pick: fn(&ScheduledEvent) -> bool| u64::from(self.plan.has(pick));
         let counted = |counter| self.count(counter);
         report.hash = report.hash.rotate_left(1) ^ self.shared.trace.hash();
         report.happened += self.shared.trace.len();
@@ -467,11 +467,11 @@ impl Scenario {
         }
         let met = [
             ("block", u64::from(self.blocks())),
-            ("move", planned(|h| matches!(h, Happening::Move { .. }))),
-            ("delete", planned(|h| matches!(h, Happening::Delete { .. }))),
-            ("pause", planned(|h| matches!(h, Happening::Pause { .. }))),
-            ("kill", planned(|h| matches!(h, Happening::Kill { .. }))),
-            ("drain", planned(|h| matches!(h, Happening::Drain))),
+            ("move", planned(|h| matches!(h, ScheduledEvent::Move { .. }))),
+            ("delete", planned(|h| matches!(h, ScheduledEvent::Delete { .. }))),
+            ("pause", planned(|h| matches!(h, ScheduledEvent::Pause { .. }))),
+            ("kill", planned(|h| matches!(h, ScheduledEvent::Kill { .. }))),
+            ("drain", planned(|h| matches!(h, ScheduledEvent::Drain))),
             ("cross-core publish", counted(Counter::CrossCorePublishes)),
             ("bounce", counted(Counter::PublishesBounced)),
             ("overloaded", counted(Counter::PublishesExpired)),

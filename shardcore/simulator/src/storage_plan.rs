@@ -10,7 +10,7 @@ use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::{DiskFaults, SimRng};
 
-use crate::plan::{Happening, Plan, before, chance, on};
+use crate::plan::{ScheduledEvent, Plan, before, chance, on};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -31,7 +31,7 @@ pub enum End {
 
 /// A scheduled storage event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StorageHappening {
+pub enum ScheduledStorageEvent {
     /// The process ends, and another one starts that much later.
     Restart {
         how: End,
@@ -53,6 +53,9 @@ pub enum StorageHappening {
     /// Sets the read faults, independently of the other faults.
     Reads(ReadFaults),
 }
+
+#[doc(hidden)]
+pub use ScheduledStorageEvent as StorageHappening;
 
 /// Read faults, in parts per million of reads. The bytes on the disk stay intact.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,7 +100,7 @@ pub struct StoragePlan {
     pub sound: DiskFaults,
     /// Whether each publisher is idempotent, indexed by client and publisher as in the main plan.
     pub numbered: Vec<Vec<bool>>,
-    pub happenings: Vec<(Tick, StorageHappening)>,
+    pub happenings: Vec<(Tick, ScheduledStorageEvent)>,
     /// A final restart after healing, before the logs are checked.
     pub last: Option<End>,
     /// The seed of the disks' random generator.
@@ -138,11 +141,11 @@ impl StoragePlan {
 
     /// Removes the read faults, and leaves the rest of the plan unchanged.
     pub fn drop_read_faults(&mut self) {
-        self.happenings.retain(|(_, what)| !matches!(what, StorageHappening::Reads(_)));
+        self.happenings.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
     }
 
     /// Whether something of that kind is planned.
-    pub fn has(&self, pick: impl Fn(&StorageHappening) -> bool) -> bool {
+    pub fn has(&self, pick: impl Fn(&ScheduledStorageEvent) -> bool) -> bool {
         self.happenings.iter().any(|(_, what)| pick(what))
     }
 }
@@ -156,7 +159,7 @@ fn retention(rng: &mut SimRng) -> Retention {
     Retention { bytes, age_ms }
 }
 
-fn happenings(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, StorageHappening)> {
+fn happenings(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, ScheduledStorageEvent)> {
     let heal_at = plan.heal_at;
     let mut all = Vec::new();
     if chance(rng, 70) {
@@ -164,39 +167,39 @@ fn happenings(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, St
         for _ in 0..1 + rng.below(4) {
             let how = ends[rng.below(5) as usize];
             let down = if on(rng) { MS } else { MS * rng.below(500) as u32 };
-            all.push((before(rng, heal_at), StorageHappening::Restart { how, down }));
+            all.push((before(rng, heal_at), ScheduledStorageEvent::Restart { how, down }));
         }
     }
     let deleted = plan.happenings.iter().filter_map(|(at, what)| match what {
-        Happening::Delete { stream } => Some((*at, *stream)),
+        ScheduledEvent::Delete { stream } => Some((*at, *stream)),
         _ => None,
     });
     let mut deleted: Vec<(Tick, usize)> = deleted.collect();
     if chance(rng, 30) {
         for _ in 0..1 + rng.below(3) {
             let (at, stream) = (before(rng, heal_at), rng.below(plan.shards.len() as u64) as usize);
-            all.push((at, StorageHappening::Delete { stream }));
+            all.push((at, ScheduledStorageEvent::Delete { stream }));
             deleted.push((at, stream));
         }
     }
     for (at, stream) in deleted {
         if chance(rng, 80) {
             let later = if on(rng) { rng.duration(MS * 20) } else { rng.duration(MS * 1_000) };
-            all.push(((at + later).min(heal_at), StorageHappening::Create { stream }));
+            all.push(((at + later).min(heal_at), ScheduledStorageEvent::Create { stream }));
         }
     }
     if chance(rng, 25) {
-        all.push((before(rng, heal_at), StorageHappening::Size { bytes: MIB << (2 + rng.below(6)) }));
+        all.push((before(rng, heal_at), ScheduledStorageEvent::Size { bytes: MIB << (2 + rng.below(6)) }));
     }
     if chance(rng, 25) {
-        all.push((before(rng, heal_at), StorageHappening::Faults(wrong(rng, sound))));
+        all.push((before(rng, heal_at), ScheduledStorageEvent::Faults(wrong(rng, sound))));
         if on(rng) {
-            all.push((before(rng, heal_at), StorageHappening::Faults(sound)));
+            all.push((before(rng, heal_at), ScheduledStorageEvent::Faults(sound)));
         }
     }
     if chance(rng, 25) {
         let stalls = DiskFaults { stall_ppm: 50_000, stall: MS * (10 << rng.below(9)), ..sound };
-        all.push((before(rng, heal_at), StorageHappening::Faults(stalls)));
+        all.push((before(rng, heal_at), ScheduledStorageEvent::Faults(stalls)));
     }
     all.sort_by_key(|(at, _)| *at);
     all
@@ -210,7 +213,7 @@ fn wrong(rng: &mut SimRng, sound: DiskFaults) -> DiskFaults {
 
 /// Periods in which reads fail or return wrong bytes. They are drawn by a separate generator, so that they do not
 /// change the rest of a seed's plan.
-fn wrong_reads(plan: &Plan) -> Vec<(Tick, StorageHappening)> {
+fn wrong_reads(plan: &Plan) -> Vec<(Tick, ScheduledStorageEvent)> {
     let mut rng = SimRng::new(plan.seed ^ 0x4ead_fa11);
     let rng = &mut rng;
     let mut all = Vec::new();
@@ -220,10 +223,10 @@ fn wrong_reads(plan: &Plan) -> Vec<(Tick, StorageHappening)> {
     let mut ppm = || if rng.chance(400_000) { 0 } else { 1_000 << rng.below(8) };
     let faults = ReadFaults { error_ppm: ppm(), short_ppm: ppm(), flip_ppm: ppm() };
     let from = before(rng, plan.heal_at);
-    all.push((from, StorageHappening::Reads(faults)));
+    all.push((from, ScheduledStorageEvent::Reads(faults)));
     if on(rng) {
         let until = from + rng.duration(plan.heal_at.saturating_since(from));
-        all.push((until, StorageHappening::Reads(ReadFaults::default())));
+        all.push((until, ScheduledStorageEvent::Reads(ReadFaults::default())));
     }
     all
 }

@@ -15,7 +15,7 @@ use crate::catalog::Change;
 use crate::client::Client;
 use crate::log_check::{self, Facts, StreamIncarnation};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
-use crate::storage_plan::{End, ReadFaults, StorageHappening};
+use crate::storage_plan::{End, ReadFaults, ScheduledStorageEvent};
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
 
@@ -111,25 +111,25 @@ impl Scenario {
         }
     }
 
-    fn happen_to_storage(&mut self, what: StorageHappening) {
+    fn happen_to_storage(&mut self, what: ScheduledStorageEvent) {
         let (victim, now, shared) = (self.victim(), self.now, &mut self.shared);
         let Some(storage) = &mut self.brokers[victim].storage else { return };
         match what {
-            StorageHappening::Restart { how, down } => self.restart(victim, how, down),
-            StorageHappening::Delete { stream } => self.delete(stream),
-            StorageHappening::Create { stream } => {
+            ScheduledStorageEvent::Restart { how, down } => self.restart(victim, how, down),
+            ScheduledStorageEvent::Delete { stream } => self.delete(stream),
+            ScheduledStorageEvent::Create { stream } => {
                 if self.change(Resource::Stream, stream, Change::Recreate) {
                     let number = self.brokers[0].catalog.streams[stream].incarnation;
                     self.shared.trace.note(now, "create", [stream as u64, number, 0]);
                     self.durable.lives[stream].push(StreamIncarnation { number, created: now, agreed: None });
                 }
             }
-            StorageHappening::Size { bytes } => {
+            ScheduledStorageEvent::Size { bytes } => {
                 shared.trace.note(now, "volume size", [bytes, 0, 0]);
                 shared.excuses.refused = true;
                 storage.resize(bytes);
             }
-            StorageHappening::Faults(faults) => {
+            ScheduledStorageEvent::Faults(faults) => {
                 let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
                 shared.trace.note(now, "disk faults", [u64::from(errors), u64::from(faults.stall_ppm), 0]);
                 shared.excuses.refused |= errors > 0;
@@ -137,7 +137,7 @@ impl Scenario {
                 shared.excuses.unsettled |= errors > 0;
                 storage.set_faults(faults);
             }
-            StorageHappening::Reads(reads) => {
+            ScheduledStorageEvent::Reads(reads) => {
                 let of = [reads.error_ppm, reads.short_ppm, reads.flip_ppm].map(u64::from);
                 shared.trace.note(now, "read faults", of);
                 let wrong = reads.error_ppm + reads.flip_ppm > 0;
@@ -271,11 +271,11 @@ impl Scenario {
     pub(super) fn met_durable(&self) -> Vec<(&'static str, u64)> {
         let Some(storage) = &self.plan.storage else { return Vec::new() };
         let ends = |end| {
-            let ends = |what: &StorageHappening| matches!(what, StorageHappening::Restart { how, .. } if *how == end);
+            let ends = |what: &ScheduledStorageEvent| matches!(what, ScheduledStorageEvent::Restart { how, .. } if *how == end);
             u64::from(storage.has(ends) || storage.last == Some(end))
         };
         let reads = |wrong: fn(&ReadFaults) -> bool| {
-            u64::from(storage.has(|what| matches!(what, StorageHappening::Reads(reads) if wrong(reads))))
+            u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Reads(reads) if wrong(reads))))
         };
         let numbered = storage.numbered.iter().flatten().filter(|numbered| **numbered).count();
         let request_counts = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
@@ -286,7 +286,7 @@ impl Scenario {
             ("restarts", self.durable.restarts),
             ("acks before the sync", u64::from(storage.policy != Fsync::OnCommit)),
             ("stream came back", self.brokers[0].catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
-            ("disk too small", u64::from(storage.has(|what| matches!(what, StorageHappening::Size { .. })))),
+            ("disk too small", u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Size { .. })))),
             ("reads failed", reads(|reads| reads.error_ppm > 0)),
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
             ("a log failed", u64::from(self.durable.failure_restarts)),

@@ -10,8 +10,8 @@ use felix_runtime::sim::Faults;
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
 use felix_simulator::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
 use felix_simulator::cluster_plan::ClusterFault;
-use felix_simulator::plan::{ClientPlan, Happening, PublisherPlan, SubscriberPlan};
-use felix_simulator::storage_plan::{End, StorageHappening};
+use felix_simulator::plan::{ClientPlan, ScheduledEvent, PublisherPlan, SubscriberPlan};
+use felix_simulator::storage_plan::{End, ScheduledStorageEvent};
 use felix_simulator::*;
 
 fn number(variable: &str) -> Option<u64> {
@@ -207,7 +207,7 @@ fn isolated_broker(seed: u64) -> Plan {
         (1_500, ClusterFault::CutControl),
         (8_000, ClusterFault::Reconnect),
     ];
-    plan.happenings = faults.map(|(ms, fault)| (at(ms), Happening::Cluster { broker: 0, fault })).into();
+    plan.happenings = faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
     plan
 }
 
@@ -329,7 +329,7 @@ fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
     let at = |ms| Tick::ZERO + MS * ms;
     for seed in [0, 2, 4, 6] {
         let mut plans = Plan::several(seed, Kind::Asks, 2);
-        let kill = (at(3_000), StorageHappening::Restart { how: End::Kill, down: MS * 2_000 });
+        let kill = (at(3_000), ScheduledStorageEvent::Restart { how: End::Kill, down: MS * 2_000 });
         for (plan, happenings) in plans.iter_mut().zip([vec![kill], Vec::new()]) {
             let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(1_000) }];
             plan.clients.push(ClientPlan { publishers, ..ClientPlan::idle() });
