@@ -28,7 +28,7 @@ enum State {
 
 /// The request that was in flight when the process died.
 #[derive(Clone, Copy, Debug)]
-enum Doubt {
+enum UnknownOutcome {
     Create { shards: u64 },
     Delete,
 }
@@ -36,7 +36,7 @@ enum Doubt {
 #[derive(Default)]
 struct Model {
     streams: BTreeMap<String, State>,
-    doubt: Option<(String, Doubt)>,
+    doubt: Option<(String, UnknownOutcome)>,
     /// Highest incarnation ever seen by this writer.
     incarnation: u64,
     acknowledged: u64,
@@ -61,7 +61,7 @@ fn write(
                 let shards = rng.random_range(1..6);
                 let body = json!({"stream": name, "kind": "Stream", "shards": shards, "retention": {},
                     "consistency": "Leader", "delivery": "AtLeastOnce", "durable": true});
-                model.doubt = Some((name.clone(), Doubt::Create { shards }));
+                model.doubt = Some((name.clone(), UnknownOutcome::Create { shards }));
                 let Ok((status, answer)) = program.post(STREAMS, token, body) else { return model };
                 assert_eq!(status, 201, "{answer}");
                 let incarnation = answer["incarnation"].as_u64().unwrap();
@@ -70,7 +70,7 @@ fn write(
                 model.streams.insert(name, State::Present { incarnation, shards });
             }
             State::Present { .. } => {
-                model.doubt = Some((name.clone(), Doubt::Delete));
+                model.doubt = Some((name.clone(), UnknownOutcome::Delete));
                 let Ok((status, answer)) = program.delete(&path, token) else { return model };
                 assert_eq!(status, 204, "{answer}");
                 model.streams.insert(name, State::Absent);
@@ -89,13 +89,13 @@ fn check(model: &mut Model, found: &BTreeMap<String, State>, life: u32) {
         let before = model.streams.get(name).cloned().unwrap_or(State::Absent);
         let now = found.get(name).cloned().unwrap_or(State::Absent);
         match (doubt, &now) {
-            (Doubt::Create { .. }, State::Absent) | (Doubt::Delete, State::Absent) => {}
-            (Doubt::Create { shards: wanted }, State::Present { incarnation, shards }) => {
+            (UnknownOutcome::Create { .. }, State::Absent) | (UnknownOutcome::Delete, State::Absent) => {}
+            (UnknownOutcome::Create { shards: wanted }, State::Present { incarnation, shards }) => {
                 assert_eq!(shards, wanted, "life {life}: {name} is there by half");
                 assert!(*incarnation > model.incarnation, "life {life}: {name} has an old incarnation");
                 model.incarnation = *incarnation;
             }
-            (Doubt::Delete, State::Present { .. }) => assert_eq!(now, before, "life {life}: {name}"),
+            (UnknownOutcome::Delete, State::Present { .. }) => assert_eq!(now, before, "life {life}: {name}"),
         }
         model.streams.insert(name.clone(), now);
     }

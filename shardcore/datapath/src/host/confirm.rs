@@ -9,7 +9,7 @@ use felix_wire::id::CoreId;
 use crate::id::{Requester, ShardId};
 use crate::projection::hash::Map;
 use crate::shard::Outputs;
-use crate::shard::mail::{Doubt, FromShard, ShardInput, ShardOutput, ToShard};
+use crate::shard::mail::{UnknownOutcome, FromShard, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Reply, Request, RequestRefused};
 
 /// What waits for a round.
@@ -128,9 +128,9 @@ impl Confirms {
                 (&ShardOutput::Answered { token, .. }, Some(ask)) => ShardOutput::AskBack { token, ask },
                 (&ShardOutput::Answered { token, .. }, None) => ShardOutput::Answered {
                     token,
-                    reply: Reply::Refused(RequestRefused::Unknown(Doubt::Moved)),
+                    reply: Reply::Refused(RequestRefused::Unknown(UnknownOutcome::Moved)),
                 },
-                (&ShardOutput::Refused { token, .. }, _) => ShardOutput::Unknown { token, why: Doubt::Moved },
+                (&ShardOutput::Refused { token, .. }, _) => ShardOutput::Unknown { token, why: UnknownOutcome::Moved },
                 _ => continue,
             };
         }

@@ -17,7 +17,7 @@ use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::LogRole;
 use crate::logging::log;
-use crate::shard::mail::{Doubt, Ending, ShardOutput};
+use crate::shard::mail::{UnknownOutcome, Ending, ShardOutput};
 use crate::shard::request::{Reply, RequestRefused};
 use crate::store::replica_disk::{DiskEvent, size};
 use crate::store::{LogAt, Store};
@@ -279,7 +279,7 @@ impl Hosts {
             | ShardOutput::Answered { reply: Reply::Refused(RequestRefused::Unknown(why)), .. } =
                 &mut output.what
             {
-                *why = Doubt::NoQuorum;
+                *why = UnknownOutcome::NoQuorum;
             }
         }
         env.counters.add(Counter::QuorumTimeouts, 1);

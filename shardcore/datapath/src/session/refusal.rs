@@ -14,7 +14,7 @@ use crate::id::ShardId;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
-use crate::shard::mail::Doubt;
+use crate::shard::mail::UnknownOutcome;
 use crate::shard::membership::LeaseRefused;
 use crate::shard::request::RequestRefused;
 use crate::snapshot::Routes;
@@ -238,27 +238,27 @@ impl Refusal {
     }
 
     /// The shard's log failed or changed while the write was in flight, so its outcome is unknown.
-    pub fn outcome_unknown(why: Doubt) -> Refusal {
+    pub fn outcome_unknown(why: UnknownOutcome) -> Refusal {
         let (code, message) = match why {
-            Doubt::LogFailed => {
+            UnknownOutcome::LogFailed => {
                 (ErrorCode::Storage, "the shard's log failed; the outcome of this write is unknown")
             }
-            Doubt::Unconfirmed => {
+            UnknownOutcome::Unconfirmed => {
                 let message = "the disk is not responding; the outcome of this write is unknown";
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("disk_unanswered"), ..refusal };
             }
-            Doubt::StoreUnconfirmed => {
+            UnknownOutcome::StoreUnconfirmed => {
                 let message = "the stream's object store has not recorded the trim; see `felix cluster health`, and trim again when the store is back";
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("store_unavailable"), ..refusal };
             }
-            Doubt::NoQuorum => (
+            UnknownOutcome::NoQuorum => (
                 ErrorCode::QuorumTimeout,
                 "the shard has no majority of replicas; the outcome of this write is unknown",
             ),
-            Doubt::NoSpace => (ErrorCode::Storage, "no disk space; the outcome of this write is unknown"),
-            Doubt::Moved => {
+            UnknownOutcome::NoSpace => (ErrorCode::Storage, "no disk space; the outcome of this write is unknown"),
+            UnknownOutcome::Moved => {
                 (ErrorCode::LeadershipLost, "the shard moved; the outcome of this write is unknown")
             }
         };

@@ -117,7 +117,7 @@ pub enum Bounce {
 
 /// Why the outcome of a write is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
+pub enum UnknownOutcome {
     /// The log failed.
     LogFailed,
     /// The disk has not confirmed it in time; it may do so later.
@@ -132,6 +132,9 @@ pub enum Doubt {
     /// The object store has not recorded a trim in time.
     StoreUnconfirmed,
 }
+
+#[doc(hidden)]
+pub use UnknownOutcome as Doubt;
 
 /// Why a page below the ring could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,7 +191,7 @@ pub enum ShardOutput {
     /// The batch may or may not be in the log.
     Unknown {
         token: JobToken,
-        why: Doubt,
+        why: UnknownOutcome,
     },
     Bounced {
         job: Job,

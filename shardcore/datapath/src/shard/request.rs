@@ -15,7 +15,7 @@ use felix_wire::client::Records;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::{LeaseId, Offset, ProducerId, Sequence};
 
-use super::mail::Doubt;
+use super::mail::UnknownOutcome;
 use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
 use crate::id::Requester;
@@ -442,7 +442,7 @@ pub enum RequestRefused {
     Overloaded,
     NotWritten(NotWritten),
     /// The outcome is unknown.
-    Unknown(Doubt),
+    Unknown(UnknownOutcome),
     /// The reply needs data that cannot be read from the log.
     Unreadable,
     /// The response needs an object store that cannot be read now.

@@ -10,7 +10,7 @@ use super::GroupShard;
 use crate::projection::group::Draft;
 use crate::shard::ShardCx;
 use crate::shard::log::{BatchInfo, Failure, NoClaim};
-use crate::shard::mail::{Doubt, Ending};
+use crate::shard::mail::{UnknownOutcome, Ending};
 use crate::shard::request::{GroupWhat, Reply, RequestRefused};
 use crate::store::NotWritten;
 
@@ -129,7 +129,7 @@ impl GroupShard {
         let (doubted, rest): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, reply)| writes(reply));
         self.answers = rest;
         for (requester, _) in doubted {
-            self.instance.refuse(requester, RequestRefused::Unknown(Doubt::NoSpace), cx.out);
+            self.instance.refuse(requester, RequestRefused::Unknown(UnknownOutcome::NoSpace), cx.out);
         }
     }
 }

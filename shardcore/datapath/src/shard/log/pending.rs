@@ -13,7 +13,7 @@ use felix_wire::id::{CoreId, Offset};
 use super::{Committed, ShardLog};
 use crate::id::{JobToken, LogRole, Requester};
 use crate::shard::instance::Instance;
-use crate::shard::mail::{Doubt, Ending, ShardOutput};
+use crate::shard::mail::{UnknownOutcome, Ending, ShardOutput};
 use crate::shard::request::{Parked, Reply, Request, RequestRefused};
 use crate::shard::{Outputs, ShardCx};
 use crate::store::NotWritten;
@@ -64,9 +64,9 @@ impl Writer {
     /// Reports on a write that was accepted but not committed.
     pub fn fail(self, shard: &Instance, failure: Failure, out: &mut Outputs) {
         let why = match failure {
-            Failure::TimedOut => Doubt::Unconfirmed,
-            Failure::Stopped => Doubt::LogFailed,
-            Failure::Closed(Ending::Moved) => Doubt::Moved,
+            Failure::TimedOut => UnknownOutcome::Unconfirmed,
+            Failure::Stopped => UnknownOutcome::LogFailed,
+            Failure::Closed(Ending::Moved) => UnknownOutcome::Moved,
             Failure::Closed(Ending::Deleted) => return self.refuse(shard, NotWritten::Deleted, out),
         };
         match self {

@@ -10,7 +10,7 @@ use felix_wire::id::Offset;
 
 use crate::id::Requester;
 use crate::shard::log::Timeouts;
-use crate::shard::mail::Doubt;
+use crate::shard::mail::UnknownOutcome;
 use crate::shard::request::{Reply, RequestRefused};
 use crate::shard::{Shard, ShardCx};
 use crate::store::NotWritten;
@@ -80,8 +80,8 @@ impl Shard {
         let Some(requests) = &mut self.requests else { return };
         requests.trims.retain(|trim| {
             let (wait, why) = match tiered && start < trim.before {
-                true => (timeouts.commit.min(STORE_WAIT), Doubt::StoreUnconfirmed),
-                false => (timeouts.commit, Doubt::Unconfirmed),
+                true => (timeouts.commit.min(STORE_WAIT), UnknownOutcome::StoreUnconfirmed),
+                false => (timeouts.commit, UnknownOutcome::Unconfirmed),
             };
             if trim.before <= start.min(stored) {
                 self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);

@@ -411,7 +411,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
         let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
         (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
-    let unknown = Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed));
+    let unknown = Reply::Refused(RequestRefused::Unknown(UnknownOutcome::LogFailed));
     send(&mut world, 1, put(1, b"two"));
     send(&mut world, 2, add(5));
     world.run(Duration::from_millis(20));
@@ -448,7 +448,7 @@ fn a_stalled_disk_is_reported_and_writes_without_room_are_refused_in_time() {
     assert!(claimed > 0);
     world.run(Duration::from_secs(60));
     let late = answers(&mut world);
-    let unknown = Some(Reply::Refused(RequestRefused::Unknown(Doubt::Unconfirmed)));
+    let unknown = Some(Reply::Refused(RequestRefused::Unknown(UnknownOutcome::Unconfirmed)));
     assert!(late.iter().all(|(_, reply)| *reply == unknown), "{late:?}");
     assert_eq!(late.len(), claimed);
     world.disk.choose_faults(|_| None);

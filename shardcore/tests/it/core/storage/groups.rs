@@ -369,7 +369,7 @@ fn a_failed_groups_log_is_reported_and_the_stream_continues() {
     send(&mut world, 1, GroupWhat::Ack { offset: Offset(0), count: 1 });
     world.run(MS * 50);
     let replies = answers(&mut world);
-    let unknown = Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed));
+    let unknown = Reply::Refused(RequestRefused::Unknown(UnknownOutcome::LogFailed));
     assert!(replies.contains(&(1, unknown)), "{replies:?}");
     assert!(replies.iter().any(|(token, _)| *token == 11), "a poll does not wait for ever: {replies:?}");
     assert!(matches!(ask(&mut world, GroupWhat::Describe), Reply::Refused(RequestRefused::Broken(_))));

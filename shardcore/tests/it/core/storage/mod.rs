@@ -35,7 +35,7 @@ use felix_shardcore::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubTo
 use felix_shardcore::projection::producer::ProducerIds;
 use felix_shardcore::session::refusal::Refusal;
 use felix_shardcore::shard::mail::{
-    Bounce, Doubt, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
+    Bounce, UnknownOutcome, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
 };
 use felix_shardcore::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
@@ -609,13 +609,13 @@ fn what_was_on_its_way_when_its_shard_moved_has_an_unknown_outcome_and_no_log_fa
         matches!(
             answers[..],
             [
-                ShardOutput::Unknown { token: JobToken(1), why: Doubt::Moved },
-                ShardOutput::Unknown { token: JobToken(2), why: Doubt::Moved }
+                ShardOutput::Unknown { token: JobToken(1), why: UnknownOutcome::Moved },
+                ShardOutput::Unknown { token: JobToken(2), why: UnknownOutcome::Moved }
             ]
         ),
         "{answers:?}"
     );
-    assert_eq!(Refusal::outcome_unknown(Doubt::Moved).code, ErrorCode::LeadershipLost);
+    assert_eq!(Refusal::outcome_unknown(UnknownOutcome::Moved).code, ErrorCode::LeadershipLost);
 }
 
 #[test]

@@ -330,7 +330,7 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     world.run(MS * 30);
     let replies = answers(&mut world);
     let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped));
-    assert!(replies.contains(&(1, refused(RequestRefused::Unknown(Doubt::LogFailed)))), "{replies:?}");
+    assert!(replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))), "{replies:?}");
     assert!(replies.contains(&(2, stopped())), "it was not written, whatever became of the other: {replies:?}");
     assert_eq!(ask(&mut world, commit(2, &[])), stopped());
     assert_eq!(ask(&mut world, publish_if(2, 0)), stopped());
@@ -385,7 +385,7 @@ fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, 
 #[test]
 fn requests_are_returned_when_a_shard_moves_and_refused_when_it_is_deleted() {
     let moved = replies_when_the_log_goes(|key| LogOrder::Release { key });
-    let unknown = refused(RequestRefused::Unknown(Doubt::Moved));
+    let unknown = refused(RequestRefused::Unknown(UnknownOutcome::Moved));
     assert_eq!(moved, [(1, Some(unknown)), (2, None), (3, None)]);
     let deleted = replies_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
     let gone = || Some(refused(RequestRefused::NotWritten(NotWritten::Deleted)));
