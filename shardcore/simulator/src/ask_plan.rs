@@ -27,12 +27,15 @@ const SHARDS_MAX: u32 = 2;
 
 /// The workload of a request stream.
 #[derive(Clone, Copy, Debug)]
-pub enum ErrandPlan {
+pub enum WorkloadPlan {
     Cache(CachePlan),
     Counter(CounterPlan),
     Group(GroupPlan),
     Commit(CommitPlan),
 }
+
+#[doc(hidden)]
+pub use WorkloadPlan as ErrandPlan;
 
 /// Requests about the keys of a cache.
 #[derive(Clone, Copy, Debug)]
@@ -107,7 +110,7 @@ pub struct WatchPlan {
 /// One stream of requests.
 #[derive(Clone, Copy, Debug)]
 pub struct RequesterPlan {
-    pub errand: ErrandPlan,
+    pub errand: WorkloadPlan,
     pub begins: Tick,
     /// Requests to make before `heal_at`.
     pub requests: u32,
@@ -169,7 +172,7 @@ fn name_members(plan: &mut Plan) {
     let rng = &mut rng;
     let (named, seeks) = (on(rng), rng.chance(300_000));
     for requester in plan.clients.iter_mut().flat_map(|client| &mut client.askers) {
-        if let ErrandPlan::Group(group) = &mut requester.errand {
+        if let WorkloadPlan::Group(group) = &mut requester.errand {
             group.member = (named && rng.chance(700_000)).then(|| rng.below(2) as u32);
             group.seek_ppm = if seeks && on(rng) { 60_000 } else { 0 };
         }
@@ -189,7 +192,7 @@ fn commit(plan: &mut Plan, asks: &RequestPlan) {
             let stream = rng.below(shards.len() as u64) as usize;
             let shard = rng.below(u64::from(shards[stream])) as u32;
             client.askers.push(RequesterPlan {
-                errand: ErrandPlan::Commit(CommitPlan { stream, shard, keys: asks.keys, reads_all: false }),
+                errand: WorkloadPlan::Commit(CommitPlan { stream, shard, keys: asks.keys, reads_all: false }),
                 begins: Tick(rng.below(heal_at.as_nanos() / 2)),
                 requests: 20 + rng.below(40) as u32,
                 depth: 1 + rng.below(4) as usize,
@@ -337,13 +340,13 @@ fn groups(rng: &mut SimRng, plan: &Plan) -> Vec<GroupPlan> {
 }
 
 fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPlan> {
-    let mut errands = Vec::new();
+    let mut workloads = Vec::new();
     for _ in 0..1 + rng.below(2) {
         let cache = rng.below(asks.caches.len() as u64) as usize;
         let value_max = [20, 400, 30_000][rng.below(3) as usize];
         let ttl_ppm = if on(rng) { 0 } else { 300_000 };
         let keys = asks.keys;
-        errands.push(ErrandPlan::Cache(CachePlan {
+        workloads.push(WorkloadPlan::Cache(CachePlan {
             cache,
             keys,
             value_max,
@@ -354,9 +357,9 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
     }
     let cache = rng.below(asks.caches.len() as u64) as usize;
     let (shards, keys, numbered) = (asks.caches[cache], asks.keys, on(rng));
-    errands.push(ErrandPlan::Counter(CounterPlan { cache, shards, keys, numbered, reads_all: false }));
+    workloads.push(WorkloadPlan::Counter(CounterPlan { cache, shards, keys, numbered, reads_all: false }));
     for _ in 0..1 + rng.below(2) {
-        errands.push(ErrandPlan::Group(asks.groups[rng.below(asks.groups.len() as u64) as usize]));
+        workloads.push(WorkloadPlan::Group(asks.groups[rng.below(asks.groups.len() as u64) as usize]));
     }
     let requester = |errand| RequesterPlan {
         errand,
@@ -366,7 +369,7 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
         pace: MS * rng.below(60) as u32,
         last: false,
     };
-    errands.into_iter().map(requester).collect()
+    workloads.into_iter().map(requester).collect()
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
@@ -379,16 +382,16 @@ pub fn last_askers(asks: &RequestPlan, caches: &[Entry], shards: &[(usize, u32)]
     let mut all = Vec::new();
     for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone) {
         let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_only: false, reads_all };
-        all.push(requester(ErrandPlan::Cache(reads), keys));
+        all.push(requester(WorkloadPlan::Cache(reads), keys));
         let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };
-        all.push(requester(ErrandPlan::Counter(sums), keys));
+        all.push(requester(WorkloadPlan::Counter(sums), keys));
     }
     for (stream, shard) in shards.iter().copied() {
-        all.push(requester(ErrandPlan::Commit(CommitPlan { stream, shard, keys, reads_all }), keys));
+        all.push(requester(WorkloadPlan::Commit(CommitPlan { stream, shard, keys, reads_all }), keys));
     }
     for group in &asks.groups {
         let drains = GroupPlan { drains: true, records_max: 32, wait_ms: 200, ..*group };
-        all.push(requester(ErrandPlan::Group(drains), u32::MAX));
+        all.push(requester(WorkloadPlan::Group(drains), u32::MAX));
     }
     all
 }

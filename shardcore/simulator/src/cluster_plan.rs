@@ -8,7 +8,7 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
+use crate::ask_plan::{RequesterPlan, CachePlan, WorkloadPlan};
 use crate::plan::{ScheduledEvent, Plan, before, chance, on};
 use crate::storage_plan::{End, ScheduledStorageEvent};
 
@@ -76,15 +76,15 @@ pub fn add(plan: &mut Plan) {
                 publisher.pace = length / publisher.publishes;
             }
         }
-        if let Some(&requester @ RequesterPlan { errand: ErrandPlan::Cache(cache), .. }) = client.askers.first() {
+        if let Some(&requester @ RequesterPlan { errand: WorkloadPlan::Cache(cache), .. }) = client.askers.first() {
             client.askers.push(RequesterPlan {
-                errand: ErrandPlan::Cache(CachePlan { reads_only: true, ..cache }),
+                errand: WorkloadPlan::Cache(CachePlan { reads_only: true, ..cache }),
                 ..requester
             });
         }
         for requester in &mut client.askers {
             // Large enough for the leader to compact, and to overtake a follower that was down.
-            if let (ErrandPlan::Cache(cache), 15) = (&mut requester.errand, plan.seed % 16)
+            if let (WorkloadPlan::Cache(cache), 15) = (&mut requester.errand, plan.seed % 16)
                 && plan.send_window >= 1 << 20
             {
                 cache.value_max = 150_000;

@@ -22,7 +22,7 @@ const VALUE_HEAD: usize = 12;
 
 /// The key workload of one request stream.
 #[derive(Debug)]
-pub struct CacheErrand {
+pub struct CacheWorkload {
     plan: CachePlan,
     versions: BTreeMap<u32, u64>,
     /// The next key, for a workload that reads every key.
@@ -30,10 +30,10 @@ pub struct CacheErrand {
     again: Vec<u32>,
 }
 
-impl CacheErrand {
+impl CacheWorkload {
     /// A workload that knows no versions yet.
-    pub fn new(plan: CachePlan) -> CacheErrand {
-        CacheErrand { plan, versions: BTreeMap::new(), next_key: 0, again: Vec::new() }
+    pub fn new(plan: CachePlan) -> CacheWorkload {
+        CacheWorkload { plan, versions: BTreeMap::new(), next_key: 0, again: Vec::new() }
     }
 
     /// The next request.

@@ -18,17 +18,17 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The commit workload of one request stream.
 #[derive(Debug)]
-pub struct CommitErrand {
+pub struct CommitWorkload {
     plan: CommitPlan,
     /// The next key, for a workload that reads every key.
     next_key: u32,
     again: Vec<u32>,
 }
 
-impl CommitErrand {
+impl CommitWorkload {
     /// A workload that has committed nothing yet.
-    pub fn new(plan: CommitPlan) -> CommitErrand {
-        CommitErrand { plan, next_key: 0, again: Vec::new() }
+    pub fn new(plan: CommitPlan) -> CommitWorkload {
+        CommitWorkload { plan, next_key: 0, again: Vec::new() }
     }
 
     fn shard(&self) -> ShardKey {

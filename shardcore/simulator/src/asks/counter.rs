@@ -42,7 +42,7 @@ impl Open {
 
 /// The counter workload of one request stream.
 #[derive(Debug)]
-pub struct CounterErrand {
+pub struct CounterWorkload {
     plan: CounterPlan,
     producer: Option<ProducerId>,
     requested_producer: bool,
@@ -53,10 +53,10 @@ pub struct CounterErrand {
     again: Vec<u32>,
 }
 
-impl CounterErrand {
+impl CounterWorkload {
     /// A workload that has added nothing yet.
-    pub fn new(plan: CounterPlan) -> CounterErrand {
-        CounterErrand {
+    pub fn new(plan: CounterPlan) -> CounterWorkload {
+        CounterWorkload {
             plan,
             producer: None,
             requested_producer: false,

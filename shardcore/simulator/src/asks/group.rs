@@ -33,7 +33,7 @@ enum Stage {
 
 /// The consumer workload of one request stream.
 #[derive(Debug)]
-pub struct GroupErrand {
+pub struct GroupWorkload {
     plan: GroupPlan,
     held: VecDeque<(u64, u32)>,
     stage: Stage,
@@ -43,11 +43,11 @@ pub struct GroupErrand {
     seen: Option<u64>,
 }
 
-impl GroupErrand {
+impl GroupWorkload {
     /// A consumer that holds no records.
-    pub fn new(plan: GroupPlan) -> GroupErrand {
+    pub fn new(plan: GroupPlan) -> GroupWorkload {
         let (held, stage) = (VecDeque::new(), Stage::Polling);
-        GroupErrand { plan, held, stage, reclaimed: false, seen: None }
+        GroupWorkload { plan, held, stage, reclaimed: false, seen: None }
     }
 
     /// Notes that it has opened a new stream.

@@ -21,11 +21,11 @@ use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::frame::Frame;
 use felix_wire::id::RequestId;
 
-use self::cache::CacheErrand;
-use self::commit::CommitErrand;
-use self::counter::CounterErrand;
-use self::group::GroupErrand;
-use super::ask_plan::{RequesterPlan, ErrandPlan};
+use self::cache::CacheWorkload;
+use self::commit::CommitWorkload;
+use self::counter::CounterWorkload;
+use self::group::GroupWorkload;
+use super::ask_plan::{RequesterPlan, WorkloadPlan};
 use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
@@ -85,11 +85,11 @@ impl Refused {
 }
 
 #[derive(Debug)]
-enum Errand {
-    Cache(CacheErrand),
-    Counter(CounterErrand),
-    Group(GroupErrand),
-    Commit(CommitErrand),
+enum Workload {
+    Cache(CacheWorkload),
+    Counter(CounterWorkload),
+    Group(GroupWorkload),
+    Commit(CommitWorkload),
 }
 
 /// One request stream of a simulated client, with its workload and its requests in flight.
@@ -103,7 +103,7 @@ pub struct Requester {
     due: VecDeque<Due>,
     next_at: Tick,
     retry_at: Tick,
-    errand: Errand,
+    errand: Workload,
     /// The broker's reason for not serving its target, if no other response has come since.
     stuck: Option<String>,
     /// It ends its stream and tries any broker next.
@@ -114,10 +114,10 @@ impl Requester {
     /// A requester that has no stream yet.
     pub fn new(plan: RequesterPlan) -> Requester {
         let errand = match plan.errand {
-            ErrandPlan::Cache(plan) => Errand::Cache(CacheErrand::new(plan)),
-            ErrandPlan::Counter(plan) => Errand::Counter(CounterErrand::new(plan)),
-            ErrandPlan::Group(plan) => Errand::Group(GroupErrand::new(plan)),
-            ErrandPlan::Commit(plan) => Errand::Commit(CommitErrand::new(plan)),
+            WorkloadPlan::Cache(plan) => Workload::Cache(CacheWorkload::new(plan)),
+            WorkloadPlan::Counter(plan) => Workload::Counter(CounterWorkload::new(plan)),
+            WorkloadPlan::Group(plan) => Workload::Group(GroupWorkload::new(plan)),
+            WorkloadPlan::Commit(plan) => Workload::Commit(CommitWorkload::new(plan)),
         };
         Requester {
             left: plan.requests,
@@ -152,8 +152,8 @@ impl Requester {
     /// Whether one of its requests has no outcome yet and will be resent.
     fn owes(&self) -> bool {
         match &self.errand {
-            Errand::Counter(counter) => counter.owes(),
-            Errand::Cache(_) | Errand::Group(_) | Errand::Commit(_) => false,
+            Workload::Counter(counter) => counter.owes(),
+            Workload::Cache(_) | Workload::Group(_) | Workload::Commit(_) => false,
         }
     }
 
@@ -173,7 +173,7 @@ impl Requester {
     /// Notes that its stream has authenticated.
     pub fn ready(&mut self) {
         (self.is_ready, self.redirected, self.next_request) = (true, false, 0);
-        if let Errand::Group(group) = &mut self.errand {
+        if let Workload::Group(group) = &mut self.errand {
             group.opened();
         }
     }
@@ -190,8 +190,8 @@ impl Requester {
     pub fn wants_request(&self, now: Tick) -> Option<(ConnKey, StreamId)> {
         let room = self.due.len() < self.plan.depth && now >= self.next_at;
         let wants = match &self.errand {
-            Errand::Counter(counter) => counter.may_ask(self.left > 0),
-            Errand::Cache(_) | Errand::Group(_) | Errand::Commit(_) => self.left > 0,
+            Workload::Counter(counter) => counter.may_ask(self.left > 0),
+            Workload::Cache(_) | Workload::Group(_) | Workload::Commit(_) => self.left > 0,
         };
         self.wire.filter(|_| self.is_ready && !self.redirected && room && wants)
     }
@@ -203,10 +203,10 @@ impl Requester {
         let mut out = BytesMut::new();
         let before = self.owes();
         let ticket = match &mut self.errand {
-            Errand::Cache(cache) => cache.request(request_id, around, &mut out),
-            Errand::Counter(counter) => counter.request(request_id, around, &mut out),
-            Errand::Group(group) => group.request(request_id, around, &mut out),
-            Errand::Commit(commit) => commit.request(request_id, around, &mut out),
+            Workload::Cache(cache) => cache.request(request_id, around, &mut out),
+            Workload::Counter(counter) => counter.request(request_id, around, &mut out),
+            Workload::Group(group) => group.request(request_id, around, &mut out),
+            Workload::Commit(commit) => commit.request(request_id, around, &mut out),
         };
         if !before && !matches!(ticket, Ticket::Producer) {
             self.left = self.left.saturating_sub(1);
@@ -250,10 +250,10 @@ impl Requester {
             return Err(format!("{} {named:?} where {due:?} is due", message.type_name()));
         }
         match &mut self.errand {
-            Errand::Cache(cache) => cache.answer(due.ticket, &message, around),
-            Errand::Counter(counter) => counter.answer(due.ticket, &message, around),
-            Errand::Commit(commit) => commit.answer(due.ticket, &message, around),
-            Errand::Group(group) => {
+            Workload::Cache(cache) => cache.answer(due.ticket, &message, around),
+            Workload::Counter(counter) => counter.answer(due.ticket, &message, around),
+            Workload::Commit(commit) => commit.answer(due.ticket, &message, around),
+            Workload::Group(group) => {
                 let goes_on = group.answer(due.ticket, &message, around)?;
                 if !goes_on {
                     self.left = 0;
@@ -275,7 +275,7 @@ impl Requester {
             .is_some_and(|cache| around.catalog.caches[cache].gone && around.now >= around.heal_at);
         let gone = gone && code == ErrorCode::NotFound;
         let unknown = retry == RetryClass::OutcomeUnknown;
-        let of_group = matches!(self.errand, Errand::Group(_));
+        let of_group = matches!(self.errand, Workload::Group(_));
         let adds = matches!(due.ticket, Ticket::Sum(..));
         let explained = match code {
             ErrorCode::Overloaded | ErrorCode::ShardUnavailable => !unknown,
@@ -307,12 +307,12 @@ impl Requester {
 
     fn fail(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         match &mut self.errand {
-            Errand::Cache(cache) => cache.refused(ticket, refused, around),
-            Errand::Counter(counter) => counter.refused(ticket, refused, around),
-            Errand::Group(group) => group.refused(ticket, refused, around),
-            Errand::Commit(commit) => commit.refused(ticket, refused, around),
+            Workload::Cache(cache) => cache.refused(ticket, refused, around),
+            Workload::Counter(counter) => counter.refused(ticket, refused, around),
+            Workload::Group(group) => group.refused(ticket, refused, around),
+            Workload::Commit(commit) => commit.refused(ticket, refused, around),
         }
-        if self.plan.last && !matches!(self.errand, Errand::Group(_)) {
+        if self.plan.last && !matches!(self.errand, Workload::Group(_)) {
             // The final reads are retried until they succeed.
             self.left += 1;
         }
@@ -321,9 +321,9 @@ impl Requester {
     /// The cache that its requests are for.
     fn cache(&self) -> Option<usize> {
         match self.plan.errand {
-            ErrandPlan::Cache(plan) => Some(plan.cache),
-            ErrandPlan::Counter(plan) => Some(plan.cache),
-            ErrandPlan::Group(_) | ErrandPlan::Commit(_) => None,
+            WorkloadPlan::Cache(plan) => Some(plan.cache),
+            WorkloadPlan::Counter(plan) => Some(plan.cache),
+            WorkloadPlan::Group(_) | WorkloadPlan::Commit(_) => None,
         }
     }
 

@@ -8,7 +8,7 @@ use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
-use felix_simulator::ask_plan::{RequesterPlan, CachePlan, ErrandPlan};
+use felix_simulator::ask_plan::{RequesterPlan, CachePlan, WorkloadPlan};
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, ScheduledEvent, PublisherPlan, SubscriberPlan};
 use felix_simulator::storage_plan::{End, ScheduledStorageEvent};
@@ -184,7 +184,7 @@ fn every_planted_cluster_defect_is_found() {
 fn isolated_broker(seed: u64) -> Plan {
     let (mut plan, at) = (Plan::of(2 * seed + 1, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
     let requester = |index| RequesterPlan {
-        errand: ErrandPlan::Cache(CachePlan {
+        errand: WorkloadPlan::Cache(CachePlan {
             cache: 0,
             keys: 1,
             value_max: 20,
