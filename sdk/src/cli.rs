@@ -21,7 +21,7 @@ mod interrupt;
 mod keys;
 mod moment;
 mod named;
-mod nouns;
+mod commands;
 mod output;
 mod private_file;
 mod publish;
@@ -40,7 +40,7 @@ use felix_wire::input::manual::Manual;
 
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
-use self::nouns::{
+use self::commands::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
     signing_key, store, stream, tenant, token,
 };

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::failure::{Failure, Kind, Outcome};
-use super::nouns::token::exchange;
+use super::commands::token::exchange;
 use super::output::{OutputArgs, remark};
 use super::settings::{Secret, Settings, TargetArgs, broker_list};
 use super::{private_file, variable};
@@ -206,7 +206,7 @@ fn add(name: &str, flags: TargetArgs, id_token_file: Option<&Path>) -> Outcome {
     }
     if let Some(file) = id_token_file {
         let (settings, id_token) =
-            (Settings::from_saved(saved.clone()), Secret::Text(super::nouns::token::read(Some(file))?));
+            (Settings::from_saved(saved.clone()), Secret::Text(super::commands::token::read(Some(file))?));
         let sign_in = |audience: Audience| {
             let issued =
                 exchange(&settings, &id_token, &ExchangeRequest { audience, ..ExchangeRequest::default() })?;

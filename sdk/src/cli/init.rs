@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::context::{self, Saved};
 use super::dev::{find_program, forget_settings};
 use super::failure::{Failure, Outcome};
-use super::nouns::cluster::members::export_authorities;
+use super::commands::cluster::members::export_authorities;
 use super::output::{Format, OutputArgs, print_line};
 use super::private_file;
 use super::settings::TargetArgs;

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::api::Api;
 use super::failure::{Failure, Outcome};
-use super::nouns::Context;
+use super::commands::Context;
 use super::output::{Format, OutputArgs, print_line};
 
 /// Brokers report at the same interval.

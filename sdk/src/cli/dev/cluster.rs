@@ -27,7 +27,7 @@ use super::{FIRST_STREAMS, NAMESPACE, STREAM, TENANT, seed};
 use crate::cli::api::Api;
 use crate::cli::dev_file::{DevFile, DevNode, Pids, pass_on};
 use crate::cli::failure::{Failure, Outcome};
-use crate::cli::nouns::cluster::orphans;
+use crate::cli::commands::cluster::orphans;
 use crate::cli::output::remark;
 use crate::cli::private_file;
 use crate::cli::settings::Secret;

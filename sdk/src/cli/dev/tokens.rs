@@ -14,7 +14,7 @@ use super::folder::Folder;
 use super::node::Node;
 use crate::cli::api::Api;
 use crate::cli::failure::{Failure, Outcome};
-use crate::cli::nouns::token::mint;
+use crate::cli::commands::token::mint;
 use crate::cli::private_file;
 
 /// After a failed renewal.

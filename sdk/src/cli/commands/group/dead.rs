@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::{ClaimArg, GroupArgs, values};
 use crate::cli::failure::Outcome;
-use crate::cli::nouns::{Context, Failure, OutputArgs, remark};
+use crate::cli::commands::{Context, Failure, OutputArgs, remark};
 use crate::group::Group;
 
 #[derive(Clone, Debug, Subcommand)]

@@ -17,9 +17,9 @@ use super::{ConsistencyArg, positions, verify};
 use crate::cli::api::Api;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent;
-use crate::cli::nouns::redundancy::Requested;
-use crate::cli::nouns::served::wait_until_served;
-use crate::cli::nouns::{Context, Format, OutputArgs, remark};
+use crate::cli::commands::redundancy::Requested;
+use crate::cli::commands::served::wait_until_served;
+use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::cli::output::print_line;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);

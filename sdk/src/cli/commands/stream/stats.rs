@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{each_shard, with_log};
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::nouns::{Context, Format, OutputArgs, remark};
+use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::log::{Log, ShardStats};
 
 /// A stream up to this size is counted without `--count`.

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{each_shard, with_log};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::moment::{self, Point};
-use crate::cli::nouns::{Context, OutputArgs, confirm, remark, selected_shards};
+use crate::cli::commands::{Context, OutputArgs, confirm, remark, selected_shards};
 use crate::log::{Log, ShardStats};
 
 #[derive(Clone, Debug, Args)]

@@ -12,7 +12,7 @@ use super::backup::{Patience, find};
 use crate::cli::api::{Api, encode};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
-use crate::cli::nouns::{Context, Format, OutputArgs, confirm, remark};
+use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::output::print_line;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);

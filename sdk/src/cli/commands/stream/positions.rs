@@ -19,7 +19,7 @@ use crate::cache::{Cache, Condition};
 use crate::cli::api::Api;
 use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::nouns::served::wait_until_known;
+use crate::cli::commands::served::wait_until_known;
 use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::cli::settings::Settings;
