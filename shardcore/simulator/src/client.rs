@@ -24,7 +24,7 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 
 pub use self::state::State;
-use crate::asks::Requester;
+use crate::requests::Requester;
 use crate::broker::{Machine, UNIX_S};
 use crate::catalog::Catalog;
 use crate::check::Model;

@@ -8,7 +8,7 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::ask_plan::{RequesterPlan, CachePlan, WorkloadPlan};
+use crate::request_plan::{RequesterPlan, CachePlan, WorkloadPlan};
 use crate::plan::{ScheduledEvent, Plan, before, chance, on};
 use crate::storage_plan::{End, ScheduledStorageEvent};
 

@@ -7,8 +7,8 @@
 // A workspace build unifies features, so this crate must not enable `sim` in the others unless it was asked to.
 #![cfg(feature = "sim")]
 
-pub mod ask_plan;
-mod asks;
+pub mod request_plan;
+mod requests;
 mod broker;
 mod catalog;
 mod check;
@@ -19,7 +19,7 @@ mod disks;
 mod health;
 mod history;
 mod log_check;
-mod numbered;
+mod idempotent;
 pub mod pins;
 pub mod plan;
 mod publisher;

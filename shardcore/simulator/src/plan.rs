@@ -8,7 +8,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
-use crate::ask_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
+use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::cluster_plan::{self, ClusterFault};
 use crate::storage_plan::StoragePlan;
 use crate::{pins, rough};
@@ -281,7 +281,7 @@ impl Plan {
             Kind::Durable => Plan::draw_durable(seed),
             Kind::Asks => {
                 let mut plan = Plan::draw_durable(seed);
-                ask_plan::add(&mut plan);
+                request_plan::add(&mut plan);
                 plan
             }
         };

@@ -20,7 +20,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
-use crate::numbered::{Batch, IdempotentProducer};
+use crate::idempotent::{Batch, IdempotentProducer};
 use crate::plan::PublisherPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 

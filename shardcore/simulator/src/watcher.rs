@@ -12,8 +12,8 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex};
 
-use crate::ask_plan::WatchPlan;
-use crate::asks::cache::put_of;
+use crate::request_plan::WatchPlan;
+use crate::requests::cache::put_of;
 use crate::catalog::cache_name;
 use crate::client::{State, Surroundings};
 use crate::history::watch::{Change, Values};

@@ -1,4 +1,4 @@
-mod numbered;
+mod idempotent;
 
 use std::future::Future;
 use std::time::Duration;

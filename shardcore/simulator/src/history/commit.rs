@@ -1,7 +1,7 @@
 //! The history of atomic commits and state reads. Scope: one per simulation. Checked after the logs have been read: a
 //! read of a key reflects the last commit up to the offset that it names; a commit's changes are all visible or none
 //! are; a read reflects every commit that was acked before the read was sent.
-//! Not here: where the events of commits lie (`crate::log_check`), the requests (`crate::asks::commit`).
+//! Not here: where the events of commits lie (`crate::log_check`), the requests (`crate::requests::commit`).
 
 use std::collections::BTreeMap;
 

@@ -17,7 +17,7 @@ use self::commit::CommitHistory;
 use self::queue::{QueueHistory, Rules};
 use self::register::{Entry, KeyOp, KeyHistory, KeyOpReply, Outcome, SumOp, SumHistory, SumOpReply};
 use self::watch::{Change, WatchHistory};
-use super::ask_plan::shard_of;
+use super::request_plan::shard_of;
 use super::check::{Model, Reader, ShardKey};
 
 /// A key of a cache, or the counter with the same name.

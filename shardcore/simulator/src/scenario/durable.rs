@@ -10,7 +10,7 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 
 use super::Scenario;
-use crate::ask_plan::last_askers;
+use crate::request_plan::last_askers;
 use crate::catalog::Change;
 use crate::client::Client;
 use crate::log_check::{self, Facts, StreamIncarnation};

@@ -8,7 +8,7 @@ use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
-use felix_simulator::ask_plan::{RequesterPlan, CachePlan, WorkloadPlan};
+use felix_simulator::request_plan::{RequesterPlan, CachePlan, WorkloadPlan};
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, ScheduledEvent, PublisherPlan, SubscriberPlan};
 use felix_simulator::storage_plan::{End, ScheduledStorageEvent};

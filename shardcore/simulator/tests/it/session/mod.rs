@@ -1,7 +1,7 @@
 //! Tests a core's sessions with a client that writes raw frames, in virtual time.
 
 mod again;
-mod asked;
+mod key_ops;
 mod caches;
 mod cost;
 mod forms;

@@ -13,7 +13,7 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{ProducerId, RequestId, Sequence};
 
 use super::{Refused, Ticket};
-use crate::ask_plan::{CounterPlan, shard_of};
+use crate::request_plan::{CounterPlan, shard_of};
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
 use crate::history::register::{Outcome, SumOp, SumOpReply};

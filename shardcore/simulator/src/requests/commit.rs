@@ -8,7 +8,7 @@ use felix_wire::client::{Change, Commit, Message, StateGet};
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
-use crate::ask_plan::CommitPlan;
+use crate::request_plan::CommitPlan;
 use crate::catalog::stream_name;
 use crate::check::{Fate, RecordId, ShardKey};
 use crate::client::Surroundings;

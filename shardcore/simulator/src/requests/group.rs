@@ -13,7 +13,7 @@ use felix_wire::client::{
 use felix_wire::id::{Offset, RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
-use crate::ask_plan::GroupPlan;
+use crate::request_plan::GroupPlan;
 use crate::catalog::stream_name;
 use crate::client::Surroundings;
 use crate::history::GroupOf;

@@ -11,7 +11,7 @@ use felix_wire::client::{
 use felix_wire::id::RequestId;
 
 use super::{Refused, Ticket};
-use crate::ask_plan::CachePlan;
+use crate::request_plan::CachePlan;
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
 use crate::history::register::{KeyOp, KeyOpReply, Outcome};

@@ -25,7 +25,7 @@ use self::cache::CacheWorkload;
 use self::commit::CommitWorkload;
 use self::counter::CounterWorkload;
 use self::group::GroupWorkload;
-use super::ask_plan::{RequesterPlan, WorkloadPlan};
+use super::request_plan::{RequesterPlan, WorkloadPlan};
 use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
