@@ -37,6 +37,8 @@ mod world;
 pub use self::health::{Faults, Judge, judge_health_with};
 pub use self::history::register;
 pub use plan::{Kind, Plan};
+#[doc(hidden)]
+pub use request_plan as ask_plan;
 pub use world::{Failure, Report, World};
 
 /// Seeds that have failed before, and are therefore always run.

@@ -117,7 +117,7 @@ pub struct PublisherPlan {
 
 impl PublisherPlan {
     /// Small, single, acked records to stream 0, one at a time.
-    pub pub fn plain(publishes: u32) -> PublisherPlan {
+    pub fn plain(publishes: u32) -> PublisherPlan {
         PublisherPlan {
             stream: 0,
             only: None,

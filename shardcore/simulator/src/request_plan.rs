@@ -122,6 +122,9 @@ pub struct RequesterPlan {
     pub last: bool,
 }
 
+#[doc(hidden)]
+pub use RequesterPlan as AskerPlan;
+
 /// The caches and groups that a plan's requests use.
 #[derive(Clone, Debug)]
 pub struct RequestPlan {
@@ -132,6 +135,9 @@ pub struct RequestPlan {
     /// The groups that the clients use.
     pub groups: Vec<GroupPlan>,
 }
+
+#[doc(hidden)]
+pub use RequestPlan as AskPlan;
 
 /// Turns a durable plan into a plan of requests.
 pub fn add(plan: &mut Plan) {

@@ -57,6 +57,9 @@ pub enum WatchReply {
     Ended(WatchEnd),
 }
 
+#[doc(hidden)]
+pub use WatchReply as WatchTold;
+
 /// Why a watch was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchNo {
