@@ -60,7 +60,11 @@ pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
 }
 
 /// Writes the placements that are still valid and skips the stale ones.
-pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedPlacement]) -> Result<Applied, ApplyError> {
+pub fn apply(
+    tx: &mut Tx<'_>,
+    token: PlacementToken,
+    seats: &[PlannedPlacement],
+) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
     let mut applied = Applied::default();

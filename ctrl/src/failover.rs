@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
 
-use crate::assignment::{self, ApplyError, PlacementToken, PLACEMENTS_PER_WRITE_MAX};
+use crate::assignment::{self, ApplyError, PLACEMENTS_PER_WRITE_MAX, PlacementToken};
 use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};

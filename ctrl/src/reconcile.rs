@@ -8,12 +8,12 @@ use std::time::Duration;
 use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stream};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::assignment::{self, Applied, ApplyError, PlacementToken, PLACEMENTS_PER_WRITE_MAX};
+use crate::assignment::{self, Applied, ApplyError, PLACEMENTS_PER_WRITE_MAX, PlacementToken};
 use crate::features::Feature;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
-use crate::placement::{self, NodeFacts, Plan, Placement, ShardFacts, Standing, Unplaceable};
+use crate::placement::{self, NodeFacts, Placement, Plan, ShardFacts, Standing, Unplaceable};
 use crate::plane::Plane;
 use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};

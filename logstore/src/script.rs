@@ -84,7 +84,9 @@ impl Future for OpFuture {
                 let token = inner.next_token;
                 inner.next_token += 1;
                 let script = inner.current;
-                inner.pending.insert(token, PendingOp { script, answer: None, waker: Some(cx.waker().clone()) });
+                inner
+                    .pending
+                    .insert(token, PendingOp { script, answer: None, waker: Some(cx.waker().clone()) });
                 inner.handed_in.push_back((Token(token), op));
                 self.state = OpState::Waiting(token);
                 Poll::Pending

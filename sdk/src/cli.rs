@@ -7,6 +7,7 @@
 mod api;
 mod argument;
 mod claims;
+mod commands;
 mod connect;
 mod context;
 mod date;
@@ -21,7 +22,6 @@ mod interrupt;
 mod keys;
 mod moment;
 mod named;
-mod commands;
 mod output;
 mod private_file;
 mod publish;
@@ -38,12 +38,12 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use felix_wire::input::manual::Manual;
 
-use self::failure::{Failure, Outcome};
-use self::front::AnyFormat;
 use self::commands::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
     signing_key, store, stream, tenant, token,
 };
+use self::failure::{Failure, Outcome};
+use self::front::AnyFormat;
 use self::output::Format;
 use self::settings::{Settings, TargetArgs};
 use self::subscribe::Rendering;

@@ -554,7 +554,8 @@ impl Group {
             }
             _ => None,
         };
-        let info = self.place.answer(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
+        let info =
+            self.place.answer(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
         Ok(GroupInfo { shard, ..info })
     }
 

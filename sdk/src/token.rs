@@ -52,10 +52,12 @@ impl TokenSource {
                     Err(e) => Err(format!("{shown}: {e}")),
                 }
             }
-            Self::Provider(provider) => match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, provider()).await {
-                Ok(answer) => answer.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("{TIMED_OUT} after {TOKEN_PROVIDER_TIMEOUT:?}")),
-            },
+            Self::Provider(provider) => {
+                match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, provider()).await {
+                    Ok(answer) => answer.map_err(|e| e.to_string()),
+                    Err(_) => Err(format!("{TIMED_OUT} after {TOKEN_PROVIDER_TIMEOUT:?}")),
+                }
+            }
         };
         fetched.map(Arc::from).map_err(|message| Error::Token { message })
     }

@@ -212,7 +212,9 @@ impl<'p> Run<'p> {
         let Some(conn) = self.conns.get_mut(&key) else { return Ok(()) };
         match event {
             QuicEvent::Connected | QuicEvent::StreamsAvailable { dir: Dir::Bi } => match conn {
-                Conn::Reader(index) => self.readers[*index].subscribe_next(&mut self.endpoint.quic, &self.auth),
+                Conn::Reader(index) => {
+                    self.readers[*index].subscribe_next(&mut self.endpoint.quic, &self.auth)
+                }
                 Conn::Publisher { .. } => self.open_lanes(key),
                 Conn::Idle(idle) => idle.open(&mut self.endpoint.quic, &self.auth),
             },

@@ -187,7 +187,9 @@ impl Relay {
                 self.quic.set_receive_window(at.0, CONN_WINDOW);
                 Ok(())
             }
-            Message::Subscribe(_) if client_stream.authenticated && self.subscriptions.len() < SUBSCRIPTIONS_MAX => {
+            Message::Subscribe(_)
+                if client_stream.authenticated && self.subscriptions.len() < SUBSCRIPTIONS_MAX =>
+            {
                 let subscription_id = SubscriptionId(self.subscriptions.len() as u64);
                 let mut hello = BytesMut::new();
                 Message::EventStreamHello(EventStreamHello { subscription_id }).encode_frame(&mut hello);

@@ -210,7 +210,8 @@ fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
     let (created, result) =
         run(place.path(), &format!("{SMALL}data_dir = '{}'\n{cells}", place.path().display()));
     let counter = |cell: &str, name: &str| {
-        let text = std::fs::read_to_string(created.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
+        let text =
+            std::fs::read_to_string(created.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
         let intervals: Vec<Value> = serde_json::from_str(&text).unwrap();
         intervals.iter().filter_map(|interval| interval["counters"][name].as_f64()).sum::<f64>()
     };

@@ -91,7 +91,8 @@ async fn every_way_to_publish_arrives_once_and_in_order_for_readers_from_either_
         }
     }
     let deadline = Instant::now() + DEADLINE;
-    let tenant_metric = |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
+    let tenant_metric =
+        |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
     let bytes: usize = first.payloads().map(<[u8]>::len).sum();
     loop {
         let metrics = dev.metrics();

@@ -318,7 +318,10 @@ async fn a_stream_recreated_100_times_under_load_never_shows_an_earlier_incarnat
         assert_eq!(folders.len(), 4, "life {incarnation}: {folders:?}");
         folders.retain(|folder| !folders_before.contains(folder));
         folders_before = stage.log_folders();
-        assert!(incarnation == 0 || folders.len() == 2, "life {incarnation} has folders of its own: {folders:?}");
+        assert!(
+            incarnation == 0 || folders.len() == 2,
+            "life {incarnation} has folders of its own: {folders:?}"
+        );
         let loading = tokio::spawn(load(fresh.clone(), "again"));
         stage.delete("again");
         let end = Instant::now() + DEADLINE;

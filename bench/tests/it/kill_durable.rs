@@ -200,7 +200,11 @@ impl Run {
     }
 
     /// Writes until the broker is dead: at `place` if it is reached, otherwise at a random time.
-    async fn write_and_kill(&mut self, incarnation: &mut Incarnation, place: Option<&'static Place>) -> Result<(), String> {
+    async fn write_and_kill(
+        &mut self,
+        incarnation: &mut Incarnation,
+        place: Option<&'static Place>,
+    ) -> Result<(), String> {
         if let Some(place) = place {
             // The failpoint can only be set at startup.
             self.kill_now();
@@ -227,7 +231,11 @@ impl Run {
     }
 
     /// Writes for a while, then starts a graceful shutdown during which `place` kills the broker.
-    async fn write_and_stop(&mut self, incarnation: &mut Incarnation, place: &'static Place) -> Result<(), String> {
+    async fn write_and_stop(
+        &mut self,
+        incarnation: &mut Incarnation,
+        place: &'static Place,
+    ) -> Result<(), String> {
         self.kill_now();
         self.start(Some(place));
         let Some(mut broker) = self.broker.take() else { return Ok(()) };

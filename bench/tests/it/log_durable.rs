@@ -178,7 +178,10 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
     });
     for _ in 0..KILLS {
         let due = *progress.borrow() + 30;
-        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|applied| *applied >= due)).await.unwrap().unwrap();
+        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|applied| *applied >= due))
+            .await
+            .unwrap()
+            .unwrap();
         broker.kill();
         broker = stage.start_well();
     }

@@ -4,7 +4,7 @@
 
 use felix_wire::control::{AssignmentState, Quorum};
 
-use super::{PlannedPlacement, Planner, Placement, ShardFacts, Standing, Unplaceable};
+use super::{Placement, PlannedPlacement, Planner, ShardFacts, Standing, Unplaceable};
 use crate::limits::VOTERS_MAX;
 
 impl Planner<'_> {

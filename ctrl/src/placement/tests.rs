@@ -296,7 +296,8 @@ fn a_lost_member_is_replaced_only_while_the_shard_has_no_voters() {
             .map(|(node, id)| Voter { node_id: node.node_id.clone(), replica: id.map(RandomId) });
         let quorum = Some(Quorum { voters: voters.collect(), ..Quorum::default() });
         let mut shards = quorum_shard(3);
-        shards[0].seat = seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Placement { quorum, ..seat });
+        shards[0].seat =
+            seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Placement { quorum, ..seat });
         plan(&nodes, &shards).seats.pop()
     };
     let vacant = [Some(1), Some(2), None];

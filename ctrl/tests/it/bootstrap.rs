@@ -79,7 +79,8 @@ async fn bad_bootstrap_requests_write_nothing() {
 #[tokio::test]
 async fn only_the_current_and_the_previous_bootstrap_token_open_it() {
     let world = World::new().await;
-    let initialize_with = async |token: &str| world.bootstrap_call(INITIALIZE, token, json!({})).await.outcome();
+    let initialize_with =
+        async |token: &str| world.bootstrap_call(INITIALIZE, token, json!({})).await.outcome();
     for wrong in ["", "wrong", "a-bootstrap-token-for-testx", "a-bootstrap-token-for-tests "] {
         assert_eq!(initialize_with(wrong).await, (401, "unauthorized".into()), "{wrong:?}");
     }

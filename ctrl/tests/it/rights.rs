@@ -406,7 +406,12 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
         ["tenant.manage:tenant:u", "tenant.manage:cluster:*", "node.view:cluster:*", "node.manage:cluster:*"];
     let other = world.token("u", &all).await;
     for route in tenant_routes() {
-        assert_eq!(call_route(&world, &route, Some(&other)).await, (401, "unauthorized".into()), "{}", route.path);
+        assert_eq!(
+            call_route(&world, &route, Some(&other)).await,
+            (401, "unauthorized".into()),
+            "{}",
+            route.path
+        );
     }
     let own = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
     let own = world.token("u", &own).await;
@@ -415,7 +420,13 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
         if !["/v1/audit", "/v1/cluster/load", "/v1/stores"].contains(&route.path) {
-            assert_eq!(call_route(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
+            assert_eq!(
+                call_route(&world, &route, Some(&own)).await.0,
+                403,
+                "{} {}",
+                route.method,
+                route.path
+            );
         }
         let (status, _) = call_route(&world, &route, Some(&other)).await;
         assert!(!matches!(status, 401 | 403), "{} {}: {status}", route.method, route.path);

@@ -50,7 +50,8 @@ impl Directs {
 
     /// Whether a small write must wait. If so, retry it when a write in flight completes or becomes slow.
     pub fn are_enough(&mut self, now: Tick) -> bool {
-        let fresh = self.started.iter().rev().take_while(|started| now.saturating_since(**started) < SLOW_AFTER);
+        let fresh =
+            self.started.iter().rev().take_while(|started| now.saturating_since(**started) < SLOW_AFTER);
         let enough = fresh.count() >= ENOUGH;
         self.waits |= enough;
         enough

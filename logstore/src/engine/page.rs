@@ -58,7 +58,12 @@ impl From<DiskError> for PageError {
 
 /// Reads batches, starting with the one that holds the requested offset, until `bytes_max` (but at least one batch),
 /// the plan's limit or the next damage.
-pub(super) async fn read_page(disk_queue: &DiskQueue, plan: FilePlan, path: DiskPath, bytes_max: usize) -> Page {
+pub(super) async fn read_page(
+    disk_queue: &DiskQueue,
+    plan: FilePlan,
+    path: DiskPath,
+    bytes_max: usize,
+) -> Page {
     let mut page = Page {
         segment: plan.segment,
         batches: Vec::new(),

@@ -368,8 +368,9 @@ impl Engine {
             next: now,
             zeros: None,
         });
-        self.scripts
-            .start(async move { Ended::FillBegun { result: scripts::begin_fill(&disk_queue, path, bytes).await } });
+        self.scripts.start(async move {
+            Ended::FillBegun { result: scripts::begin_fill(&disk_queue, path, bytes).await }
+        });
     }
 
     pub(super) fn fill_begun(&mut self, result: Result<Handles, DiskError>, now: Tick) {

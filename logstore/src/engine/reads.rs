@@ -141,8 +141,10 @@ impl Engine {
                         Some(index) => Some(index.map(&disk_queue, &mut plan).await),
                         None => None,
                     };
-                    let page =
-                        Box::new(Page { mapped, ..page::read_page(&disk_queue, plan, path, bytes_max).await });
+                    let page = Box::new(Page {
+                        mapped,
+                        ..page::read_page(&disk_queue, plan, path, bytes_max).await
+                    });
                     Ended::Page { read, log, page }
                 });
                 return;

@@ -167,7 +167,11 @@ pub(super) async fn make_log(disk_queue: &DiskQueue, dir: DiskPath) -> Result<()
 }
 
 /// Opens a new or recycled file for writing. An open that fails halfway, for lack of descriptors say, leaves no file.
-async fn open_or_remove(disk_queue: &DiskQueue, path: &DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
+async fn open_or_remove(
+    disk_queue: &DiskQueue,
+    path: &DiskPath,
+    flags: OpenFlags,
+) -> Result<Handles, DiskError> {
     let opened = disk_queue.open_writer(path.clone(), flags).await;
     if opened.is_err_and(|error| error != DiskError::Exists) {
         let _ = disk_queue.unlink(path.clone()).await;
@@ -184,7 +188,8 @@ pub(super) async fn make_slot(
 ) -> Result<Handles, DiskError> {
     let since = disk_queue.before_name();
     let files =
-        open_or_remove(disk_queue, &path, OpenFlags { buffered, ..OpenFlags::plain(OpenMode::CreateNew) }).await?;
+        open_or_remove(disk_queue, &path, OpenFlags { buffered, ..OpenFlags::plain(OpenMode::CreateNew) })
+            .await?;
     let ready = async {
         disk_queue.presize(files.plain, bytes).await?;
         disk_queue.sync(files.plain).await?;
@@ -235,7 +240,12 @@ pub(super) async fn make_segment(
 }
 
 /// Writes the bytes of a run, padded with zeros, to its segment.
-pub(super) async fn spill(disk_queue: &DiskQueue, file: FileId, byte: u64, bytes: Vec<Bytes>) -> Result<(), DiskError> {
+pub(super) async fn spill(
+    disk_queue: &DiskQueue,
+    file: FileId,
+    byte: u64,
+    bytes: Vec<Bytes>,
+) -> Result<(), DiskError> {
     const CHUNK: usize = 512 << 10;
     let mut at = byte;
     let mut left: usize = bytes.iter().map(Bytes::len).sum();
@@ -267,7 +277,11 @@ pub(super) async fn sync_all(disk_queue: &DiskQueue, files: Vec<FileId>) -> Resu
 }
 
 /// Removes a log's directory and its contents. After a failure, recovery sees the deletion mark and removes the rest.
-pub(super) async fn remove_log(disk_queue: &DiskQueue, dir: DiskPath, files: Vec<Handles>) -> Result<(), DiskError> {
+pub(super) async fn remove_log(
+    disk_queue: &DiskQueue,
+    dir: DiskPath,
+    files: Vec<Handles>,
+) -> Result<(), DiskError> {
     for handles in files {
         disk_queue.close_both(handles).await;
     }
@@ -281,14 +295,22 @@ pub(super) async fn remove_log(disk_queue: &DiskQueue, dir: DiskPath, files: Vec
 }
 
 /// Moves a retired segment into the pool. The removal of its old name is durable before it counts as pooled.
-pub(super) async fn pool_segment(disk_queue: &DiskQueue, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
+pub(super) async fn pool_segment(
+    disk_queue: &DiskQueue,
+    from: DiskPath,
+    to: DiskPath,
+) -> Result<(), DiskError> {
     disk_queue.rename(from.clone(), to.clone()).await?;
     disk_queue.sync_dir(from.parent()).await?;
     disk_queue.sync_dir(to.parent()).await
 }
 
 /// Creates a pool file for zero-filling.
-pub(super) async fn begin_fill(disk_queue: &DiskQueue, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
+pub(super) async fn begin_fill(
+    disk_queue: &DiskQueue,
+    path: DiskPath,
+    bytes: u64,
+) -> Result<Handles, DiskError> {
     let files = open_or_remove(disk_queue, &path, OpenFlags::plain(OpenMode::CreateNew)).await?;
     if let Err(error) = disk_queue.presize(files.plain, bytes).await {
         disk_queue.close_both(files).await;

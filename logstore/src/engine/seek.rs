@@ -106,7 +106,8 @@ async fn batch_at(
         {
             let from = byte - byte % BLOCK;
             let skip = (byte - from) as usize;
-            let whole = disk_queue.read_all(file, from, (skip + need).next_multiple_of(BLOCK as usize)).await?;
+            let whole =
+                disk_queue.read_all(file, from, (skip + need).next_multiple_of(BLOCK as usize)).await?;
             let found = decode(whole.get(skip..).unwrap_or_default(), plan.epoch);
             Ok(found.ok().map(|found| found.head.base))
         }

@@ -87,7 +87,10 @@ pub(super) enum Ways {
 impl Slot {
     /// Whether its rounds are still needed.
     fn is_needed(&self) -> bool {
-        !matches!(self.state, SlotState::Creating | SlotState::Free | SlotState::Opening | SlotState::Standing)
+        !matches!(
+            self.state,
+            SlotState::Creating | SlotState::Free | SlotState::Opening | SlotState::Standing
+        )
     }
 
     /// Whether a segment of `log` still has to be synced before the slot is free.
@@ -230,7 +233,8 @@ impl Engine {
     fn start_slot(&mut self, at: usize) {
         let name = self.slots.all[at].index;
         let path = names::slot(self.config.volume, self.config.run, self.config.core, name);
-        let (disk_queue, bytes, buffered) = (self.disk_queue.clone(), self.config.slot_bytes, self.config.buffered);
+        let (disk_queue, bytes, buffered) =
+            (self.disk_queue.clone(), self.config.slot_bytes, self.config.buffered);
         self.slots.all[at].state = SlotState::Creating;
         self.scripts.start(async move {
             let files = scripts::make_slot(&disk_queue, path, bytes, buffered).await;

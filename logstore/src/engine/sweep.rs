@@ -69,7 +69,8 @@ impl Engine {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         if let Some((seq, len)) = oversized {
             shard.trimming = true;
-            let (disk_queue, path) = (self.disk_queue.clone(), names::segment(self.config.volume, shard.log.key(), seq));
+            let (disk_queue, path) =
+                (self.disk_queue.clone(), names::segment(self.config.volume, shard.log.key(), seq));
             self.scripts.start(async move {
                 Ended::Trimmed { log, seq, result: disk_queue.truncate(path, len).await.map(|()| len) }
             });

@@ -16,7 +16,7 @@ use super::{BatchRow, SegmentRow};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
 use crate::record::{Batch, BatchFault, BatchKind};
 use crate::recovery::Refusal;
-use crate::recovery::layout::{SegmentLayout, Scanned};
+use crate::recovery::layout::{Scanned, SegmentLayout};
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::walk::{Resync, Search, Step, Walk};
 

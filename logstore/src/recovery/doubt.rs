@@ -50,7 +50,12 @@ pub(super) async fn first_above(
 }
 
 /// Rewrites, unchanged, the blocks that cover bytes `from` to `to`. Does not sync.
-pub(super) async fn write_again(disk_queue: &DiskQueue, file: FileId, from: u64, to: u64) -> Result<(), DiskError> {
+pub(super) async fn write_again(
+    disk_queue: &DiskQueue,
+    file: FileId,
+    from: u64,
+    to: u64,
+) -> Result<(), DiskError> {
     let mut at = from - from % BLOCK;
     while at < to {
         let want = (to - at).min(CHUNK_BYTES).next_multiple_of(BLOCK);

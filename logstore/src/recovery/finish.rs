@@ -30,9 +30,13 @@ const LOGS_AT_ONCE: usize = 32;
 /// The most marks in one round of the recovery slot.
 const MARKS_PER_ROUND: usize = 4_096;
 
-pub(super) async fn recover(disk_queue: &DiskQueue, config: RecoveryConfig) -> Result<Recovered, RecoveryError> {
+pub(super) async fn recover(
+    disk_queue: &DiskQueue,
+    config: RecoveryConfig,
+) -> Result<Recovered, RecoveryError> {
     let lock = take_lock(disk_queue, &config).await?;
-    let (files, slots): (Vec<FileId>, Vec<SlotRead>) = read_slots(disk_queue, &config).await?.into_iter().unzip();
+    let (files, slots): (Vec<FileId>, Vec<SlotRead>) =
+        read_slots(disk_queue, &config).await?.into_iter().unzip();
     let files = Rc::new(files);
     let mut evidence = Evidence::gather(&slots);
     let setting = Setting {
@@ -122,7 +126,10 @@ async fn take_lock(disk_queue: &DiskQueue, config: &RecoveryConfig) -> Result<Fi
     Ok(lock)
 }
 
-async fn read_slots(disk_queue: &DiskQueue, config: &RecoveryConfig) -> Result<Vec<(FileId, SlotRead)>, RecoveryError> {
+async fn read_slots(
+    disk_queue: &DiskQueue,
+    config: &RecoveryConfig,
+) -> Result<Vec<(FileId, SlotRead)>, RecoveryError> {
     let dir = names::top(config.volume, names::SLOTS);
     let mut slots = Vec::new();
     for entry in disk_queue.list(dir.clone()).await.map_err(at(&dir))? {
@@ -167,7 +174,11 @@ async fn find_logs(
 
 /// Recreates the directory of an unmarked log, if it is empty. The sync that should have stored it may have failed, and
 /// no later sync would store it. A directory exists under the name at all times.
-async fn make_again(disk_queue: &DiskQueue, config: &RecoveryConfig, key: ShardKey) -> Result<(), RecoveryError> {
+async fn make_again(
+    disk_queue: &DiskQueue,
+    config: &RecoveryConfig,
+    key: ShardKey,
+) -> Result<(), RecoveryError> {
     let dir = names::shard(config.volume, key);
     if !disk_queue.list(dir.clone()).await.map_err(at(&dir))?.is_empty() {
         return Ok(());
@@ -223,7 +234,8 @@ async fn write_slot(
 ) -> Result<(), RecoveryError> {
     let path = names::recovered(config.volume, run);
     let disk = at(&path);
-    let (file, _) = disk_queue.open(path.clone(), OpenFlags::plain(OpenMode::CreateNew)).await.map_err(&disk)?;
+    let (file, _) =
+        disk_queue.open(path.clone(), OpenFlags::plain(OpenMode::CreateNew)).await.map_err(&disk)?;
     let written = write_rounds(disk_queue, config, (run, file), marks).await;
     disk_queue.close(file).await;
     if written.is_err() {

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use felix_runtime::file::{OpenFlags, OpenMode};
 
-use super::look::read;
 use super::layout::Link;
+use super::look::read;
 use super::shard::Setting;
 use crate::holes::Holes;
 use crate::limits::{BLOCK, CEILING_STEP};

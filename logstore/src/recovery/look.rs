@@ -12,7 +12,12 @@ use crate::script::DiskQueue;
 const READS_MAX: usize = 6;
 
 /// Like [`DiskQueue::read_all`], but retries a failed read once.
-pub(super) async fn read(disk_queue: &DiskQueue, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
+pub(super) async fn read(
+    disk_queue: &DiskQueue,
+    file: FileId,
+    at: u64,
+    bytes: usize,
+) -> Result<Vec<u8>, DiskError> {
     match disk_queue.read_all(file, at, bytes).await {
         Err(_) => disk_queue.read_all(file, at, bytes).await,
         read => read,

@@ -34,7 +34,11 @@ const FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// Runs step 1 and updates `found` for the other steps. Returns `None` if the log needs no merge or cannot be copied;
 /// it then keeps its segments. A mark of `found.state` must already be durable.
-pub(super) async fn prepare(disk_queue: &DiskQueue, config: &RecoveryConfig, found: &mut Found) -> Option<()> {
+pub(super) async fn prepare(
+    disk_queue: &DiskQueue,
+    config: &RecoveryConfig,
+    found: &mut Found,
+) -> Option<()> {
     let (volume, Found { state, leftovers, .. }) = (config.volume, found);
     let first = first_to_merge(&state.segments)?;
     match disk_queue.ask(Op::Space { volume }).await {

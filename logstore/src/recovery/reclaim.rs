@@ -25,7 +25,10 @@ pub(super) async fn trim_segments(disk_queue: &DiskQueue, volume: VolumeId, logs
     let trims = futures::stream::iter(logs).for_each_concurrent(LOGS_AT_ONCE, |log| async move {
         for segment in &mut log.segments {
             if let Some(len) = trimmed_len(segment.end.byte, segment.size_bytes)
-                && disk_queue.truncate(names::segment(volume, log.key, segment.end.segment), len).await.is_ok()
+                && disk_queue
+                    .truncate(names::segment(volume, log.key, segment.end.segment), len)
+                    .await
+                    .is_ok()
             {
                 segment.size_bytes = len;
             }

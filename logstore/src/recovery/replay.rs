@@ -30,7 +30,11 @@ impl Move {
 }
 
 /// Writes `moves`, which are sorted by position, to the segment `to`. Does not sync.
-pub(super) async fn write_pieces(disk_queue: &DiskQueue, to: FileId, moves: &[Move]) -> Result<(), DiskError> {
+pub(super) async fn write_pieces(
+    disk_queue: &DiskQueue,
+    to: FileId,
+    moves: &[Move],
+) -> Result<(), DiskError> {
     let mut at = 0;
     while let Some(first) = moves.get(at) {
         let mut extent = read_piece(disk_queue, first).await?;
@@ -49,7 +53,10 @@ pub(super) async fn write_pieces(disk_queue: &DiskQueue, to: FileId, moves: &[Mo
 }
 
 /// Reads a piece that was intact when its slot was scanned.
-async fn read_piece(disk_queue: &DiskQueue, Move { slot, slot_byte, piece }: &Move) -> Result<Vec<u8>, DiskError> {
+async fn read_piece(
+    disk_queue: &DiskQueue,
+    Move { slot, slot_byte, piece }: &Move,
+) -> Result<Vec<u8>, DiskError> {
     let from = slot_byte - slot_byte % BLOCK;
     let (skip, len) = ((slot_byte - from) as usize, piece.len as usize);
     let of =

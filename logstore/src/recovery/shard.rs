@@ -15,8 +15,8 @@ use futures::StreamExt;
 
 use super::doubt;
 use super::evidence::Known;
+use super::layout::{Link, Scanned, SegmentLayout};
 use super::look::{read, read_checked};
-use super::layout::{Link, SegmentLayout, Scanned};
 use super::replay::{Move, write_pieces};
 use super::{Refusal, Refused};
 use crate::commit::ReplicaState;
@@ -144,8 +144,10 @@ impl Shard<'_> {
             }
             let seq = link.head.seq;
             let disk = self.disk(seq);
-            let (file, _) =
-                disk_queue.open(self.layout.path(seq), OpenFlags::plain(OpenMode::Write)).await.map_err(&disk)?;
+            let (file, _) = disk_queue
+                .open(self.layout.path(seq), OpenFlags::plain(OpenMode::Write))
+                .await
+                .map_err(&disk)?;
             let done = async {
                 disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
                 write_pieces(disk_queue, file, &moves).await?;
@@ -273,8 +275,7 @@ impl Shard<'_> {
         // Only a leader skips offsets of a replicated log.
         let next = if replica.is_some() { end } else { self.next_offset(end, policy) };
         let first = segments.first().map_or(end, |first| first.base);
-        let last =
-            self.layout.all.iter().map(|seq| seq.0).chain(mark.map(|mark| mark.place.segment.0)).max();
+        let last = self.layout.all.iter().map(|seq| seq.0).chain(mark.map(|mark| mark.place.segment.0)).max();
         let kept: Vec<SegmentSeq> = chain.iter().map(|link| link.head.seq).collect();
         let leftovers = self
             .layout

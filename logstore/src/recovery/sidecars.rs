@@ -27,7 +27,8 @@ pub(super) async fn collect(setting: &Setting, entries: &[Entry], found: &mut Fo
         if sidecar.kind == Kind::Index {
             // An upper bound saves opening one file per segment.
             bytes = file_bytes(entry_bytes_max(state.segments[at].end.byte));
-        } else if let Ok((file, len)) = setting.disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await {
+        } else if let Ok((file, len)) = setting.disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await
+        {
             setting.disk_queue.close(file).await;
             bytes = len;
         }

@@ -17,7 +17,7 @@ use crate::inspect::files::VOLUME;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
 use crate::names;
 use crate::recovery::evidence::Known;
-use crate::recovery::layout::{Link, SegmentLayout, Scanned, end_of};
+use crate::recovery::layout::{Link, Scanned, SegmentLayout, end_of};
 use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
 use crate::sidecar::{Kind, Sidecar};
 

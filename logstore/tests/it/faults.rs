@@ -282,8 +282,7 @@ fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
     let stall = Rc::new(Cell::new(true));
     let switch = stall.clone();
     world.disk.sim().choose_faults(move |op| {
-        let hit =
-            op.kind == OpKind::Write && op.path.is_some_and(|path| path.as_str().contains("shards/"));
+        let hit = op.kind == OpKind::Write && op.path.is_some_and(|path| path.as_str().contains("shards/"));
         (hit && switch.get()).then_some(Fault::Stall(Duration::from_secs(30)))
     });
     let mut refused = 0;

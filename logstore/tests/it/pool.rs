@@ -156,9 +156,8 @@ fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_poo
     let counted = new.clone();
     world.disk.sim().choose_faults(move |op| {
         let segment = op.path.is_some_and(|path| path.name().ends_with(".seg"));
-        counted.set(
-            counted.get() + u32::from(segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)),
-        );
+        counted
+            .set(counted.get() + u32::from(segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)));
         None
     });
     let retired = world.engine.counts().retired;

@@ -96,7 +96,11 @@ fn assert_only_incarnation(world: &mut World, log: LogId, incarnation: u64) -> u
     for (offset, record) in &records {
         // Offsets that were skipped after a power loss have no record.
         let Some(record) = record else { continue };
-        assert_eq!(record[..8], incarnation.to_le_bytes(), "a record of another life at {offset} of life {incarnation}");
+        assert_eq!(
+            record[..8],
+            incarnation.to_le_bytes(),
+            "a record of another life at {offset} of life {incarnation}"
+        );
         assert_eq!(record[8..16], offset.to_le_bytes(), "life {incarnation}");
     }
     records.len() as u64
@@ -113,7 +117,11 @@ fn is_deleted(world: &World, log: LogId) -> bool {
 /// Creates and writes one incarnation, reading in between. Returns the log and its settled end.
 fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, incarnation: u64) -> (LogId, u64) {
     let log = world.create(key(1, incarnation), policy_of(incarnation));
-    assert_eq!(world.engine.log(log).expect("there").claimed_end(), Offset(0), "life {incarnation} begins anew");
+    assert_eq!(
+        world.engine.log(log).expect("there").claimed_end(),
+        Offset(0),
+        "life {incarnation} begins anew"
+    );
     let mut number = 0;
     for _ in 0..5 + rng.below(20) {
         let len = [20, 2_000, 70_000][rng.below(3) as usize];

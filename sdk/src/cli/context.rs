@@ -10,8 +10,8 @@ use felix_wire::input::{excerpt, read_text};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::failure::{Failure, Kind, Outcome};
 use super::commands::token::exchange;
+use super::failure::{Failure, Kind, Outcome};
 use super::output::{OutputArgs, remark};
 use super::settings::{Secret, Settings, TargetArgs, broker_list};
 use super::{private_file, variable};

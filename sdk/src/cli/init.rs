@@ -12,10 +12,10 @@ use felix_wire::control::{Initialized, NameKind, check_name};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 
+use super::commands::cluster::members::export_authorities;
 use super::context::{self, Saved};
 use super::dev::{find_program, forget_settings};
 use super::failure::{Failure, Outcome};
-use super::commands::cluster::members::export_authorities;
 use super::output::{Format, OutputArgs, print_line};
 use super::private_file;
 use super::settings::TargetArgs;

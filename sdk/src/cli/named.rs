@@ -52,7 +52,11 @@ impl<'a> Named<'a> {
     /// Runs a request, or its first part, that needs the name to exist.
     ///
     /// # Errors `NotFound` with the name if it does not exist, or the request's error.
-    pub async fn run_request<T>(self, client: &Client, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    pub async fn run_request<T>(
+        self,
+        client: &Client,
+        request: impl Future<Output = Outcome<T>>,
+    ) -> Outcome<T> {
         let outcome = tokio::select! {
             outcome = request => outcome,
             () = self.is_nowhere(client) => return Err(self.absent()),

@@ -124,7 +124,8 @@ impl PubArgs {
         let layout = self.layout.clone().layout()?;
         let client =
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
-        let publisher = Named::stream(&self.stream, settings).run_request(&client, self.open(&client)).await?;
+        let publisher =
+            Named::stream(&self.stream, settings).run_request(&client, self.open(&client)).await?;
         let template = self.metadata.template(&client).await?;
         let started = Instant::now();
         let progress = self.progress();

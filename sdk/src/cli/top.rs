@@ -14,8 +14,8 @@ use felix_wire::control::{ClusterHealth, ClusterLoad};
 use serde::Serialize;
 
 use super::api::Api;
-use super::failure::{Failure, Outcome};
 use super::commands::Context;
+use super::failure::{Failure, Outcome};
 use super::output::{Format, OutputArgs, print_line};
 
 /// Brokers report at the same interval.

@@ -47,7 +47,12 @@ impl Holdings {
     }
 
     /// Applies the response to a request, given the leases that it released and a time no later than its sending.
-    pub(crate) fn answered(&mut self, view: &GroupLeases, sent_releases: &[ShardLease], requested: Instant) -> Vec<Step> {
+    pub(crate) fn answered(
+        &mut self,
+        view: &GroupLeases,
+        sent_releases: &[ShardLease],
+        requested: Instant,
+    ) -> Vec<Step> {
         let mut steps = Vec::new();
         self.released.retain(|lease| !sent_releases.contains(lease));
         let stands = |shard: u32, lease: LeaseId| {

@@ -346,7 +346,9 @@ where
         for Held { delivery, place, .. } in std::mem::take(&mut self.waiting) {
             let (claim, group) = (delivery.claim, self.group.clone());
             if self.is_ours(claim) {
-                self.spawn_settlement(Settle::Nack { delay: None }, place, async move { group.release(claim).await });
+                self.spawn_settlement(Settle::Nack { delay: None }, place, async move {
+                    group.release(claim).await
+                });
             }
         }
     }
@@ -368,7 +370,9 @@ where
             Settle::Nack { delay } => {
                 self.spawn_settlement(settle, place, async move { group.nack(claim, delay).await });
             }
-            Settle::DeadLetter => self.spawn_settlement(settle, place, async move { group.bury(claim).await }),
+            Settle::DeadLetter => {
+                self.spawn_settlement(settle, place, async move { group.bury(claim).await })
+            }
         }
     }
 

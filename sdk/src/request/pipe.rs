@@ -52,7 +52,12 @@ impl<R> Pipe<R> {
     }
 
     /// Records a request that was handed to the transport, with its name, send time and deadline.
-    pub(crate) fn sent(&mut self, (what, sent_at, due): (&'static str, Instant, Instant), reply: ReplyFn, room: R) {
+    pub(crate) fn sent(
+        &mut self,
+        (what, sent_at, due): (&'static str, Instant, Instant),
+        reply: ReplyFn,
+        room: R,
+    ) {
         self.owed.push_back(Owed { sent_at, due, what, reply, room });
     }
 

@@ -569,7 +569,8 @@ impl Store {
     /// The next event from any engine, with its volume.
     pub fn poll_event(&mut self) -> Option<(u16, Event)> {
         let mut engines = self.engines.iter_mut().zip(0..);
-        let next_event = engines.find_map(|(engine, volume)| engine.poll_event().map(|event| (volume, event)));
+        let next_event =
+            engines.find_map(|(engine, volume)| engine.poll_event().map(|event| (volume, event)));
         match next_event {
             Some((_, Event::Closed)) => self.closed += 1,
             Some((_, Event::Page { read, .. } | Event::ReadFailed { read, .. })) => self.read_ended(read),

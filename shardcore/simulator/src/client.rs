@@ -24,13 +24,13 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 
 pub use self::state::State;
-use crate::requests::Requester;
 use crate::broker::{Machine, UNIX_S};
 use crate::catalog::Catalog;
 use crate::check::Model;
 use crate::history::Histories;
 use crate::plan::{ClientPlan, Plan};
 use crate::publisher::Publisher;
+use crate::requests::Requester;
 use crate::scenario::Excuses;
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
@@ -435,7 +435,9 @@ impl Client {
         for subscriber in self.subscribers.iter_mut().filter(|s| s.state.is_of(conn)) {
             subscriber.lost(around.now + REDIAL, around.model);
         }
-        for requester in self.askers.iter_mut().filter(|requester| requester.wire.is_some_and(|w| w.0 == conn)) {
+        for requester in
+            self.askers.iter_mut().filter(|requester| requester.wire.is_some_and(|w| w.0 == conn))
+        {
             requester.lost(around);
         }
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.state.is_of(conn)) {

@@ -8,8 +8,8 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::request_plan::{RequesterPlan, CachePlan, WorkloadPlan};
-use crate::plan::{ScheduledEvent, Plan, before, chance, on};
+use crate::plan::{Plan, ScheduledEvent, before, chance, on};
+use crate::request_plan::{CachePlan, RequesterPlan, WorkloadPlan};
 use crate::storage_plan::{End, ScheduledStorageEvent};
 
 const MS: Duration = Duration::from_millis(1);
@@ -65,7 +65,8 @@ pub fn add(plan: &mut Plan) {
     plan.heal_at += MS * rng.below(8_000) as u32;
     let outage_at = matches!(plan.seed % 16, 13 | 14).then_some(plan.heal_at);
     plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
-    plan.happenings.retain(|(_, what)| !matches!(what, ScheduledEvent::Move { .. } | ScheduledEvent::MoveCache { .. }));
+    plan.happenings
+        .retain(|(_, what)| !matches!(what, ScheduledEvent::Move { .. } | ScheduledEvent::MoveCache { .. }));
     let length = plan.heal_at.saturating_since(Tick::ZERO);
     for client in &mut plan.clients {
         for publisher in &mut client.publishers {
@@ -76,7 +77,9 @@ pub fn add(plan: &mut Plan) {
                 publisher.pace = length / publisher.publishes;
             }
         }
-        if let Some(&requester @ RequesterPlan { errand: WorkloadPlan::Cache(cache), .. }) = client.askers.first() {
+        if let Some(&requester @ RequesterPlan { errand: WorkloadPlan::Cache(cache), .. }) =
+            client.askers.first()
+        {
             client.askers.push(RequesterPlan {
                 errand: WorkloadPlan::Cache(CachePlan { reads_only: true, ..cache }),
                 ..requester
@@ -113,8 +116,9 @@ pub fn add(plan: &mut Plan) {
     if may_suspend_votes(plan) {
         use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
         let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
-        plan.happenings
-            .retain(|(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)));
+        plan.happenings.retain(
+            |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)),
+        );
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
 }

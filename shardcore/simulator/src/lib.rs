@@ -7,8 +7,6 @@
 // A workspace build unifies features, so this crate must not enable `sim` in the others unless it was asked to.
 #![cfg(feature = "sim")]
 
-pub mod request_plan;
-mod requests;
 mod broker;
 mod catalog;
 mod check;
@@ -18,12 +16,14 @@ mod control;
 mod disks;
 mod health;
 mod history;
-mod log_check;
 mod idempotent;
+mod log_check;
 pub mod pins;
 pub mod plan;
 mod publisher;
 mod replica_check;
+pub mod request_plan;
+mod requests;
 pub mod rough;
 mod scenario;
 mod storage;

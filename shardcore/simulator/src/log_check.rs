@@ -88,7 +88,10 @@ fn check_held(
             return Err(format!("{description}: it was refused as not written"));
         }
         if sent.fate == Fate::Acked && sent.answered.is_some_and(|at| at < incarnation.created) {
-            return Err(format!("{description}: that was in an earlier life, which ended before {}", incarnation.created));
+            return Err(format!(
+                "{description}: that was in an earlier life, which ended before {}",
+                incarnation.created
+            ));
         }
         if sent.fate == Fate::Acked && sent.at > agreed && sent.offset != Some(*offset) {
             return Err(format!("{description}: it was told to lie elsewhere"));
@@ -122,7 +125,11 @@ fn check_start(
 }
 
 /// Every record that was reported at an offset of this incarnation, sorted by offset.
-fn promises(model: &Model, shard: ShardKey, (incarnation, agreed): (&StreamIncarnation, Tick)) -> Vec<Promise> {
+fn promises(
+    model: &Model,
+    shard: ShardKey,
+    (incarnation, agreed): (&StreamIncarnation, Tick),
+) -> Vec<Promise> {
     let acked = model.sent().filter_map(|(of, record, sent)| {
         let counts = of == shard && sent.fate == Fate::Acked && sent.at > agreed;
         let (offset, at) = sent.offset.zip(sent.answered).filter(|_| counts)?;

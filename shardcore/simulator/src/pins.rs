@@ -9,7 +9,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{CoreId, ShardIndex};
 
 use crate::catalog::{cache_name, stream_name};
-use crate::plan::{ScheduledEvent, Plan, before, chance};
+use crate::plan::{Plan, ScheduledEvent, before, chance};
 use felix_datapath::admin::moves::CoreMoves;
 use felix_datapath::cluster::Cluster;
 use felix_datapath::id::{Resource, ShardId};

@@ -8,8 +8,8 @@ use felix_runtime::clock::Tick;
 use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
-use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::cluster_plan::{self, ClusterFault};
+use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::storage_plan::StoragePlan;
 use crate::{pins, rough};
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};

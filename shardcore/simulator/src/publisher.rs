@@ -137,7 +137,8 @@ impl Publisher {
 
     /// The stream to finish, if nothing is left to send or to wait for.
     pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
-        let settled = self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
+        let settled =
+            self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
         let done = (self.left == 0 || around.now >= around.heal_at) && self.unanswered.is_empty() && settled;
         self.wire.filter(|_| self.is_ready && (done || self.redirected && self.unanswered.is_empty()))
     }

@@ -13,7 +13,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use crate::catalog::Entry;
-use crate::plan::{ScheduledEvent, Plan, on};
+use crate::plan::{Plan, ScheduledEvent, on};
 use crate::storage_plan::{End, ScheduledStorageEvent, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
@@ -379,7 +379,12 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
-pub fn last_askers(asks: &RequestPlan, caches: &[Entry], shards: &[(usize, u32)], now: Tick) -> Vec<RequesterPlan> {
+pub fn last_askers(
+    asks: &RequestPlan,
+    caches: &[Entry],
+    shards: &[(usize, u32)],
+    now: Tick,
+) -> Vec<RequesterPlan> {
     let requester = |errand, requests| {
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);
         RequesterPlan { errand, begins, requests, depth, pace, last }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
-use crate::plan::{ScheduledEvent, Plan};
+use crate::plan::{Plan, ScheduledEvent};
 use crate::storage_plan::{End, ScheduledStorageEvent};
 
 /// The first seed with an irregular workload.
@@ -84,8 +84,10 @@ fn many_restarts(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     let ends = [End::Stop, End::Kill, if power { End::Power } else { End::Kill }];
     plan.heal_at += SECOND * 6;
     for _ in 0..10 + rng.below(16) {
-        let restart =
-            ScheduledStorageEvent::Restart { how: ends[rng.below(3) as usize], down: rng.duration(SECOND / 10) };
+        let restart = ScheduledStorageEvent::Restart {
+            how: ends[rng.below(3) as usize],
+            down: rng.duration(SECOND / 10),
+        };
         storage.happenings.push((Tick(rng.below(plan.heal_at.as_nanos())), restart));
     }
     storage.happenings.sort_by_key(|(at, _)| *at);

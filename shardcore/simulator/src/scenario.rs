@@ -20,7 +20,7 @@ use crate::client::{Client, Surroundings};
 use crate::control::Control;
 use crate::health::HealthCheck;
 use crate::history::Histories;
-use crate::plan::{ScheduledEvent, Plan};
+use crate::plan::{Plan, ScheduledEvent};
 use crate::replica_check::ReplicaCheck;
 use crate::trace::Trace;
 use crate::world::Report;
@@ -359,7 +359,9 @@ impl Scenario {
                     return Some(format!("client {}: {publisher:?} on {wire:?}; {held:?}", client.index));
                 }
             }
-            if let Some(requester) = client.askers.iter().find(|requester| requester.wire.is_some() || requester.is_busy()) {
+            if let Some(requester) =
+                client.askers.iter().find(|requester| requester.wire.is_some() || requester.is_busy())
+            {
                 return Some(format!("client {}: {requester:?}", client.index));
             }
             if let Some(at) = client.subscribers.iter().position(|s| s.state.is_pending()) {

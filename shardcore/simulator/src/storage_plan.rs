@@ -10,7 +10,7 @@ use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::{DiskFaults, SimRng};
 
-use crate::plan::{ScheduledEvent, Plan, before, chance, on};
+use crate::plan::{Plan, ScheduledEvent, before, chance, on};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

@@ -12,11 +12,11 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex};
 
-use crate::request_plan::WatchPlan;
-use crate::requests::cache::put_of;
 use crate::catalog::cache_name;
 use crate::client::{State, Surroundings};
 use crate::history::watch::{Change, Values};
+use crate::request_plan::WatchPlan;
+use crate::requests::cache::put_of;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 const RETRY: Duration = Duration::from_millis(100);
@@ -36,7 +36,13 @@ pub struct Watcher {
 impl Watcher {
     /// A watch that has not been requested yet.
     pub fn new(plan: WatchPlan) -> Watcher {
-        Watcher { state: State::Idle { until: plan.begins }, plan, from: None, run: None, cache_incarnation: None }
+        Watcher {
+            state: State::Idle { until: plan.begins },
+            plan,
+            from: None,
+            run: None,
+            cache_incarnation: None,
+        }
     }
 
     /// Whether it reads its events.

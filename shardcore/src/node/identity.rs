@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn configured_addresses_win_and_a_bound_one_stands() {
-        let configured = Settings { client_advertise_addr: Some("felix.example:5000".to_owned()), ..settings() };
+        let configured =
+            Settings { client_advertise_addr: Some("felix.example:5000".to_owned()), ..settings() };
         let node = registration(&configured, "n", "10.1.2.3:5001".parse().unwrap());
         assert_eq!(node.spec.client_addr.as_deref(), Some("felix.example:5000"));
         assert_eq!(node.spec.advertise_addr, "10.1.2.3:5001");

@@ -196,7 +196,8 @@ async fn a_replaced_certificate_is_taken_while_running() {
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
     let renew = || {
         let pair = KeyPair::generate().unwrap();
-        let generated = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&pair).unwrap();
+        let generated =
+            CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&pair).unwrap();
         std::fs::write(&cert, generated.pem()).unwrap();
         std::fs::write(&key, pair.serialize_pem()).unwrap();
     };

@@ -120,7 +120,11 @@ impl Ledger {
         };
         let name = Name { key: u32::try_from(key).unwrap_or(u32::MAX), number };
         if incarnation != self.incarnation || self.next.get(&name.key).is_none_or(|next| number >= *next) {
-            return Err(format!("{}: {name:?} of {incarnation} was never sent to {}", at(), self.incarnation));
+            return Err(format!(
+                "{}: {name:?} of {incarnation} was never sent to {}",
+                at(),
+                self.incarnation
+            ));
         }
         if payload(incarnation, name) != bytes {
             return Err(format!("{}: {name:?} has other bytes", at()));

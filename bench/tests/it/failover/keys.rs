@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use felix_runtime::clock::Clock;
 use felix_sdk::{Cache, Client, Counters, KeyMapping, RequestError, shard_for};
 use felix_simulator::register::{
-    Entry, KeyOp, KeyHistory, KeyOpReply, Outcome, SumOp, SumHistory, SumOpReply, check_key, check_sums,
+    Entry, KeyHistory, KeyOp, KeyOpReply, Outcome, SumHistory, SumOp, SumOpReply, check_key, check_sums,
 };
 
 use super::cluster::{CACHE, SHARDS};

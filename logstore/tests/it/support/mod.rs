@@ -231,7 +231,10 @@ impl World {
     pub fn create(&mut self, key: ShardKey, policy: Fsync) -> LogId {
         let log = self.engine.create(key, log_config(policy)).expect("a new key");
         self.run_until(|world| {
-            world.events.iter().any(|event| matches!(event, Event::Created { log: created } if *created == log))
+            world
+                .events
+                .iter()
+                .any(|event| matches!(event, Event::Created { log: created } if *created == log))
         });
         log
     }

@@ -13,8 +13,8 @@ use super::TENANT;
 use super::folder::Folder;
 use super::node::Node;
 use crate::cli::api::Api;
-use crate::cli::failure::{Failure, Outcome};
 use crate::cli::commands::token::mint;
+use crate::cli::failure::{Failure, Outcome};
 use crate::cli::private_file;
 
 /// After a failed renewal.

@@ -346,7 +346,8 @@ mod tests {
     #[test]
     fn a_full_volume_is_reported_once_for_all_cores() {
         let mut logs = LogBook::new(vec!["/a".into(), "/b".into()], [0; 16]);
-        let space_reports = [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
+        let space_reports =
+            [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
         let news = space_reports.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));
         assert_eq!(news, [true, false, true, false, true, true]);
     }

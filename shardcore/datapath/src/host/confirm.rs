@@ -9,7 +9,7 @@ use felix_wire::id::CoreId;
 use crate::id::{Requester, ShardId};
 use crate::projection::hash::Map;
 use crate::shard::Outputs;
-use crate::shard::mail::{UnknownOutcome, FromShard, ShardInput, ShardOutput, ToShard};
+use crate::shard::mail::{FromShard, ShardInput, ShardOutput, ToShard, UnknownOutcome};
 use crate::shard::request::{Reply, Request, RequestRefused};
 
 /// What waits for a round.
@@ -130,7 +130,9 @@ impl Confirms {
                     token,
                     reply: Reply::Refused(RequestRefused::Unknown(UnknownOutcome::Moved)),
                 },
-                (&ShardOutput::Refused { token, .. }, _) => ShardOutput::Unknown { token, why: UnknownOutcome::Moved },
+                (&ShardOutput::Refused { token, .. }, _) => {
+                    ShardOutput::Unknown { token, why: UnknownOutcome::Moved }
+                }
                 _ => continue,
             };
         }

@@ -17,7 +17,7 @@ use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::LogRole;
 use crate::logging::log;
-use crate::shard::mail::{UnknownOutcome, Ending, ShardOutput};
+use crate::shard::mail::{Ending, ShardOutput, UnknownOutcome};
 use crate::shard::request::{Reply, RequestRefused};
 use crate::store::replica_disk::{DiskEvent, size};
 use crate::store::{LogAt, Store};

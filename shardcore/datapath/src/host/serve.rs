@@ -19,7 +19,7 @@ use crate::projection::cache::Condition;
 use crate::projection::group::GroupRefused;
 use crate::route::Place;
 use crate::shard::Shard;
-use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchReply};
+use crate::shard::cache::watch::{WatchNo, WatchReply, WatchRequest};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};

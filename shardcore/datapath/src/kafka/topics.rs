@@ -76,9 +76,9 @@ pub(super) fn create(request: CreateTopicsRequest, client: &Client, cx: &mut Cx<
         let result = |topic: Topic| {
             let (code, message) = topic.error();
             let result = CreatableTopicResult::default().with_error_code(code).with_error_message(message);
-            let size = topic
-                .outcome
-                .map_or((-1, -1), |created| (created.shards.cast_signed(), created.replication_factor as i16));
+            let size = topic.outcome.map_or((-1, -1), |created| {
+                (created.shards.cast_signed(), created.replication_factor as i16)
+            });
             result
                 .with_name(TopicName(topic.name))
                 .with_num_partitions(size.0)

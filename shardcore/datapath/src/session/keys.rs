@@ -38,7 +38,8 @@ fn hand_on(
         .map_err(|error| Refusal::from_route(&error))?;
     let from = m.from.map(|place| (place.life, place.slot));
     let shard_request = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
-    let (shard_request, answering) = (Request::Keys(Box::new(shard_request)), Answering::Log(LogAnswer::keys(m.request_id)));
+    let (shard_request, answering) =
+        (Request::Keys(Box::new(shard_request)), Answering::Log(LogAnswer::keys(m.request_id)));
     queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }

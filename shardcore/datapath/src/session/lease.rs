@@ -95,7 +95,8 @@ fn hand_on(
         LeaseWhat::Leave { .. } => Answering::Ok { request_id },
         LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => Answering::Lease { request_id },
     };
-    let shard_request = Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.shards(), what }));
+    let shard_request =
+        Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.shards(), what }));
     queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }

@@ -257,7 +257,9 @@ impl Refusal {
                 ErrorCode::QuorumTimeout,
                 "the shard has no majority of replicas; the outcome of this write is unknown",
             ),
-            UnknownOutcome::NoSpace => (ErrorCode::Storage, "no disk space; the outcome of this write is unknown"),
+            UnknownOutcome::NoSpace => {
+                (ErrorCode::Storage, "no disk space; the outcome of this write is unknown")
+            }
             UnknownOutcome::Moved => {
                 (ErrorCode::LeadershipLost, "the shard moved; the outcome of this write is unknown")
             }

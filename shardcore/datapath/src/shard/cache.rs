@@ -404,7 +404,9 @@ impl CacheShard {
         };
         let draft = match decided {
             Ok(IdempotentAdd::Append(draft)) => draft,
-            Ok(IdempotentAdd::Again { sum: None, .. }) => return Err(NotApplied::number(NumberRefusal::Expired)),
+            Ok(IdempotentAdd::Again { sum: None, .. }) => {
+                return Err(NotApplied::number(NumberRefusal::Expired));
+            }
             Ok(IdempotentAdd::Again { sum, after }) => {
                 self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
                 return Ok(());

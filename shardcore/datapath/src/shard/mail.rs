@@ -5,7 +5,7 @@
 use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
-use super::cache::watch::{WatchRequest, WatchReply};
+use super::cache::watch::{WatchReply, WatchRequest};
 use super::request::{Reply, Request, RequestRefused};
 use crate::id::{RequestToken, ShardId};
 use crate::projection::stream::ring::Page;

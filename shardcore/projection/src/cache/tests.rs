@@ -226,7 +226,11 @@ fn a_delete_that_returns_its_value_reads_it_from_the_log() {
     let put = cache.put(b"k", b"other");
     let stale = Some((Offset(0), Bytes::from_static(b"value")));
     let decision = cache.core.delete(b"k", Condition::Always, (true, stale), 1_000);
-    assert_eq!(decision, Ok(Delete::Read { at: put, version: put }), "what was read is not the value any more");
+    assert_eq!(
+        decision,
+        Ok(Delete::Read { at: put, version: put }),
+        "what was read is not the value any more"
+    );
     let wrong = cache.core.read_back(b"j", put, &cache.log.record(put).unwrap());
     assert_eq!(wrong.map_err(|bad| bad.offset), Err(put));
 }

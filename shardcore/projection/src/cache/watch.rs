@@ -217,7 +217,8 @@ impl Watches {
         self.let_go();
         let id = WatchId(self.next_id);
         self.next_id += 1;
-        let phase = if collect { Phase::Collecting } else { Phase::Behind { next: resume, requested: false } };
+        let phase =
+            if collect { Phase::Collecting } else { Phase::Behind { next: resume, requested: false } };
         let started =
             (!collect).then_some(Ok(Started { resume, resnapshot: false, values: 0, counted: false }));
         let queue = VecDeque::new();

@@ -30,7 +30,12 @@ impl Answers {
     }
 
     /// Records an add claimed at `at` that resulted in `sum`.
-    pub fn claimed(&mut self, producers: &mut ProducerCore, number: &IdempotentBatch, (at, sum): (Offset, i64)) {
+    pub fn claimed(
+        &mut self,
+        producers: &mut ProducerCore,
+        number: &IdempotentBatch,
+        (at, sum): (Offset, i64),
+    ) {
         let sums = &mut self.sums;
         producers.claimed_for(number, at, |base| {
             sums.remove(&base);
@@ -39,7 +44,12 @@ impl Answers {
     }
 
     /// Replays an add at `at` that resulted in `sum`.
-    pub fn replay(&mut self, producers: &mut ProducerCore, number: &IdempotentBatch, (at, sum): (Offset, i64)) {
+    pub fn replay(
+        &mut self,
+        producers: &mut ProducerCore,
+        number: &IdempotentBatch,
+        (at, sum): (Offset, i64),
+    ) {
         let sums = &mut self.sums;
         let new = producers.replay_for(number, at, |base| {
             sums.remove(&base);

@@ -254,7 +254,8 @@ impl CounterCore {
         key: &[u8],
         delta: i64,
     ) -> Result<IdempotentAdd, AddRefused> {
-        let number = IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest: digest(key, delta) };
+        let number =
+            IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest: digest(key, delta) };
         match self.producers.check(&number, self.settled_end) {
             Verdict::Append => {
                 let draft = self.add(key, delta)?;

@@ -419,7 +419,8 @@ fn a_member_reclaims_what_it_holds_from_other_connections_once() {
     let mut shard = Shard::new(9, GroupSettings::default());
     let member = |shard: &mut Shard, connection, name: &[u8], max, reclaim| {
         let new_poll = shard.new_poll(max);
-        let poll = Poll { connection: ConnectionId(connection), member: Some(name.into()), reclaim, ..new_poll };
+        let poll =
+            Poll { connection: ConnectionId(connection), member: Some(name.into()), reclaim, ..new_poll };
         shard.poll_with(poll).expect("it does not wait")
     };
     assert_eq!(offsets(&member(&mut shard, 1, b"a", 2, true)), [0, 1]);
@@ -460,7 +461,8 @@ fn a_consumer_that_dies_with_all_claims_gives_them_back_in_bounded_steps() {
     }
     assert_eq!((steps, shard.info().owed), (10_000_usize.div_ceil(LAPSES_MAX), 10_000));
     let new_poll = shard.new_poll(1_000);
-    let heir = Poll { connection: ConnectionId(2), member: Some((*b"dies").into()), reclaim: true, ..new_poll };
+    let heir =
+        Poll { connection: ConnectionId(2), member: Some((*b"dies").into()), reclaim: true, ..new_poll };
     assert_eq!(shard.poll_with(heir).unwrap()[0], (0, 2));
 }
 

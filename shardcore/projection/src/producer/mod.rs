@@ -126,7 +126,12 @@ impl IdempotentBatch {
         count: NonZeroU32,
         digest: impl FnOnce() -> Digest,
     ) -> IdempotentBatch {
-        IdempotentBatch { producer, sequence, count, digest: if is_kafka(sequence) { Digest(0) } else { digest() } }
+        IdempotentBatch {
+            producer,
+            sequence,
+            count,
+            digest: if is_kafka(sequence) { Digest(0) } else { digest() },
+        }
     }
 
     /// Whether it comes from a Kafka producer.

@@ -273,7 +273,10 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
     let commit = batch(BatchHead { kind: BatchKind::Commit, ..head });
     assert_eq!(IdempotentBatch::from_log(&commit), Some((found, base)), "a commit is numbered like records");
     assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { producer: None, ..head })), None);
-    assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { kind: BatchKind::GenerationStart, ..head })), None);
+    assert_eq!(
+        IdempotentBatch::from_log(&batch(BatchHead { kind: BatchKind::GenerationStart, ..head })),
+        None
+    );
 }
 
 #[test]

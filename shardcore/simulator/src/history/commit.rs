@@ -90,11 +90,14 @@ impl CommitHistory {
         }
         let reflected = |offset: u64| told.as_of.is_some_and(|as_of| offset <= as_of);
         let answered = |submitted: &Commit| submitted.done.is_some_and(|(at, _)| at < told.call);
-        if let Some(missed) = commits().find(|(offset, _, submitted)| answered(submitted) && !reflected(*offset)) {
+        if let Some(missed) =
+            commits().find(|(offset, _, submitted)| answered(submitted) && !reflected(*offset))
+        {
             return Err(format!("{told:?} does not reflect {missed:?}, which was answered before"));
         }
-        let of_key =
-            |submitted: &Commit| submitted.changes.iter().find(|(key, _)| *key == told.key).map(|(_, puts)| *puts);
+        let of_key = |submitted: &Commit| {
+            submitted.changes.iter().find(|(key, _)| *key == told.key).map(|(_, puts)| *puts)
+        };
         let last = commits()
             .filter(|(offset, ..)| reflected(*offset))
             .filter_map(|(offset, record, submitted)| Some((offset, record, of_key(submitted)?)))

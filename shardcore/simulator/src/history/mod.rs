@@ -15,10 +15,10 @@ use felix_runtime::clock::Tick;
 
 use self::commit::CommitHistory;
 use self::queue::{QueueHistory, Rules};
-use self::register::{Entry, KeyOp, KeyHistory, KeyOpReply, Outcome, SumOp, SumHistory, SumOpReply};
+use self::register::{Entry, KeyHistory, KeyOp, KeyOpReply, Outcome, SumHistory, SumOp, SumOpReply};
 use self::watch::{Change, WatchHistory};
-use super::request_plan::shard_of;
 use super::check::{Model, Reader, ShardKey};
+use super::request_plan::shard_of;
 
 /// A key of a cache, or the counter with the same name.
 pub type KeyOf = (usize, u32);

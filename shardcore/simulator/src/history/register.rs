@@ -201,7 +201,9 @@ impl Versions {
         let mut versions = Versions { again, ..Versions::default() };
         for (at, entry) in history.iter().enumerate() {
             match entry.outcome {
-                Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => versions.learn(put, version)?,
+                Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => {
+                    versions.learn(put, version)?
+                }
                 Outcome::Told(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
                     versions.learn(at, version)?;
                 }

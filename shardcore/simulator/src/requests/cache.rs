@@ -11,10 +11,10 @@ use felix_wire::client::{
 use felix_wire::id::RequestId;
 
 use super::{Refused, Ticket};
-use crate::request_plan::CachePlan;
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
 use crate::history::register::{KeyOp, KeyOpReply, Outcome};
+use crate::request_plan::CachePlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The bytes of a value that identify its put.

@@ -8,12 +8,12 @@ use felix_wire::client::{Change, Commit, Message, StateGet};
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
-use crate::request_plan::CommitPlan;
 use crate::catalog::stream_name;
 use crate::check::{Fate, RecordId, ShardKey};
 use crate::client::Surroundings;
 use crate::history::commit::{Changes, StateRead};
 use crate::publisher::{RECORD_HEAD, read_record, record};
+use crate::request_plan::CommitPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The commit workload of one request stream.

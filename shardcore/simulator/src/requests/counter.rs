@@ -13,10 +13,10 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{ProducerId, RequestId, Sequence};
 
 use super::{Refused, Ticket};
-use crate::request_plan::{CounterPlan, shard_of};
 use crate::catalog::cache_name;
 use crate::client::Surroundings;
 use crate::history::register::{Outcome, SumOp, SumOpReply};
+use crate::request_plan::{CounterPlan, shard_of};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// An idempotent add whose outcome is not known yet.

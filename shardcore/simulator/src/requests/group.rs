@@ -13,12 +13,12 @@ use felix_wire::client::{
 use felix_wire::id::{Offset, RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
-use crate::request_plan::GroupPlan;
 use crate::catalog::stream_name;
 use crate::client::Surroundings;
 use crate::history::GroupOf;
 use crate::history::queue::Handed;
 use crate::publisher::read_record;
+use crate::request_plan::GroupPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The progress of a draining consumer.

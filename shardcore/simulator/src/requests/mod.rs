@@ -25,10 +25,10 @@ use self::cache::CacheWorkload;
 use self::commit::CommitWorkload;
 use self::counter::CounterWorkload;
 use self::group::GroupWorkload;
-use super::request_plan::{RequesterPlan, WorkloadPlan};
 use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
+use super::request_plan::{RequesterPlan, WorkloadPlan};
 
 /// The delay before retrying after a refusal, or when there is nothing to do.
 const RETRY: Duration = Duration::from_millis(100);

@@ -10,11 +10,11 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 
 use super::Scenario;
-use crate::request_plan::last_askers;
 use crate::catalog::Change;
 use crate::client::Client;
 use crate::log_check::{self, Facts, StreamIncarnation};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
+use crate::request_plan::last_askers;
 use crate::storage_plan::{End, ReadFaults, ScheduledStorageEvent};
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
@@ -286,7 +286,10 @@ impl Scenario {
             ("restarts", self.durable.restarts),
             ("acks before the sync", u64::from(storage.policy != Fsync::OnCommit)),
             ("stream came back", self.brokers[0].catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
-            ("disk too small", u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Size { .. })))),
+            (
+                "disk too small",
+                u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Size { .. }))),
+            ),
             ("reads failed", reads(|reads| reads.error_ppm > 0)),
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
             ("a log failed", u64::from(self.durable.failure_restarts)),

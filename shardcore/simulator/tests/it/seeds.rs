@@ -8,9 +8,9 @@ use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
-use felix_simulator::request_plan::{RequesterPlan, CachePlan, WorkloadPlan};
 use felix_simulator::cluster_plan::ClusterFault;
-use felix_simulator::plan::{ClientPlan, ScheduledEvent, PublisherPlan, SubscriberPlan};
+use felix_simulator::plan::{ClientPlan, PublisherPlan, ScheduledEvent, SubscriberPlan};
+use felix_simulator::request_plan::{CachePlan, RequesterPlan, WorkloadPlan};
 use felix_simulator::storage_plan::{End, ScheduledStorageEvent};
 use felix_simulator::*;
 
@@ -55,7 +55,8 @@ fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
 
 /// Events that plans of requests never cause: their streams are neither deleted nor short of room, and their tokens are
 /// valid.
-const NOT_IN_REQUEST_PLANS: [&str; 4] = ["auth refused", "offsets without records", "retention", "stream came back"];
+const NOT_IN_REQUEST_PLANS: [&str; 4] =
+    ["auth refused", "offsets without records", "retention", "stream came back"];
 
 #[test]
 fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {

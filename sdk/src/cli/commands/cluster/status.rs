@@ -8,9 +8,9 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use crate::cli::api::Api;
+use crate::cli::commands::joined;
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::commands::joined;
 use crate::cli::output::{Format, print_line, remark};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::{ClaimArg, GroupArgs, values};
-use crate::cli::failure::Outcome;
 use crate::cli::commands::{Context, Failure, OutputArgs, remark};
+use crate::cli::failure::Outcome;
 use crate::group::Group;
 
 #[derive(Clone, Debug, Subcommand)]

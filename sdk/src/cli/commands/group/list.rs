@@ -6,11 +6,11 @@ use felix_wire::id::Offset;
 use serde::Serialize;
 
 use super::losses::{self, Lost};
+use crate::cli::commands::Context;
+use crate::cli::commands::stream::positions::kafka_offsets;
 use crate::cli::connect::connect;
 use crate::cli::failure::Outcome;
 use crate::cli::named::Named;
-use crate::cli::commands::Context;
-use crate::cli::commands::stream::positions::kafka_offsets;
 use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::client::Client;

@@ -7,8 +7,8 @@ use felix_wire::control::{DrainStatus, Node};
 use ureq::http::Method;
 
 use crate::cli::api::Api;
-use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::commands::placement::show_items;
+use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::output::{Format, OutputArgs, remark};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

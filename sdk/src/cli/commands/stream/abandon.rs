@@ -10,9 +10,9 @@ use ureq::http::Method;
 
 use super::backup::{Patience, find};
 use crate::cli::api::{Api, encode};
+use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
-use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::output::print_line;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);

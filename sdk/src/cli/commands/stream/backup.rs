@@ -18,10 +18,10 @@ use ureq::http::Method;
 
 use super::{positions, verify};
 use crate::cli::api::{Api, encode};
+use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
-use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::output::print_line;
 
 /// The name of a backup that is given none.

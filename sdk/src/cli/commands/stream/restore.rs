@@ -15,11 +15,11 @@ use serde_json::json;
 use super::backup::{Backups, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes};
 use super::{ConsistencyArg, positions, verify};
 use crate::cli::api::Api;
-use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::named::absent;
 use crate::cli::commands::redundancy::Requested;
 use crate::cli::commands::served::wait_until_served;
 use crate::cli::commands::{Context, Format, OutputArgs, remark};
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::named::absent;
 use crate::cli::output::print_line;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);

@@ -9,9 +9,9 @@ use indicatif::HumanBytes;
 
 use super::each_shard;
 use super::stats::COUNTED_BYTES_MAX;
+use crate::cli::commands::{Context, confirm, remark};
 use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Outcome};
-use crate::cli::commands::{Context, confirm, remark};
 use crate::cli::on_runtime;
 use crate::log::Log;
 

@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{each_shard, with_log};
-use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::commands::{Context, Format, OutputArgs, remark};
+use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::log::{Log, ShardStats};
 
 /// A stream up to this size is counted without `--count`.

@@ -8,9 +8,9 @@ use felix_wire::input;
 use serde::Serialize;
 
 use super::{each_shard, with_log};
+use crate::cli::commands::{Context, OutputArgs, confirm, remark, selected_shards};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::moment::{self, Point};
-use crate::cli::commands::{Context, OutputArgs, confirm, remark, selected_shards};
 use crate::log::{Log, ShardStats};
 
 #[derive(Clone, Debug, Args)]

@@ -6,8 +6,8 @@ use serde_json::json;
 use ureq::http::Method;
 
 use super::backup::{Backups, Patience, progress_bar};
-use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::commands::Format;
+use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::output::print_line;
 
 /// Damage in one shard of a backup.

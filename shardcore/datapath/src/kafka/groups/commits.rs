@@ -79,7 +79,8 @@ impl Commits {
     ) -> OffsetCommitResponse {
         let response = commit_response(request, |topic, partition| {
             let unknown = ResponseError::UnknownTopicOrPartition;
-            let name @ (_, namespace, stream) = group_access.client.stream_name(topic, group_access.env).ok_or(unknown)?;
+            let name @ (_, namespace, stream) =
+                group_access.client.stream_name(topic, group_access.env).ok_or(unknown)?;
             if !group_access.may_use(namespace, stream) {
                 return Err(ResponseError::TopicAuthorizationFailed);
             }
@@ -103,14 +104,19 @@ impl Commits {
     ) -> OffsetFetchResponse {
         let tenant = &*group_access.client.principal.tenant;
         let mut incarnation = |namespace: &str, stream: &str| {
-            group_access.env.routes.stream((tenant, namespace, stream), scratch).map(|route| route.incarnation.0)
+            group_access
+                .env
+                .routes
+                .stream((tenant, namespace, stream), scratch)
+                .map(|route| route.incarnation.0)
         };
         let mut response = OffsetFetchResponse::default();
         let Some(topics) = &request.topics else {
             for ((namespace, stream), stored) in self.streams().zip(self.stored.streams.values()) {
                 let is_shown = group_access.may_use(namespace, stream)
                     && incarnation(namespace, stream) == Some(stored.incarnation);
-                if let Some(name) = group_access.client.topic_name(namespace, stream, group_access.env).filter(|_| is_shown)
+                if let Some(name) =
+                    group_access.client.topic_name(namespace, stream, group_access.env).filter(|_| is_shown)
                 {
                     let indexes = stored.offsets.keys().map(|shard| shard.cast_signed());
                     response.topics.push(fetched(TopicName(name.into()), indexes, Ok(Some(stored))));

@@ -182,7 +182,9 @@ impl Group {
                 self.membership.check_commit(member, request.generation_id_or_member_epoch, env.now)?;
                 self.commits.commit(request, &group_access, cx.core.scratch).into()
             }
-            Request::OffsetFetch(request) => self.commits.fetch(request, &group_access, cx.core.scratch).into(),
+            Request::OffsetFetch(request) => {
+                self.commits.fetch(request, &group_access, cx.core.scratch).into()
+            }
             Request::OffsetDelete(_) | Request::DeleteGroups(_) if !exists => {
                 return Err(ResponseError::GroupIdNotFound);
             }

@@ -10,7 +10,7 @@ use super::GroupShard;
 use crate::projection::group::Draft;
 use crate::shard::ShardCx;
 use crate::shard::log::{BatchInfo, Failure, NoClaim};
-use crate::shard::mail::{UnknownOutcome, Ending};
+use crate::shard::mail::{Ending, UnknownOutcome};
 use crate::shard::request::{GroupWhat, Reply, RequestRefused};
 use crate::store::NotWritten;
 

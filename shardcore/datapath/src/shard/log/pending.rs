@@ -13,7 +13,7 @@ use felix_wire::id::{CoreId, Offset};
 use super::{Committed, ShardLog};
 use crate::id::{JobToken, LogRole, Requester};
 use crate::shard::instance::Instance;
-use crate::shard::mail::{UnknownOutcome, Ending, ShardOutput};
+use crate::shard::mail::{Ending, ShardOutput, UnknownOutcome};
 use crate::shard::request::{Parked, Reply, Request, RequestRefused};
 use crate::shard::{Outputs, ShardCx};
 use crate::store::NotWritten;

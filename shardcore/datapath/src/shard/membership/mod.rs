@@ -351,7 +351,11 @@ impl Leases {
             Ok(view) => Reply::Leases(Box::new(view)),
             Err(why) => Reply::Refused(RequestRefused::Lease(why)),
         };
-        out.extend(replies.into_iter().map(|(asker, replies)| LeaseAnswer { stream, asker, reply: reply(replies) }));
+        out.extend(replies.into_iter().map(|(asker, replies)| LeaseAnswer {
+            stream,
+            asker,
+            reply: reply(replies),
+        }));
         done
     }
 

@@ -133,8 +133,7 @@ fn shards_are_dealt_evenly_and_only_those_that_must_move_do() {
 }
 
 #[test]
-fn silent_members_and_ignored_recalls_lose_their_shards_after_a_term()
-{
+fn silent_members_and_ignored_recalls_lose_their_shards_after_a_term() {
     let mut world = World::new(4);
     let a = world.join("a", 1).unwrap();
     let b = world.join("b", 1).unwrap();

@@ -171,8 +171,8 @@ mod tests {
     use felix_wire::id::{ProducerId, Sequence};
 
     use super::*;
-    use crate::projection::cache::Condition;
     use crate::peer::tests::decoders::fuzz;
+    use crate::projection::cache::Condition;
     use crate::store::{NotWritten, NumberRefusal};
 
     #[test]

@@ -20,7 +20,7 @@ use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::WatchAction;
 use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
-use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchRequest, WatchReply};
+use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchReply, WatchRequest};
 use crate::shard::mail::{Ending, PageLoss, ShardInput};
 use crate::turn::context::Context;
 

@@ -71,7 +71,12 @@ fn the_layout_of_version_1_is_kept() {
     let mut core = ProducerCore::new();
     let count = NonZeroU32::new(3).unwrap();
     core.claimed(
-        &IdempotentBatch { producer: ProducerId(0x0102), sequence: Sequence(0), count, digest: Digest(0x0a0b) },
+        &IdempotentBatch {
+            producer: ProducerId(0x0102),
+            sequence: Sequence(0),
+            count,
+            digest: Digest(0x0a0b),
+        },
         Offset(0x10),
     );
     let fields: [&[u8]; 12] = [

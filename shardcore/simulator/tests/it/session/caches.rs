@@ -92,7 +92,10 @@ fn requests_sent_at_once_are_answered_in_their_order_and_errors_keep_their_place
     }
     pair.write(stream, &sent);
     let responses = answers(&mut pair, stream);
-    assert_eq!(responses, ["ok 1", "NotFound", "3 a=x Some(0)", "4 b=none None", "5 a=x None", "6 a=none None"]);
+    assert_eq!(
+        responses,
+        ["ok 1", "NotFound", "3 a=x Some(0)", "4 b=none None", "5 a=x None", "6 a=none None"]
+    );
 }
 
 #[test]

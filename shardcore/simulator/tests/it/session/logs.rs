@@ -165,7 +165,9 @@ fn a_shard_is_shown_to_whoever_manages_it() {
         assert_eq!(refusal(&mut pair, managed, &inspect(kind, 7)), ErrorCode::InvalidRequest);
         pair.send(managed, &inspect(kind, 0));
         let response = pair.next(managed).expect("an answer");
-        let Ok(Message::ShardInspectInfo(info)) = Message::decode(&response.payload) else { panic!("{response:?}") };
+        let Ok(Message::ShardInspectInfo(info)) = Message::decode(&response.payload) else {
+            panic!("{response:?}")
+        };
         let view = info.view;
         assert_eq!((info.request_id, view.shards, view.serving), (RequestId(9), 2, true));
         assert_eq!((&*view.role, view.generation, view.tail), ("leader", Some(Generation(1)), tail));

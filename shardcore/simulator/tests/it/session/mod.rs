@@ -1,11 +1,11 @@
 //! Tests a core's sessions with a client that writes raw frames, in virtual time.
 
 mod again;
-mod key_ops;
 mod caches;
 mod cost;
 mod forms;
 mod forwards;
+mod key_ops;
 mod leases;
 mod logs;
 mod metadata;

@@ -360,7 +360,9 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     };
     assert_eq!(ask(&mut world, put_with_ttl(0)), Reply::Written);
     assert_eq!(value(&mut world, 1), None, "it was over at once");
-    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, put_with_ttl(u64::MAX)) else { panic!() };
+    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, put_with_ttl(u64::MAX)) else {
+        panic!()
+    };
     assert!(why.contains("is too long"), "{why}");
     assert_eq!(ask(&mut world, put_with_ttl(1_000_000)), Reply::Written);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
@@ -496,7 +498,10 @@ fn a_repeated_idempotent_add_counts_once_even_after_a_kill() {
     assert_eq!(answers(&mut world), [(1, five()), (2, five())]);
     assert_eq!(ask(&mut world, idempotent_add(7, 1, 10)), Reply::Sum(Some(15)));
     let refused = |why| Reply::Refused(RequestRefused::NotWritten(NotWritten::Number(why)));
-    assert_eq!(ask(&mut world, idempotent_add(7, 5, 1)), refused(NumberRefusal::Gap { expected: Sequence(2) }));
+    assert_eq!(
+        ask(&mut world, idempotent_add(7, 5, 1)),
+        refused(NumberRefusal::Gap { expected: Sequence(2) })
+    );
     assert_eq!(ask(&mut world, idempotent_add(7, 0, 6)), refused(NumberRefusal::Reused));
     assert_eq!(ask(&mut world, idempotent_add(9, 3, 1)), refused(NumberRefusal::Unknown));
     let mut world = restart(world, Fsync::OnCommit);
@@ -505,7 +510,8 @@ fn a_repeated_idempotent_add_counts_once_even_after_a_kill() {
     // Results that were evicted from memory are read from the log, as long as it has them.
     world.keeps_logs();
     for first in (0..17_000).step_by(1_000) {
-        (first..first + 1_000).for_each(|sequence| send(&mut world, sequence, idempotent_add(8, sequence, 1)));
+        (first..first + 1_000)
+            .for_each(|sequence| send(&mut world, sequence, idempotent_add(8, sequence, 1)));
         world.run(Duration::from_millis(50));
         assert_eq!(answers(&mut world).len(), 1_000);
     }

@@ -36,7 +36,10 @@ fn a_publish_to_a_stalled_disk_has_an_unknown_outcome_but_is_stored() {
     world.run(Duration::from_secs(2));
     let answers = std::mem::take(&mut world.answers);
     let late = |token| {
-        matches!(answers[token], ShardOutput::Unknown { token: JobToken(_), why: UnknownOutcome::Unconfirmed })
+        matches!(
+            answers[token],
+            ShardOutput::Unknown { token: JobToken(_), why: UnknownOutcome::Unconfirmed }
+        )
     };
     assert!(answers.len() == 2 && late(0) && late(1), "{answers:?}");
     let refusal = Refusal::outcome_unknown(UnknownOutcome::Unconfirmed);

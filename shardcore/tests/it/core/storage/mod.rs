@@ -35,7 +35,7 @@ use felix_shardcore::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubTo
 use felix_shardcore::projection::producer::ProducerIds;
 use felix_shardcore::session::refusal::Refusal;
 use felix_shardcore::shard::mail::{
-    Bounce, UnknownOutcome, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
+    Bounce, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
 };
 use felix_shardcore::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,

@@ -330,8 +330,14 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     world.run(MS * 30);
     let replies = answers(&mut world);
     let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped));
-    assert!(replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))), "{replies:?}");
-    assert!(replies.contains(&(2, stopped())), "it was not written, whatever became of the other: {replies:?}");
+    assert!(
+        replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))),
+        "{replies:?}"
+    );
+    assert!(
+        replies.contains(&(2, stopped())),
+        "it was not written, whatever became of the other: {replies:?}"
+    );
     assert_eq!(ask(&mut world, commit(2, &[])), stopped());
     assert_eq!(ask(&mut world, publish_if(2, 0)), stopped());
     assert_eq!(state(&mut world, "k"), is("1", 0, 0));
@@ -387,7 +393,8 @@ fn requests_are_returned_when_a_shard_moves_and_refused_when_it_is_deleted() {
     let moved = replies_when_the_log_goes(|key| LogOrder::Release { key });
     let unknown = refused(RequestRefused::Unknown(UnknownOutcome::Moved));
     assert_eq!(moved, [(1, Some(unknown)), (2, None), (3, None)]);
-    let deleted = replies_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
+    let deleted =
+        replies_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
     let gone = || Some(refused(RequestRefused::NotWritten(NotWritten::Deleted)));
     assert_eq!(deleted, [(1, gone()), (2, gone()), (3, gone())]);
 }
@@ -406,7 +413,8 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
     send(&mut world, 100, publish_if(7, 0));
     world.run(CoreLimits::default().publish_queue_wait + MS * 200);
     let replies = answers(&mut world);
-    let overloaded = replies.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
+    let overloaded =
+        replies.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
     assert!(overloaded > 0 && overloaded == replies.len(), "{replies:?}");
     world.disk.choose_faults(|_| None);
     world.run(Duration::from_secs(30));

@@ -6,7 +6,7 @@ use super::caches::{CACHE, ask, delete, open, put, restart, send, serve};
 use super::*;
 use felix_shardcore::projection::cache::interest::Interest;
 use felix_shardcore::projection::cache::watch::{Started, WatchFrom, WatchRefused};
-use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchReply};
+use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchReply, WatchRequest};
 use felix_shardcore::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
