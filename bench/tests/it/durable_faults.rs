@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::durable::{DEADLINE, SMALL_FILES, Stage};
-use crate::failover::health::Health;
+use crate::slow::failover::health::Health;
 use felix_sdk::{
     BatchLimits, Bytes, Client, ErrorCode, Idempotence, Offset, PublishError, Publisher, RetryClass, Start,
     SubscribeError,

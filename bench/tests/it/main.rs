@@ -1,33 +1,25 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
 mod authorization;
-mod campaign;
 mod client;
-mod compaction;
-mod compare_cluster;
-mod compare_disk;
-mod compare_requests;
 mod dev;
 mod durable;
 mod durable_faults;
 mod evidence;
 mod examples;
-mod failover;
-mod gate;
 mod group_leases;
 mod group_safety;
 mod hostile_bytes;
-mod hostile_memory;
 mod hostile_tokens;
 mod identity;
-mod kill_durable;
 mod limits;
 mod listings;
 mod log_durable;
+mod long;
 mod odd_process;
 mod odd_readers;
 mod odd_shapes;
-mod peers;
 mod repair;
-mod soak;
+mod slow;
 mod support;
+mod tool;

@@ -1,0 +1,3 @@
+//! Suites that only `make test-long` runs.
+
+mod compaction;

@@ -1,0 +1,4 @@
+//! Tests of the benchmark tool.
+
+mod exclusive;
+mod soak;
