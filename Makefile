@@ -5,10 +5,15 @@ CARGO ?= cargo
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
 ALL := --workspace --all-features
-NEXTEST := $(CARGO) nextest run --cargo-profile ci $(ALL) --profile quick
+# A test declares its tier with an enclosing module in Rust, and with a marker in Python.
+SLOW := test(/(^|::)slow::/)
+LONG := test(/(^|::)long::/)
+# Runs the Rust tests that match a filter, except those that need privileges which this user lacks.
+nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build test test-slow test-long test-upgrade soak
+.PHONY: long-tools long-sim long-cluster long-stores long-install
 
 demo:
 ifeq ($(BIN),target/release)
@@ -28,38 +33,40 @@ build:
 # Building the tests also builds the binaries and examples that they start.
 test:
 	.ci/tools
-	$(NEXTEST)
-	$(PYTEST) -k 'not ($(SLOW_PYTHON) or $(LONG_PYTHON))'
+	$(call nextest,not $(SLOW) and not $(LONG))
+	$(PYTEST) -m 'not slow and not long'
 
-# The tests that `make test` leaves out for their running time.
-SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill or test_failover
-# Slow variants of other tests, which only `make test-long` runs.
-LONG_PYTHON := async and not asyncio and (test_watches or test_concurrency or test_durable or test_groups or kills) \
-  or grows_to_three_brokers and clean or one_that_does_not_read and memory
-FELIX_KILLS ?= 30
-# The Python tests that run a second time, against three brokers.
-CLUSTER_PYTHON ?= (test_publish or test_cache or test_groups or test_commits) and not (async or kills)
-# The longest tests, which only `make test-long` runs: of the broker, then of the simulator and the benchmark tool.
-LONG_RUST ?= test(/a_cluster_grows_to_five|rolling_restarts_lose_nothing_with_leader|logs_that_are_rewritten_stay_short/) \
-  | test(/queues_of_subscribers_on_many_streams|every_planted_cluster_defect/) \
-  | test(/three_brokers_take_direct|a_sweep_plots|a_history_case_reads|a_shards_case_has|a_write_case_has_all/) \
-  | test(/requests_of_a_broker_and_of_a_sink|a_drift_is_told|rows_of_the_table_are_measured|a_bound_that_is_not_kept_is_a/) \
-  | test(/agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served/) \
-  | test(/the_kafka_listener_is_compared|a_run_that_is_interrupted_leaves/)
 test-slow:
 	.ci/tools
-	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default() and not ($(LONG_RUST))'
-	$(PYTEST) -n 7 --dist load -k '$(SLOW_PYTHON)'
-	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
+	FELIX_KILLS=30 $(call nextest,$(SLOW) and not $(LONG))
+	$(PYTEST) -n 7 --dist load -m slow
+	$(PYTEST) --cluster -m 'cluster and not long'
 
-FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
-test-long: test-upgrade
-	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
-	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON= LONG_RUST='none()'
-	FELIX_TEST_LONG=1 $(PYTEST) -k '$(LONG_PYTHON)'
+test-long: long-sim long-cluster long-stores long-install
+# It raises the number of seeds, kills and cases in tests of every tier.
+long-%: export FELIX_TEST_LONG := 1
+long-tools:
+	.ci/tools --long
+	$(CARGO) test -q --no-run --profile ci $(ALL)
+
+long-sim: long-tools
+	FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(call nextest,not package(felix-bench) and not package(felix-sdk))
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	target/ci/felix-sim --cluster --seeds 0..3000
+
+long-cluster: long-tools
+	FELIX_KILLS=100 FELIX_LEADER_KILLS=100 $(call nextest,package(felix-bench))
+	$(PYTEST) -m '(slow or long) and not (stores or install or upgrade)'
+	$(PYTEST) --cluster
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
+
+long-stores: long-tools
+	$(PYTEST) -m stores
+
+FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
+long-install: long-tools test-upgrade
+	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
 	.ci/install-test
 
 # Upgrades a running cluster from the last release, which it builds from the repository's history.
@@ -71,7 +78,7 @@ target/released/target/ci/felix:
 test-upgrade: $(RELEASED_BIN)/felix
 	.ci/tools
 	$(CARGO) test -q --no-run --profile ci $(ALL)
-	FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) $(PYTEST) -k test_rolling_upgrade
+	FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) $(PYTEST) -m upgrade
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
 SOAK ?= --seconds 5 --restarts 5

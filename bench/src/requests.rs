@@ -4,12 +4,12 @@
 //! the window begins; every wait has a deadline, so a run always ends.
 //! Not here: the baseline server (`sink`), publishing (`load`).
 
+#[cfg(test)]
+mod exclusive;
 mod groups;
 mod keyed;
 pub mod restart;
 mod talk;
-#[cfg(test)]
-mod tests;
 
 use felix_wire::client::Form;
 use serde::{Deserialize, Serialize};

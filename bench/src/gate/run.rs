@@ -199,7 +199,7 @@ fn needs_round(arms: &Rounds<&Arm>, row: &Row) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+mod exclusive {
     use super::*;
     use crate::engine::{Cpus, Figures};
 

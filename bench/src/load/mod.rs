@@ -5,6 +5,8 @@
 
 mod ask;
 pub(crate) mod dialog;
+#[cfg(test)]
+mod exclusive;
 mod frames;
 mod history;
 mod idle;
@@ -13,8 +15,6 @@ mod pace;
 mod reader;
 mod run;
 pub(crate) mod sdk;
-#[cfg(test)]
-mod tests;
 pub(crate) mod window;
 
 use std::time::SystemTime;

@@ -169,27 +169,6 @@ async fn a_broker_that_dies_is_a_gap_in_every_shard_and_then_the_subscription_go
 }
 
 #[tokio::test]
-async fn publishing_and_reading_outlive_several_tokens() {
-    let dev = Dev::start(SHARDS, &[&BLOCK[..], &["--token-ttl", "4s"]].concat());
-    let client = dev.client().await;
-    let mut events = client.subscribe("s").from(Start::Latest).open().await.unwrap();
-    let publisher = client.publisher("s").open().await.unwrap();
-    let first_token = std::fs::read(&dev.broker.ready().token_file).unwrap();
-    let mut read = Read::default();
-    let began = Instant::now();
-    let mut sent = 0;
-    // By then the first token's lifetime, plus the broker's leeway, has passed twice.
-    while began.elapsed() < Duration::from_secs(20) {
-        publisher.send(record("r", sent), key(sent)).await.unwrap().await.unwrap();
-        sent += 1;
-        read.until(&mut events, |read| read.count >= sent).await;
-    }
-    assert_ne!(std::fs::read(&dev.broker.ready().token_file).unwrap(), first_token);
-    assert!(read.gaps.is_empty() && read.count == sent, "{} of {sent}: {:?}", read.count, read.gaps);
-    read.assert_dense();
-}
-
-#[tokio::test]
 async fn a_full_window_is_said_at_once_and_takes_again_when_something_is_settled() {
     let dev = Dev::start(1, &[]);
     let client = dev.client().await;
@@ -289,4 +268,29 @@ async fn a_reader_that_falls_behind_learns_exactly_what_it_missed() {
     }
     let rising = read.events[&0].windows(2).all(|pair| pair[0].offset < pair[1].offset);
     assert!(rising, "{:?}", read.gaps);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn publishing_and_reading_outlive_several_tokens() {
+        let dev = Dev::start(SHARDS, &[&BLOCK[..], &["--token-ttl", "4s"]].concat());
+        let client = dev.client().await;
+        let mut events = client.subscribe("s").from(Start::Latest).open().await.unwrap();
+        let publisher = client.publisher("s").open().await.unwrap();
+        let first_token = std::fs::read(&dev.broker.ready().token_file).unwrap();
+        let mut read = Read::default();
+        let began = Instant::now();
+        let mut sent = 0;
+        // By then the first token's lifetime, plus the broker's leeway, has passed twice.
+        while began.elapsed() < Duration::from_secs(20) {
+            publisher.send(record("r", sent), key(sent)).await.unwrap().await.unwrap();
+            sent += 1;
+            read.until(&mut events, |read| read.count >= sent).await;
+        }
+        assert_ne!(std::fs::read(&dev.broker.ready().token_file).unwrap(), first_token);
+        assert!(read.gaps.is_empty() && read.count == sent, "{} of {sent}: {:?}", read.count, read.gaps);
+        read.assert_dense();
+    }
 }

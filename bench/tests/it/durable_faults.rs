@@ -286,58 +286,6 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
     broker.stop();
 }
 
-#[tokio::test]
-async fn a_stream_recreated_100_times_under_load_never_shows_an_earlier_incarnation() {
-    const INCARNATIONS: u32 = 100;
-    let mut stage = Stage::set(&[&SMALL_FILES[..], &["--controlplane-sync-interval-ms=50"]].concat());
-    let mut broker = stage.start_well();
-    let client = stage.client().await;
-    stage.stream("steady", 2);
-    let steady = tokio::spawn(load(client.clone(), "steady"));
-    let mut folders_before = Vec::new();
-    for incarnation in 0..INCARNATIONS {
-        stage.stream("again", 2);
-        let mark = format!("life-{incarnation}");
-        // A client that knows nothing of earlier incarnations.
-        let fresh = stage.client().await;
-        let publisher = fresh.publisher("again").open().await.unwrap();
-        let mut receipts = Vec::new();
-        for record in records(&mark, 60) {
-            let key = format!("key-{}", record.len() % 16);
-            receipts.push(publisher.send(record, Bytes::from(key)).await.unwrap());
-        }
-        let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
-        for receipt in receipts {
-            let published = receipt.await.unwrap();
-            let end = ends.entry(published.shard).or_default();
-            *end = (*end).max(published.offset.unwrap().get() + 1);
-        }
-        assert_eq!(ends.values().sum::<u64>(), 60, "life {incarnation} begins at offset 0: {ends:?}");
-        read_incarnation(&fresh, &mark, &ends).await;
-        let mut folders = stage.log_folders();
-        assert_eq!(folders.len(), 4, "life {incarnation}: {folders:?}");
-        folders.retain(|folder| !folders_before.contains(folder));
-        folders_before = stage.log_folders();
-        assert!(
-            incarnation == 0 || folders.len() == 2,
-            "life {incarnation} has folders of its own: {folders:?}"
-        );
-        let loading = tokio::spawn(load(fresh.clone(), "again"));
-        stage.delete("again");
-        let end = Instant::now() + DEADLINE;
-        while stage.log_folders().len() > 2 {
-            assert!(Instant::now() < end, "life {incarnation}: {:?} are left", stage.log_folders());
-            tokio::time::sleep(LOOK).await;
-        }
-        loading.abort();
-        fresh.close().await;
-    }
-    steady.abort();
-    client.close().await;
-    broker.stop();
-    stage.assert_no_complaint();
-}
-
 /// Publishes until it is aborted or the stream is gone.
 async fn load(client: Client, stream: &'static str) {
     let publisher = client.publisher(stream).open().await.unwrap();
@@ -371,23 +319,25 @@ struct Volume {
 }
 
 impl Volume {
-    /// 64 MiB of ext4 on a loop device; `None` where that is not allowed.
-    fn mount(folder: &Path) -> Option<Volume> {
+    /// 64 MiB of ext4 on a loop device.
+    fn mount(folder: &Path) -> Volume {
         let (image, root) = (folder.join("image"), folder.join("volume"));
         fs::create_dir_all(&root).unwrap();
         fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
         let succeeds = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
         let ok = succeeds(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
             && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&root));
-        ok.then_some(Volume { root })
+        assert!(ok, "cannot mount a loop device");
+        Volume { root }
     }
 
-    /// A tmpfs of 64 MiB; `None` where that is not allowed.
-    fn tmpfs(root: PathBuf) -> Option<Volume> {
+    /// A tmpfs of 64 MiB.
+    fn tmpfs(root: PathBuf) -> Volume {
         fs::create_dir_all(&root).unwrap();
         let mount =
             Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "felix-test"]).arg(&root).output();
-        mount.is_ok_and(|output| output.status.success()).then_some(Volume { root })
+        assert!(mount.is_ok_and(|output| output.status.success()), "cannot mount a tmpfs");
+        Volume { root }
     }
 
     fn free_bytes(&self) -> u64 {
@@ -454,138 +404,6 @@ async fn writes_go_on(client: &Client, stream: &str, acked: &mut Vec<Bytes>) {
     }
 }
 
-#[tokio::test]
-async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::mount(folder.path()) else {
-        eprintln!("not run: mounting a loop device is not allowed here");
-        return;
-    };
-    let storage = format!("--storage-dir={}", volume.root.join("log").display());
-    let mut stage = Stage::set(&[
-        "--fsync=on_commit",
-        "--segment-bytes=1MiB",
-        "--commit-slot-bytes=1MiB",
-        "--disk-low=8MiB",
-        "--log-memory=32MiB",
-        "--retention-check-ms=200",
-        &storage,
-    ]);
-    let mut broker = stage.start_well();
-    let client = stage.client().await;
-    stage.stream("kept", 1);
-    stage.stream("ballast", 1);
-    let mut ballast = publish(&client, "ballast", big_records("ballast", 2_000)).await;
-    let mut kept = publish(&client, "kept", big_records("kept", 400)).await;
-    let refusal = fill(&client, "kept", &mut kept).await;
-    assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-    assert!(refusal.to_string().contains("nearly full"), "{refusal}");
-    // The other stream is refused too, and both stay readable.
-    let refusal = fill(&client, "ballast", &mut ballast).await;
-    assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-    assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
-    assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
-    // Both cores together have preserved the free-space reserve, and each change of state is logged once. Free space is
-    // an estimate between readings, so writes may have resumed in between.
-    let free = volume.free_bytes();
-    assert!(free >= 8 << 20, "{free} bytes are free");
-    let log = stage.log();
-    assert_eq!(log.matches("nearly full").count(), 1 + log.matches("space again").count(), "{log}");
-    // A restart does not help, and does no harm.
-    client.close().await;
-    broker.kill();
-    broker = stage.start_well();
-    let client = stage.client().await;
-    let refusal = fill(&client, "kept", &mut kept).await;
-    assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-    assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
-    health(&stage).reports("kept", 0, "disk_full").await;
-    stage.delete("ballast");
-    writes_go_on(&client, "kept", &mut kept).await;
-    let refusal = fill(&client, "kept", &mut kept).await;
-    assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-    // Retention works on a full volume.
-    stage.keep_bytes("kept", 16 << 20);
-    writes_go_on(&client, "kept", &mut kept).await;
-    assert_newest(&client, "kept", &kept).await;
-    health(&stage).recovers().await;
-    client.close().await;
-    broker.stop();
-    drop(broker);
-    broker = stage.start_well();
-    let client = stage.client().await;
-    assert_newest(&client, "kept", &kept).await;
-    client.close().await;
-    broker.stop();
-}
-
-/// The whole data directory is on a drive without a free byte: the broker starts, reads and removes, and refuses writes
-/// until there is space.
-#[tokio::test]
-async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_space() {
-    let mut stage = Stage::set(&[
-        "--fsync=on_commit",
-        "--segment-bytes=1MiB",
-        "--commit-slot-bytes=1MiB",
-        "--disk-low=4MiB",
-        "--log-memory=32MiB",
-        "--retention-check-ms=200",
-    ]);
-    let Some(volume) = Volume::tmpfs(stage.path("data")) else {
-        eprintln!("not run: mounting a tmpfs is not allowed here");
-        return;
-    };
-    let mut broker = stage.start_well();
-    let client = stage.client().await;
-    stage.stream("kept", 1);
-    stage.stream("ballast", 1);
-    let mut ballast = publish(&client, "ballast", big_records("ballast", 1_600)).await;
-    let mut kept = publish(&client, "kept", big_records("kept", 1_600)).await;
-    client.close().await;
-    for orderly in [false, true, false] {
-        volume.take_all();
-        if orderly {
-            broker.stop();
-        } else {
-            broker.kill();
-        }
-        drop(broker);
-        volume.take_all();
-        broker = stage.start_well();
-        // The previous run's slots make room for this run's. If something else takes that space, the broker has nowhere
-        // to record a deletion.
-        let began = Instant::now();
-        while broker.metric("felix_log_commit_slots_ready") < 2.0 {
-            assert!(began.elapsed() < DEADLINE, "both cores make their slots");
-            tokio::time::sleep(LOOK).await;
-        }
-        let client = stage.client().await;
-        volume.take_all();
-        let refusal = fill(&client, "kept", &mut kept).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-        assert!(refusal.to_string().contains("nearly full"), "{refusal}");
-        let refusal = fill(&client, "ballast", &mut ballast).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-        assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
-        assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
-        client.close().await;
-    }
-    health(&stage).reports("kept", 0, "disk_full").await;
-    // Deletion makes space, and so does retention.
-    let client = stage.client().await;
-    stage.delete("ballast");
-    writes_go_on(&client, "kept", &mut kept).await;
-    volume.take_all();
-    let refusal = fill(&client, "kept", &mut kept).await;
-    assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-    stage.keep_bytes("kept", 4 << 20);
-    writes_go_on(&client, "kept", &mut kept).await;
-    fs::remove_file(volume.root.join("filler")).unwrap();
-    health(&stage).recovers().await;
-    client.close().await;
-    broker.stop();
-}
-
 fn big_records(mark: &str, count: usize) -> impl Iterator<Item = Bytes> {
     (0..count).map(move |number| {
         let mut record = format!("{mark} {number} ").into_bytes();
@@ -608,4 +426,190 @@ async fn assert_newest(client: &Client, stream: &str, acked: &[Bytes]) {
         next = Some(offset + 1);
     }
     assert!(bytes >= 8 << 20, "only {bytes} bytes were kept");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_recreated_100_times_under_load_never_shows_an_earlier_incarnation() {
+        const INCARNATIONS: u32 = 100;
+        let mut stage = Stage::set(&[&SMALL_FILES[..], &["--controlplane-sync-interval-ms=50"]].concat());
+        let mut broker = stage.start_well();
+        let client = stage.client().await;
+        stage.stream("steady", 2);
+        let steady = tokio::spawn(load(client.clone(), "steady"));
+        let mut folders_before = Vec::new();
+        for incarnation in 0..INCARNATIONS {
+            stage.stream("again", 2);
+            let mark = format!("life-{incarnation}");
+            // A client that knows nothing of earlier incarnations.
+            let fresh = stage.client().await;
+            let publisher = fresh.publisher("again").open().await.unwrap();
+            let mut receipts = Vec::new();
+            for record in records(&mark, 60) {
+                let key = format!("key-{}", record.len() % 16);
+                receipts.push(publisher.send(record, Bytes::from(key)).await.unwrap());
+            }
+            let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
+            for receipt in receipts {
+                let published = receipt.await.unwrap();
+                let end = ends.entry(published.shard).or_default();
+                *end = (*end).max(published.offset.unwrap().get() + 1);
+            }
+            assert_eq!(ends.values().sum::<u64>(), 60, "life {incarnation} begins at offset 0: {ends:?}");
+            read_incarnation(&fresh, &mark, &ends).await;
+            let mut folders = stage.log_folders();
+            assert_eq!(folders.len(), 4, "life {incarnation}: {folders:?}");
+            folders.retain(|folder| !folders_before.contains(folder));
+            folders_before = stage.log_folders();
+            assert!(
+                incarnation == 0 || folders.len() == 2,
+                "life {incarnation} has folders of its own: {folders:?}"
+            );
+            let loading = tokio::spawn(load(fresh.clone(), "again"));
+            stage.delete("again");
+            let end = Instant::now() + DEADLINE;
+            while stage.log_folders().len() > 2 {
+                assert!(Instant::now() < end, "life {incarnation}: {:?} are left", stage.log_folders());
+                tokio::time::sleep(LOOK).await;
+            }
+            loading.abort();
+            fresh.close().await;
+        }
+        steady.abort();
+        client.close().await;
+        broker.stop();
+        stage.assert_no_complaint();
+    }
+}
+
+mod privileged_mount {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
+        let folder = tempfile::tempdir().unwrap();
+        let volume = Volume::mount(folder.path());
+        let storage = format!("--storage-dir={}", volume.root.join("log").display());
+        let mut stage = Stage::set(&[
+            "--fsync=on_commit",
+            "--segment-bytes=1MiB",
+            "--commit-slot-bytes=1MiB",
+            "--disk-low=8MiB",
+            "--log-memory=32MiB",
+            "--retention-check-ms=200",
+            &storage,
+        ]);
+        let mut broker = stage.start_well();
+        let client = stage.client().await;
+        stage.stream("kept", 1);
+        stage.stream("ballast", 1);
+        let mut ballast = publish(&client, "ballast", big_records("ballast", 2_000)).await;
+        let mut kept = publish(&client, "kept", big_records("kept", 400)).await;
+        let refusal = fill(&client, "kept", &mut kept).await;
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        assert!(refusal.to_string().contains("nearly full"), "{refusal}");
+        // The other stream is refused too, and both stay readable.
+        let refusal = fill(&client, "ballast", &mut ballast).await;
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
+        assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
+        // Both cores together have preserved the free-space reserve, and each change of state is logged once. Free space is
+        // an estimate between readings, so writes may have resumed in between.
+        let free = volume.free_bytes();
+        assert!(free >= 8 << 20, "{free} bytes are free");
+        let log = stage.log();
+        assert_eq!(log.matches("nearly full").count(), 1 + log.matches("space again").count(), "{log}");
+        // A restart does not help, and does no harm.
+        client.close().await;
+        broker.kill();
+        broker = stage.start_well();
+        let client = stage.client().await;
+        let refusal = fill(&client, "kept", &mut kept).await;
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
+        health(&stage).reports("kept", 0, "disk_full").await;
+        stage.delete("ballast");
+        writes_go_on(&client, "kept", &mut kept).await;
+        let refusal = fill(&client, "kept", &mut kept).await;
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        // Retention works on a full volume.
+        stage.keep_bytes("kept", 16 << 20);
+        writes_go_on(&client, "kept", &mut kept).await;
+        assert_newest(&client, "kept", &kept).await;
+        health(&stage).recovers().await;
+        client.close().await;
+        broker.stop();
+        drop(broker);
+        broker = stage.start_well();
+        let client = stage.client().await;
+        assert_newest(&client, "kept", &kept).await;
+        client.close().await;
+        broker.stop();
+    }
+
+    /// The whole data directory is on a drive without a free byte: the broker starts, reads and removes, and refuses writes
+    /// until there is space.
+    #[tokio::test]
+    async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_space() {
+        let mut stage = Stage::set(&[
+            "--fsync=on_commit",
+            "--segment-bytes=1MiB",
+            "--commit-slot-bytes=1MiB",
+            "--disk-low=4MiB",
+            "--log-memory=32MiB",
+            "--retention-check-ms=200",
+        ]);
+        let volume = Volume::tmpfs(stage.path("data"));
+        let mut broker = stage.start_well();
+        let client = stage.client().await;
+        stage.stream("kept", 1);
+        stage.stream("ballast", 1);
+        let mut ballast = publish(&client, "ballast", big_records("ballast", 1_600)).await;
+        let mut kept = publish(&client, "kept", big_records("kept", 1_600)).await;
+        client.close().await;
+        for orderly in [false, true, false] {
+            volume.take_all();
+            if orderly {
+                broker.stop();
+            } else {
+                broker.kill();
+            }
+            drop(broker);
+            volume.take_all();
+            broker = stage.start_well();
+            // The previous run's slots make room for this run's. If something else takes that space, the broker has nowhere
+            // to record a deletion.
+            let began = Instant::now();
+            while broker.metric("felix_log_commit_slots_ready") < 2.0 {
+                assert!(began.elapsed() < DEADLINE, "both cores make their slots");
+                tokio::time::sleep(LOOK).await;
+            }
+            let client = stage.client().await;
+            volume.take_all();
+            let refusal = fill(&client, "kept", &mut kept).await;
+            assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+            assert!(refusal.to_string().contains("nearly full"), "{refusal}");
+            let refusal = fill(&client, "ballast", &mut ballast).await;
+            assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+            assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
+            assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
+            client.close().await;
+        }
+        health(&stage).reports("kept", 0, "disk_full").await;
+        // Deletion makes space, and so does retention.
+        let client = stage.client().await;
+        stage.delete("ballast");
+        writes_go_on(&client, "kept", &mut kept).await;
+        volume.take_all();
+        let refusal = fill(&client, "kept", &mut kept).await;
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        stage.keep_bytes("kept", 4 << 20);
+        writes_go_on(&client, "kept", &mut kept).await;
+        fs::remove_file(volume.root.join("filler")).unwrap();
+        health(&stage).recovers().await;
+        client.close().await;
+        broker.stop();
+    }
 }

@@ -129,44 +129,6 @@ async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_streams_are_served_by_one_connection() {
-    let world = World::start(&[]);
-    let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
-    for name in &names {
-        world.stream(name, 1);
-    }
-    let client = world.client_of(names.last().unwrap()).await;
-    let mut line = client.authed(TENANT, &world.token).await;
-    for (i, name) in names.iter().enumerate() {
-        // The broker reads the catalog in several pages, so it may learn of later streams a moment later.
-        let mut id = (i as u64 + 1) * 1_000;
-        let line = &mut line;
-        until("published", async || {
-            id += 1;
-            let ack = line.publish((TENANT, NAMESPACE, name), id, &[name.as_bytes()]).await;
-            ack.code.is_none().then_some(())
-        })
-        .await;
-    }
-    let who = (TENANT, world.token.as_str());
-    let mut readers = Vec::new();
-    for name in &names {
-        let (_, events) = client.subscribe(who, (NAMESPACE, name), 0, json!("earliest")).await;
-        let mut events = events.unwrap();
-        assert_eq!(&events.records(0, 1).await[0][..], name.as_bytes());
-        readers.push(events);
-    }
-    // All of them are live at once.
-    for (i, (name, events)) in names.iter().zip(&mut readers).enumerate().step_by(37) {
-        assert_eq!(
-            line.publish((TENANT, NAMESPACE, name), 2_000_000 + i as u64, &[b"more"]).await.code,
-            None
-        );
-        assert_eq!(&events.records(1, 1).await[0][..], b"more");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_connections_at_once_are_all_served() {
     let world = World::start(&[]);
     let good = Good::start(&world, "good").await;
@@ -214,4 +176,46 @@ async fn a_thousand_connections_at_once_are_all_served() {
     }
     held.clear();
     until("connections gone", async || (world.broker.metric("felix_connections")? <= 1).then_some(())).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_thousand_streams_are_served_by_one_connection() {
+        let world = World::start(&[]);
+        let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
+        for name in &names {
+            world.stream(name, 1);
+        }
+        let client = world.client_of(names.last().unwrap()).await;
+        let mut line = client.authed(TENANT, &world.token).await;
+        for (i, name) in names.iter().enumerate() {
+            // The broker reads the catalog in several pages, so it may learn of later streams a moment later.
+            let mut id = (i as u64 + 1) * 1_000;
+            let line = &mut line;
+            until("published", async || {
+                id += 1;
+                let ack = line.publish((TENANT, NAMESPACE, name), id, &[name.as_bytes()]).await;
+                ack.code.is_none().then_some(())
+            })
+            .await;
+        }
+        let who = (TENANT, world.token.as_str());
+        let mut readers = Vec::new();
+        for name in &names {
+            let (_, events) = client.subscribe(who, (NAMESPACE, name), 0, json!("earliest")).await;
+            let mut events = events.unwrap();
+            assert_eq!(&events.records(0, 1).await[0][..], name.as_bytes());
+            readers.push(events);
+        }
+        // All of them are live at once.
+        for (i, (name, events)) in names.iter().zip(&mut readers).enumerate().step_by(37) {
+            assert_eq!(
+                line.publish((TENANT, NAMESPACE, name), 2_000_000 + i as u64, &[b"more"]).await.code,
+                None
+            );
+            assert_eq!(&events.records(1, 1).await[0][..], b"more");
+        }
+    }
 }

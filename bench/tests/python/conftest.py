@@ -21,13 +21,23 @@ def pytest_addoption(parser):
     parser.addoption("--cluster", action="store_true", help="run the client's tests against three brokers")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """With `--cluster`, leaves out the tests that start their own servers or that hold only for a single broker."""
+    """Marks the long variants of tests.
+
+    With `--cluster`, also leaves out the tests that start their own servers or that hold only for a single broker.
+    """
+    on_cluster = config.getoption("cluster")
+    for item in items:
+        is_async = hasattr(item, "callspec") and item.callspec.params.get("face") == "async"
+        long_when_async = on_cluster or item.get_closest_marker("long_when_async")
+        if (is_async and long_when_async) or (on_cluster and item.get_closest_marker("long_on_cluster")):
+            item.add_marker(pytest.mark.long)
 
     def applies(item):
         return "broker_kind" in item.fixturenames and not item.get_closest_marker("single_broker")
 
-    if config.getoption("cluster"):
+    if on_cluster:
         config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
         items[:] = filter(applies, items)
 

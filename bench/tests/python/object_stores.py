@@ -104,7 +104,7 @@ class SeaweedFS:
 
     def __init__(self, folder):
         weed = shutil.which("weed") or shutil.which(ROOT / "target/seaweedfs/bin/weed")
-        assert weed, "SeaweedFS is missing: run `FELIX_TEST_LONG=1 .ci/tools`, which needs micromamba"
+        assert weed, "SeaweedFS is missing: run `.ci/tools --long`, which needs micromamba"
         self._folder = folder
         credentials = [{"accessKey": KEY, "secretKey": SECRET}]
         identity = {"name": KEY, "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}

@@ -12,6 +12,7 @@ from faces import SyncFace
 from processes import NAMESPACE, TENANT
 from waiting import Job, until
 
+pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
 RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 KILLS = 5
@@ -203,6 +204,8 @@ def _refused_unwritten(error):
     return error.code is not None and not isinstance(error, felix.OutcomeUnknownError)
 
 
+@pytest.mark.long_when_async
+@pytest.mark.long_on_cluster
 def test_what_was_answered_survives_kills(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
     token = broker.plane.mint(RIGHTS, ttl=3600)

@@ -12,6 +12,7 @@ from faces import SyncFace
 from processes import NAMESPACE, TENANT
 from waiting import Job, until
 
+pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
 GROUP_RIGHTS = [f"group.consume:group:{TENANT}/*/*/*", f"group.manage:group:{TENANT}/*/*/*"]
 KILLS = 4
@@ -213,6 +214,8 @@ class Writer:
         self._job.result(60)
 
 
+@pytest.mark.long_when_async
+@pytest.mark.long_on_cluster
 def test_commits_that_were_answered_survive_kills_whole_and_at_their_offsets(make_broker, face, watch_health):
     settings = {"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"}
     broker = make_broker(cores=2, settings=settings)

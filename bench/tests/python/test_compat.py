@@ -162,7 +162,7 @@ def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tm
             assert read.stdout == LINES * copies, read.stderr
 
 
-@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("stop", [pytest.param("clean", marks=pytest.mark.long), "killed"])
 def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_path):
     def replicated():
         done = run("felix", f"--dev={dev.ready_file}", "cluster", "health", "-o", "json")

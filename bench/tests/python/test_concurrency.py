@@ -18,6 +18,7 @@ from faces import SyncFace
 from processes import NAMESPACE, TENANT
 from waiting import Job, until
 
+pytestmark = pytest.mark.long_when_async
 THREADS = 8
 EACH = 150
 WINDOW = 128

@@ -103,6 +103,7 @@ def test_the_ready_file_is_all_a_client_needs(dev, face):
     assert subscription.next_event(10).payload == b"hello"
 
 
+@pytest.mark.slow
 def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_complete_and_in_order(dev, tmp_path):
     dev.run("stream", "create", "million", "--shards", "4")
     expected = write_text(tmp_path / "lines", LINES)

@@ -11,6 +11,7 @@ from faces import SyncFace
 from test_publish import payloads
 from waiting import Job, until
 
+pytestmark = pytest.mark.long_when_async
 MIB = 1 << 20
 # Files so small that they are rolled and used again all the time, and what is acknowledged is synced.
 SMALL_FILES = {

@@ -4,6 +4,8 @@ import os
 import pathlib
 import signal
 
+import pytest
+
 from test_dev import Dev
 from text import write_text
 from waiting import until
@@ -26,6 +28,7 @@ def numbered_lines(path):
     return lines, keys
 
 
+@pytest.mark.slow
 def test_a_million_lines_survive_three_kills_of_the_broker_complete_in_order_and_once(tmp_path):
     dev = Dev(tmp_path, "--set=fsync=on_commit")
     try:

@@ -38,6 +38,7 @@ def retried(call):
     return until("the client follows the failover", attempt, within=120)[0]
 
 
+@pytest.mark.slow
 def test_the_python_client_follows_the_death_of_its_seed(dev):
     dev.run("cache", "create", "kept", "--shards=3", "--replication-factor=3", "--consistency=quorum")
     client = dev.connect()

@@ -10,7 +10,7 @@ import pytest
 from deployment import Deployment
 from waiting import until
 
-pytestmark = pytest.mark.skipif("FELIXCTL" not in os.environ, reason="runs in `make test-long`")
+pytestmark = [pytest.mark.long, pytest.mark.install]
 
 # Each command, and what its output must contain.
 STEPS = """

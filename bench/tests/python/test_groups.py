@@ -13,6 +13,7 @@ from faces import SyncFace
 from processes import NAMESPACE, TENANT
 from waiting import Job, until
 
+pytestmark = [pytest.mark.cluster, pytest.mark.long_when_async]
 S = (TENANT, NAMESPACE)
 SETTINGS = {
     "fsync": "on_commit",
@@ -201,6 +202,7 @@ class Worker:
         self._job.result(60)
 
 
+@pytest.mark.long_on_cluster
 def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={**SETTINGS, "group_max_attempts": 1000, "group_visibility_timeout_ms": 1500})
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import json
-import os
 import pathlib
 import ssl
 import subprocess
@@ -14,7 +13,7 @@ from confluent_kafka import TopicPartition
 from kafka_dev import kafka_dev  # noqa: F401
 from waiting import DEADLINE_S
 
-pytestmark = pytest.mark.skipif("FELIX_TEST_LONG" not in os.environ, reason="runs in `make test-long`")
+pytestmark = [pytest.mark.long, pytest.mark.install]
 
 VALUES = [f"value-{number}" for number in range(100)]
 

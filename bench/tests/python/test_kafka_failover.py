@@ -135,6 +135,7 @@ def load(make_folder):
         brokers.end()
 
 
+@pytest.mark.slow
 def test_failover_loses_no_write_and_no_committed_offset(load):
     cluster, pauses = load.cluster, []
     load.until_progress()

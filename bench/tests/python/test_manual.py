@@ -178,19 +178,27 @@ def test_the_tiering_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("tiering"), terminal)
 
 
-def test_the_tuning_guide_evens_out_the_cores(terminal):
+def follow_the_tuning_guide(terminal, flags):
+    """Returns the cores' loads after balancing."""
     dev, load, balance, pins = commands("tuning")
-    # Saturating both CPUs would starve the other tests, so only `make test-long` runs the example at full speed.
-    long = "FELIX_TEST_LONG" in os.environ
-    if not long:
-        load = load.replace("--key $key", "--key $key --rate 500")
+    load = load.replace("--key $key", f"--key $key {flags}")
     save = "felix shard balance --cores --dry-run --output json > {}.json".format
     run_against_dev([dev, load, save("before"), balance, save("after"), pins], terminal)
     plans = [json.loads((terminal["cwd"] / f"{name}.json").read_text()) for name in ("before", "after")]
     before, after = ([core["before_percent"] for core in plan["cores"]] for plan in plans)
     assert before[0] > 10 * before[1]
-    if long:
-        assert min(after) >= 0.8 * max(after)
+    return after
+
+
+def test_the_tuning_guide_evens_out_the_cores(terminal):
+    # Saturating both CPUs would starve the other tests.
+    follow_the_tuning_guide(terminal, "--rate 500")
+
+
+@pytest.mark.long
+def test_the_tuning_guide_at_full_speed_leaves_the_cores_within_a_fifth(terminal):
+    loads = follow_the_tuning_guide(terminal, "")
+    assert min(loads) >= 0.8 * max(loads)
 
 
 def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):

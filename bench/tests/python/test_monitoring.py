@@ -255,7 +255,7 @@ def test_figures_are_stale_while_the_control_plane_is_down(cluster, browser, que
         top.shows("broker(s) reachable")
 
 
-@pytest.mark.skipif(not os.environ.get("FELIX_TEST_LONG"), reason="runs in make test-long")
+@pytest.mark.long
 def test_both_renew_their_tokens_and_the_console_works_through_a_standby(tmp_path, browser):
     with Instances(tmp_path, "raft") as cluster:
         cluster.instances.append(cluster.ctrl("--token-ttl-seconds=3"))

@@ -1,6 +1,6 @@
 """The Debian package, the systemd units, the seccomp profile, the Dockerfile and the Helm chart.
 
-With FELIX_TEST_LONG, root also installs the package in a debootstrap root. FELIX_DEBIAN_ROOT names one to reuse.
+The long tests also install the package in a debootstrap root. FELIX_DEBIAN_ROOT names one to reuse.
 """
 
 import contextlib
@@ -27,7 +27,7 @@ BINARIES = ["felix", "felix-broker", "felix-ctrl", "felix-bench"]
 UNITS = ["felix-broker.service", "felix-ctrl.service"]
 DEPLOY = ROOT / "docs/deploy"
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-long_only = pytest.mark.skipif(not os.environ.get("FELIX_TEST_LONG"), reason="set FELIX_TEST_LONG")
+pytestmark = pytest.mark.install
 
 
 def need(*tools):
@@ -151,7 +151,7 @@ def test_the_demo_runs_under_the_seccomp_profile(scratch):
         sh(*sandbox, *demo, pass_fds=[bpf.fileno()], env={"HOME": str(scratch)})
 
 
-@long_only
+@pytest.mark.long
 @as_root
 def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratch):
     need("systemd-nspawn")
@@ -278,7 +278,7 @@ def build_image(image, debian, package):
     assert re.search(r"^USER (.*)", stage, re.M)[1] == sh("stat", "-c%u:%g", image / "var/lib/felix").strip()
 
 
-@long_only
+@pytest.mark.long
 @as_root
 def test_the_charts_commands_give_a_cluster_in_the_image(package, debian, scratch):
     helm = shutil.which("helm") or ROOT / "target/helm/bin/helm"

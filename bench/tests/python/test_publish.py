@@ -9,6 +9,7 @@ from conftest import Scoped, connect
 from processes import NAMESPACE, OTHER_TENANT, TENANT
 from waiting import until
 
+pytestmark = pytest.mark.cluster
 MIB = 1 << 20
 # The largest record that fits one frame beside the names and counts of these tests, with room for a key.
 LARGEST = 16 * MIB - 1024

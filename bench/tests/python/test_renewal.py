@@ -9,6 +9,7 @@ import threading
 import time
 
 import felix
+import pytest
 
 from conftest import ALL_RIGHTS, Scoped
 from faces import AsyncFace, SyncFace
@@ -81,6 +82,7 @@ def write(client, stream, expected, keyed):
     return number
 
 
+@pytest.mark.slow
 def test_short_tokens_with_a_provider_keep_publishes_and_subscriptions_alive_without_a_lost_record(make_broker):
     broker = make_broker()
     single, wide = broker.create_stream("single"), broker.create_stream("wide", shards=SHARDS)

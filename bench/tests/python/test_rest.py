@@ -10,6 +10,7 @@ import pytest
 
 from deployment import Deployment
 
+pytestmark = pytest.mark.stores
 NAMES = {"tenant_id": "main", "namespace": "default", "stream": "s", "cache": "c", "node_id": "b", "shard": "0"}
 # These bodies are parsed in parts, and the first part reports its missing fields before any other error.
 BODIES = {
@@ -38,11 +39,11 @@ def cluster(tmp_path):
         yield cluster
 
 
-@pytest.mark.parametrize("names", [KNOWN_NAMES, ANY_NAMES], ids=["known names", "any names"])
+@pytest.mark.parametrize(
+    "names", [KNOWN_NAMES, pytest.param(ANY_NAMES, marks=pytest.mark.long)], ids=["known names", "any names"]
+)
 def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, names):
     long = "FELIX_TEST_LONG" in os.environ
-    if names == ANY_NAMES and not long:
-        pytest.skip("runs in `make test-long`")
     (cluster.directory / "schemathesis.toml").write_text(names)
     command = [pathlib.Path(sys.executable).with_name("schemathesis"), "run", f"{cluster.url}/v1/openapi.json"]
     command += [f"--tls-verify={cluster.files / 'controlplane-ca.pem'}"]

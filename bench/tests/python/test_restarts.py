@@ -71,6 +71,7 @@ def start_against_another_cluster(broker, directory):
         wrong.stop()
 
 
+@pytest.mark.slow
 def test_a_file_survives_a_slow_consumer_twenty_restarts_and_the_wrong_control_plane(home, request):
     # When the tests run as root, this is a volume that the control plane can write but does not own.
     (home / "ctrl").mkdir()

@@ -17,7 +17,7 @@ from production import Production
 from waiting import Job, until
 
 RELEASED = os.environ.get("FELIX_RELEASED_BIN_DIR")
-pytestmark = pytest.mark.skipif(not RELEASED, reason="needs FELIX_RELEASED_BIN_DIR")
+pytestmark = [pytest.mark.long, pytest.mark.upgrade]
 
 
 class Load:

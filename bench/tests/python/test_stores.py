@@ -1,6 +1,6 @@
 """The Raft and PostgreSQL stores as real processes: kills, pauses, changes of members, recovery and moving a catalog.
 
-FELIX_TEST_LONG raises the number of kills to 200 and adds slower cases. `SEED=n` replays the choice of victims.
+FELIX_TEST_LONG raises the number of kills to 200. `SEED=n` replays the choice of victims.
 """
 
 import faulthandler
@@ -21,7 +21,7 @@ from processes import stream_definition
 from waiting import Job, until
 
 LONG = bool(os.environ.get("FELIX_TEST_LONG"))
-long_only = pytest.mark.skipif(not LONG, reason="set FELIX_TEST_LONG")
+pytestmark = pytest.mark.stores
 
 
 @pytest.fixture(scope="module")
@@ -196,7 +196,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
         server.start()
 
 
-@long_only
+@pytest.mark.long
 def test_a_broker_leaves_an_instance_that_hangs(cluster):
     cluster.brokers(1)
     hung = cluster.active()
@@ -245,7 +245,7 @@ def test_the_active_member_can_be_removed(cluster):
     cluster.settle()
 
 
-@long_only
+@pytest.mark.long
 @only("raft")
 def test_members_catch_up_from_a_snapshot_of_several_chunks(cluster):
     behind = cluster.instances[2]
@@ -291,7 +291,7 @@ def test_one_member_recovers_the_cluster_after_the_majority_is_lost(cluster):
     assert records(cluster, "orders") == ["before", "after"]
 
 
-@long_only
+@pytest.mark.long
 @only("raft")
 def test_a_minority_refuses_requests(cluster):
     active = cluster.active()

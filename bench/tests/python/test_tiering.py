@@ -21,13 +21,13 @@ from tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster, d
 from waiting import DEADLINE_S, Job, in_time, until
 
 LONG = "FELIX_TEST_LONG" in os.environ
-long = pytest.mark.skipif(not LONG, reason="only in `make test-long`")
+pytestmark = pytest.mark.stores
 UNREACHABLE, CONFLICT, NOT_FOUND = 3, 4, 5
 # The position of a native and a Kafka group in each shard of `history`.
 POSITIONS = [7, 11]
 
 
-@pytest.fixture(scope="module", params=["directory", "s3"] if LONG else ["directory"])
+@pytest.fixture(scope="module", params=["directory", pytest.param("s3", marks=pytest.mark.long)])
 def new_store(request, make_folder):
     folder = make_folder(request.param)
     server = SeaweedFS(folder) if request.param == "s3" else None
@@ -139,7 +139,7 @@ def test_ten_times_the_local_retention_replays_byte_for_byte(broker, history):
     assert [store["name"] for store in broker.json("store ls")] == ["archive"]
 
 
-@pytest.mark.parametrize("restart", [pytest.param(False, marks=long), True], ids=["running", "restarted"])
+@pytest.mark.parametrize("restart", [pytest.param(False, marks=pytest.mark.long), True], ids=["running", "restarted"])
 def test_groups_times_kafka_and_state_reach_offloaded_offsets(broker, history, restart):
     if restart:
         broker.restart()
@@ -189,7 +189,7 @@ def test_a_backup_restores_into_an_empty_cluster_with_its_groups(broker, history
         assert records[len(sent) - 1][0] == len(sent) - 1
 
 
-@long
+@pytest.mark.long
 def test_a_deleted_stream_leaves_only_its_backups_and_only_to_its_tenant(broker):
     stream = Stream.create(broker, "deleted")
     stream.offload(MIB // 4)
@@ -214,7 +214,7 @@ def test_a_deleted_stream_leaves_only_its_backups_and_only_to_its_tenant(broker)
     assert not stream.objects("backups", "")
 
 
-@long
+@pytest.mark.long
 def test_an_offloaded_history_restores_without_a_backup(broker, spare):
     stream = Stream.create(broker, "offloaded", shards=2)
     stream.offload(MIB // 4)
@@ -252,7 +252,7 @@ def test_an_outage_deletes_nothing_and_readers_resume(broker):
     until_no_problem(stream)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mistake, hint",
     [("empty", "manifest is missing"), ("denied", "check the credentials"), ("untrusted", "certificate")],
@@ -276,7 +276,7 @@ def test_a_misconfigured_store_is_not_an_empty_history(broker, mistake, hint):
     until_no_problem(stream)
 
 
-@long
+@pytest.mark.long
 def test_a_bucket_works_over_tls_and_with_credentials_from_the_environment(make_folder, new_store):
     store = new_store()
     if isinstance(store, Directory):
@@ -290,7 +290,7 @@ def test_a_bucket_works_over_tls_and_with_credentials_from_the_environment(make_
             stream.check()
 
 
-@long
+@pytest.mark.long
 def test_requests_that_wait_for_the_store_name_it(spare):
     stream = Stream.create(spare, "waiting")
     stream.offload(MIB)
@@ -308,7 +308,7 @@ def test_requests_that_wait_for_the_store_name_it(spare):
     until("the trim takes effect", lambda: (stream.stats() or [{}])[0].get("start") == 3, RECOVERY_S)
 
 
-@long
+@pytest.mark.long
 def test_a_store_that_hangs_is_reported(spare):
     if not isinstance(spare.store, Directory):
         pytest.skip("needs a directory")
@@ -328,7 +328,7 @@ def test_a_store_that_hangs_is_reported(spare):
     until_no_problem(stream)
 
 
-@long
+@pytest.mark.long
 def test_uploads_stop_when_the_store_leaves_the_region_of_the_stream(spare):
     region = spare.plane.operate("GET", "stores")["items"][0]["region"]
     stream = Stream.create(spare, "resident", f"--tier archive --region {region}")
@@ -344,7 +344,7 @@ def test_uploads_stop_when_the_store_leaves_the_region_of_the_stream(spare):
     stream.check()
 
 
-@long
+@pytest.mark.long
 def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder, new_store):
     with running(make_folder, TieredBroker, new_store()) as broker:
         deleted = Stream.create(broker, "deleted")
@@ -363,7 +363,7 @@ def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder,
         until("the history is deleted", lambda: not deleted.objects(suffix=""), RECOVERY_S)
 
 
-@long
+@pytest.mark.long
 def test_tier_retention_by_age_removes_local_and_remote_records(broker):
     stream = Stream.create(broker, "aged")
     stream.offload(MIB // 4)
@@ -373,7 +373,7 @@ def test_tier_retention_by_age_removes_local_and_remote_records(broker):
     until("the segments are deleted", lambda: stream.stats()[0]["disk_bytes"] < MIB // 4, RECOVERY_S)
 
 
-@long
+@pytest.mark.long
 def test_a_disk_that_was_rolled_back_does_not_extend_the_history(spare):
     stream = Stream.create(spare, "rewound")
     stream.offload(MIB // 8)
@@ -394,7 +394,7 @@ def test_a_disk_that_was_rolled_back_does_not_extend_the_history(spare):
     assert stream.manifests() == manifests
 
 
-@pytest.mark.parametrize("damage", ["corrupt", pytest.param("missing", marks=long)])
+@pytest.mark.parametrize("damage", ["corrupt", pytest.param("missing", marks=pytest.mark.long)])
 def test_a_damaged_object_is_reported_and_can_be_put_back(broker, damage):
     stream = Stream.create(broker, damage)
     stream.offload(MIB // 8, steps=2)
@@ -428,7 +428,7 @@ def test_a_damaged_object_is_reported_and_can_be_put_back(broker, damage):
     stream.check()
 
 
-@long
+@pytest.mark.long
 def test_a_shard_that_lost_its_volume_continues_after_its_history(spare):
     stream = Stream.create(spare, "lost")
     stream.offload(MIB // 4)
@@ -442,7 +442,7 @@ def test_a_shard_that_lost_its_volume_continues_after_its_history(spare):
     stream.check()
 
 
-@long
+@pytest.mark.long
 def test_a_new_replica_copies_only_the_local_range(cluster):
     stream = Stream.create(cluster, "grown", "--tier archive --retention-bytes 1MiB --replication-factor 1")
     stream.offload(10 * MIB)
@@ -463,7 +463,7 @@ def test_a_new_replica_copies_only_the_local_range(cluster):
     stream.check()
 
 
-@long
+@pytest.mark.long
 def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster):
     stream = Stream.create(cluster, "unshared")
     stream.offload(8 * MIB)
@@ -520,7 +520,7 @@ def survive(cluster, failpoint, action, stream):
 
 def kills(quick, *others):
     """`NAME:N` is the Nth hit. The first commit of a backup or restore sets its start, and the second adds records."""
-    return pytest.mark.parametrize("failpoint", [quick, *(pytest.param(other, marks=long) for other in others)])
+    return pytest.mark.parametrize("failpoint", [quick, *(pytest.param(other, marks=pytest.mark.long) for other in others)])
 
 
 @kills("verified:2", "written:2", "committed:2", "deleted:2")
@@ -540,7 +540,7 @@ def test_kills_during_uploads_lose_and_repeat_nothing(cluster, failpoint):
     survive(cluster, failpoint, upload, stream)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("failpoint", ["prepared", "written"])
 def test_kills_while_a_stream_gets_its_tier(cluster, failpoint):
     stream = Stream.create(cluster, "late", "")
@@ -554,7 +554,7 @@ def test_kills_while_a_stream_gets_its_tier(cluster, failpoint):
     survive(cluster, failpoint, add_tier, stream)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("failpoint", ["committed", "dropped", "deleted:4"])
 @pytest.mark.parametrize("cause", ["retention", "trim"])
 def test_kills_during_deletions_keep_the_rest(cluster, cause, failpoint):
@@ -581,7 +581,7 @@ def test_kills_during_deletions_keep_the_rest(cluster, cause, failpoint):
     survive(cluster, failpoint, delete, stream)
 
 
-@long
+@pytest.mark.long
 def test_kills_while_a_stream_is_deleted_leave_no_object(cluster):
     stream = Stream.create(cluster, "doomed")
     stream.offload(MIB // 2, steps=5)
@@ -595,7 +595,7 @@ def test_kills_while_a_stream_is_deleted_leave_no_object(cluster):
     survive(cluster, "deleted:4", delete, stream)
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("failpoint", ["written", "verified", "committed:2", "copied"])
 def test_kills_during_a_backup_lose_and_repeat_nothing(cluster, failpoint):
     # Without a tier, only the backup reaches the failpoint.

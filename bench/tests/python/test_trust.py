@@ -2,7 +2,6 @@
 
 import base64
 import json
-import os
 import re
 import subprocess
 
@@ -13,7 +12,7 @@ from processes import program
 from secured import PUBLISH, Secured
 from waiting import until
 
-slow = pytest.mark.skipif(not os.environ.get("FELIX_TEST_LONG"), reason="takes more than ten seconds")
+pytestmark = pytest.mark.stores
 
 
 @pytest.fixture
@@ -127,7 +126,7 @@ def test_the_cas_rotate_under_running_brokers_and_clients(d):
     until("the cluster is healthy", lambda: d.works("cluster", "health"), 60)
 
 
-@slow
+@pytest.mark.long
 def test_a_ca_rotation_voids_old_client_certificates(d):
     d.ctrl()
     d.broker("--tls-client-cert-bind-subject")
@@ -142,7 +141,7 @@ def test_a_ca_rotation_voids_old_client_certificates(d):
     d.run(*read, "--client-cert-file=new.pem")
 
 
-@slow
+@pytest.mark.long
 def test_certificates_are_renewed_before_they_expire(d):
     d.ctrl("--certificate-ttl-seconds=10")
     stream = replicated(d)

@@ -12,6 +12,7 @@ from conftest import connect
 from processes import NAMESPACE, TENANT
 from waiting import until
 
+pytestmark = pytest.mark.long_when_async
 S = (TENANT, NAMESPACE)
 RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 KEY, PREFIX = felix.CacheWatchFilter.key, felix.CacheWatchFilter.prefix
@@ -207,6 +208,7 @@ def test_a_deleted_cache_ends_its_watches(client, watch_broker, cache):
     assert watch.recv(20) is None
 
 
+@pytest.mark.slow
 def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
     token = broker.plane.mint(RIGHTS, ttl=3600)

@@ -615,17 +615,21 @@ fn every_crash_image_holds_what_was_acknowledged_and_nothing_else() {
     images_of_part(0);
 }
 
-#[test]
-fn every_crash_image_of_the_second_part_does_too() {
-    images_of_part(1);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn every_crash_image_of_the_third_part_does_too() {
-    images_of_part(2);
-}
+    #[test]
+    fn every_crash_image_of_the_second_part_does_too() {
+        images_of_part(1);
+    }
 
-#[test]
-fn every_crash_image_of_the_fourth_part_does_too() {
-    images_of_part(3);
+    #[test]
+    fn every_crash_image_of_the_third_part_does_too() {
+        images_of_part(2);
+    }
+
+    #[test]
+    fn every_crash_image_of_the_fourth_part_does_too() {
+        images_of_part(3);
+    }
 }

@@ -21,7 +21,7 @@ const HIGH_BYTES: u64 = 16 << 20;
 const RECORD_BYTES: usize = 24_000;
 /// Passes the tmpfs directory to the child process that runs this test in the namespace.
 const ON_TMPFS: &str = "FELIX_TEST_TMPFS";
-const NAME: &str = "nospace::a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing";
+const NAME: &str = "nospace::privileged::a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing";
 
 fn key(name: u128) -> ShardKey {
     ShardKey { name, incarnation: Incarnation(1) }
@@ -173,42 +173,37 @@ fn whole_story(root: &Path, quota_bytes: Option<u64>) {
     on_volume(root, None, move |core| find_again(core, bounds));
 }
 
-/// Reruns this test in a mount namespace with a tmpfs. Returns `None` if the machine does not allow that.
-fn on_tmpfs(dir: &Path) -> Option<std::process::Output> {
+/// Reruns this test in a mount namespace with a tmpfs.
+fn on_tmpfs(dir: &Path) -> std::process::Output {
     let program = std::env::current_exe().expect("a name");
-    let script = r#"mount -t tmpfs -o size=64m felix-test "$1" || exit 99; shift; exec "$@""#;
+    let script = r#"mount -t tmpfs -o size=64m felix-test "$1" && shift && exec "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount", "sh", "-c", script, "sh"]).arg(dir).arg(program);
     command.args(["--exact", NAME, "--nocapture"]).env(ON_TMPFS, dir);
-    let output = command.output().ok()?;
-    (output.status.code() != Some(99) && output.status.code() != Some(1)).then_some(output)
+    command.output().expect("unshare starts")
 }
 
-#[test]
-fn a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing() {
-    if let Some(dir) = std::env::var_os(ON_TMPFS) {
-        whole_story(&PathBuf::from(dir), None);
-        println!("no space: ran on a tmpfs of 64 MiB");
-        return;
-    }
-    let dir = Dir::new("nospace");
-    match on_tmpfs(&dir.0) {
-        Some(output) => {
-            let received = String::from_utf8_lossy(&output.stdout);
-            print!("{received}{}", String::from_utf8_lossy(&output.stderr));
-            assert!(output.status.success() && received.contains("ran on a tmpfs"), "{}", output.status);
-        }
-        None => {
-            println!("no space: no tmpfs can be mounted here, running behind a quota of 64 MiB");
-            whole_story(&dir.0, Some(VOLUME_BYTES));
-            println!("no space: ran behind a quota");
-        }
-    }
-}
-
-/// The same test with a quota, even on machines where the other test uses a tmpfs.
+/// A quota stands in for the tmpfs, so this test needs no privileges.
 #[test]
 fn a_quota_that_is_used_up_refuses_writes_first_and_loses_nothing() {
     let dir = Dir::new("quota");
     whole_story(&dir.0, Some(VOLUME_BYTES));
+}
+
+mod privileged {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing() {
+        if let Some(dir) = std::env::var_os(ON_TMPFS) {
+            whole_story(&PathBuf::from(dir), None);
+            println!("no space: ran on a tmpfs of 64 MiB");
+            return;
+        }
+        let dir = Dir::new("nospace");
+        let output = on_tmpfs(&dir.0);
+        let received = String::from_utf8_lossy(&output.stdout);
+        print!("{received}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success() && received.contains("ran on a tmpfs"), "{}", output.status);
+    }
 }

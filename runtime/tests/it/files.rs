@@ -210,23 +210,6 @@ fn what_was_written_through_either_handle_is_read_back() {
     assert_eq!(fs::metadata(dir.0.join("a")).expect("the file is there").len(), BLOCK + 1);
 }
 
-#[test]
-fn a_first_file_that_is_empty_does_not_switch_to_polling() {
-    let dir = Dir::on_disk("empty-first");
-    let (wall, busy) = on_core(&dir, SETTINGS, |mut core| async move {
-        let (file, len) = core.open("empty", OpenFlags::dsync(OpenMode::CreateNew)).await;
-        assert_eq!(len, 0);
-        let (started, cpu) = (Instant::now(), thread_cpu());
-        for at in 0..200 {
-            let data = core.blocks(1, 16);
-            core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
-        }
-        (core, (started.elapsed(), thread_cpu() - cpu))
-    });
-    // A busy-polling ring would use the whole CPU while a write is in flight.
-    assert!(busy < wall / 2, "the core was busy for {busy:?} of {wall:?} while it waited for its disk");
-}
-
 /// Processor time of this thread.
 fn thread_cpu() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").expect("the kernel counts");
@@ -410,41 +393,6 @@ fn closing_waits_for_everything_in_flight() {
     assert_eq!(left, 0, "files stayed open");
 }
 
-#[test]
-fn a_core_that_never_pauses_sees_completions_in_time() {
-    let dir = Dir::on_disk("busy");
-    let mut waits = on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
-        // Write the blocks first, so that the timed writes are plain overwrites.
-        for at in 0..25 {
-            let data = core.blocks(0, 16);
-            core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
-        }
-        let mut waits = Vec::new();
-        for at in 0..400 {
-            let data = core.blocks(1, 1);
-            let submitted = Instant::now();
-            core.start(at, Op::Write { file, at: at * BLOCK, data });
-            while core.files.poll_done().is_none() {
-                // A turn that always finds work.
-                let turn = Instant::now();
-                while turn.elapsed() < Duration::from_micros(30) {
-                    std::hint::spin_loop();
-                }
-                core.files.hand_over();
-                assert!(submitted.elapsed() < LONG, "no answer");
-            }
-            waits.push(submitted.elapsed());
-        }
-        (core, waits)
-    });
-    waits.sort_unstable();
-    let median = waits[waits.len() / 2];
-    println!("median {median:?}, 99 of 100 within {:?}", waits[waits.len() * 99 / 100]);
-    // 0.5 ms on an idle machine; here the processors are shared with other tests.
-    assert!(median < Duration::from_millis(5), "half of the writes took over {median:?}");
-}
-
 fn descriptors_below(dir: &Path) -> usize {
     let targets = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
     targets.filter(|target| target.starts_with(dir)).count()
@@ -485,4 +433,60 @@ fn many_open_files_share_a_few_descriptors() {
         assert_eq!(core.fails(write).await, DiskError::Missing);
         (core, ())
     });
+}
+
+mod exclusive {
+    use super::*;
+
+    #[test]
+    fn a_core_that_never_pauses_sees_completions_in_time() {
+        let dir = Dir::on_disk("busy");
+        let mut waits = on_core(&dir, SETTINGS, |mut core| async move {
+            let file = core.create("a").await;
+            // Write the blocks first, so that the timed writes are plain overwrites.
+            for at in 0..25 {
+                let data = core.blocks(0, 16);
+                core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
+            }
+            let mut waits = Vec::new();
+            for at in 0..400 {
+                let data = core.blocks(1, 1);
+                let submitted = Instant::now();
+                core.start(at, Op::Write { file, at: at * BLOCK, data });
+                while core.files.poll_done().is_none() {
+                    // A turn that always finds work.
+                    let turn = Instant::now();
+                    while turn.elapsed() < Duration::from_micros(30) {
+                        std::hint::spin_loop();
+                    }
+                    core.files.hand_over();
+                    assert!(submitted.elapsed() < LONG, "no answer");
+                }
+                waits.push(submitted.elapsed());
+            }
+            (core, waits)
+        });
+        waits.sort_unstable();
+        let median = waits[waits.len() / 2];
+        println!("median {median:?}, 99 of 100 within {:?}", waits[waits.len() * 99 / 100]);
+        // 0.5 ms on an idle machine; here the processors are shared with other tests.
+        assert!(median < Duration::from_millis(5), "half of the writes took over {median:?}");
+    }
+
+    #[test]
+    fn a_first_file_that_is_empty_does_not_switch_to_polling() {
+        let dir = Dir::on_disk("empty-first");
+        let (wall, busy) = on_core(&dir, SETTINGS, |mut core| async move {
+            let (file, len) = core.open("empty", OpenFlags::dsync(OpenMode::CreateNew)).await;
+            assert_eq!(len, 0);
+            let (started, cpu) = (Instant::now(), thread_cpu());
+            for at in 0..200 {
+                let data = core.blocks(1, 16);
+                core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
+            }
+            (core, (started.elapsed(), thread_cpu() - cpu))
+        });
+        // A busy-polling ring would use the whole CPU while a write is in flight.
+        assert!(busy < wall / 2, "the core was busy for {busy:?} of {wall:?} while it waited for its disk");
+    }
 }

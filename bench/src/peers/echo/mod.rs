@@ -6,11 +6,11 @@
 //! Not here: what a publish frame is (`sink`).
 
 mod commits;
+#[cfg(test)]
+mod exclusive;
 mod load;
 mod requests;
 mod serve;
-#[cfg(test)]
-mod tests;
 
 use std::path::PathBuf;
 

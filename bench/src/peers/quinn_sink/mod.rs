@@ -5,7 +5,7 @@
 //! Not here: finding the ends of frames and answering them (`sink`).
 
 #[cfg(test)]
-mod tests;
+mod exclusive;
 
 use std::io;
 use std::net::UdpSocket;

@@ -53,48 +53,49 @@ async fn a_refused_log_and_a_dead_broker_are_reported_and_the_suggested_repair_w
     health(&stage).recovers().await;
 }
 
-#[tokio::test]
-async fn a_drive_that_hangs_or_fails_is_reported_until_it_works_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let Some(volume) = Volume::mount(folder.path()) else {
-        eprintln!("not run: mounting a loop device is not allowed here");
-        return;
-    };
-    let storage = format!("--storage-dir={}", volume.root.join("log").display());
-    let mut stage = Stage::set(&[
-        "--fsync=on_commit",
-        "--segment-bytes=1MiB",
-        "--commit-slot-bytes=1MiB",
-        "--disk-low=4MiB",
-        &storage,
-    ]);
-    let mut broker = stage.start_well();
-    stage.stream("kept", 1);
-    let client = stage.client().await;
-    publish(&client, "kept", records("kept", 1)).await;
-    let publisher = plain(&client, "kept").await;
+mod privileged_mount {
+    use super::*;
 
-    assert!(run("fsfreeze", &["--freeze"], &volume.root));
-    let frozen = Frozen(&volume);
-    let waiting = publisher.send("waits", None).await.unwrap();
-    assert!(
-        health(&stage)
-            .reports("kept", 0, "disk_stalled")
-            .await
-            .problem
-            .contains(volume.root.to_str().unwrap())
-    );
-    drop(frozen);
-    drop(waiting.await);
-    health(&stage).recovers().await;
+    #[tokio::test]
+    async fn a_drive_that_hangs_or_fails_is_reported_until_it_works_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let volume = Volume::mount(folder.path());
+        let storage = format!("--storage-dir={}", volume.root.join("log").display());
+        let mut stage = Stage::set(&[
+            "--fsync=on_commit",
+            "--segment-bytes=1MiB",
+            "--commit-slot-bytes=1MiB",
+            "--disk-low=4MiB",
+            &storage,
+        ]);
+        let mut broker = stage.start_well();
+        stage.stream("kept", 1);
+        let client = stage.client().await;
+        publish(&client, "kept", records("kept", 1)).await;
+        let publisher = plain(&client, "kept").await;
 
-    // Writes to immutable files fail, even through open descriptors.
-    assert!(run("chattr", &["-R", "+i"], &volume.root.join("log")));
-    publisher.send("fails", None).await.unwrap().await.unwrap_err();
-    health(&stage).reports("kept", 0, "log_read_only").await;
-    assert!(run("chattr", &["-R", "-i"], &volume.root.join("log")));
-    broker.kill();
-    let _broker = stage.start_well();
-    plain(&stage.client().await, "kept").await.send("last", None).await.unwrap().await.unwrap();
-    health(&stage).recovers().await;
+        assert!(run("fsfreeze", &["--freeze"], &volume.root));
+        let frozen = Frozen(&volume);
+        let waiting = publisher.send("waits", None).await.unwrap();
+        assert!(
+            health(&stage)
+                .reports("kept", 0, "disk_stalled")
+                .await
+                .problem
+                .contains(volume.root.to_str().unwrap())
+        );
+        drop(frozen);
+        drop(waiting.await);
+        health(&stage).recovers().await;
+
+        // Writes to immutable files fail, even through open descriptors.
+        assert!(run("chattr", &["-R", "+i"], &volume.root.join("log")));
+        publisher.send("fails", None).await.unwrap().await.unwrap_err();
+        health(&stage).reports("kept", 0, "log_read_only").await;
+        assert!(run("chattr", &["-R", "-i"], &volume.root.join("log")));
+        broker.kill();
+        let _broker = stage.start_well();
+        plain(&stage.client().await, "kept").await.send("last", None).await.unwrap().await.unwrap();
+        health(&stage).recovers().await;
+    }
 }

@@ -1,7 +1,7 @@
 //! The seeds that every test run includes.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{Defect, plant};
@@ -30,48 +30,38 @@ fn fail(failure: &Failure, kind: &str) -> ! {
     panic!("{failure}; replay it with felix-sim --replay {}{kind}", failure.seed);
 }
 
-/// Runs seeds. If there are `enough` of them, also checks that each kind of event occurred in some seed.
-fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
-    let started = Instant::now();
+/// Runs the first `count` seeds and the `rare` ones, and checks that each kind of event occurred in some seed.
+fn run_seeds(count: u64, kind: Kind, rare: &[u64]) {
+    let events = |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).met;
     let mut met = std::collections::BTreeMap::new();
-    for seed in 0..seeds {
-        match check(seed, kind) {
-            Ok(report) => {
-                for (what, count) in report.met {
-                    *met.entry(what).or_insert(0) += count;
-                }
-            }
-            Err(failure) => fail(&failure, kind.flag()),
-        }
+    for (event, times) in
+        (0..count).chain(rare.iter().copied().filter(|seed| *seed >= count)).flat_map(events)
+    {
+        *met.entry(event).or_insert(0) += times;
     }
-    println!("{seeds} seeds in {:?}: {met:?}", started.elapsed());
-    if seeds >= enough {
-        met.retain(|what, _| kind != Kind::Asks || !NOT_IN_REQUEST_PLANS.contains(what));
-        for (what, count) in met {
-            assert!(count > 0, "no seed met: {what}");
+    println!("{met:?}");
+    met.retain(|event, times| *times == 0 && (kind != Kind::Asks || !NOT_IN_REQUEST_PLANS.contains(event)));
+    let missing: Vec<_> = met.keys().copied().collect();
+    // Finds the seeds to suggest in the message.
+    let mut suggested = Vec::new();
+    for seed in count..count + 500 {
+        let before = met.len();
+        if before == 0 {
+            break;
         }
+        events(seed).iter().filter(|(_, times)| *times > 0).for_each(|(event, _)| _ = met.remove(event));
+        suggested.extend((met.len() < before).then_some(seed));
     }
+    assert!(
+        missing.is_empty(),
+        "no seed met {missing:?}; add the rare seeds {suggested:?}, which leave {met:?}"
+    );
 }
 
 /// Events that plans of requests never cause: their streams are neither deleted nor short of room, and their tokens are
 /// valid.
 const NOT_IN_REQUEST_PLANS: [&str; 4] =
     ["auth refused", "offsets without records", "retention", "stream came back"];
-
-#[test]
-fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {
-    run_seeds(seeds("FELIX_SIM_SEEDS", 500), Kind::Memory, 100);
-}
-
-#[test]
-fn every_durable_seed_keeps_what_was_acked_through_restarts_and_failing_disks() {
-    run_seeds(seeds("FELIX_SIM_DURABLE_SEEDS", 300), Kind::Durable, 300);
-}
-
-#[test]
-fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
-    run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, 200);
-}
 
 #[test]
 fn irregular_workloads_keep_every_guarantee() {
@@ -81,35 +71,6 @@ fn irregular_workloads_keep_every_guarantee() {
             if let Err(failure) = check(seed, kind) {
                 fail(&failure, kind.flag());
             }
-        }
-    }
-}
-
-#[test]
-fn moves_between_cores_keep_every_guarantee() {
-    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
-    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
-        let mut moves = 0;
-        for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
-            moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
-        }
-        assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
-    }
-}
-
-#[test]
-fn seeds_that_failed_once_do_not_fail_again() {
-    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
-        for seed in regressions(kind) {
-            if let Err(failure) = run(seed, kind) {
-                fail(&failure, kind.flag());
-            }
-        }
-    }
-    // The earliest of these seeds failed without read faults.
-    for seed in regressions(Kind::Durable) {
-        if let Err(failure) = run_with_sound_reads(seed) {
-            fail(&failure, " --durable --sound-reads");
         }
     }
 }
@@ -140,45 +101,6 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::ClockStepTrusted, Kind::Asks, 1_000_020..1_000_120),
     (Defect::CommitHalf, Kind::Asks, 0..40),
 ];
-
-#[test]
-fn every_planted_defect_is_found_within_its_seeds() {
-    assert!(Defect::ALL.iter().all(|defect| FOUND_BY.iter().any(|(planted, ..)| planted == defect)));
-    for (defect, kind, seeds) in FOUND_BY {
-        plant(Some(defect));
-        // A defect may also break what the broker itself asserts.
-        let fails = |seed| !matches!(std::panic::catch_unwind(|| run(seed, kind)), Ok(Ok(_)));
-        let found = seeds.clone().find(|seed| fails(*seed));
-        plant(None);
-        println!("{defect:?} is found by seed {found:?}");
-        assert!(found.is_some(), "{defect:?} is not found by any of {seeds:?}");
-    }
-}
-
-#[test]
-fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
-    run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, 300);
-}
-
-#[test]
-fn every_planted_cluster_defect_is_found() {
-    for defect in Defect::CLUSTER.into_iter().chain([Defect::ProducersForgotten, Defect::NamesakeLog]) {
-        let plan = |seed| {
-            if defect == Defect::ReadNotConfirmed {
-                isolated_broker(seed)
-            } else {
-                Plan::of(seed, Kind::Cluster)
-            }
-        };
-        plant(Some(defect));
-        let found = (0..300)
-            .find(|seed| !matches!(std::panic::catch_unwind(|| World::new(plan(*seed)).run()), Ok(Ok(_))));
-        plant(None);
-        let seed = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
-        println!("{defect:?} is found by seed {seed}");
-        World::new(plan(seed)).run().unwrap();
-    }
-}
 
 /// One writer and many readers of a cache, while a broker keeps only its clients. Random plans rarely leave a deposed
 /// leader a key without a pending write.
@@ -315,17 +237,6 @@ fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
 }
 
 #[test]
-fn brokers_that_share_a_network_keep_every_guarantee() {
-    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
-        for seed in [0, 3, 6] {
-            if let Err(failure) = felix_simulator::check_brokers(seed, kind, 3) {
-                fail(&failure, &format!("{} --brokers 3", kind.flag()));
-            }
-        }
-    }
-}
-
-#[test]
 fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
     let at = |ms| Tick::ZERO + MS * ms;
     for seed in [0, 2, 4, 6] {
@@ -346,5 +257,108 @@ fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
         assert!(killed[0] > 0 && recovered[0] > still_down[0], "seed {seed}: {killed:?}, {recovered:?}");
         assert!(still_down[1] > killed[1], "seed {seed}: the survivor acked nothing during the outage");
         world.run().unwrap();
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_planted_cluster_defect_is_found() {
+        for defect in Defect::CLUSTER.into_iter().chain([Defect::ProducersForgotten, Defect::NamesakeLog]) {
+            let plan = |seed| {
+                if defect == Defect::ReadNotConfirmed {
+                    isolated_broker(seed)
+                } else {
+                    Plan::of(seed, Kind::Cluster)
+                }
+            };
+            plant(Some(defect));
+            let found = (0..300).find(|seed| {
+                !matches!(std::panic::catch_unwind(|| World::new(plan(*seed)).run()), Ok(Ok(_)))
+            });
+            plant(None);
+            let seed = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
+            println!("{defect:?} is found by seed {seed}");
+            World::new(plan(seed)).run().unwrap();
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {
+        run_seeds(seeds("FELIX_SIM_SEEDS", 500), Kind::Memory, &[]);
+    }
+
+    #[test]
+    fn every_durable_seed_keeps_what_was_acked_through_restarts_and_failing_disks() {
+        run_seeds(seeds("FELIX_SIM_DURABLE_SEEDS", 300), Kind::Durable, &[]);
+    }
+
+    #[test]
+    fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
+        run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, &[]);
+    }
+
+    #[test]
+    fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
+        run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, &[]);
+    }
+
+    #[test]
+    fn every_planted_defect_is_found_within_its_seeds() {
+        assert!(Defect::ALL.iter().all(|defect| FOUND_BY.iter().any(|(planted, ..)| planted == defect)));
+        for (defect, kind, seeds) in FOUND_BY {
+            plant(Some(defect));
+            // A defect may also break what the broker itself asserts.
+            let fails = |seed| !matches!(std::panic::catch_unwind(|| run(seed, kind)), Ok(Ok(_)));
+            let found = seeds.clone().find(|seed| fails(*seed));
+            plant(None);
+            println!("{defect:?} is found by seed {found:?}");
+            assert!(found.is_some(), "{defect:?} is not found by any of {seeds:?}");
+        }
+    }
+
+    #[test]
+    fn seeds_that_failed_once_do_not_fail_again() {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+            for seed in regressions(kind) {
+                if let Err(failure) = run(seed, kind) {
+                    fail(&failure, kind.flag());
+                }
+            }
+        }
+        // The earliest of these seeds failed without read faults.
+        for seed in regressions(Kind::Durable) {
+            if let Err(failure) = run_with_sound_reads(seed) {
+                fail(&failure, " --durable --sound-reads");
+            }
+        }
+    }
+
+    #[test]
+    fn moves_between_cores_keep_every_guarantee() {
+        let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
+        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+            let mut moves = 0;
+            for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
+                moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
+            }
+            assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
+        }
+    }
+
+    #[test]
+    fn brokers_that_share_a_network_keep_every_guarantee() {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+            for seed in [0, 3, 6] {
+                if let Err(failure) = felix_simulator::check_brokers(seed, kind, 3) {
+                    fail(&failure, &format!("{} --brokers 3", kind.flag()));
+                }
+            }
+        }
     }
 }

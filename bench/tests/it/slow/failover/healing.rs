@@ -67,35 +67,6 @@ async fn a_replica_with_flipped_bits_is_rebuilt_and_survives_its_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_grows_to_five_brokers_and_shrinks_to_three_others() {
-    let cluster = Cluster::start_with(5, "quorum").await;
-    let load = Load::start(&cluster).await;
-    let refusal = cluster.felix("node drain dev-0 --wait").unwrap_err();
-    assert!(refusal.contains("was not drained") && refusal.contains("add a broker"), "{refusal}");
-    for node in [3, 4] {
-        cluster.wipe(node).await;
-    }
-    let is_even = || {
-        ["leaders", "replicas"].iter().all(|count| {
-            let counts: Vec<u64> =
-                cluster.list("node ls").iter().map(|node| node["load"][count].as_u64().unwrap()).collect();
-            counts.iter().all(|own| (own * 5).abs_diff(counts.iter().sum()) <= 10)
-        })
-    };
-    until("an even load", async || is_even()).await;
-    cluster.settle().await;
-    load.advance("the growth").await;
-    for node in [0, 1] {
-        cluster.felix(&format!("node drain dev-{node} --wait")).unwrap();
-        load.advance(&format!("the drain of broker {node}")).await;
-        until("the deletion of its logs", async || logs(&cluster.node(node).data_dir).is_empty()).await;
-    }
-    cluster.hold_restarts();
-    (0..2).for_each(|node| cluster.signal(node, Signal::TERM));
-    load.check().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_survives_a_kill_at_each_step() {
     let cluster = Cluster::start_with(4, "quorum").await;
     cluster.felix("placement pause").unwrap();
@@ -130,11 +101,6 @@ async fn a_move_survives_a_kill_at_each_step() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_cause_no_client_error() {
     rolling_restarts("quorum", 3).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_restarts_lose_nothing_with_leader_consistency() {
-    rolling_restarts("leader", 1).await;
 }
 
 async fn rolling_restarts(consistency: &str, rounds: usize) {
@@ -229,4 +195,45 @@ fn sealed_segments(data_dir: &Path) -> Vec<PathBuf> {
         files
     };
     logs(data_dir).iter().flat_map(sealed).collect()
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_grows_to_five_brokers_and_shrinks_to_three_others() {
+        let cluster = Cluster::start_with(5, "quorum").await;
+        let load = Load::start(&cluster).await;
+        let refusal = cluster.felix("node drain dev-0 --wait").unwrap_err();
+        assert!(refusal.contains("was not drained") && refusal.contains("add a broker"), "{refusal}");
+        for node in [3, 4] {
+            cluster.wipe(node).await;
+        }
+        let is_even = || {
+            ["leaders", "replicas"].iter().all(|count| {
+                let counts: Vec<u64> = cluster
+                    .list("node ls")
+                    .iter()
+                    .map(|node| node["load"][count].as_u64().unwrap())
+                    .collect();
+                counts.iter().all(|own| (own * 5).abs_diff(counts.iter().sum()) <= 10)
+            })
+        };
+        until("an even load", async || is_even()).await;
+        cluster.settle().await;
+        load.advance("the growth").await;
+        for node in [0, 1] {
+            cluster.felix(&format!("node drain dev-{node} --wait")).unwrap();
+            load.advance(&format!("the drain of broker {node}")).await;
+            until("the deletion of its logs", async || logs(&cluster.node(node).data_dir).is_empty()).await;
+        }
+        cluster.hold_restarts();
+        (0..2).for_each(|node| cluster.signal(node, Signal::TERM));
+        load.check().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn rolling_restarts_lose_nothing_with_leader_consistency() {
+        rolling_restarts("leader", 1).await;
+    }
 }

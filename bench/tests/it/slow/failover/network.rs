@@ -21,18 +21,9 @@ pub fn isolate() -> Option<Network> {
         );
         return Some(Network(()));
     }
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command
-            .args(["--net", "--mount"])
-            .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
-        command
-    };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: this user may not create a network namespace");
-        return None;
-    }
-    let mut test = unshare();
+    let mut test = Command::new("unshare");
+    test.args(["--net", "--mount"])
+        .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
     test.arg(std::env::current_exe().unwrap()).args(["--exact", std::thread::current().name().unwrap()]);
     let output = test.env(PARENT, own).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);

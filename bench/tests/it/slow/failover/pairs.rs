@@ -12,41 +12,6 @@ use super::healing::{copy, flip};
 use super::network;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_power_cut_with_a_dead_machine_health_names_a_command_that_recovers_the_best_log() {
-    let Some(host) = network::isolate() else { return };
-    let cluster = Cluster::start_with_flags(NODES, "quorum", "--set fsync=periodic").await;
-    let [dead, behind, ahead] = around(cluster.leader("orders"));
-    let mut records = publish(&cluster, dead, "before", 10, 0).await;
-    cluster.felix(&format!("counter add {CACHE} n 7")).unwrap();
-    let behind = cluster.keep_down(behind).await;
-    records += &publish(&cluster, dead, "after", 10, 0).await;
-    // No page cache is lost, so the only copies that survive are those of one follower.
-    let machine = cluster.keep_down(dead).await;
-    drop((behind, cluster.keep_down(ahead).await));
-    let boot_id = tempfile::NamedTempFile::new().unwrap();
-    host.reboot(boot_id.path());
-    cluster.allow_restarts();
-
-    let explained = |health: &ClusterHealth| {
-        let names_all =
-            |problem: &str| problem.contains("power cut") && problem.matches("dev-").count() == NODES;
-        health
-            .findings
-            .iter()
-            .find(|own| own.subject.ends_with("/orders") && names_all(&own.problem))
-            .cloned()
-    };
-    let finding = cluster.health().until("a lost majority and its reason", explained).await;
-    cluster.obey(&finding).unwrap();
-    assert_eq!(read(&cluster), records);
-    cluster.felix("shard promote --all --accept-loss --yes").unwrap();
-    assert_eq!(cluster.felix(&format!("counter add {CACHE} n 1")).unwrap(), "8\n");
-    drop(machine);
-    cluster.heal().await;
-    host.unmount(Path::new("/proc/sys/kernel/random/boot_id"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_replicas_are_rebuilt_when_the_sound_one_restarts() {
     let cluster = Cluster::start().await;
     let [sound, first, second] = around(cluster.leader("orders"));
@@ -124,47 +89,6 @@ async fn the_last_copy_of_records_lost_in_a_rollback_is_kept_until_it_is_discard
     cluster.heal().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_that_fills_is_reported_with_its_shards_and_is_not_in_sync() {
-    let Some(host) = network::isolate() else { return };
-    let cluster = Cluster::start().await;
-    let (node, saved) = (cluster.leader(CACHE), tempfile::tempdir().unwrap());
-    let volume = cluster.node(node).data_dir;
-    let mount = |directory: &Path| {
-        copy(directory, saved.path());
-        host.mount(directory, "size=4g");
-        copy(saved.path(), directory);
-    };
-    cluster.while_killed(node, mount).await;
-    cluster.felix("placement pause").unwrap();
-    cluster.heal().await;
-    let order = format!("shard move {CACHE} 0 --cache --to dev-{node}");
-    until("the move", async || cluster.leader(CACHE) == node || cluster.felix(&order).is_ok()).await;
-    until("its leadership", async || cluster.leader(CACHE) == node).await;
-
-    // `felix dev` refuses writes below 256 MiB.
-    host.mount(&volume, "remount,size=500m");
-    let low = |health: &ClusterHealth| health.findings.iter().find(|own| own.code == "disk_low").cloned();
-    assert_eq!(cluster.health().until("a warning", low).await.subject, format!("dev-{node}"));
-    host.mount(&volume, "remount,size=200m");
-    let finding = cluster.health().reports(CACHE, 0, "disk_full").await;
-    assert!(
-        finding.severity == "critical"
-            && finding.problem.contains(&format!("dev-{node}:{}", volume.display())),
-        "{finding:?}"
-    );
-    let key = &super::keys::one_per_shard("full")[0];
-    until("a refusal", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_err()).await;
-    let shards = cluster.felix("shard ls").unwrap();
-    let in_sync = |line: &str| line.split_whitespace().nth(9).unwrap().contains(&format!("dev-{node}"));
-    assert!(shards.contains("read_only") && !shards.lines().any(in_sync), "{shards}");
-    host.mount(&volume, "remount,size=4g");
-    cluster.heal().await;
-    cluster.felix(&format!("cache put {CACHE} {key} value")).unwrap();
-    drop(cluster.keep_down(node).await);
-    host.unmount(&volume);
-}
-
 /// The brokers, starting with this one.
 fn around(node: usize) -> [usize; NODES] {
     std::array::from_fn(|next| (node + next) % NODES)
@@ -186,4 +110,84 @@ fn read(cluster: &Cluster) -> String {
     let output = cluster.command("sub orders --from earliest --until-end").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
+}
+
+mod privileged {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn after_a_power_cut_with_a_dead_machine_health_names_a_command_that_recovers_the_best_log() {
+        let Some(host) = network::isolate() else { return };
+        let cluster = Cluster::start_with_flags(NODES, "quorum", "--set fsync=periodic").await;
+        let [dead, behind, ahead] = around(cluster.leader("orders"));
+        let mut records = publish(&cluster, dead, "before", 10, 0).await;
+        cluster.felix(&format!("counter add {CACHE} n 7")).unwrap();
+        let behind = cluster.keep_down(behind).await;
+        records += &publish(&cluster, dead, "after", 10, 0).await;
+        // No page cache is lost, so the only copies that survive are those of one follower.
+        let machine = cluster.keep_down(dead).await;
+        drop((behind, cluster.keep_down(ahead).await));
+        let boot_id = tempfile::NamedTempFile::new().unwrap();
+        host.reboot(boot_id.path());
+        cluster.allow_restarts();
+
+        let explained = |health: &ClusterHealth| {
+            let names_all =
+                |problem: &str| problem.contains("power cut") && problem.matches("dev-").count() == NODES;
+            health
+                .findings
+                .iter()
+                .find(|own| own.subject.ends_with("/orders") && names_all(&own.problem))
+                .cloned()
+        };
+        let finding = cluster.health().until("a lost majority and its reason", explained).await;
+        cluster.obey(&finding).unwrap();
+        assert_eq!(read(&cluster), records);
+        cluster.felix("shard promote --all --accept-loss --yes").unwrap();
+        assert_eq!(cluster.felix(&format!("counter add {CACHE} n 1")).unwrap(), "8\n");
+        drop(machine);
+        cluster.heal().await;
+        host.unmount(Path::new("/proc/sys/kernel/random/boot_id"));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_volume_that_fills_is_reported_with_its_shards_and_is_not_in_sync() {
+        let Some(host) = network::isolate() else { return };
+        let cluster = Cluster::start().await;
+        let (node, saved) = (cluster.leader(CACHE), tempfile::tempdir().unwrap());
+        let volume = cluster.node(node).data_dir;
+        let mount = |directory: &Path| {
+            copy(directory, saved.path());
+            host.mount(directory, "size=4g");
+            copy(saved.path(), directory);
+        };
+        cluster.while_killed(node, mount).await;
+        cluster.felix("placement pause").unwrap();
+        cluster.heal().await;
+        let order = format!("shard move {CACHE} 0 --cache --to dev-{node}");
+        until("the move", async || cluster.leader(CACHE) == node || cluster.felix(&order).is_ok()).await;
+        until("its leadership", async || cluster.leader(CACHE) == node).await;
+
+        // `felix dev` refuses writes below 256 MiB.
+        host.mount(&volume, "remount,size=500m");
+        let low = |health: &ClusterHealth| health.findings.iter().find(|own| own.code == "disk_low").cloned();
+        assert_eq!(cluster.health().until("a warning", low).await.subject, format!("dev-{node}"));
+        host.mount(&volume, "remount,size=200m");
+        let finding = cluster.health().reports(CACHE, 0, "disk_full").await;
+        assert!(
+            finding.severity == "critical"
+                && finding.problem.contains(&format!("dev-{node}:{}", volume.display())),
+            "{finding:?}"
+        );
+        let key = &super::keys::one_per_shard("full")[0];
+        until("a refusal", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_err()).await;
+        let shards = cluster.felix("shard ls").unwrap();
+        let in_sync = |line: &str| line.split_whitespace().nth(9).unwrap().contains(&format!("dev-{node}"));
+        assert!(shards.contains("read_only") && !shards.lines().any(in_sync), "{shards}");
+        host.mount(&volume, "remount,size=4g");
+        cluster.heal().await;
+        cluster.felix(&format!("cache put {CACHE} {key} value")).unwrap();
+        drop(cluster.keep_down(node).await);
+        host.unmount(&volume);
+    }
 }

@@ -44,80 +44,6 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     (created[0].clone(), result)
 }
 
-#[test]
-fn a_campaign_leaves_a_folder_with_everything() {
-    let place = folder();
-    let dir = place.path().display();
-    let text = format!(
-        "{SMALL}data_dir = '{dir}'\nwith_sink = true\n[[cells]]\nname = 'memory'\nsubscribers = [0, 1]\nrate = 200\n\
-         [[cells]]\nname = 'durable'\nstorage = 'fsync_on_commit'\nrecord_bytes = 256\n"
-    );
-    let (created, result) = run(place.path(), &text);
-    let names: Vec<&str> = result.cells.iter().map(|cell| cell.cell.name.as_str()).collect();
-    assert_eq!(names, ["memory-subs0-sink", "memory-subs0", "memory-subs1", "durable"]);
-    assert!(result.preflight.disk.is_some() && !result.preflight.noise.is_empty());
-    for cell in &result.cells {
-        let trial = &cell.trials[0];
-        let ledger = &trial.ledger;
-        assert!(ledger.is_clean() && ledger.sent > 0, "{}: {ledger:?}", cell.cell.name);
-        assert!(trial.mb_per_s > 0.0 && trial.ack.count > 0, "{}", cell.cell.name);
-        let place = created.join("cells").join(&cell.cell.name).join("trial-1");
-        assert!(place.join("ack.hdr").is_file() && place.join("counters.json").is_file());
-    }
-    let of = |name: &str| &result.cells.iter().find(|cell| cell.cell.name == name).unwrap().trials[0];
-    let counted = |name: &str| serde_json::to_value(of(name).counted_at).unwrap();
-    assert_eq!(
-        (counted("memory-subs0-sink"), counted("memory-subs0")),
-        ("generator".into(), "broker".into())
-    );
-    assert_eq!(of("memory-subs0-sink").ledger.accepted, None);
-    let read = of("memory-subs1").ledger;
-    assert_eq!((read.delivered, read.accepted), (read.sent, Some(read.sent)), "every record, at both ends");
-    assert!(of("memory-subs1").delivery.count > 0 && of("durable").disk.is_some());
-    assert!(of("memory-subs0").queueing.count > 0, "an open loop tells the wait before sending");
-    let report = std::fs::read_to_string(created.join("report.html")).unwrap();
-    assert!(report.contains("<svg") && report.contains("Durable cells and the disk"));
-    for file in ["preflight.json", "campaign.toml", "result.json"] {
-        assert!(created.join(file).is_file(), "{file}");
-    }
-    assert!(!created.join("UNFINISHED.txt").exists());
-    let left = std::fs::read_dir(place.path()).unwrap().count();
-    assert_eq!(left, 2, "the campaign and its runs; data directories are gone");
-    against_itself(&created);
-    rewritten(&created);
-}
-
-#[test]
-fn a_run_that_is_interrupted_leaves_no_data_and_a_folder_that_says_so() {
-    let place = folder();
-    let (out, dir) = (place.path().join("runs"), place.path().join("data"));
-    std::fs::create_dir(&dir).unwrap();
-    let file = place.path().join("campaign.toml");
-    let long = SMALL.replace("duration_s = 0.5", "duration_s = 60");
-    let text = format!(
-        "{long}data_dir = '{}'\n[[cells]]\nname = 'durable'\nstorage = 'fsync_on_commit'\n",
-        dir.display()
-    );
-    std::fs::write(&file, text).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-    command.args(["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
-    let mut run = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let count = |folder: &Path| std::fs::read_dir(folder).map_or(0, Iterator::count);
-    let soon = |what: &str, happened: &dyn Fn() -> bool| {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !happened() {
-            assert!(Instant::now() < deadline, "{what} did not happen");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    };
-    soon("a trial", &|| count(&out) == 1 && count(&dir) == 1);
-    assert!(Command::new("kill").args(["-INT", &run.id().to_string()]).status().unwrap().success());
-    assert!(!run.wait().unwrap().success());
-    soon("the end of its data", &|| count(&dir) == 0);
-    let created = std::fs::read_dir(&out).unwrap().next().unwrap().unwrap().path();
-    assert!(created.join("UNFINISHED.txt").is_file() && !created.join("result.json").exists());
-}
-
 /// A run compared with itself is never worse, and a single trial is inconclusive.
 fn against_itself(created: &Path) {
     let path = created.to_str().unwrap();
@@ -197,35 +123,6 @@ fn the_campaigns_that_come_with_the_program_are_campaigns() {
     assert!(found > 1);
 }
 
-#[test]
-fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
-    let place = folder();
-    let cells = [
-        "name = 'publish'\nroute = ['leader', 'forwarded']\nconnections = 3\nrate = 50",
-        "name = 'cache'\nkind = 'cache_get'",
-        "name = 'failover'\nkind = 'failover'\nduration_s = 3",
-    ];
-    let shared = "nodes = 3\nreplicas = 3\nshards = 3\nstorage = 'fsync_on_commit'\nrecord_bytes = 256";
-    let cells = cells.map(|keys| format!("[[cells]]\n{keys}\n{shared}\n")).concat();
-    let (created, result) =
-        run(place.path(), &format!("{SMALL}data_dir = '{}'\n{cells}", place.path().display()));
-    let counter = |cell: &str, name: &str| {
-        let text =
-            std::fs::read_to_string(created.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
-        let intervals: Vec<Value> = serde_json::from_str(&text).unwrap();
-        intervals.iter().filter_map(|interval| interval["counters"][name].as_f64()).sum::<f64>()
-    };
-    assert_eq!(counter("publish-leader", "broker_forwards_total"), 0.0);
-    assert!(counter("publish-forwarded", "broker_forwards_total") > 0.0);
-    let trials: Vec<_> = result.cells.iter().map(|cell| &cell.trials[0]).collect();
-    assert!(trials.iter().all(|trial| trial.ledger.is_clean() && trial.ledger.sent > 0), "{trials:?}");
-    for trial in &trials[..2] {
-        assert_eq!(trial.ledger.accepted, Some(trial.ledger.sent), "each record is counted on one broker");
-    }
-    // The run would have failed unless a broker was down.
-    assert!(trials[3].generators[0].failover_batches.is_some());
-}
-
 /// A `felix-bench agent` on a free port; it stops with the test.
 struct Agent {
     child: Child,
@@ -264,35 +161,6 @@ fn with_agents(agents: &[&Agent], token: &Path, cells: &str) -> String {
 }
 
 #[test]
-fn two_agents_load_one_broker_at_one_moment() {
-    let place = folder();
-    let token = place.path().join("token");
-    std::fs::write(&token, TOKEN).unwrap();
-    let (one, other) = (Agent::start(&token), Agent::start(&token));
-    let cells = "[[cells]]\nname = 'a'\nrecord_bytes = 512\nsubscribers = 1\nrate = 100\n";
-    let (_, result) = run(place.path(), &with_agents(&[&one, &other], &token, cells));
-    let agents: Vec<&str> = result.agents.iter().map(|agent| agent.address.as_str()).collect();
-    assert_eq!(agents, [one.address.as_str(), other.address.as_str()]);
-    // The agents share our clock, so any measured offset is within the round trip's uncertainty.
-    for agent in &result.agents {
-        assert!(agent.clock_offset_s.abs() <= agent.round_trip_s, "{agent:?}");
-        assert!(agent.path.iter().any(|size| size.arrived));
-    }
-    for trial in &result.cells[0].trials {
-        assert_eq!(trial.generators.len(), 2);
-        let sent: u64 = trial.generators.iter().map(|outcome| outcome.sent_batches * 64).sum();
-        assert!(trial.generators.iter().all(|outcome| outcome.sent_batches > 0));
-        assert!(trial.ledger.is_clean(), "{:?}", trial.ledger);
-        assert_eq!(
-            (trial.ledger.sent, trial.ledger.accepted, trial.ledger.delivered),
-            (sent, Some(sent), sent)
-        );
-        let answered: u64 = trial.generators.iter().map(|outcome| outcome.batches).sum();
-        assert_eq!(trial.ack.count, answered, "the histograms of both came back");
-    }
-}
-
-#[test]
 fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
     let place = folder();
     let (token, other) = (place.path().join("token"), place.path().join("other"));
@@ -310,49 +178,6 @@ fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
     assert!(said(&output).contains("fewer than"), "{}", said(&output));
 }
 
-#[test]
-fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
-    let place = folder();
-    let token = place.path().join("token");
-    std::fs::write(&token, TOKEN).unwrap();
-    let dev = place.path().join("dev");
-    std::fs::create_dir(&dev).unwrap();
-    let settings = ["--set", "pin=false", "--set", "spin_us=7", "--set", "fsync=none"];
-    let broker = DevBroker::start(&dev, "0", &settings).unwrap();
-    let agent = Agent::start(&token);
-    let text = with_agents(&[&agent], &token, "[[cells]]\nname = 'a'\nstorage = 'fsync_none'\nrate = 100\n");
-    let ready = broker.ready_file().display();
-    let text = text
-        .replace("[distributed]", &format!("data_dir = '{}'\n[distributed]", place.path().display()))
-        .replace("lead_s = 10", &format!("lead_s = 10\nready_file = '{ready}'"));
-    for (from, to, expected) in [
-        ("fsync_none", "fsync_on_commit", "needs fsync=on_commit, but the broker runs with fsync=none"),
-        ("rate = 100", "broker = { shed = true }", "needs shed=true, but the broker runs with shed=false"),
-        ("rate = 100", "server_cores = ['0', '0-1']", "needs cores=0-1, but the broker runs with cores=0"),
-        ("rate = 100", "nodes = 3", "the ready file lists 1"),
-        ("rate = 100", "generators = 2", "needs 2 agents"),
-    ] {
-        let file = place.path().join("mismatch.toml");
-        std::fs::write(&file, text.replace(from, to)).unwrap();
-        let output = bench(&["campaign", file.to_str().unwrap(), "--out", dev.to_str().unwrap()]);
-        assert!(output.status.code() == Some(1) && said(&output).contains(expected), "{}", said(&output));
-    }
-    let (created, result) = run(place.path(), &text);
-    let report = std::fs::read_to_string(created.join("report.html")).unwrap();
-    assert!(report.contains("fsync=none mtu_upper_bound=8900 shed=false spin_us=7"), "{report}");
-    for trial in &result.cells[0].trials {
-        let ledger = &trial.ledger;
-        assert!(ledger.is_clean() && ledger.accepted == Some(ledger.sent), "{ledger:?}");
-    }
-    let listed = Command::new(binary("felix").unwrap())
-        .args(["stream", "ls", "--dev"])
-        .arg(broker.ready_file())
-        .output()
-        .unwrap();
-    assert!(listed.status.success(), "{}", said(&listed));
-    assert!(!said(&listed).contains("bench-"), "{}", said(&listed));
-}
-
 fn brief_shape() -> String {
     toml::to_string(&Shape { warmup_s: 0.05, duration_s: 0.2, ..Shape::canonical() }).unwrap()
 }
@@ -368,37 +193,237 @@ fn shell(line: &str, home: &Path) -> Output {
     output
 }
 
-#[test]
-fn a_sweep_plots_its_values_and_prints_one_command() {
-    let place = folder();
-    std::fs::write(place.path().join("brief.toml"), brief_shape()).unwrap();
-    let output =
-        shell("felix-bench sweep mtu --shape brief.toml --trials 1 --cpu 0 --out runs", place.path());
-    let printed = String::from_utf8(output.stdout).unwrap();
-    let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
-    assert!(best.trim_end().parse::<u16>().is_ok(), "{printed}");
-    let run = std::fs::read_dir(place.path().join("runs")).unwrap().next().unwrap().unwrap();
-    let chart = std::fs::read_to_string(run.path().join("sweep.svg")).unwrap();
-    assert_eq!((chart.matches("mtu_upper_bound ").count(), chart.matches("recommended").count()), (5, 1));
+mod long {
+    use super::*;
+
+    #[test]
+    fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
+        let place = folder();
+        let cells = [
+            "name = 'publish'\nroute = ['leader', 'forwarded']\nconnections = 3\nrate = 50",
+            "name = 'cache'\nkind = 'cache_get'",
+            "name = 'failover'\nkind = 'failover'\nduration_s = 3",
+        ];
+        let shared = "nodes = 3\nreplicas = 3\nshards = 3\nstorage = 'fsync_on_commit'\nrecord_bytes = 256";
+        let cells = cells.map(|keys| format!("[[cells]]\n{keys}\n{shared}\n")).concat();
+        let (created, result) =
+            run(place.path(), &format!("{SMALL}data_dir = '{}'\n{cells}", place.path().display()));
+        let counter = |cell: &str, name: &str| {
+            let text =
+                std::fs::read_to_string(created.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
+            let intervals: Vec<Value> = serde_json::from_str(&text).unwrap();
+            intervals.iter().filter_map(|interval| interval["counters"][name].as_f64()).sum::<f64>()
+        };
+        assert_eq!(counter("publish-leader", "broker_forwards_total"), 0.0);
+        assert!(counter("publish-forwarded", "broker_forwards_total") > 0.0);
+        let trials: Vec<_> = result.cells.iter().map(|cell| &cell.trials[0]).collect();
+        assert!(trials.iter().all(|trial| trial.ledger.is_clean() && trial.ledger.sent > 0), "{trials:?}");
+        for trial in &trials[..2] {
+            assert_eq!(
+                trial.ledger.accepted,
+                Some(trial.ledger.sent),
+                "each record is counted on one broker"
+            );
+        }
+        // The run would have failed unless a broker was down.
+        assert!(trials[3].generators[0].failover_batches.is_some());
+    }
+
+    #[test]
+    fn a_sweep_plots_its_values_and_prints_one_command() {
+        let place = folder();
+        std::fs::write(place.path().join("brief.toml"), brief_shape()).unwrap();
+        let output =
+            shell("felix-bench sweep mtu --shape brief.toml --trials 1 --cpu 0 --out runs", place.path());
+        let printed = String::from_utf8(output.stdout).unwrap();
+        let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
+        assert!(best.trim_end().parse::<u16>().is_ok(), "{printed}");
+        let run = std::fs::read_dir(place.path().join("runs")).unwrap().next().unwrap().unwrap();
+        let chart = std::fs::read_to_string(run.path().join("sweep.svg")).unwrap();
+        assert_eq!((chart.matches("mtu_upper_bound ").count(), chart.matches("recommended").count()), (5, 1));
+    }
+
+    #[test]
+    fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
+        let place = folder();
+        let token = place.path().join("token");
+        std::fs::write(&token, TOKEN).unwrap();
+        let dev = place.path().join("dev");
+        std::fs::create_dir(&dev).unwrap();
+        let settings = ["--set", "pin=false", "--set", "spin_us=7", "--set", "fsync=none"];
+        let broker = DevBroker::start(&dev, "0", &settings).unwrap();
+        let agent = Agent::start(&token);
+        let text =
+            with_agents(&[&agent], &token, "[[cells]]\nname = 'a'\nstorage = 'fsync_none'\nrate = 100\n");
+        let ready = broker.ready_file().display();
+        let text = text
+            .replace("[distributed]", &format!("data_dir = '{}'\n[distributed]", place.path().display()))
+            .replace("lead_s = 10", &format!("lead_s = 10\nready_file = '{ready}'"));
+        for (from, to, expected) in [
+            ("fsync_none", "fsync_on_commit", "needs fsync=on_commit, but the broker runs with fsync=none"),
+            (
+                "rate = 100",
+                "broker = { shed = true }",
+                "needs shed=true, but the broker runs with shed=false",
+            ),
+            (
+                "rate = 100",
+                "server_cores = ['0', '0-1']",
+                "needs cores=0-1, but the broker runs with cores=0",
+            ),
+            ("rate = 100", "nodes = 3", "the ready file lists 1"),
+            ("rate = 100", "generators = 2", "needs 2 agents"),
+        ] {
+            let file = place.path().join("mismatch.toml");
+            std::fs::write(&file, text.replace(from, to)).unwrap();
+            let output = bench(&["campaign", file.to_str().unwrap(), "--out", dev.to_str().unwrap()]);
+            assert!(output.status.code() == Some(1) && said(&output).contains(expected), "{}", said(&output));
+        }
+        let (created, result) = run(place.path(), &text);
+        let report = std::fs::read_to_string(created.join("report.html")).unwrap();
+        assert!(report.contains("fsync=none mtu_upper_bound=8900 shed=false spin_us=7"), "{report}");
+        for trial in &result.cells[0].trials {
+            let ledger = &trial.ledger;
+            assert!(ledger.is_clean() && ledger.accepted == Some(ledger.sent), "{ledger:?}");
+        }
+        let listed = Command::new(binary("felix").unwrap())
+            .args(["stream", "ls", "--dev"])
+            .arg(broker.ready_file())
+            .output()
+            .unwrap();
+        assert!(listed.status.success(), "{}", said(&listed));
+        assert!(!said(&listed).contains("bench-"), "{}", said(&listed));
+    }
+
+    #[test]
+    fn two_agents_load_one_broker_at_one_moment() {
+        let place = folder();
+        let token = place.path().join("token");
+        std::fs::write(&token, TOKEN).unwrap();
+        let (one, other) = (Agent::start(&token), Agent::start(&token));
+        let cells = "[[cells]]\nname = 'a'\nrecord_bytes = 512\nsubscribers = 1\nrate = 100\n";
+        let (_, result) = run(place.path(), &with_agents(&[&one, &other], &token, cells));
+        let agents: Vec<&str> = result.agents.iter().map(|agent| agent.address.as_str()).collect();
+        assert_eq!(agents, [one.address.as_str(), other.address.as_str()]);
+        // The agents share our clock, so any measured offset is within the round trip's uncertainty.
+        for agent in &result.agents {
+            assert!(agent.clock_offset_s.abs() <= agent.round_trip_s, "{agent:?}");
+            assert!(agent.path.iter().any(|size| size.arrived));
+        }
+        for trial in &result.cells[0].trials {
+            assert_eq!(trial.generators.len(), 2);
+            let sent: u64 = trial.generators.iter().map(|outcome| outcome.sent_batches * 64).sum();
+            assert!(trial.generators.iter().all(|outcome| outcome.sent_batches > 0));
+            assert!(trial.ledger.is_clean(), "{:?}", trial.ledger);
+            assert_eq!(
+                (trial.ledger.sent, trial.ledger.accepted, trial.ledger.delivered),
+                (sent, Some(sent), sent)
+            );
+            let answered: u64 = trial.generators.iter().map(|outcome| outcome.batches).sum();
+            assert_eq!(trial.ack.count, answered, "the histograms of both came back");
+        }
+    }
+
+    #[test]
+    fn a_run_that_is_interrupted_leaves_no_data_and_a_folder_that_says_so() {
+        let place = folder();
+        let (out, dir) = (place.path().join("runs"), place.path().join("data"));
+        std::fs::create_dir(&dir).unwrap();
+        let file = place.path().join("campaign.toml");
+        let long = SMALL.replace("duration_s = 0.5", "duration_s = 60");
+        let text = format!(
+            "{long}data_dir = '{}'\n[[cells]]\nname = 'durable'\nstorage = 'fsync_on_commit'\n",
+            dir.display()
+        );
+        std::fs::write(&file, text).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+        command.args(["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
+        let mut run = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let count = |folder: &Path| std::fs::read_dir(folder).map_or(0, Iterator::count);
+        let soon = |what: &str, happened: &dyn Fn() -> bool| {
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while !happened() {
+                assert!(Instant::now() < deadline, "{what} did not happen");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        };
+        soon("a trial", &|| count(&out) == 1 && count(&dir) == 1);
+        assert!(Command::new("kill").args(["-INT", &run.id().to_string()]).status().unwrap().success());
+        assert!(!run.wait().unwrap().success());
+        soon("the end of its data", &|| count(&dir) == 0);
+        let created = std::fs::read_dir(&out).unwrap().next().unwrap().unwrap().path();
+        assert!(created.join("UNFINISHED.txt").is_file() && !created.join("result.json").exists());
+    }
 }
 
-/// A real sweep of cores needs three CPUs, so this takes the commands from the library.
-#[test]
-fn the_command_of_every_sweep_works() {
-    let place = folder();
-    std::fs::write(place.path().join("it's brief.toml"), brief_shape()).unwrap();
-    let dev = place.path().join("dev");
-    std::fs::create_dir(&dev).unwrap();
-    let broker = DevBroker::start(&dev, "0", &[]).unwrap();
-    for knob in [Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
-        let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
-        let command = tries[1].command("it's brief.toml");
-        let line = match knob {
-            Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
-            // Otherwise it would serve forever, on a fixed port.
-            Knob::Cores | Knob::Mtu => format!("{command} --port 0 --demo --demo-file *.toml"),
-            Knob::Batch => command,
-        };
-        shell(&line, place.path());
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_campaign_leaves_a_folder_with_everything() {
+        let place = folder();
+        let dir = place.path().display();
+        let text = format!(
+            "{SMALL}data_dir = '{dir}'\nwith_sink = true\n[[cells]]\nname = 'memory'\nsubscribers = [0, 1]\nrate = 200\n\
+         [[cells]]\nname = 'durable'\nstorage = 'fsync_on_commit'\nrecord_bytes = 256\n"
+        );
+        let (created, result) = run(place.path(), &text);
+        let names: Vec<&str> = result.cells.iter().map(|cell| cell.cell.name.as_str()).collect();
+        assert_eq!(names, ["memory-subs0-sink", "memory-subs0", "memory-subs1", "durable"]);
+        assert!(result.preflight.disk.is_some() && !result.preflight.noise.is_empty());
+        for cell in &result.cells {
+            let trial = &cell.trials[0];
+            let ledger = &trial.ledger;
+            assert!(ledger.is_clean() && ledger.sent > 0, "{}: {ledger:?}", cell.cell.name);
+            assert!(trial.mb_per_s > 0.0 && trial.ack.count > 0, "{}", cell.cell.name);
+            let place = created.join("cells").join(&cell.cell.name).join("trial-1");
+            assert!(place.join("ack.hdr").is_file() && place.join("counters.json").is_file());
+        }
+        let of = |name: &str| &result.cells.iter().find(|cell| cell.cell.name == name).unwrap().trials[0];
+        let counted = |name: &str| serde_json::to_value(of(name).counted_at).unwrap();
+        assert_eq!(
+            (counted("memory-subs0-sink"), counted("memory-subs0")),
+            ("generator".into(), "broker".into())
+        );
+        assert_eq!(of("memory-subs0-sink").ledger.accepted, None);
+        let read = of("memory-subs1").ledger;
+        assert_eq!(
+            (read.delivered, read.accepted),
+            (read.sent, Some(read.sent)),
+            "every record, at both ends"
+        );
+        assert!(of("memory-subs1").delivery.count > 0 && of("durable").disk.is_some());
+        assert!(of("memory-subs0").queueing.count > 0, "an open loop tells the wait before sending");
+        let report = std::fs::read_to_string(created.join("report.html")).unwrap();
+        assert!(report.contains("<svg") && report.contains("Durable cells and the disk"));
+        for file in ["preflight.json", "campaign.toml", "result.json"] {
+            assert!(created.join(file).is_file(), "{file}");
+        }
+        assert!(!created.join("UNFINISHED.txt").exists());
+        let left = std::fs::read_dir(place.path()).unwrap().count();
+        assert_eq!(left, 2, "the campaign and its runs; data directories are gone");
+        against_itself(&created);
+        rewritten(&created);
+    }
+
+    /// A real sweep of cores needs three CPUs, so this takes the commands from the library.
+    #[test]
+    fn the_command_of_every_sweep_works() {
+        let place = folder();
+        std::fs::write(place.path().join("it's brief.toml"), brief_shape()).unwrap();
+        let dev = place.path().join("dev");
+        std::fs::create_dir(&dev).unwrap();
+        let broker = DevBroker::start(&dev, "0", &[]).unwrap();
+        for knob in [Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
+            let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
+            let command = tries[1].command("it's brief.toml");
+            let line = match knob {
+                Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
+                // Otherwise it would serve forever, on a fixed port.
+                Knob::Cores | Knob::Mtu => format!("{command} --port 0 --demo --demo-file *.toml"),
+                Knob::Batch => command,
+            };
+            shell(&line, place.path());
+        }
     }
 }

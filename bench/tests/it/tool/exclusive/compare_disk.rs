@@ -60,51 +60,6 @@ fn above_nothing(value: &Value) -> f64 {
 }
 
 #[test]
-fn a_write_case_has_all_its_figures() {
-    let case = small("write");
-    for series in ["raw_group", "raw_each", "raw_single", "broker", "broker_s_per_gb", "ack_p50_us"] {
-        above_nothing(&case[series]["median"]);
-        assert_eq!(case[series]["rounds"].as_array().map(Vec::len), Some(1), "{series}");
-    }
-    let syncs = &case["syncs"];
-    above_nothing(&syncs["syncs"]);
-    // Bulk batches are larger than what goes through the commit file.
-    assert!(above_nothing(&syncs["bytes_per_sync"]) > 64.0 * 1_024.0, "{syncs}");
-    let (group, each, broker) = (&case["raw_group"], &case["raw_each"], &case["broker"]);
-    let best = above_nothing(&group["median"]).max(above_nothing(&each["median"]));
-    let ratio = above_nothing(&broker["median"]) / best;
-    assert!((above_nothing(&case["ratio"]) - ratio).abs() < 1e-9);
-}
-
-#[test]
-fn a_shards_case_has_both_sides() {
-    let case = small("shards");
-    assert_eq!((&case["one"]["shards"], &case["many"]["shards"]), (&1.into(), &48.into()));
-    let rate = |side: &str| above_nothing(&case[side]["batches_per_s"]["median"]);
-    assert!((above_nothing(&case["ratio"]) - rate("many") / rate("one")).abs() < 1e-9);
-    above_nothing(&case["many"]["syncs"]["batches_per_sync"]);
-}
-
-#[test]
-fn a_history_case_reads_what_was_preloaded_beside_a_publisher() {
-    let case = small("history");
-    for series in ["raw_reads", "history", "live_alone", "live_beside"] {
-        above_nothing(&case[series]["median"]);
-    }
-    assert!(above_nothing(&case["history_bytes"]) >= 8.0 * 1024.0 * 1024.0);
-}
-
-#[test]
-fn a_bound_that_is_not_kept_is_a_status_of_its_own() {
-    let folder = folder();
-    let args = [&SMALL[..], &["--min-shards-ratio", "1000", "--case", "shards"]].concat();
-    let output = compare_disk(folder.path(), &args);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(output.status.code(), Some(4), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(said.contains("NOT REACHED"), "{said}");
-}
-
-#[test]
 fn a_folder_in_memory_is_refused_before_anything_is_started() {
     let folder = tempfile::tempdir_in("/dev/shm").unwrap();
     let output = compare_disk(folder.path(), &[]);
@@ -130,4 +85,53 @@ fn arguments_out_of_their_bounds_are_wrong_usage() {
     }
     let missing = compare_disk(&folder.path().join("nothing"), &[]);
     assert_eq!(missing.status.code(), Some(1));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_history_case_reads_what_was_preloaded_beside_a_publisher() {
+        let case = small("history");
+        for series in ["raw_reads", "history", "live_alone", "live_beside"] {
+            above_nothing(&case[series]["median"]);
+        }
+        assert!(above_nothing(&case["history_bytes"]) >= 8.0 * 1024.0 * 1024.0);
+    }
+
+    #[test]
+    fn a_shards_case_has_both_sides() {
+        let case = small("shards");
+        assert_eq!((&case["one"]["shards"], &case["many"]["shards"]), (&1.into(), &48.into()));
+        let rate = |side: &str| above_nothing(&case[side]["batches_per_s"]["median"]);
+        assert!((above_nothing(&case["ratio"]) - rate("many") / rate("one")).abs() < 1e-9);
+        above_nothing(&case["many"]["syncs"]["batches_per_sync"]);
+    }
+
+    #[test]
+    fn a_write_case_has_all_its_figures() {
+        let case = small("write");
+        for series in ["raw_group", "raw_each", "raw_single", "broker", "broker_s_per_gb", "ack_p50_us"] {
+            above_nothing(&case[series]["median"]);
+            assert_eq!(case[series]["rounds"].as_array().map(Vec::len), Some(1), "{series}");
+        }
+        let syncs = &case["syncs"];
+        above_nothing(&syncs["syncs"]);
+        // Bulk batches are larger than what goes through the commit file.
+        assert!(above_nothing(&syncs["bytes_per_sync"]) > 64.0 * 1_024.0, "{syncs}");
+        let (group, each, broker) = (&case["raw_group"], &case["raw_each"], &case["broker"]);
+        let best = above_nothing(&group["median"]).max(above_nothing(&each["median"]));
+        let ratio = above_nothing(&broker["median"]) / best;
+        assert!((above_nothing(&case["ratio"]) - ratio).abs() < 1e-9);
+    }
+
+    #[test]
+    fn a_bound_that_is_not_kept_is_a_status_of_its_own() {
+        let folder = folder();
+        let args = [&SMALL[..], &["--min-shards-ratio", "1000", "--case", "shards"]].concat();
+        let output = compare_disk(folder.path(), &args);
+        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert_eq!(output.status.code(), Some(4), "{said}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(said.contains("NOT REACHED"), "{said}");
+    }
 }

@@ -29,107 +29,11 @@ fn errors(output: &Output) -> String {
 }
 
 #[test]
-fn rows_of_the_table_are_measured_and_judged() {
-    let folder = on_disk();
-    let dir = folder.path().to_str().unwrap();
-    let rows = [
-        "bulk",
-        "idle-memory",
-        "wrong-core",
-        "readers-10",
-        "latency-beside",
-        "commit-latency",
-        "sdk-small",
-        "pub-bulk",
-        "mtu-1452",
-        "drift",
-    ];
-    let mut args =
-        vec!["gate", "--quick", "--seconds", "0.2", "--max-rounds", "5", "--output", "json", "--dir", dir];
-    rows.iter().for_each(|row| args.extend(["--row", row]));
-    let output = bench(&args);
-    let report = line(&output);
-    let of = |name: &str| {
-        let rows = report["rows"].as_array().unwrap();
-        rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
-    };
-    for name in &rows[..9] {
-        let row = of(name);
-        assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
-        assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
-        // A busy machine may have windows without any ack.
-        let rounds = row["rounds"].as_array().unwrap().len();
-        assert!((1..=5).contains(&rounds), "{row}");
-        assert_eq!(row["interval"].is_array(), rounds == 5, "{row}");
-        for trial in row["of"]["trials"].as_array().unwrap() {
-            assert_eq!(trial["clean"], true, "{row}");
-        }
-    }
-    let memory = report["memory"].as_array().unwrap();
-    assert_eq!(memory.len(), 4, "one entry for each kind of broker: {memory:?}");
-    for broker in memory {
-        let bytes = |field: &str| broker[field].as_u64().unwrap();
-        assert!((1 << 20..bytes("budget_bytes")).contains(&bytes("peak_bytes")), "{broker}");
-    }
-    assert_eq!(of("drift")["outcome"], "not_run");
-    // This does not check that the figures are good or conclusive, only that the status reflects them.
-    let unbounded = of("idle-memory");
-    assert_eq!(unbounded["must"], "-", "{unbounded}");
-    assert!(unbounded["outcome"] == "stated" || unbounded["outcome"] == "not_judged", "{unbounded}");
-    let bad = |row: &Value| row["outcome"] == "falls_short" || row["outcome"] == "failed";
-    let fell_short = report["rows"].as_array().unwrap().iter().any(bad);
-    assert_eq!(output.status.code(), Some(i32::from(fell_short)));
-    assert_eq!(report["passed"], !fell_short);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
-}
-
-#[test]
-fn the_sdk_delivers_every_record_of_closed_open_and_unacked_loads() {
-    let load = |more: &str| {
-        let shape = "--size 100 --batch 3 --connections 2 --streams 2 --shards 3 --subscribers 2";
-        let line = format!("load --client sdk --json --warmup 0.1s --duration 0.4s {shape} {more}");
-        bench(&line.split_whitespace().collect::<Vec<_>>())
-    };
-    for more in ["--inflight 1", "--rate 200", "--rate 200 --acks none"] {
-        let output = load(more);
-        assert!(output.status.success(), "{more}: {}", errors(&output));
-        let report = line(&output);
-        let sent = report["sent_batches"].as_u64().unwrap();
-        assert!(sent >= 4 && report["read"]["delivered_records"] == sent * 3 * 2, "{more}: {report}");
-    }
-    assert!(errors(&load("--to sink")).contains("--client sdk"));
-}
-
-#[test]
 fn a_row_that_is_not_in_the_table_is_refused_with_those_that_are() {
     let output = bench(&["gate", "--row", "bulky"]);
     assert_eq!(output.status.code(), Some(1));
     let errors = errors(&output);
     assert!(errors.contains("unknown row bulky") && errors.contains("commit-bulk"), "{errors}");
-}
-
-#[test]
-fn drift_is_reported_over_equal_windows() {
-    let folder = on_disk();
-    let dir = folder.path().to_str().unwrap();
-    let args =
-        ["drift", "--windows", "4", "--seconds", "1", "--size", "256", "--output", "json", "--dir", dir];
-    let output = bench(&args);
-    let report = line(&output);
-    let windows = report["windows"].as_array().unwrap();
-    assert_eq!(windows.len(), 4);
-    for window in windows {
-        assert!(window["batches_per_s"].as_f64().unwrap() > 0.0, "{window}");
-        assert!(window["resident_bytes"].as_u64().unwrap() > 1 << 20, "{window}");
-    }
-    // A late sample lengthens one window and shortens the next.
-    let seconds: f64 = windows.iter().map(|window| window["seconds"].as_f64().unwrap()).sum();
-    assert!((2.0..8.0).contains(&seconds), "{report}");
-    assert_eq!(report["clean"], true, "{report}");
-    assert_eq!(output.status.code(), Some(i32::from(report["holds"] == false)));
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
-    let output = bench(&["drift", "--windows", "3"]);
-    assert_eq!(output.status.code(), Some(2), "the last would be the third");
 }
 
 #[test]
@@ -142,4 +46,118 @@ fn a_broker_of_the_bench_gives_tokens_that_outlast_its_longest_load() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let left = claims["exp"].as_u64().unwrap().saturating_sub(now);
     assert!(left > 12 * 3_600, "{left} s, and a drift alone takes 20 minutes");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn drift_is_reported_over_equal_windows() {
+        let folder = on_disk();
+        let dir = folder.path().to_str().unwrap();
+        let args =
+            ["drift", "--windows", "4", "--seconds", "1", "--size", "256", "--output", "json", "--dir", dir];
+        let output = bench(&args);
+        let report = line(&output);
+        let windows = report["windows"].as_array().unwrap();
+        assert_eq!(windows.len(), 4);
+        for window in windows {
+            assert!(window["batches_per_s"].as_f64().unwrap() > 0.0, "{window}");
+            assert!(window["resident_bytes"].as_u64().unwrap() > 1 << 20, "{window}");
+        }
+        // A late sample lengthens one window and shortens the next.
+        let seconds: f64 = windows.iter().map(|window| window["seconds"].as_f64().unwrap()).sum();
+        assert!((2.0..8.0).contains(&seconds), "{report}");
+        assert_eq!(report["clean"], true, "{report}");
+        assert_eq!(output.status.code(), Some(i32::from(report["holds"] == false)));
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
+        let output = bench(&["drift", "--windows", "3"]);
+        assert_eq!(output.status.code(), Some(2), "the last would be the third");
+    }
+
+    #[test]
+    fn rows_of_the_table_are_measured_and_judged() {
+        let folder = on_disk();
+        let dir = folder.path().to_str().unwrap();
+        let rows = [
+            "bulk",
+            "idle-memory",
+            "wrong-core",
+            "readers-10",
+            "latency-beside",
+            "commit-latency",
+            "sdk-small",
+            "pub-bulk",
+            "mtu-1452",
+            "drift",
+        ];
+        let mut args = vec![
+            "gate",
+            "--quick",
+            "--seconds",
+            "0.2",
+            "--max-rounds",
+            "5",
+            "--output",
+            "json",
+            "--dir",
+            dir,
+        ];
+        rows.iter().for_each(|row| args.extend(["--row", row]));
+        let output = bench(&args);
+        let report = line(&output);
+        let of = |name: &str| {
+            let rows = report["rows"].as_array().unwrap();
+            rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
+        };
+        for name in &rows[..9] {
+            let row = of(name);
+            assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
+            assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
+            // A busy machine may have windows without any ack.
+            let rounds = row["rounds"].as_array().unwrap().len();
+            assert!((1..=5).contains(&rounds), "{row}");
+            assert_eq!(row["interval"].is_array(), rounds == 5, "{row}");
+            for trial in row["of"]["trials"].as_array().unwrap() {
+                assert_eq!(trial["clean"], true, "{row}");
+            }
+        }
+        let memory = report["memory"].as_array().unwrap();
+        assert_eq!(memory.len(), 4, "one entry for each kind of broker: {memory:?}");
+        for broker in memory {
+            let bytes = |field: &str| broker[field].as_u64().unwrap();
+            assert!((1 << 20..bytes("budget_bytes")).contains(&bytes("peak_bytes")), "{broker}");
+        }
+        assert_eq!(of("drift")["outcome"], "not_run");
+        // This does not check that the figures are good or conclusive, only that the status reflects them.
+        let unbounded = of("idle-memory");
+        assert_eq!(unbounded["must"], "-", "{unbounded}");
+        assert!(unbounded["outcome"] == "stated" || unbounded["outcome"] == "not_judged", "{unbounded}");
+        let bad = |row: &Value| row["outcome"] == "falls_short" || row["outcome"] == "failed";
+        let fell_short = report["rows"].as_array().unwrap().iter().any(bad);
+        assert_eq!(output.status.code(), Some(i32::from(fell_short)));
+        assert_eq!(report["passed"], !fell_short);
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_sdk_delivers_every_record_of_closed_open_and_unacked_loads() {
+        let load = |more: &str| {
+            let shape = "--size 100 --batch 3 --connections 2 --streams 2 --shards 3 --subscribers 2";
+            let line = format!("load --client sdk --json --warmup 0.1s --duration 0.4s {shape} {more}");
+            bench(&line.split_whitespace().collect::<Vec<_>>())
+        };
+        for more in ["--inflight 1", "--rate 200", "--rate 200 --acks none"] {
+            let output = load(more);
+            assert!(output.status.success(), "{more}: {}", errors(&output));
+            let report = line(&output);
+            let sent = report["sent_batches"].as_u64().unwrap();
+            assert!(sent >= 4 && report["read"]["delivered_records"] == sent * 3 * 2, "{more}: {report}");
+        }
+        assert!(errors(&load("--to sink")).contains("--client sdk"));
+    }
 }

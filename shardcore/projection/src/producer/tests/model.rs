@@ -282,7 +282,11 @@ fn many_producers_are_remembered_as_the_log_says() {
     run(120, false, 0..6, EVERYTHING);
 }
 
-#[test]
-fn more_producers_than_fit_are_remembered_as_the_log_says() {
-    run(PRODUCERS_MAX as u64 + 40, true, 0..2, EVERYTHING);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn more_producers_than_fit_are_remembered_as_the_log_says() {
+        run(PRODUCERS_MAX as u64 + 40, true, 0..2, EVERYTHING);
+    }
 }

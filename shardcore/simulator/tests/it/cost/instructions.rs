@@ -99,38 +99,42 @@ fn total(out: &Path) -> u64 {
     line.trim().parse().unwrap()
 }
 
-#[test]
-fn a_publish_takes_no_more_instructions_than_its_ceiling() {
-    if let Some(case) = case() {
-        let (batch_max, durable, ..) = CEILINGS[case];
-        let (mut world, at) = warm(batch_max, durable, WARMUP_PUBLISHES);
-        let (publishes, records) = measured(&mut world, at + TIME);
-        say(&[publishes, records]);
-        return;
-    }
-    let mut wrong = Vec::new();
-    for (case, (batch_max, durable, publish_max, record_max)) in CEILINGS.into_iter().enumerate() {
-        let name = "cost::instructions::a_publish_takes_no_more_instructions_than_its_ceiling";
-        let Counted { instructions, figures: [publishes, records] } = count(name, case);
-        assert!(publishes > 200, "{publishes} publishes say little");
-        let per = |count: u64| instructions as f64 / count as f64;
-        let what = format!("batches of up to {batch_max}, durable {durable}");
-        println!(
-            "{what}: {instructions} instructions for {publishes} publishes with {records} records, {:.0} for a publish, \
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_publish_takes_no_more_instructions_than_its_ceiling() {
+        if let Some(case) = case() {
+            let (batch_max, durable, ..) = CEILINGS[case];
+            let (mut world, at) = warm(batch_max, durable, WARMUP_PUBLISHES);
+            let (publishes, records) = measured(&mut world, at + TIME);
+            say(&[publishes, records]);
+            return;
+        }
+        let mut wrong = Vec::new();
+        for (case, (batch_max, durable, publish_max, record_max)) in CEILINGS.into_iter().enumerate() {
+            let name = "cost::instructions::slow::a_publish_takes_no_more_instructions_than_its_ceiling";
+            let Counted { instructions, figures: [publishes, records] } = count(name, case);
+            assert!(publishes > 200, "{publishes} publishes say little");
+            let per = |count: u64| instructions as f64 / count as f64;
+            let what = format!("batches of up to {batch_max}, durable {durable}");
+            println!(
+                "{what}: {instructions} instructions for {publishes} publishes with {records} records, {:.0} for a publish, \
              {:.0} for a record",
-            per(publishes),
-            per(records)
-        );
-        for (of, count, max) in [("publish", publishes, publish_max), ("record", records, record_max)] {
-            if !(max * FLOOR..=max).contains(&per(count)) {
-                wrong.push(format!(
-                    "{what}: {:.0} instructions for a {of}, and not {:.0} to {max:.0}",
-                    per(count),
-                    max * FLOOR
-                ));
+                per(publishes),
+                per(records)
+            );
+            for (of, count, max) in [("publish", publishes, publish_max), ("record", records, record_max)] {
+                if !(max * FLOOR..=max).contains(&per(count)) {
+                    wrong.push(format!(
+                        "{what}: {:.0} instructions for a {of}, and not {:.0} to {max:.0}",
+                        per(count),
+                        max * FLOOR
+                    ));
+                }
             }
         }
+        let exe = std::env::current_exe().unwrap();
+        assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci, and this is {exe:?}");
     }
-    let exe = std::env::current_exe().unwrap();
-    assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci, and this is {exe:?}");
 }

@@ -86,26 +86,6 @@ fn a_request_allocates_no_more_than_its_ceiling() {
     }
 }
 
-#[test]
-fn a_request_takes_no_more_instructions_than_its_ceiling() {
-    if let Some(case) = case() {
-        let (mut pair, stream) = warm();
-        return say(&[measured(&mut pair, stream, CEILINGS[case].0)]);
-    }
-    let mut wrong = Vec::new();
-    for (case, (puts, _, max)) in CEILINGS.into_iter().enumerate() {
-        let name = "session::cost::a_request_takes_no_more_instructions_than_its_ceiling";
-        let Counted { instructions, figures: [requests] } = count(name, case);
-        let each = instructions as f64 / requests as f64;
-        println!("puts {puts}: {each:.0} instructions for each of {requests} requests");
-        if !(max * FLOOR..=max).contains(&each) {
-            wrong
-                .push(format!("puts {puts}: {each:.0} instructions, and not {:.0} to {max:.0}", max * FLOOR));
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci");
-}
-
 /// The most memory that both ends of an idle, authenticated connection may use: about 7 % above the measured value. The
 /// client's half is larger, as it lets the broker open 1,024 streams.
 const IDLE_BYTES_MAX: usize = 102_000;
@@ -134,4 +114,30 @@ fn an_idle_connection_takes_no_more_memory_than_its_ceiling() {
     let each = connect(&mut pair, 100);
     println!("{each} B for an idle connection");
     assert!((IDLE_BYTES_MAX / 4 * 3..=IDLE_BYTES_MAX).contains(&each), "{each} B, and not {IDLE_BYTES_MAX}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_request_takes_no_more_instructions_than_its_ceiling() {
+        if let Some(case) = case() {
+            let (mut pair, stream) = warm();
+            return say(&[measured(&mut pair, stream, CEILINGS[case].0)]);
+        }
+        let mut wrong = Vec::new();
+        for (case, (puts, _, max)) in CEILINGS.into_iter().enumerate() {
+            let name = "session::cost::slow::a_request_takes_no_more_instructions_than_its_ceiling";
+            let Counted { instructions, figures: [requests] } = count(name, case);
+            let each = instructions as f64 / requests as f64;
+            println!("puts {puts}: {each:.0} instructions for each of {requests} requests");
+            if !(max * FLOOR..=max).contains(&each) {
+                wrong.push(format!(
+                    "puts {puts}: {each:.0} instructions, and not {:.0} to {max:.0}",
+                    max * FLOOR
+                ));
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci");
+    }
 }

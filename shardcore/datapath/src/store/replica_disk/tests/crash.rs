@@ -170,17 +170,6 @@ fn crash_everywhere(seed: u64, acts: usize, stride: usize) {
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_an_intact_replica_keeps_what_was_settled() {
-    let seeds = if std::env::var_os("FELIX_TEST_LONG").is_some() { 10 } else { 2 };
-    for seed in 0..seeds {
-        crash_everywhere(seed, 40, 1);
-    }
-    for seed in 0..3 * seeds {
-        crash_everywhere(seed, 600, 301);
-    }
-}
-
-#[test]
 fn a_crash_during_creation_leaves_a_usable_replica_whose_id_stays_once_reported() {
     let mut world = World::boot(empty(), Fsync::Periodic, 1);
     let first = world.disk.position();
@@ -190,5 +179,20 @@ fn a_crash_during_creation_leaves_a_usable_replica_whose_id_stays_once_reported(
         let state = World::boot(image, Fsync::Periodic, 2).open(2).unwrap();
         assert_eq!(state, State::new(state.replica));
         assert!(position < world.disk.position() || state.replica == ReplicaId(1));
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_crash_keeps_what_was_synced_and_an_intact_replica_keeps_what_was_settled() {
+        let seeds = if std::env::var_os("FELIX_TEST_LONG").is_some() { 10 } else { 2 };
+        for seed in 0..seeds {
+            crash_everywhere(seed, 40, 1);
+        }
+        for seed in 0..3 * seeds {
+            crash_everywhere(seed, 600, 301);
+        }
     }
 }
