@@ -450,6 +450,7 @@ impl Engine {
         let shard = self.logs.get_mut(&log)?;
         let before = shard.log.memory_bytes();
         let out = change(&mut shard.log);
+        shard.log.check_invariants();
         self.memory_bytes = self.memory_bytes + shard.log.memory_bytes() - before;
         Some(out)
     }

@@ -418,6 +418,14 @@ impl Log {
         self.pending.is_empty() && self.in_flight.is_empty() && self.claimed == self.settled.end
     }
 
+    /// Panics if the log's offsets are out of order. The engine calls it after every change.
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.appended <= self.claimed, "only claimed offsets are appended");
+        assert!(self.submitted <= self.appended, "only appended batches are submitted");
+        assert!(self.settled.end <= self.submitted, "only submitted batches settle");
+        assert!(self.durable.end <= self.submitted, "only submitted batches become durable");
+    }
+
     /// The position of a segment's first batch.
     fn first_place(segment: SegmentSeq) -> Place {
         Place { segment, byte: BLOCK }

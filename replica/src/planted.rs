@@ -54,6 +54,17 @@ thread_local! {
 }
 
 impl Defect {
+    /// A planted defect breaks invariants on purpose, and the model must find it by its effects.
+    #[cfg(test)]
+    pub fn any_planted() -> bool {
+        PLANTED.get().is_some()
+    }
+
+    #[cfg(not(test))]
+    pub const fn any_planted() -> bool {
+        false
+    }
+
     #[cfg(test)]
     pub fn planted(self) -> bool {
         PLANTED.get() == Some(self)

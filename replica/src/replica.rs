@@ -330,6 +330,7 @@ impl Replica {
             Role::Halted(_) => return self.storage.out.drain(..),
         }
         self.storage.start_sync();
+        self.storage.check_invariants();
         self.storage.out.drain(..)
     }
 

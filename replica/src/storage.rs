@@ -225,6 +225,26 @@ impl Storage {
         }
     }
 
+    /// Panics if the syncs or the offsets are out of order. The replica calls it at the end of every turn.
+    pub fn check_invariants(&self) {
+        if Defect::any_planted() {
+            return;
+        }
+        assert!(self.done <= self.started && self.started <= self.wanted, "syncs complete in order");
+        assert!(self.started.0 <= self.done.0 + 1, "at most one sync is in flight");
+        for (index, log) in self.logs.iter().enumerate() {
+            let end = self.end(index);
+            assert!(log.synced <= log.syncing && log.syncing <= end, "a sync covers only appended batches");
+            // These depend on what the host and the peers report, so they must not stop a release build.
+            debug_assert!(log.settled <= end, "only appended batches settle");
+            debug_assert!(self.state.committed[index] <= end, "a committed batch is never truncated");
+            debug_assert!(
+                self.durable.ceilings[index] <= self.state.ceilings[index],
+                "a ceiling never falls"
+            );
+        }
+    }
+
     fn cut(&mut self, log: usize, op: DiskOp) {
         let (end, cut) = (self.end(log), self.sync());
         let log = &mut self.logs[log];

@@ -22,7 +22,21 @@ const IDLE_LOGS_PER_SWEEP: usize = 256;
 const ROTATION_MAX: usize = 16;
 
 impl Engine {
+    /// Panics if the engine's indexes or totals disagree with its logs. It visits every log.
+    fn check_invariants(&self) {
+        assert_eq!(self.by_key.len(), self.logs.len(), "each log has one key");
+        for (id, shard) in &self.logs {
+            assert_eq!(self.by_key.get(&shard.log.key()), Some(id), "a log is found by its key");
+            shard.log.check_invariants();
+        }
+        let memory_bytes: usize = self.logs.values().map(|shard| shard.log.memory_bytes()).sum();
+        assert_eq!(self.memory_bytes, memory_bytes, "the memory budget counts every log once");
+    }
+
     pub(super) fn sweep(&mut self) {
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
         self.sweeps += 1;
         let rotation = (self.logs.len() / IDLE_LOGS_PER_SWEEP).clamp(1, ROTATION_MAX) as u64;
         let visited = self.logs.iter().filter(|(id, shard)| {

@@ -101,6 +101,21 @@ impl Replicas {
         replica
     }
 
+    /// Panics if an index or a budget disagrees with the replicas. It visits every replica.
+    pub fn check_invariants(&self) {
+        let (mut queued_bytes, mut reads) = (0, 0);
+        for (slot, replica) in &self.all {
+            for key in &replica.route.logs {
+                assert_eq!(self.by_key.get(key), Some(&slot), "a replica is found by the keys of its logs");
+            }
+            queued_bytes += replica.tracked.queued_bytes;
+            reads += replica.tracked.reads;
+        }
+        assert!(self.by_log.values().all(|log| self.all.contains(log.slot)), "no log outlives its replica");
+        assert_eq!(self.queued_bytes, queued_bytes, "the queue budget counts every replica once");
+        assert_eq!(self.reads, reads, "the read budget counts every replica once");
+    }
+
     /// Schedules a replica for this turn. The queues may name removed replicas; running their successors is harmless.
     pub fn wake(&mut self, slot: usize) {
         if self.all.get_mut(slot).is_some_and(|replica| !std::mem::replace(&mut replica.tracked.due, true)) {

@@ -63,6 +63,26 @@ impl Hosts {
         self.find_logs_to_compact(env);
         self.next_idle_sweep = env.now + pause;
         self.shared.active = false;
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// Panics if the core's totals or its links to replicas disagree with its hosts. It visits every shard.
+    fn check_invariants(&self) {
+        let (mut streams, mut caches) = (0, 0);
+        for (id, host) in &self.all {
+            assert_eq!(*id, host.id, "a host is found by its id");
+            streams += usize::from(matches!(host.machine, Machine::Stream { .. }));
+            caches += usize::from(matches!(host.machine, Machine::Cache(_)));
+            assert!(
+                host.replica.is_none_or(|slot| self.replicas.all.contains(slot)),
+                "a host's replica exists"
+            );
+        }
+        assert_eq!(self.shared.streams, streams, "every open stream is counted once");
+        assert_eq!(self.shared.caches, caches, "every open cache is counted once");
+        self.replicas.check_invariants();
     }
 
     fn sweep_machines(&mut self, env: &Env) {
