@@ -103,7 +103,7 @@ struct Source {
 impl Source {
     /// Test code: files of tests, wherever they are.
     fn is_test(&self) -> bool {
-        self.path.contains("/tests/") || self.path.ends_with("/tests.rs") || self.path.contains("/benches/")
+        ["/tests/", "/tests.rs", "/exclusive.rs", "/benches/"].iter().any(|part| self.path.contains(part))
     }
 
     /// What runs outside of tests: everything before an inline test module, which comes last in a file.
@@ -111,7 +111,8 @@ impl Source {
         if self.is_test() {
             return "";
         }
-        self.code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
+        let starts = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\nmod exclusive {"];
+        &self.code[..starts.iter().find_map(|start| self.code.find(start)).unwrap_or(self.code.len())]
     }
 }
 

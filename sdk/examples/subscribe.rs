@@ -15,7 +15,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let offset = event.offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
                 println!("{}/{offset} {}", event.shard, String::from_utf8_lossy(&event.payload));
             }
-            // A gap is told and the shard goes on; anything else ends it.
+            // The subscription continues after a gap. Any other error ends it.
             Err(SubscribeError::Gap(gap)) => eprintln!("missing records: {gap:?}"),
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,4 @@
-//! The newest records of one in-memory shard. Scope: one per shard, on the core that owns it.
+//! The newest records of one shard, in memory. Scope: one per shard, on the core that owns it.
 //! Owns: the batches, in offset order, and how many bytes they hold.
 //! Invariants: offsets are dense from `start` to `end`; nothing at or above the pin is evicted; every offset is
 //! appended once, because a `Claim` is consumed by its append.

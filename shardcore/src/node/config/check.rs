@@ -24,7 +24,7 @@ const SYNC_INTERVAL_MS_MIN: u64 = 50;
 const TENANT_METRICS_MAX: u64 = 10_000;
 /// The most drives that one broker can have.
 const VOLUMES_MAX: usize = 64;
-/// The range of a log's maximum segment size. A batch of 16 MiB must fit.
+/// The range of a log's maximum segment size.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
 /// Sizes of a commit slot.
 const SLOT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;

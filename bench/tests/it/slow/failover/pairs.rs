@@ -179,7 +179,7 @@ mod privileged {
                 && finding.problem.contains(&format!("dev-{node}:{}", volume.display())),
             "{finding:?}"
         );
-        let key = &super::keys::one_per_shard("full")[0];
+        let key = &super::super::keys::one_per_shard("full")[0];
         until("a refusal", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_err()).await;
         let shards = cluster.felix("shard ls").unwrap();
         let in_sync = |line: &str| line.split_whitespace().nth(9).unwrap().contains(&format!("dev-{node}"));
