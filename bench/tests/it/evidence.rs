@@ -1,14 +1,24 @@
-//! Checks that every test named in `docs/internals/evidence.md` exists.
+//! Checks that every test named in `docs/internals/evidence.md` exists, and runs in CI unless it is labelled long.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace folder").to_owned()
 }
 
-/// Names of every function of the Rust and Python sources.
-fn functions(folder: &Path, names: &mut BTreeSet<String>) {
+/// Whether the function that follows `before` in a source file is in the long tier.
+fn is_long(path: &Path, before: &str) -> bool {
+    let rust_module = before.rsplit_once("\nmod ").is_some_and(|(_, module)| module.starts_with("long {"));
+    let decorators = before.rsplit("\n\n").next().unwrap_or_default();
+    rust_module
+        || path.parent().is_some_and(|directory| directory.ends_with("long"))
+        || decorators.contains("@pytest.mark.long\n")
+        || before.contains("pytestmark = [pytest.mark.long,")
+}
+
+/// Every function of the Rust and Python sources, and whether it is in the long tier.
+fn functions(folder: &Path, names: &mut BTreeMap<String, bool>) {
     for entry in std::fs::read_dir(folder).expect("a folder of the workspace") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default().to_owned();
@@ -18,9 +28,10 @@ fn functions(folder: &Path, names: &mut BTreeSet<String>) {
             }
         } else if name.ends_with(".rs") || name.ends_with(".py") {
             let text = std::fs::read_to_string(&path).expect("a source file");
-            for part in text.split("fn ").chain(text.split("def ")).skip(1) {
-                let end = part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(part.len());
-                names.insert(part[..end].to_owned());
+            for (at, keyword) in text.match_indices(if name.ends_with(".rs") { "fn " } else { "def " }) {
+                let rest = &text[at + keyword.len()..];
+                let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+                names.insert(rest[..end].to_owned(), is_long(&path, &text[..at]));
             }
         }
     }
@@ -39,12 +50,16 @@ fn claims(page: &str) -> Vec<String> {
 #[test]
 fn every_test_named_as_evidence_exists() {
     let root = root();
-    let mut known = BTreeSet::new();
+    let mut known = BTreeMap::new();
     functions(&root, &mut known);
-    let named = claims(&std::fs::read_to_string(root.join("docs/internals/evidence.md")).expect("the page"));
+    let page = std::fs::read_to_string(root.join("docs/internals/evidence.md")).expect("the page");
+    let named = claims(&page);
     assert!(named.len() > 40, "the evidence table was not parsed");
-    let missing: Vec<_> = named.iter().filter(|name| !known.contains(*name)).collect();
+    let missing: Vec<_> = named.iter().filter(|name| !known.contains_key(*name)).collect();
     assert!(missing.is_empty(), "docs/internals/evidence.md names tests that do not exist: {missing:?}");
+    let mislabelled: Vec<_> =
+        named.iter().filter(|name| known[*name] != page.contains(&format!("`{name}` (long)"))).collect();
+    assert!(mislabelled.is_empty(), "exactly the long tests must be followed by (long): {mislabelled:?}");
 }
 
 #[test]
