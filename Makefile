@@ -12,12 +12,13 @@ LONG := test(/(^|::)long::/)
 nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
-.PHONY: demo deb build test test-slow test-long test-upgrade soak
+.PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
 .PHONY: long-tools long-sim long-cluster long-stores long-install
 
 demo:
 ifeq ($(BIN),target/release)
-demo deb: build
+demo: build-servers
+deb: build
 endif
 demo:
 	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo
@@ -27,8 +28,11 @@ DEB_DIR ?= target/deb
 deb:
 	docs/deploy/deb/build $(BIN) $(DEB_DIR)
 
+RELEASE = $(CARGO) build --release --features cli -p felix-sdk -p felix-ctrl -p felix-shardcore
+build-servers:
+	$(RELEASE)
 build:
-	$(CARGO) build --release --workspace --features cli
+	$(RELEASE) -p felix-bench
 
 # Building the tests also builds the binaries and examples that they start.
 test:
