@@ -69,6 +69,7 @@ long-stores: long-tools
 
 FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 long-install: long-tools test-upgrade
+	PATH=$$PATH:$(CURDIR)/target/cargo-deny/bin $(CARGO) deny check licenses bans
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
 	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
 	.ci/install-test
