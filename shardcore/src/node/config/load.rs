@@ -114,6 +114,12 @@ fn is_of_others(name: &str) -> bool {
         && !is_typo(name, SETTINGS.iter().map(|s| s.env))
 }
 
+/// The variable that an unknown one was probably meant to be. Users guess it from the key, which may differ.
+fn intended_variable(name: &str) -> Option<&'static str> {
+    let by_key = SETTINGS.iter().find(|s| name.strip_prefix("FELIX_") == Some(&s.key.to_ascii_uppercase()));
+    by_key.map(|s| s.env).or_else(|| nearest(name, SETTINGS.iter().map(|s| s.env)))
+}
+
 fn environment_layer(variables: &[(String, String)], parser: &mut Parser<'_>) -> Result<Layer, ConfigError> {
     let mut values = Dict::new();
     for (name, text) in variables.iter().filter(|(name, _)| name.starts_with("FELIX_")) {
@@ -125,7 +131,7 @@ fn environment_layer(variables: &[(String, String)], parser: &mut Parser<'_>) ->
             }
             None if KNOWN_OTHERS.contains(&name.as_str()) => {}
             None if is_of_others(name) => {}
-            None => parser.warnings.push(match nearest(name, SETTINGS.iter().map(|s| s.env)) {
+            None => parser.warnings.push(match intended_variable(name) {
                 Some(near) => format!("environment variable {name} is not known; did you mean {near}?"),
                 None => format!("environment variable {name} is not known"),
             }),

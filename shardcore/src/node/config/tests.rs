@@ -92,6 +92,12 @@ fn an_unknown_variable_is_a_warning_and_other_programs_variables_are_none() {
 }
 
 #[test]
+fn a_variable_named_after_its_key_suggests_the_real_one() {
+    let warnings = from_environment(&[("FELIX_FSYNC", "none")]).unwrap().warnings;
+    assert!(warnings[0].ends_with("did you mean FELIX_DURABLE_FSYNC_MODE?"), "{warnings:?}");
+}
+
+#[test]
 fn an_empty_variable_counts_as_unset() {
     let config = from_environment(&[("FELIX_TLS_CERT", ""), ("FELIX_SPIN_US", "")]).unwrap();
     assert_eq!(config.settings, Settings::default());
