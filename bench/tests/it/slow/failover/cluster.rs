@@ -224,6 +224,12 @@ impl Cluster {
             _ => self.ended.borrow_mut().push(pid),
         }
         kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
+        // Threads stop one by one, and on a busy machine the last one may still acknowledge a write.
+        let end = Instant::now() + Duration::from_secs(60);
+        while signal == Signal::STOP && has_running_thread(pid) {
+            assert!(Instant::now() < end, "process {pid} does not stop");
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     fn resume(&self) {
@@ -263,4 +269,14 @@ pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         }
     };
     within(what, waiting).await;
+}
+
+/// Whether a thread of the process is neither stopped nor dead.
+fn has_running_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
+        // The kernel's io_uring threads run none of the process's code.
+        .filter(|stat| !stat.contains("(iou-"))
+        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['T', 'Z', 'X'])))
 }
