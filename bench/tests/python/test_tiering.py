@@ -520,7 +520,8 @@ def survive(cluster, failpoint, action, stream):
 
 def kills(quick, *others):
     """`NAME:N` is the Nth hit. The first commit of a backup or restore sets its start, and the second adds records."""
-    return pytest.mark.parametrize("failpoint", [quick, *(pytest.param(other, marks=pytest.mark.long) for other in others)])
+    long = [pytest.param(other, marks=pytest.mark.long) for other in others]
+    return pytest.mark.parametrize("failpoint", [quick, *long])
 
 
 @kills("verified:2", "written:2", "committed:2", "deleted:2")
