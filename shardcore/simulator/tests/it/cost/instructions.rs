@@ -2,8 +2,9 @@
 //! Scope: tests. Invariants: only work inside `collected` is counted, and only after the warm-up: counts are zeroed
 //! when the test's `measured` begins, which excludes the handshake, recovery and growing tables. The count includes
 //! everything that runs in a core, with QUIC and real TLS encryption of each packet, the allocator, and the simulated
-//! network and disks, which copy whole pages. It excludes clients, the checkers and the kernel. The test build has
-//! assertions and overflow checks, so a figure is comparable only with earlier values of itself.
+//! network. It excludes clients, the checkers, the kernel and the simulated disk. That disk allocates and copies every
+//! page written, including preallocated files, which costs seven times as much as a small durable publish itself.
+//! The test build has assertions and overflow checks, so a figure is comparable only with earlier values of itself.
 //! Not here: what a run is (`super`).
 
 use std::fs;
@@ -33,10 +34,10 @@ const CEILINGS: [(u32, bool, f64, f64); 4] = [
     (1, false, 3_400.0, 3_400.0),
     // Measured: 92,019 and 1,446.
     (128, false, 97_000.0, 1_530.0),
-    // Measured: 74,955, including the simulated disk.
-    (1, true, 80_000.0, 80_000.0),
-    // Measured: 189,411 and 2,950.
-    (128, true, 203_000.0, 3_160.0),
+    // Measured: 9,601.
+    (1, true, 10_300.0, 10_300.0),
+    // Measured: 141,634 and 2,206.
+    (128, true, 152_000.0, 2_360.0),
 ];
 
 /// Runs `work` while callgrind collects instructions. Callgrind finds this function by name.
@@ -73,6 +74,8 @@ pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FI
     let out = folder.path().join("callgrind.out");
     let ran = Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*cost::instructions::collected*"])
+        // These run inside `collected`, so toggling turns the count off.
+        .args(["--toggle-collect=*SimDisk as *Disk>::submit", "--toggle-collect=*SimDisk::advance_to"])
         .arg("--zero-before=*::cost::measured*")
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(std::env::current_exe().unwrap())
