@@ -30,11 +30,11 @@ fn health(stage: &Stage) -> Health {
 /// A publisher that never retries, and so reports the first response. It waits until the stream's shards are assigned,
 /// which can happen after the broker is ready.
 async fn plain(client: &Client, stream: &str) -> Publisher {
-    let end = std::time::Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + DEADLINE;
     let is_assigned = |owner: &felix_sdk::ShardOwner| owner.unavailable.as_deref() != Some("not_assigned");
     while !client.shard_owners(stream).await.is_ok_and(|owners| owners.iter().all(is_assigned)) {
-        assert!(std::time::Instant::now() < end, "{stream} is not assigned");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(Instant::now() < end, "{stream} is not assigned");
+        tokio::time::sleep(LOOK).await;
     }
     client
         .publisher(stream)
