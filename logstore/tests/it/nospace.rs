@@ -146,7 +146,7 @@ async fn become_full(mut core: Core, sender: Sender<Vec<(Offset, Offset)>>) -> C
         let machine = engine.log(*log).expect("there");
         (machine.start(), machine.settled_end())
     });
-    sender.send(bounds.collect()).expect("somebody waits");
+    sender.send(bounds.collect()).expect("the test is waiting");
     core
 }
 

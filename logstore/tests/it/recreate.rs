@@ -120,7 +120,7 @@ fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, incarnation: u
     assert_eq!(
         world.engine.log(log).expect("there").claimed_end(),
         Offset(0),
-        "life {incarnation} begins anew"
+        "incarnation {incarnation} starts empty"
     );
     let mut number = 0;
     for _ in 0..5 + rng.below(20) {
