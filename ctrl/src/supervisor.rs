@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, BrokerReport, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus,
-    Salted, ShardRef, Suspect, Voter,
+    Assignment, BrokerReport, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase,
+    ReplicaStatus, Salted, ShardRef, Suspect, Voter,
 };
 
 pub use self::change::Change;
@@ -174,11 +174,11 @@ impl Supervisor {
 
     /// Notes a decision that was written. A move that failed is not tried again for a while.
     pub fn written(&mut self, decision: &Decision, now: Duration) {
-        let Some(shard) =
-            self.shards.get_mut(&decision.row.shard_ref()).filter(|_| decision.cause == Cause::Aborted)
-        else {
+        // A destination that was taken out of service has not failed, and can take the shard as soon as it returns.
+        if decision.cause != Cause::Aborted || self.is_withdrawn(&decision.to) {
             return;
-        };
+        }
+        let Some(shard) = self.shards.get_mut(&decision.row.shard_ref()) else { return };
         let last = shard.setbacks.iter().find(|setback| setback.node_id == decision.to);
         let pause = last.map_or(BACKOFF_FIRST, |last| (last.pause * 2).min(BACKOFF_FIRST * 4));
         shard
@@ -188,6 +188,12 @@ impl Supervisor {
         if !decision.from.is_empty() {
             shard.setbacks.push(Setback { node_id: decision.to.clone(), at: now, pause });
         }
+    }
+
+    /// Whether the broker is draining, has left or is unknown.
+    fn is_withdrawn(&self, node_id: &str) -> bool {
+        let lifecycle = self.brokers.get(node_id).map(|broker| broker.node.status.lifecycle);
+        matches!(lifecycle, None | Some(Lifecycle::Left | Lifecycle::Draining))
     }
 
     /// Forgets a deleted shard.

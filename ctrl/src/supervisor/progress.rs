@@ -163,8 +163,7 @@ impl<'a> Serving<'a> {
         let hopeless = |node_id: &&String| {
             let report = shard.reports.iter().find(|report| report.node_id == **node_id);
             let since = report.map_or(shard.written_at, |report| report.since.max(shard.written_at));
-            let lifecycle = supervisor.brokers.get(*node_id).map(|broker| broker.node.status.lifecycle);
-            matches!(lifecycle, None | Some(Lifecycle::Left | Lifecycle::Draining))
+            supervisor.is_withdrawn(node_id)
                 || supervisor
                     .replica(shard, node_id)
                     .is_some_and(|status| status.damaged || super::fault(status).is_some())

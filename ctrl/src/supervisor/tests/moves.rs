@@ -256,6 +256,26 @@ fn a_cancelled_move_restores_the_members_until_the_handover() {
 }
 
 #[test]
+fn an_aborted_move_counts_against_a_stalled_broker_but_not_a_drained_one() {
+    for drained in [true, false] {
+        let mut world = World::serving(3, 1);
+        world.join(|broker| broker.in_sync = false);
+        world.step();
+        world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
+        world.run(1);
+        match drained {
+            true => world.brokers[3].lifecycle = Lifecycle::Draining,
+            false => world.now += world.supervisor.policy.stall_after,
+        }
+        assert!(world.settle().contains(&Cause::Aborted));
+        (world.brokers[3].lifecycle, world.brokers[3].in_sync) = (Lifecycle::Live, true);
+        world.step();
+        let check = world.supervisor.check_drain("0", true, world.now);
+        assert_eq!(check.is_ok(), drained, "{check:?}");
+    }
+}
+
+#[test]
 fn an_impossible_move_is_refused_with_its_reason() {
     let check = |code, change: fn(&mut Model)| {
         let mut world = World::placed(
