@@ -40,8 +40,9 @@ const EVERY: Duration = Duration::from_millis(50);
 pub struct Held {
     pub resident_bytes: u64,
     pub threads: u64,
-    /// Memory locked by the process, and pinned by the kernel for its rings.
+    /// Memory locked by the process, except the indexes of existing segments, which come and go with those segments.
     pub locked_bytes: u64,
+    /// Memory pinned by the kernel for the process's rings.
     pub pinned_bytes: u64,
     pub open: OpenFiles,
     pub gauges: BTreeMap<String, f64>,
@@ -76,11 +77,12 @@ impl Held {
             status_number(&status, name)
                 .ok_or_else(|| io::Error::other(format!("cannot read the broker's {name}")))
         };
+        let mappings = std::fs::read_to_string(proc::folder(pid).join("smaps"))?;
         let names = ZERO_AT_REST.iter().chain(SAME_AT_REST);
         Ok(Held {
             resident_bytes: number("VmRSS")? << 10,
             threads: number("Threads")?,
-            locked_bytes: number("VmLck")? << 10,
+            locked_bytes: locked_bytes(&mappings, data),
             pinned_bytes: number("VmPin")? << 10,
             open: OpenFiles::of(pid, data)?,
             // A gauge that is not served is absent, not 0.
@@ -104,6 +106,28 @@ impl Held {
             .filter(|(_, value)| *value != 0.0)
             .collect()
     }
+}
+
+/// Sums the locked mappings in `smaps`, leaving out one mapping of each file that still exists below `data`.
+fn locked_bytes(smaps: &str, data: &Path) -> u64 {
+    let (mut file, mut size, mut total) = (None, 0, 0);
+    let mut seen = BTreeSet::new();
+    for line in smaps.lines() {
+        match line.split_whitespace().next() {
+            Some("Size:") => size = status_number(line, "Size").unwrap_or(0) << 10,
+            Some("VmFlags:") if line.split(' ').any(|flag| flag == "lo") => {
+                let is_index =
+                    |path: &&str| Path::new(path).starts_with(data) && !path.ends_with(" (deleted)");
+                if !file.filter(is_index).is_some_and(|path| seen.insert(path)) {
+                    total += size;
+                }
+            }
+            // A mapping starts with its address range, and ends that line with its file.
+            Some(first) if !first.ends_with(':') => file = line.find('/').map(|at| &line[at..]),
+            _ => {}
+        }
+    }
+    total
 }
 
 impl OpenFiles {
@@ -200,6 +224,21 @@ mod tests {
         let kinds: Vec<(&str, u64)> =
             found.by_kind.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
         assert_eq!(kinds, [("/dev/null", 1), ("anon_inode:[io_uring]", 1), ("socket", 2)]);
+    }
+
+    #[test]
+    fn locked_memory_leaves_out_only_one_mapping_of_each_existing_index() {
+        let smaps = [
+            (1, "/d/data/1.index", "rd lo"),
+            (2, "/d/data/1.index", "rd lo"),
+            (4, "/d/data/2.index (deleted)", "rd lo"),
+            (8, "", "rd wr lo"),
+            (16, "/usr/bin/felix-broker", "rd ex"),
+        ]
+        .map(|(size, file, flags)| {
+            format!("10-20 r--s 00 fe:00 7  {file}\nSize: {size} kB\nVmFlags: {flags} \n")
+        });
+        assert_eq!(locked_bytes(&smaps.concat(), Path::new("/d/data")), 14 << 10);
     }
 
     #[test]
