@@ -153,7 +153,9 @@ impl Prober {
                 let mut trouble =
                     self.troubles.remove(&key).unwrap_or(Trouble { since: Instant::now(), misses: 0 });
                 let health = (trouble.since.elapsed() > GRACE).then(|| api.read()).flatten();
-                let missed = health.filter(|health| naming(health, &key.0, key.1).count() == 0);
+                let unnamed = health.filter(|health| naming(health, &key.0, key.1).count() == 0);
+                let is_refused = key.0 == PROBES && refused.contains_key(&key.1);
+                let missed = unnamed.filter(|_| is_refused || self.still_lacks_replica(view));
                 trouble.misses = if missed.is_some() { trouble.misses + 1 } else { 0 };
                 if trouble.misses == MISSES_MAX {
                     return format!("shard {key:?} {why}, but health is {missed:#?}");
@@ -162,6 +164,15 @@ impl Prober {
             }
             self.troubles = troubles;
         }
+    }
+
+    /// Reads the shard again. A replica may catch up between the reads of the shards and of health, and a test that kills
+    /// one broker after another can repeat that in every round.
+    fn still_lacks_replica(&self, view: &ShardView) -> bool {
+        let ready = Ready::read(&self.ready_file).unwrap();
+        let shards = Health::of(&ready).get::<Page<ShardView>>("shard-assignments");
+        let mut shards = shards.iter().flat_map(|page| &page.items);
+        shards.any(|now| now.assignment.key == view.assignment.key && lacks_replica(now, &ready))
     }
 
     /// Returns the error of each shard that refuses a write or a read.
