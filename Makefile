@@ -60,7 +60,8 @@ long-sim: long-tools
 
 long-cluster: long-tools
 	FELIX_KILLS=100 FELIX_LEADER_KILLS=100 $(call nextest,package(felix-bench))
-	$(PYTEST) -m '(slow or long) and not (stores or install or upgrade)'
+	$(PYTEST) -m '(slow or long) and not (exclusive or stores or install or upgrade)'
+	$(PYTEST) -n 0 -m exclusive
 	$(PYTEST) --cluster
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 

@@ -196,6 +196,7 @@ def test_the_tuning_guide_evens_out_the_cores(terminal):
 
 
 @pytest.mark.long
+@pytest.mark.exclusive
 def test_the_tuning_guide_at_full_speed_leaves_the_cores_within_a_fifth(terminal):
     loads = follow_the_tuning_guide(terminal, "")
     assert min(loads) >= 0.8 * max(loads)
