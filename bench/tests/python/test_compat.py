@@ -20,7 +20,7 @@ import pytest
 
 from processes import end, http, program
 from test_dev import Dev
-from waiting import until
+from waiting import suspend, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
 STOPS = ["clean", "killed"]
@@ -173,7 +173,7 @@ def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_p
         for name in ["stream set parcels", "stream set ledger", "cache set sessions"]:
             assert command(dev, f"{name} --replication-factor 3 --consistency quorum")[0] == 0
         until("every shard has three replicas", replicated, within=60)
-        dev.process.send_signal(signal.SIGSTOP)
+        suspend(dev.process.pid)
         os.kill(dev.ready["nodes"][0]["pid"], signal.SIGKILL)
         try:
             found = play(dev, "read")
@@ -217,7 +217,7 @@ def record(scratch):
         with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
             play(dev, "write")
             if stop == "killed":
-                dev.process.send_signal(signal.SIGSTOP)
+                suspend(dev.process.pid)
                 for pid in [dev.ready["pids"]["broker"], dev.ready["pids"]["ctrl"], dev.process.pid]:
                     os.kill(pid, signal.SIGKILL)
         save(dev, stop)

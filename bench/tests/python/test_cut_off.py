@@ -12,7 +12,7 @@ import felix
 from cluster import NODES, Cluster
 from conftest import ALL_RIGHTS, Brokers
 from processes import NAMESPACE, TENANT
-from waiting import until
+from waiting import suspend, until
 
 LEASE_S = 3
 STREAM = (TENANT, NAMESPACE, "s")
@@ -118,7 +118,7 @@ def test_a_broker_that_is_cut_off_never_acknowledges_beside_a_new_leader(make_fo
 
         # It loses the other brokers too, and they come back without it.
         for index in others:
-            cluster.members[index].process.send_signal(signal.SIGSTOP)
+            suspend(cluster.members[index].process.pid)
             stack.callback(cluster.members[index].process.send_signal, signal.SIGCONT)
         until("the old leader stops", lambda: not publish(clients[old]))
         for index in others:

@@ -8,7 +8,7 @@ import pytest
 
 from health_watch import health_agrees
 from test_dev import Dev
-from waiting import until
+from waiting import suspend, until
 
 S = ("demo", "default")
 KEYS = [f"key-{n}" for n in range(12)]
@@ -53,7 +53,7 @@ def test_the_python_client_follows_the_death_of_its_seed(dev):
 
     write("before")
     # While `felix dev` is paused, it cannot restart the broker.
-    dev.process.send_signal(signal.SIGSTOP)
+    suspend(dev.process.pid)
     seed = dev.ready["nodes"][0]["pid"]
     os.kill(seed, signal.SIGKILL)
     write("after")

@@ -11,7 +11,7 @@ import pytest
 from certificates import write_authority_and_leaf
 from conftest import ALL_RIGHTS
 from processes import NAMESPACE, ControlPlane, stream_definition
-from waiting import Job, in_time, until
+from waiting import Job, in_time, suspend, until
 
 SHORT_LEASE = {
     "FELIX_NODE_HEARTBEAT_INTERVAL_MS": "300",
@@ -23,7 +23,7 @@ STREAMS = f"namespaces/{NAMESPACE}/streams"
 
 @contextlib.contextmanager
 def paused(process):
-    process.send_signal(signal.SIGSTOP)
+    suspend(process.pid)
     try:
         yield
     finally:

@@ -14,7 +14,7 @@ import pytest
 from conftest import ALL_RIGHTS, Scoped, connect
 from faces import SyncFace
 from processes import NAMESPACE, TENANT, end, start
-from waiting import Job, until
+from waiting import Job, suspend, until
 
 SUBSCRIBER = pathlib.Path(__file__).with_name("subscriber.py")
 # The idle timeout of both sides.
@@ -46,7 +46,7 @@ class Subscriber:
 
     @contextlib.contextmanager
     def stopped(self):
-        self.process.send_signal(signal.SIGSTOP)
+        suspend(self.process.pid)
         try:
             yield
         finally:
@@ -69,13 +69,6 @@ def subscriber():
 
 def new_client(broker, face=SyncFace):
     return Scoped(connect(face, broker, broker.plane.mint(ALL_RIGHTS)))
-
-
-def is_stopped(pid):
-    states = [
-        path.read_text().rsplit(")", 1)[1].split()[0] for path in pathlib.Path(f"/proc/{pid}/task").glob("*/stat")
-    ]
-    return set(states) == {"T"}
 
 
 def publish_until_it_works(client, stream, payload, within=30.0):
@@ -191,8 +184,7 @@ def test_a_publish_to_a_stopped_broker_ends_with_an_error_in_time(make_broker):
     stream = broker.create_stream("frozen")
     client = new_client(broker)
     client.publish(stream, b"before")
-    broker.process.send_signal(signal.SIGSTOP)
-    until("every thread of the broker has stopped", lambda: is_stopped(broker.process.pid))
+    suspend(broker.process.pid)
     try:
         publishing = [Job(lambda: client.publish(stream, b"x")) for _ in range(4)]
         for job in publishing:

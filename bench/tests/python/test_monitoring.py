@@ -24,7 +24,7 @@ from processes import ROOT, end, http, program, start
 from secured import granting
 from tuned import Tuned
 from viewers import WAIT_S, Console, Top, chromium
-from waiting import in_time, until
+from waiting import in_time, suspend, until
 
 FILES = ROOT / "docs/deploy/monitoring"
 MARKUP = '<img src=x onerror="alert(1)">'
@@ -241,7 +241,7 @@ def test_figures_are_stale_while_the_control_plane_is_down(cluster, browser, que
     with Console(browser, cluster.url, f"#token={cluster.admin}") as console, Top(cluster) as top:
         console.shows("#summary", "2 of 3")
         top.shows("2 of 3")
-        cluster.plane.process.send_signal(signal.SIGSTOP)
+        suspend(cluster.plane.process.pid)
         console.shows("#notice", "These figures are from")
         top.shows("STALE")
         top.tmux("send-keys", "5")

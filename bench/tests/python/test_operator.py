@@ -9,7 +9,7 @@ import pytest
 
 from processes import end, program, start
 from test_dev import Dev
-from waiting import until
+from waiting import suspend, until
 
 QUORUM = "--replication-factor 3 --consistency quorum"
 
@@ -41,8 +41,11 @@ class Operator(Dev):
 
         until(f"health shows {codes}", look, within=60)
 
+    def pid_of(self, node_id):
+        return next(node["pid"] for node in self.ready["nodes"] if node["node_id"] == node_id)
+
     def signal(self, node_id, number):
-        os.kill(next(node["pid"] for node in self.ready["nodes"] if node["node_id"] == node_id), number)
+        os.kill(self.pid_of(node_id), number)
 
 
 @pytest.fixture
@@ -57,7 +60,7 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster, watch_h
     cluster.wait_for("")
     shard = cluster.table("shard ls --name orders")[0]
     leader, (drained, follower) = shard["LEADER"], shard["REPLICAS"].split(",")
-    cluster.signal(leader, signal.SIGSTOP)
+    suspend(cluster.pid_of(leader))
     try:
         cluster.wait_for("/orders", "under_replicated")
         assert cluster.felix("cluster health", check=False).returncode == 1
@@ -75,7 +78,7 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster, watch_h
     assert "add a broker" in cluster.felix(f"node drain {drained}", check=False).stderr
     cluster.felix(f"node drain {drained} --force")
     cluster.wait_for(drained, "drain_stalled")
-    cluster.signal(follower, signal.SIGSTOP)
+    suspend(cluster.pid_of(follower))
     try:
         cluster.wait_for("/c", "under_replicated")
         assert cluster.felix("cache get c key").stdout == "value"
@@ -115,7 +118,7 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
     assert start([program("felix-ctrl"), "restore", backup, f"--data-dir={restored}"], log).wait(60) == 0
     address = cluster.ready["controlplane_url"].removeprefix("http://").rstrip("/")
     # While `felix dev` is paused, it cannot restart the original.
-    cluster.process.send_signal(signal.SIGSTOP)
+    suspend(cluster.process.pid)
     os.kill(cluster.ready["pids"]["ctrl"], signal.SIGKILL)
     until("the port is free", lambda: cluster.felix("node ls", check=False).returncode == 3)
     arguments = [f"--data-dir={restored}", f"--bind={address}", "--metrics-bind=127.0.0.1:0"]
@@ -140,7 +143,7 @@ def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluste
     data = next(node["data_dir"] for node in cluster.ready["nodes"] if node["node_id"] == node_id)
 
     def restart(*renames):
-        cluster.process.send_signal(signal.SIGSTOP)
+        suspend(cluster.process.pid)
         cluster.signal(node_id, signal.SIGKILL)
         for old, new in renames:
             os.rename(data + old, data + new)
@@ -169,7 +172,7 @@ def test_an_interrupted_pub_reports_the_records_in_doubt(cluster, watch_health):
     until("it is stored", lambda: cluster.felix("sub s --from earliest --until-end").stdout == "stored\n")
     brokers = [node["node_id"] for node in cluster.ready["nodes"]]
     for broker in brokers:
-        cluster.signal(broker, signal.SIGSTOP)
+        suspend(cluster.pid_of(broker))
     try:
         # More than the pipe and the reader's buffers hold, so some of it has been sent when this returns.
         publisher.stdin.write(("x" * 99_999 + "\n") * 20)

@@ -18,7 +18,7 @@ import pytest
 
 from instances import NAMESPACES, STREAMS, WAIT_S, Instances, Postgres, StandIns, url_of
 from processes import stream_definition
-from waiting import Job, until
+from waiting import Job, suspend, until
 
 LONG = bool(os.environ.get("FELIX_TEST_LONG"))
 pytestmark = pytest.mark.stores
@@ -148,7 +148,7 @@ def test_a_paused_active_instance_serves_and_writes_nothing_stale(cluster):
     other = next(url for url in cluster.urls() if url != url_of(old))
     write, read = cluster.connect(url_of(old)), cluster.connect(url_of(old))
     assert write("GET", NAMESPACES)[0] == read("GET", NAMESPACES)[0] == 200
-    old.process.send_signal(signal.SIGSTOP)
+    suspend(old.process.pid)
     cluster.create("newer", other)
     status, created = cluster.call("POST", STREAMS, stream_definition("contested", 2), other)
     assert status == 201
@@ -200,7 +200,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
 def test_a_broker_leaves_an_instance_that_hangs(cluster):
     cluster.brokers(1)
     hung = cluster.active()
-    hung.process.send_signal(signal.SIGSTOP)
+    suspend(hung.process.pid)
     cluster.instances.remove(hung)
     cluster.create("after-takeover")
     cluster.run("stream", "create", "later", "--durable")

@@ -1,7 +1,6 @@
 """Clients keep working when only some of the servers are out of their reach."""
 
 import fcntl
-import signal
 import socket
 
 from cluster import Cluster
@@ -9,7 +8,7 @@ from conftest import Brokers
 from deployment import free_block
 from instances import Instances, url_of
 from processes import TENANT
-from waiting import until
+from waiting import suspend, until
 
 UNREACHABLE = 3
 
@@ -69,7 +68,7 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         assert (waiting.returncode, "no instance is active" in errors) == (UNREACHABLE, True), errors
 
         # A frozen instance takes a write and never responds.
-        first.process.send_signal(signal.SIGSTOP)
+        suspend(first.process.pid)
         cluster.run("namespace", "create", "later")
         until("the write is visible", lambda: "later" in cluster.names(url_of(others[0])))
 

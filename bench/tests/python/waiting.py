@@ -1,5 +1,9 @@
 """Waiting on a condition, with a deadline. Nothing here sleeps for a fixed time and then hopes."""
 
+import contextlib
+import os
+import pathlib
+import signal
 import threading
 import time
 
@@ -16,6 +20,18 @@ def until(what, look, within=DEADLINE_S):
             return found
         assert time.monotonic() < end, f"not within {within} s: {what}"
         time.sleep(_POLL_S)
+
+
+def suspend(pid):
+    """Sends SIGSTOP and waits until it has taken effect. Threads stop one by one, so the last may still serve a request."""
+
+    def has_stopped():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # A thread exited.
+            stats = [path.read_text() for path in pathlib.Path(f"/proc/{pid}/task").glob("*/stat")]
+            return all(stat.rsplit(")", 1)[1].split()[0] in "TZ" for stat in stats)
+
+    os.kill(pid, signal.SIGSTOP)
+    until(f"every thread of process {pid} has stopped", has_stopped)
 
 
 def in_time(call, within=DEADLINE_S):
