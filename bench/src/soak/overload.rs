@@ -44,7 +44,7 @@ enum Offer {
     PerSecond(f64),
 }
 
-/// Runs until `until`.
+/// Runs until `until`, plus the time that its clients take to connect and close.
 ///
 /// # Errors
 /// A client could not be created, or a stream created at the start is missing.
@@ -53,6 +53,7 @@ pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), Soak
     let mut ledger = Ledger::default();
     let capacity = flood(site, CLIENTS, Offer::Closed, each, &mut ledger).await?;
     let mut overload = Overload { capacity, ..Overload::default() };
+    let until = Instant::now() + each * FACTORS.len() as u32;
     let (blocking, floods) = (blocked(site, until), async {
         let mut offered = Vec::new();
         for factor in FACTORS {
@@ -79,20 +80,23 @@ async fn flood(
     whole: &mut Ledger,
 ) -> Result<f64, SoakError> {
     let taken = Arc::new(AtomicU64::new(0));
-    let mut open = Vec::new();
-    let mut flooding = JoinSet::new();
-    let until = Instant::now() + each;
-    for _ in 0..clients {
+    // Connect before the load starts. Under overload, connecting would use up the whole step.
+    let (mut open, mut publishers) = (Vec::new(), Vec::new());
+    for number in 0..u64::from(clients) {
         let client = site.client().await?;
         for stream in [site::FLOOD_MEMORY, site::FLOOD_DURABLE] {
-            let publisher = publisher(&client, stream, offer).await?;
-            let share = match offer {
-                Offer::Closed => Offer::Closed,
-                Offer::PerSecond(all) => Offer::PerSecond(all / f64::from(2 * clients)),
-            };
-            flooding.spawn(publish(publisher, open.len() as u64, share, until, taken.clone()));
+            publishers.push((number, publisher(&client, stream, offer).await?));
         }
         open.push(client);
+    }
+    let share = match offer {
+        Offer::Closed => Offer::Closed,
+        Offer::PerSecond(all) => Offer::PerSecond(all / f64::from(2 * clients)),
+    };
+    let until = Instant::now() + each;
+    let mut flooding = JoinSet::new();
+    for (number, publisher) in publishers {
+        flooding.spawn(publish(publisher, number, share, until, taken.clone()));
     }
     let settle = each.mul_f64(SETTLE);
     tokio::time::sleep_until((Instant::now() + settle).min(until)).await;
