@@ -4,6 +4,7 @@
 //! Not here: connections (`listener`), routing between instances (`front`), the role of this one (`duties`).
 
 mod backend;
+mod body;
 mod duties;
 mod front;
 mod listener;

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,6 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::body::discard_unread;
 use super::front::{Door, Front};
 use super::tls;
 use crate::api::author::{Origin, Peer};
@@ -144,7 +144,7 @@ impl Connection {
         let origin = Origin { address: Some(remote.ip().to_canonical()), peer };
         let service = service_fn(move |request: hyper::Request<_>| {
             let (front, origin) = (Arc::clone(&front), origin.clone());
-            async move { Ok::<_, Infallible>(front.handle(door, origin, request.map(Body::new)).await) }
+            async move { Ok::<_, Infallible>(front.handle(door, origin, discard_unread(request)).await) }
         });
         let mut builder = http1::Builder::new();
         let connection = builder

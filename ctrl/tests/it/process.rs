@@ -116,6 +116,22 @@ fn hostile_bytes_close_their_own_connection_only() {
 }
 
 #[test]
+fn a_request_that_is_refused_before_its_body_arrives_keeps_its_connection() {
+    let directory = tempfile::tempdir().unwrap();
+    let program = Program::start(directory.path(), Start::default());
+    let mut stream = TcpStream::connect(program.address("controlplane_url")).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.write_all(b"POST /v1/nodes/b/load HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\n").unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 401");
+    stream.write_all(b"{}GET /v1/system/live HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    let mut rest = String::new();
+    stream.read_to_string(&mut rest).unwrap();
+    assert!(rest.contains("HTTP/1.1 200"), "{rest}");
+}
+
+#[test]
 fn settings_are_printed_with_their_origin_and_bad_ones_refused() {
     let run = |arguments: &[&str]| {
         let output = Command::new(BINARY).args(arguments).env("FELIX_REGION_ID", "eu").output().unwrap();
