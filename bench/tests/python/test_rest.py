@@ -44,7 +44,11 @@ def cluster(tmp_path):
 )
 def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, names):
     long = "FELIX_TEST_LONG" in os.environ
-    (cluster.directory / "schemathesis.toml").write_text(names)
+    # Left to itself, schemathesis takes a key's id from the list of keys, and deletes the one behind its own token.
+    spare = {"principal": "spare", "permissions": ["stream.publish:stream:main/default/s"]}
+    status, key = cluster.http("POST", "/v1/tenants/main/service-keys", spare, cluster.token)
+    assert status == 201, key
+    (cluster.directory / "schemathesis.toml").write_text(f'{names}"path.id" = "{key["id"]}"\n')
     command = [pathlib.Path(sys.executable).with_name("schemathesis"), "run", f"{cluster.url}/v1/openapi.json"]
     command += [f"--tls-verify={cluster.files / 'controlplane-ca.pem'}"]
     command += [f"--header=Authorization: Bearer {cluster.token}"]
