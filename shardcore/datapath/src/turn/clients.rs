@@ -260,16 +260,9 @@ impl Clients {
         self.quic.refuse_new(true);
     }
 
-    /// Closes every connection.
+    /// Closes every connection, including those that are still handshaking and have no session yet.
     pub fn close_all(&mut self, env: &Env) {
-        for conn in self.sessions.keys() {
-            self.quic.close(
-                env.now,
-                *conn,
-                VarInt::from_u32(CLOSE_SHUTDOWN),
-                Bytes::from_static(b"shutting down"),
-            );
-        }
+        self.quic.close_all(env.now, VarInt::from_u32(CLOSE_SHUTDOWN), &Bytes::from_static(b"shutting down"));
     }
 
     #[cfg(any(test, feature = "sim"))]
