@@ -409,7 +409,9 @@ impl Client {
                 Ok(CLOSE_AUTH) => !self.plan.renews || idle,
                 _ => false,
             },
-            CloseReason::PeerTransport { .. } | CloseReason::TimedOut | CloseReason::Reset => ended,
+            // If the network loses the close of an idle connection, the next keep-alive gets a stateless reset.
+            CloseReason::Reset => ended || idle,
+            CloseReason::PeerTransport { .. } | CloseReason::TimedOut => ended,
             _ => false,
         };
         if fine { Ok(()) } else { Err(format!("client {} lost {conn:?}: {reason:?}", self.index)) }
