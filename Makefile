@@ -13,7 +13,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
-.PHONY: long-tools long-sim long-cluster long-clients long-stores long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-install
 
 demo:
 ifeq ($(BIN),target/release)
@@ -46,7 +46,7 @@ test-slow:
 	$(PYTEST) -n 7 --dist load -m slow
 	$(PYTEST) --cluster -m 'cluster and not long'
 
-test-long: long-sim long-cluster long-clients long-stores long-install
+test-long: long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-tools:
@@ -55,8 +55,16 @@ long-tools:
 
 long-sim: long-tools
 	FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(call nextest,not package(felix-bench) and not package(felix-sdk))
-	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
-	target/ci/felix-sim --cluster --seeds 0..3000
+
+# Simulates the seeds from $(2) to $(3) with the flag $(1), a hundred at a time on each CPU.
+simulate = seq $(2) 100 $(3) | xargs -P $$(nproc) -I{} sh -c 'target/ci/felix-sim $(1) --seeds {}..$$(({} + 100))'
+long-seeds: long-tools
+	for kind in "" --durable --asks; do export kind; \
+	  $(call simulate,$$kind,0,1999) && $(call simulate,$$kind,2000000,2000999) || exit; done
+
+long-cluster-seeds: long-tools
+	$(call simulate,--cluster,0,2999)
+	$(call simulate,--cluster,2000000,2000499)
 
 long-cluster: long-tools
 	FELIX_KILLS=100 FELIX_LEADER_KILLS=100 $(call nextest,package(felix-bench))
