@@ -1,5 +1,6 @@
 """The REST API against its OpenAPI document. No broker runs, so nothing dials the addresses that are generated."""
 
+import faulthandler
 import os
 import pathlib
 import re
@@ -44,6 +45,8 @@ def cluster(tmp_path):
 )
 def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, names):
     long = "FELIX_TEST_LONG" in os.environ
+    if long:
+        faulthandler.dump_traceback_later(2000, exit=True)  # Five times the examples, so five times the deadline.
     # Left to itself, schemathesis takes a key's id from the list of keys, and deletes the one behind its own token.
     spare = {"principal": "spare", "permissions": ["stream.publish:stream:main/default/s"]}
     status, key = cluster.http("POST", "/v1/tenants/main/service-keys", spare, cluster.token)
