@@ -8,7 +8,6 @@ import asyncio
 import collections
 import itertools
 import threading
-import time
 
 import felix
 import pytest
@@ -56,11 +55,10 @@ def in_order(writers=THREADS, each=EACH):
 
 def drain(subscription, count, window=None, within=30.0):
     """Payloads of the next `count` records of a plain or sharded subscription; each makes room in `window`."""
-    end = time.monotonic() + within
     got = []
     while len(got) < count:
-        item = subscription.next_event(max(0.0, end - time.monotonic()))
-        assert item is not None, f"{len(got)} of {count} records came in {within} s"
+        item = subscription.next_event(within)
+        assert item is not None, f"no record for {within} s, after {len(got)} of {count}"
         event = getattr(item, "event", item)
         assert isinstance(event, felix.Event), item
         got.append(event.payload)
