@@ -61,11 +61,35 @@ pub struct HealthCheck {
     pub long_outages: u64,
 }
 
-#[derive(Clone, Copy)]
+/// An unbroken period in which a shard had no leader or lacked a sound replica.
 struct Trouble {
     since: Tick,
     /// When a finding last named the shard.
     named_at: Tick,
+    /// When each current cause began.
+    causes: BTreeMap<Cause, Tick>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    NoLeader,
+    UnsoundReplica { broker: u8 },
+}
+
+impl Trouble {
+    fn update(&mut self, causes: Vec<Cause>, now: Tick) {
+        // Without a leader, nothing shows whether a follower is still stuck.
+        if !causes.contains(&Cause::NoLeader) {
+            self.causes.retain(|cause, _| causes.contains(cause));
+        }
+        causes.into_iter().for_each(|cause| _ = self.causes.entry(cause).or_insert(now));
+    }
+
+    /// Whether a finding is overdue. A fault that begins as another one ends takes its own time to detect.
+    fn is_overdue(&self, now: Tick) -> bool {
+        let lasting = self.causes.values().any(|since| now > *since + GRACE);
+        now > self.named_at + if lasting { REPORT_LAG } else { GRACE }
+    }
 }
 
 impl HealthCheck {
@@ -104,15 +128,22 @@ impl HealthCheck {
         let verdict = self.judge.as_ref().map(|judge| judge.check(resources, time));
         let mut troubled = BTreeMap::new();
         for shard in shards {
-            let Some(trouble) = self.trouble(shard, view, brokers, now) else { continue };
-            let known = self.troubled.get(&shard).copied().unwrap_or(Trouble { since: now, named_at: now });
-            let Trouble { since, named_at } = troubled.entry(shard).or_insert(known);
-            self.long_outages += u64::from(now > *since + GRACE);
+            let causes = self.causes(shard, view, brokers, now);
+            if causes.is_empty() {
+                continue;
+            }
+            let new = Trouble { since: now, named_at: now, causes: BTreeMap::new() };
+            let trouble = troubled.entry(shard).or_insert(self.troubled.remove(&shard).unwrap_or(new));
+            trouble.update(causes, now);
+            self.long_outages += u64::from(now > trouble.since + GRACE);
             let Some(verdict) = &verdict else { continue };
             if !verdict.healthy && verdict.findings.iter().any(|finding| names(finding, shard)) {
-                *named_at = now;
-            } else if now > *since + GRACE && now > *named_at + REPORT_LAG {
-                return Err(format!("{shard:?} {trouble} since {since}, but health is {verdict:?}"));
+                trouble.named_at = now;
+            } else if trouble.is_overdue(now) {
+                let Trouble { since, causes, .. } = trouble;
+                return Err(format!(
+                    "{shard:?} is in trouble since {since} ({causes:?}), but health is {verdict:?}"
+                ));
             }
         }
         (self.troubled, self.verdict) = (troubled, verdict);
@@ -160,32 +191,26 @@ impl HealthCheck {
     }
 
     /// What is really wrong with a shard.
-    fn trouble(
-        &mut self,
-        shard: ShardId,
-        view: &View,
-        brokers: &[Broker],
-        now: Tick,
-    ) -> Option<&'static str> {
+    fn causes(&mut self, shard: ShardId, view: &View, brokers: &[Broker], now: Tick) -> Vec<Cause> {
         let running = brokers.iter().filter(|broker| broker.is_up() && !broker.is_paused(now));
         let reports: Vec<_> = running
             .filter_map(|own| Some((own.machine.index, own.member.reports.replicas.get(&shard)?)))
             .collect();
         let leader = reports.iter().find(|(_, own)| matches!(own.phase, Phase::Serving | Phase::HandingOver));
         let voters = view.assignments.get(&shard).map_or(&[][..], |assignment| &assignment.voters);
-        let mut sound = 0;
+        let mut sound = Vec::new();
         for (index, report) in &reports {
             let behind = leader
                 .is_some_and(|(_, leader)| (0..LOGS).any(|log| report.ends[log] < leader.committed[log]));
             let stuck = self.ends.insert((shard, *index), report.ends) == Some(report.ends) && behind;
             let votes = report.intact && voters.iter().any(|voter| Some(voter.replica) == report.replica);
-            sound +=
-                usize::from(votes && !stuck && !report.damaged && !matches!(report.phase, Phase::Halted(_)));
+            if votes && !stuck && !report.damaged && !matches!(report.phase, Phase::Halted(_)) {
+                sound.push(*index);
+            }
         }
-        match leader {
-            None => Some("has had no leader"),
-            Some(_) => (sound < brokers.len()).then_some("has lacked a sound replica"),
-        }
+        let unsound = brokers.iter().map(|own| own.machine.index).filter(|index| !sound.contains(index));
+        let causes = unsound.map(|broker| Cause::UnsoundReplica { broker });
+        causes.chain(leader.is_none().then_some(Cause::NoLeader)).collect()
     }
 }
 
