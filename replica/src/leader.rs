@@ -407,7 +407,8 @@ impl Leader {
                 continue;
             }
             if peer.status.replace(self.status).is_none() {
-                peer.send(Body::Attach(storage.ends()), storage);
+                peer.attached = storage.ends();
+                peer.send(Body::Attach(peer.attached), storage);
             }
             peer.send(Body::Status(self.status), storage);
         }

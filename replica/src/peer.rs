@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
 
 use crate::planted::Defect;
 use crate::storage::Storage;
@@ -35,6 +36,8 @@ pub struct Peer {
     pub vote: Option<Vote>,
     /// What it was last sent. `None` until it is attached.
     pub status: Option<Status>,
+    /// The leader's ends when it was attached.
+    pub attached: [Offset; LOGS],
     /// It has been sent the whole log, so new batches go straight to it.
     pub live: [bool; LOGS],
     pub ack: Ack,
@@ -52,6 +55,7 @@ impl Peer {
             fence_retry: FENCE_RETRY,
             vote: None,
             status: None,
+            attached: [Offset(0); LOGS],
             live: [false; LOGS],
             ack: Ack::default(),
             progress: [Progress::Current; LOGS],
@@ -79,9 +83,14 @@ impl Peer {
         self.vote_in(0).or_else(|| self.vote_in(1))
     }
 
-    /// Whether it is intact, receives each batch as the leader appends it, and keeps storing them.
+    /// Whether it is intact, has caught up, receives each batch as the leader appends it, and keeps storing them.
     pub fn is_in_sync(&self) -> bool {
-        self.ack.intact && self.live == [true; LOGS] && !self.progress.contains(&Progress::Stalled)
+        // Each session restarts the stall timeout, so having been sent the log is not enough.
+        let caught_up = (0..LOGS).all(|log| self.ack.logs[log].stored >= self.attached[log]);
+        self.ack.intact
+            && caught_up
+            && self.live == [true; LOGS]
+            && !self.progress.contains(&Progress::Stalled)
     }
 
     pub fn take_ack(&mut self, ack: Ack) {

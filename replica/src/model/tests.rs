@@ -101,6 +101,30 @@ fn a_follower_that_stores_nothing_for_five_seconds_is_not_in_sync() {
 }
 
 #[test]
+fn a_follower_that_is_behind_does_not_become_in_sync_by_reconnecting() {
+    let mut world = serving();
+    world.links[0][1].blocked = true;
+    world.write(0, 0).unwrap();
+    world.settle().unwrap();
+    world.fail_link(1, 0);
+    world.heal();
+    // Stall its disk once it has voted in the new session, before it has stored the batch.
+    let has_voted = |world: &World| world.nodes[0].replica.followers()[0].replica.is_some();
+    for voted in [false, true] {
+        while has_voted(&world) != voted {
+            let delivered = world.deliver(0, 1) | world.complete_disk(1) | world.deliver(1, 0);
+            assert!(delivered | world.poll(0).unwrap() | world.poll(1).unwrap());
+        }
+    }
+    world.nodes[1].process.disk_stalled = true;
+    world.settle().unwrap();
+    assert!(!world.nodes[0].replica.followers()[0].in_sync);
+    world.heal();
+    world.settle().unwrap();
+    assert!(world.nodes[0].replica.followers()[0].in_sync);
+}
+
+#[test]
 fn a_wiped_replica_resigns_when_appointed() {
     let mut world = serving();
     world.nodes[1].disk = Disk::new(ReplicaId(9));

@@ -4,15 +4,17 @@ use std::process::Command;
 
 #[test]
 fn health_agrees_with_simulated_clusters() {
-    // Seeds 13 and 14 have long outages.
-    let done = Command::new(env!("CARGO_BIN_EXE_felix-sim"))
-        .args(["--cluster", "--seeds", "5..17"])
-        .output()
-        .unwrap();
-    let printed = String::from_utf8_lossy(&done.stdout);
-    assert!(done.status.success(), "{printed}");
-    assert!(
-        printed.contains(" health checks found a problem") && !printed.contains("\n0 health"),
-        "{printed}"
-    );
+    // Seeds 13 and 14 have long outages. In 1182 a stuck follower reconnects, and in 2328 one fault follows another.
+    for seeds in ["5..17", "1182..1183", "2328..2329"] {
+        let done = Command::new(env!("CARGO_BIN_EXE_felix-sim"))
+            .args(["--cluster", "--seeds", seeds])
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&done.stdout);
+        assert!(done.status.success(), "{printed}");
+        assert!(
+            printed.contains(" health checks found a problem") && !printed.contains("\n0 health"),
+            "{printed}"
+        );
+    }
 }
