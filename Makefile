@@ -13,7 +13,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
-.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-compat long-install
 
 demo:
 ifeq ($(BIN),target/release)
@@ -46,7 +46,7 @@ test-slow:
 	$(PYTEST) -n 7 --dist load -m slow
 	$(PYTEST) --cluster -m 'cluster and not long'
 
-test-long: long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-install
+test-long: long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-compat long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-tools:
@@ -79,10 +79,12 @@ long-stores: long-tools
 	$(PYTEST) -m stores
 
 FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
-long-install: long-tools test-upgrade
+long-compat: long-tools test-upgrade
 	PATH=$$PATH:$(CURDIR)/target/cargo-deny/bin $(CARGO) deny check licenses bans
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
 	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
+
+long-install:
 	.ci/install-test
 
 # Upgrades a running cluster from the last release, which it builds from the repository's history.
