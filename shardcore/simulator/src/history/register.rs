@@ -2,7 +2,8 @@
 //! key are linearizable; a refused operation had no effect; an operation with an unknown outcome took effect once or
 //! not at all. A value expires at the end of its TTL, within clock precision, and never reappears. Every key and
 //! counter is read at the end of the run, so every confirmed write must be present: a sum includes all confirmed adds
-//! and any subset of the unconfirmed ones.
+//! and any subset of the unconfirmed ones. Until a cache's deletion has reached every core, an operation may run on
+//! either the deleted cache or its successor.
 //! Not here: the search for the order (`linear`).
 
 use std::collections::BTreeMap;
@@ -136,6 +137,44 @@ fn placed<W: Copy, T: Copy>(
     (kept, spans)
 }
 
+/// The state of one key or counter in each incarnation of its cache that a request can still reach.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Incarnations<S> {
+    current: S,
+    /// By the time at which their deletion had reached every core.
+    deleted: Vec<(Tick, S)>,
+}
+
+impl<S: Copy + Default> Incarnations<S> {
+    /// The states after the operation in `span`. `step` applies it to one incarnation, unless it `wipes` the cache.
+    fn after(&self, span: Span, wipes: bool, step: impl Fn(S) -> Vec<S>) -> Vec<Self> {
+        let mut kept = self.clone();
+        if wipes {
+            kept.deleted.push((span.ret.unwrap_or(Tick::MAX), std::mem::take(&mut kept.current)));
+            return vec![kept];
+        }
+        let mut after = Vec::new();
+        for (index, (_, state)) in self.deleted.iter().enumerate().filter(|(_, (end, _))| span.call <= *end) {
+            for state in step(*state) {
+                let mut changed = self.clone();
+                changed.deleted[index].1 = state;
+                after.push(changed);
+            }
+        }
+        // Forgetting them keeps the search small. Any operation on them can be placed before this one.
+        if !span.read_only {
+            kept.deleted.retain(|(end, _)| span.call <= *end);
+        }
+        let with = |current| Incarnations { current, deleted: kept.deleted.clone() };
+        after.extend(step(self.current).into_iter().map(with));
+        after
+    }
+
+    fn states(&self) -> impl Iterator<Item = S> {
+        self.deleted.iter().map(|(_, state)| *state).chain([self.current])
+    }
+}
+
 fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
     verdict: Verdict,
     kept: &[usize],
@@ -160,22 +199,27 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
 /// No valid order exists, or none was found in time.
 pub fn check_sums(history: &[Entry<SumOp, SumOpReply>]) -> Result<(), String> {
     let (kept, spans) = placed(history, |entry| entry.what == SumOp::Get);
-    let verdict = search(&spans, None, |state: &Option<i64>, at| {
+    let verdict = search(&spans, Incarnations::default(), |sums, at| {
         let entry = &history[kept[at]];
-        let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
-        let after = match entry.what {
-            SumOp::Get => Some(*state),
-            SumOp::Wipe => Some(None),
-            SumOp::Add(delta) => state.unwrap_or(0).checked_add(delta).map(Some),
-        };
-        match (after, reply) {
-            (Some(after), None) => vec![after],
-            (Some(after), Some(SumOpReply::Sum(sum))) if after == sum => vec![after],
-            (None, None | Some(SumOpReply::Overflow)) => vec![*state],
-            _ => Vec::new(),
-        }
+        sums.after(spans[at], entry.what == SumOp::Wipe, |sum| step_sum(entry, sum))
     });
     verdict_of(verdict, &kept, history)
+}
+
+/// The result of applying an operation to a counter. Empty if its response is impossible in that state.
+fn step_sum(entry: &Entry<SumOp, SumOpReply>, state: Option<i64>) -> Vec<Option<i64>> {
+    let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
+    let after = match entry.what {
+        SumOp::Get => Some(state),
+        SumOp::Wipe => Some(None),
+        SumOp::Add(delta) => state.unwrap_or(0).checked_add(delta).map(Some),
+    };
+    match (after, reply) {
+        (Some(after), None) => vec![after],
+        (Some(after), Some(SumOpReply::Sum(sum))) if after == sum => vec![after],
+        (None, None | Some(SumOpReply::Overflow)) => vec![state],
+        _ => Vec::new(),
+    }
 }
 
 /// What is known about versions. Each write has a unique version.
@@ -311,13 +355,16 @@ pub fn check_key(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<(), String> {
     };
     let observations: Vec<(usize, usize)> = kept.iter().enumerate().filter_map(observed).collect();
     // A value never returns once it is replaced, so whatever saw it must be placed by then.
-    let is_dead_end = |held: &Option<usize>, placed: &dyn Fn(usize) -> bool| {
-        observations.iter().any(|&(reader, put)| placed(put) && !placed(reader) && *held != Some(kept[put]))
+    let is_dead_end = |values: &Incarnations<Option<usize>>, placed: &dyn Fn(usize) -> bool| {
+        let replaced = |put: usize| values.states().all(|held| held != Some(kept[put]));
+        observations.iter().any(|&(reader, put)| placed(put) && !placed(reader) && replaced(put))
     };
-    let verdict = search_pruned(&spans, None, is_dead_end, |held: &Option<usize>, at| {
+    let verdict = search_pruned(&spans, Incarnations::default(), is_dead_end, |values, at| {
         let entry = &history[kept[at]];
-        let found = states(history, *held, entry).into_iter();
-        found.flat_map(|held| step(&versions, (kept[at], entry), held)).collect()
+        values.after(spans[at], entry.what == KeyOp::Wipe, |held| {
+            let found = states(history, held, entry).into_iter();
+            found.flat_map(|held| step(&versions, (kept[at], entry), held)).collect()
+        })
     });
     verdict_of(verdict, &kept, history)
 }
@@ -355,6 +402,22 @@ mod tests {
         let mut back = ops.to_vec();
         back.push((6, 7, KeyOp::Get, got(0)));
         assert!(key(&back).is_err());
+    }
+
+    #[test]
+    fn a_deleted_cache_can_be_read_beside_its_successor_until_every_core_has_the_deletion() {
+        let written = Some(KeyOpReply::Written);
+        let with = |ops: &[(u64, u64, KeyOp, Option<KeyOpReply>)]| {
+            let begin = [(0, 1, PUT, written), (2, 10, KeyOp::Wipe, written), (3, 4, KeyOp::Get, GOT_NONE)];
+            key(&[&begin, ops].concat())
+        };
+        assert_eq!(with(&[(5, 6, KeyOp::Get, got(0)), (11, 12, KeyOp::Get, GOT_NONE)]), Ok(()));
+        assert_eq!(
+            with(&[(5, 6, PUT, written), (7, 20, KeyOp::Get, got(0)), (11, 12, PUT, written)]),
+            Ok(())
+        );
+        assert!(with(&[(11, 12, KeyOp::Get, got(0))]).is_err(), "every core had the deletion");
+        assert!(with(&[(11, 12, PUT, written), (13, 14, KeyOp::Get, GOT_NONE)]).is_err(), "a lost put");
     }
 
     #[test]
