@@ -107,6 +107,10 @@ struct Item {
     acked_held: bool,
     /// An ack was sent for it.
     maybe_acked: bool,
+    /// Acks that are in flight, or whose outcome is unknown.
+    acks_open: u32,
+    /// When an ack of it was last confirmed.
+    acked_last: Option<Tick>,
     /// When a nack was first sent for it.
     nacked: Option<Tick>,
 }
@@ -126,6 +130,10 @@ pub struct Rules {
 }
 
 impl Item {
+    fn may_be_acked_after(&self, at: Tick) -> bool {
+        self.acks_open > 0 || self.acked_last.is_some_and(|last| last >= at)
+    }
+
     /// The rule that this delivery violates, if any.
     fn fault(&self, offset: u64, now: &Handed, (rules, moves): (&Rules, &Moves)) -> Option<&'static str> {
         if self.handed.iter().any(|before| before.record != now.record) {
@@ -183,13 +191,22 @@ impl QueueHistory {
 
     /// A record is about to be acknowledged.
     pub fn acking(&mut self, offset: u64) {
-        self.items.entry(offset).or_default().maybe_acked = true;
+        let item = self.items.entry(offset).or_default();
+        item.maybe_acked = true;
+        item.acks_open += 1;
+    }
+
+    /// Notes that an ack was refused.
+    pub fn not_acked(&mut self, offset: u64) {
+        self.items.entry(offset).or_default().acks_open -= 1;
     }
 
     /// Notes that an ack was confirmed.
     pub fn acked(&mut self, offset: u64, now: Tick) {
         let item = self.items.entry(offset).or_default();
         item.acked.get_or_insert(now);
+        item.acked_last = Some(now);
+        item.acks_open -= 1;
         let last = item.handed.iter().max_by_key(|handed| handed.attempts);
         let held = last.is_some_and(|last| now < last.call + last.holds) && item.nacked.is_none();
         item.acked_held |= held;
@@ -262,7 +279,12 @@ impl QueueHistory {
             let back = self.moves.may_bring_back(*offset, handed.first(), Tick::MAX);
             let acked = item.is_some_and(|item| item.acked_held) && !back;
             let due_again = self.moves.due_again(*offset).filter(|_| !rules.lossy && !dead.contains(offset));
-            if let Some(at) = due_again.filter(|at| handed.iter().all(|handed| handed.ret < *at)) {
+            // An ack names no claim, so a late one can finish a redelivery whose response was lost.
+            let unseen =
+                |at: Tick| self.lost_polls > 0 && item.is_some_and(|item| item.may_be_acked_after(at));
+            if let Some(at) =
+                due_again.filter(|at| handed.iter().all(|handed| handed.ret < *at) && !unseen(*at))
+            {
                 return Err(format!(
                     "offset {offset} was not handed out since the group was moved at {at}: {item:?}"
                 ));
@@ -330,6 +352,25 @@ mod tests {
         let mut queue = QueueHistory::default();
         let seek = queue.seeking(9, Tick(S));
         assert!(queue.sought(seek, (8, true), Tick(S + 1)).is_err(), "elsewhere");
+    }
+
+    #[test]
+    fn a_replayed_record_may_go_unseen_only_after_both_a_lost_poll_and_a_late_ack() {
+        let records = BTreeMap::from([(4, RecordId { lane: 1, seq: 7 })]);
+        let run = |lost_polls: u64, settle: fn(&mut QueueHistory)| {
+            let mut queue =
+                QueueHistory { dead: Some(BTreeSet::new()), lost_polls, ..QueueHistory::default() };
+            queue.handed(4, handed(1, S, S + 1), &RULES).unwrap();
+            queue.acking(4);
+            let seek = queue.seeking(0, Tick(3 * S));
+            queue.sought(seek, (0, true), Tick(3 * S + 1)).unwrap();
+            settle(&mut queue);
+            queue.check(&records, &RULES)
+        };
+        assert_eq!((run(1, |_| {}), run(1, |queue| queue.acked(4, Tick(4 * S)))), (Ok(()), Ok(())));
+        assert!(run(0, |_| {}).is_err(), "no poll was lost");
+        assert!(run(1, |queue| queue.acked(4, Tick(2 * S))).is_err(), "the ack preceded the seek");
+        assert!(run(1, |queue| queue.not_acked(4)).is_err(), "the ack was refused");
     }
 
     #[test]

@@ -282,6 +282,9 @@ impl GroupWorkload {
         match ticket {
             Ticket::Poll { .. } if refused.unknown => queue.lost_polls += 1,
             Ticket::Seek(number) if !refused.unknown => queue.not_sought(number),
+            Ticket::Ack { offset, count } if !refused.unknown => {
+                (offset..offset + u64::from(count)).for_each(|offset| queue.not_acked(offset));
+            }
             _ => {}
         }
     }
