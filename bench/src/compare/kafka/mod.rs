@@ -114,7 +114,11 @@ impl CompareKafka {
         // The first ones load code and keys.
         let _first = open(10)?;
         let before = proc::resident_bytes(broker.ready().pids.broker)?;
-        let _idle = open(IDLE_CONNECTIONS)?;
+        let _idle = open(IDLE_CONNECTIONS).map_err(|error| {
+            io::Error::other(format!(
+                "cannot open {IDLE_CONNECTIONS} Kafka connections: {error}; check that `ulimit -Hn` is at least 4096"
+            ))
+        })?;
         let bytes = proc::resident_bytes(broker.ready().pids.broker)?.saturating_sub(before)
             / IDLE_CONNECTIONS as u64;
         let bound = Bound::AtMost(CONNECTION_BYTES_MAX);
