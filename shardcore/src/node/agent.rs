@@ -305,7 +305,9 @@ impl Agent {
         if let Some(write) = self.routes.memberships.next_write(now) {
             self.calls.spawn_blocking(move || Done::Memberships(write()));
         }
-        if let Some(report) = self.orphans.next(now) {
+        if self.reports_orphans()
+            && let Some(report) = self.orphans.next(now)
+        {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
             self.calls.spawn(async move { Done::Orphans(api.report_orphans(&node.node_id, &report).await) });
         }
@@ -658,7 +660,7 @@ impl Agent {
             catalog,
             membership,
             report,
-            self.orphans.next_due(),
+            self.orphans.next_due().filter(|_| self.reports_orphans()),
             self.keys.next_due(),
             self.routes.tenure.next_due(),
             self.auth.next_due().filter(|_| self.phase == Phase::Joined),
@@ -669,6 +671,12 @@ impl Agent {
         .into_iter()
         .flatten()
         .min()
+    }
+
+    /// A restored control plane takes any report as a full comparison with its catalog. The first report never waits,
+    /// because readiness depends on it.
+    fn reports_orphans(&self) -> bool {
+        self.catalog.is_current() || !self.status.is_synced()
     }
 
     fn sends_reports(&self) -> bool {

@@ -94,6 +94,11 @@ impl NodeStatus {
         self.synced.store(true, Relaxed);
     }
 
+    /// Whether `set_synced` was called.
+    pub fn is_synced(&self) -> bool {
+        self.synced.load(Relaxed)
+    }
+
     /// Notes that the control plane has accepted this node.
     pub fn set_registered(&self) {
         self.registered.store(true, Relaxed);

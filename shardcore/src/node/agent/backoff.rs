@@ -23,6 +23,11 @@ impl Backoff {
         wait
     }
 
+    /// Whether the last attempt failed.
+    pub fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     /// Resets the backoff.
     pub fn succeeded(&mut self) {
         self.failures = 0;

@@ -118,7 +118,7 @@ pub struct Catalog {
     nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
     changed: bool,
-    /// Assignments changed, and these have not been read since.
+    /// Assignments changed or the other feed restarted, and these have not been read since.
     streams_may_be_older: bool,
     caches_may_be_older: bool,
 }
@@ -171,6 +171,18 @@ impl Catalog {
     /// Takes the response to a request from `next_fetch`.
     pub fn answered(&mut self, answer: Answer, now: Tick) {
         let was_synced = self.is_synced();
+        // A later snapshot may come from a restored catalog, whose streams and caches must be compared together.
+        match answer {
+            Answer::Streams(FeedAnswer::Snapshot(_)) if was_synced => {
+                self.caches_may_be_older = true;
+                self.hurry(Kind::Caches, now);
+            }
+            Answer::Caches(FeedAnswer::Snapshot(_)) if was_synced => {
+                self.streams_may_be_older = true;
+                self.hurry(Kind::Streams, now);
+            }
+            _ => {}
+        }
         let (kind, taken) = match answer {
             Answer::Tenants(answer) => (Kind::Tenants, take(&mut self.tenants, answer)),
             Answer::Namespaces(answer) => (Kind::Namespaces, take(&mut self.namespaces, answer)),
@@ -220,6 +232,14 @@ impl Catalog {
     pub fn take_changed(&mut self) -> bool {
         let older = self.streams_may_be_older || self.caches_may_be_older;
         !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
+    }
+
+    /// Whether the last reads of streams and of caches succeeded, showed the same catalog, and have been acted on.
+    pub fn is_current(&self) -> bool {
+        let failing = |kind: Kind| self.paces[kind as usize].backoff.is_failing();
+        let behind = self.streams.since().is_none() || self.caches.since().is_none();
+        let older = self.streams_may_be_older || self.caches_may_be_older;
+        !(failing(Kind::Streams) || failing(Kind::Caches) || behind || older || self.changed)
     }
 
     /// Makes `take_changed` true, so that the routes are rebuilt.
@@ -407,10 +427,14 @@ impl Catalog {
     /// A new assignment usually belongs to a stream or cache that was just created, and a restarted node has other ports.
     pub fn hurry_catalog(&mut self, now: Tick) {
         for kind in [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes] {
-            let pace = &mut self.paces[kind as usize];
-            pace.due = pace.due.min(now);
-            pace.again = pace.in_flight;
+            self.hurry(kind, now);
         }
+    }
+
+    fn hurry(&mut self, kind: Kind, now: Tick) {
+        let pace = &mut self.paces[kind as usize];
+        pace.due = pace.due.min(now);
+        pace.again = pace.in_flight;
     }
 
     fn take_nodes(&mut self, page: NodePage) -> Taken {

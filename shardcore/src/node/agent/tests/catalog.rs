@@ -155,6 +155,54 @@ fn changed_assignments_count_once_the_streams_were_read_after_them_or_could_not_
     }
 }
 
+fn no_changes(kind: Kind, since: u64, next_seq: u64) -> Answer {
+    match kind {
+        Kind::Streams => Answer::Streams(FeedAnswer::Changes { since, changes: changes(vec![], next_seq) }),
+        _ => Answer::Caches(FeedAnswer::Changes { since, changes: changes(vec![], next_seq) }),
+    }
+}
+
+#[test]
+fn a_replaced_catalog_counts_once_both_streams_and_caches_come_from_it() {
+    let mut catalog = synced();
+    assert!(catalog.take_changed() && catalog.is_current());
+    due(&mut catalog, at(2_000));
+    catalog.answered(no_changes(Kind::Caches, 1, 1), at(2_000));
+    // The control plane is replaced here.
+    catalog.answered(no_changes(Kind::Streams, 1, 90), at(2_001));
+    assert!(!catalog.is_current());
+    assert_eq!(due(&mut catalog, at(2_001)), [Fetch::Snapshot(Kind::Streams)]);
+    let restored = snapshot(vec![stream("s", 1, 1)], 90);
+    catalog.answered(Answer::Streams(FeedAnswer::Snapshot(restored)), at(2_002));
+    assert!(!catalog.take_changed() && !catalog.is_current(), "the caches are from the old catalog");
+
+    let fetches: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
+    assert_eq!(fetches, [Kind::Caches]);
+    catalog.answered(no_changes(Kind::Caches, 1, 90), at(2_003));
+    assert!(!catalog.take_changed() && !catalog.is_current());
+    assert_eq!(due(&mut catalog, at(2_003)), [Fetch::Snapshot(Kind::Caches)]);
+    catalog.answered(Answer::Caches(FeedAnswer::Snapshot(snapshot(vec![], 90))), at(2_004));
+    assert_eq!(due(&mut catalog, at(2_004)).len(), 1);
+    catalog.answered(no_changes(Kind::Streams, 90, 90), at(2_005));
+    assert!(!catalog.is_current(), "the routes lack the change");
+    assert!(catalog.take_changed() && catalog.is_current());
+}
+
+#[test]
+fn the_catalog_is_not_current_while_streams_or_caches_cannot_be_read() {
+    for (failed, other) in [(Kind::Streams, Kind::Caches), (Kind::Caches, Kind::Streams)] {
+        let mut catalog = synced();
+        assert!(catalog.take_changed());
+        due(&mut catalog, at(2_000));
+        catalog.answered(Answer::Failed(failed), at(2_000));
+        catalog.answered(no_changes(other, 1, 1), at(2_000));
+        assert!(!catalog.is_current());
+        assert_eq!(due(&mut catalog, at(2_100)).len(), 1);
+        catalog.answered(no_changes(failed, 1, 1), at(2_100));
+        assert!(catalog.is_current());
+    }
+}
+
 #[test]
 fn an_outage_changes_nothing() {
     let mut catalog = synced();
