@@ -59,7 +59,9 @@ impl Log {
             return ReadPlan::TooOld { start: self.start };
         }
         if from >= until {
-            return if from == until { ReadPlan::AtEnd } else { ReadPlan::InFuture { end: until } };
+            // The offsets that recovery skips are part of the log before their skip batch is written.
+            let at_end = from == until || (self.settled.end..self.skip_floor).contains(&from);
+            return if at_end { ReadPlan::AtEnd } else { ReadPlan::InFuture { end: until } };
         }
         let at = self.runs().partition_point(|run| run.end <= from);
         if self.runs().get(at).is_some_and(|run| run.base <= from) {

@@ -6,7 +6,7 @@ use crate::support::*;
 use felix_logstore::engine::{EngineConfig, Event};
 use felix_logstore::id::Fsync;
 use felix_logstore::limits::GROWN_BYTES_MAX;
-use felix_logstore::log::{AppendMeta, ClaimError};
+use felix_logstore::log::{AppendMeta, ClaimError, ReadPlan};
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::sim::SimRng;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
@@ -353,6 +353,9 @@ fn an_offset_that_a_reader_may_have_seen_is_not_used_again_after_a_power_loss() 
         world.disk.sim().crash(&mut SimRng::new(seed));
         let mut world = World::start(world.disk, 2);
         let log = world.engine.find(key(1, 1)).expect("there");
+        let skipping = world.engine.log(log).expect("there");
+        assert!(skipping.settled_end() < Offset(19), "the skip is not written yet");
+        assert!(matches!(skipping.plan_read(Offset(19), Offset(20), 1), ReadPlan::AtEnd));
         let base = world.publish(log, &[vec![2; 10]]);
         assert!(base >= Offset(20), "{base}");
         world.settle(log);
