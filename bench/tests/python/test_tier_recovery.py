@@ -11,7 +11,7 @@ from object_stores import Directory, LimitedS3
 from processes import program
 from production import NAMES, Production
 from test_catalog_recovery import NUMBERS, beside
-from test_tiering import CONFLICT, running, until_no_problem, until_problem
+from test_tiering import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
 from tiered import MIB, RECOVERY_S, Stream, TieredBroker
 from waiting import until
 
@@ -261,10 +261,10 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
     assert set(records) < set(enumerate(stream.sent[0])) and records[-1][0] == len(stream.sent[0]) - 1
 
 
-@pytest.mark.parametrize("fault", ["damaged", "repaired", "truncated"])
-def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, fault):
+def stop_and_lose_records(broker, name, fault):
+    """Returns a new stream whose log lacks some uploaded records."""
     before = set(broker.folder.glob("data/log/shards/*"))
-    stream = Stream.create(broker, fault, "--tier archive")
+    stream = Stream.create(broker, name, "--tier archive")
     stream.offload(3 * MIB)
     broker.stop()
     logs = set(broker.folder.glob("data/log/shards/*")) - before
@@ -275,6 +275,12 @@ def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, 
             segment.unlink()
     if fault != "damaged":
         subprocess.run([program("felix-broker"), "repair", "log", broker.folder / "data/log"], check=True)
+    return stream
+
+
+@pytest.mark.parametrize("fault", ["damaged", "repaired", "truncated"])
+def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, fault):
+    stream = stop_and_lose_records(broker, fault, fault)
     broker.start()
 
     (sent,) = stream.sent
@@ -288,6 +294,23 @@ def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, 
     stream.offload(100)
     stream.check()
     broker.run(f"stream rm {fault} --yes")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, restarts):
+    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+        stream = stop_and_lose_records(broker, "tail", "truncated")
+        with broker.store.outage():
+            broker.start()
+            # The first start writes the gap, and later ones find it in the log.
+            for _ in range(restarts):
+                broker.stop()
+                broker.start()
+            until_problem(stream, "store_unavailable")
+            reader = broker.spawn("sub tail --from earliest --until-end --show-offsets")
+            first_warning(reader)
+        check_follower(stream, reader)
 
 
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use felix_logstore::engine::Snapshot;
 use felix_logstore::holes::Holes;
+use felix_logstore::id::Fsync;
+use felix_logstore::log::Log;
 use felix_logstore::names;
 use felix_logstore::record::Batch;
 use felix_replica::Replica;
@@ -22,6 +24,7 @@ use super::{Host, Hosts, Machine, Shared};
 use crate::cluster::TierRoute;
 use crate::env::Env;
 use crate::id::ShardId;
+use crate::shard::Shard;
 use crate::shard::mail::{PageLoss, ShardInput, Start};
 use crate::shard::request::{Request, StreamRequest};
 use crate::store::history::{History, RemoteRead, Summary};
@@ -33,7 +36,7 @@ const PAGE_BYTES: usize = 256 << 10;
 const REPORT_EVERY: Duration = Duration::from_millis(200);
 /// No status is queued behind this many messages.
 const OUTBOX_MAX: usize = 1_024;
-/// The longest that readers wait for the first attempt to load the manifest.
+/// The longest that readers of remote offsets wait for the first attempt to load the manifest.
 const LOAD_WAIT: Duration = Duration::from_secs(1);
 
 /// From a core to the tier thread.
@@ -120,8 +123,7 @@ pub(super) struct Tiered {
     read_only: bool,
     /// The log had no records when the shard opened, and has not caught up with the store yet.
     blank: bool,
-    /// Reads below this offset wait for the manifest, until that time.
-    loading: Option<(Offset, Tick)>,
+    loading: Option<Loading>,
     /// Records beyond the reported `upload_to` have waited since then.
     waiting_since: Option<Tick>,
     /// Upload to here without waiting for a seal.
@@ -131,12 +133,45 @@ pub(super) struct Tiered {
     packed: Option<History>,
 }
 
+/// Reads that wait for the manifest.
+#[derive(Clone, Copy, Debug)]
+struct Loading {
+    below: Offset,
+    until: Until,
+}
+
+/// What ends the wait if the manifest cannot be loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Until {
+    /// The first failed attempt, or this time.
+    Deadline(Tick),
+    FirstFailure,
+    /// Nothing.
+    Loaded,
+}
+
+impl Loading {
+    /// A log that ends in a gap may have lost its last records, and the store may still have them.
+    fn new(records: &Shard, log: &Log, is_only_copy: bool, now: Tick) -> Loading {
+        // A new term takes one offset.
+        let gap = (records.end().0 - records.records_end().0).saturating_sub(log.is_replicated().into());
+        if gap == 0 || !is_only_copy {
+            return Loading { below: log.start(), until: Until::Deadline(now + LOAD_WAIT) };
+        }
+        // Power losses and elections leave gaps too, and must not make local reads depend on the store.
+        let was_repaired = log.config().policy == Fsync::OnCommit && !log.is_replicated();
+        Loading {
+            below: records.end(),
+            until: if was_repaired { Until::Loaded } else { Until::FirstFailure },
+        }
+    }
+}
+
 pub(super) type Outbox = VecDeque<ToTier>;
 
 impl Tiered {
     /// Whether the sender must try again later.
     pub fn holds_back(&self, input: &ShardInput) -> bool {
-        let local_start = self.loading.map_or(Offset(0), |(start, _)| start);
         let from = match input {
             ShardInput::Ask { ask: Request::Lease(_), .. } => return false,
             _ if self.blank => return true,
@@ -149,7 +184,7 @@ impl Tiered {
             ShardInput::Subscribe { start: Start::Earliest, .. } | ShardInput::Ask { .. } => Offset(0),
             _ => return false,
         };
-        from < local_start
+        self.loading.is_some_and(|loading| from < loading.below)
     }
 }
 
@@ -166,11 +201,10 @@ impl Host {
         let tiered = self.tiered.get_or_insert_with(|| {
             let blank =
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
-            // A log that lost its last records ends below the shard, and the store may have them.
-            let is_short =
-                store.log(at).is_some_and(|log| log.is_settled() && log.claimed_end() < records.end());
-            let below = if is_short { records.end() } else { store.local_start(at) };
-            Box::new(Tiered { blank, loading: Some((below, env.now + LOAD_WAIT)), ..Tiered::default() })
+            let replica = env.routes.cluster.replicas.get(&self.id);
+            let is_only_copy = replica.is_none_or(|replica| replica.assignment.voters.len() == 1);
+            let loading = store.log(at).map(|log| Loading::new(records, log, is_only_copy, env.now));
+            Box::new(Tiered { blank, loading, ..Tiered::default() })
         });
         if store.history(at).is_none() {
             store.open_history(at, tiered.packed.take().unwrap_or_default());
@@ -205,7 +239,7 @@ impl Host {
         let (Machine::Stream { records, .. }, Some(tiered)) = (&mut self.machine, &mut self.tiered) else {
             return None;
         };
-        tiered.loading.take_if(|(_, until)| *until <= env.now);
+        tiered.loading.take_if(|loading| matches!(loading.until, Until::Deadline(at) if at <= env.now));
         let (at, store) = (records.log()?, shared.store.as_mut()?);
         let summary = store.history(at)?.summary?;
         let start = if tiered.blank { summary.end } else { summary.start? };
@@ -349,7 +383,7 @@ impl Hosts {
         let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
         let at =
             host.stream()?.log().filter(|at| store.history(*at).is_some_and(|own| own.session == session))?;
-        host.tiered.as_mut()?.loading = None;
+        host.tiered.as_mut()?.loading.take_if(|loading| summary.is_some() || loading.until != Until::Loaded);
         store.set_summary(at, summary?, holes);
         Some(at)
     }
