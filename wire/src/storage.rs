@@ -48,6 +48,37 @@ pub struct VolumeSample {
     pub low_bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<StorageFault>,
+    /// How long its oldest disk operation has been in flight.
+    #[serde(default)]
+    pub waiting_ms: u64,
+}
+
+impl VolumeSample {
+    /// The bytes that new logs may use: none if it has a fault, and otherwise those beyond twice `disk_low`.
+    pub fn room_bytes(&self) -> Option<u64> {
+        let room = self.free_bytes.map(|free| free.saturating_sub(self.low_bytes.saturating_mul(2)));
+        if self.fault.is_some() { Some(0) } else { room }
+    }
+}
+
+/// An item of `GET /v1/volumes`, as its broker last reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeView {
+    pub node_id: String,
+    pub path: String,
+    /// `ok`, `filling`, `low`, `full`, `stalled`, `unwritable`, or `unknown` while its broker is down.
+    pub state: String,
+    /// The size of its file system.
+    pub total_bytes: u64,
+    pub free_bytes: Option<u64>,
+    /// The size of the shards on it.
+    pub shard_bytes: u64,
+    pub leaders: usize,
+    /// Includes the shards that its broker leads.
+    pub replicas: usize,
+    /// When it will refuse writes. Absent unless its free space has been falling for six minutes.
+    pub full_in_seconds: Option<u64>,
 }
 
 /// The term of a log's last batch, and its end offset. The greater of two is the better log.

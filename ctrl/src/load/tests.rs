@@ -38,6 +38,7 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         items: 100,
         groups: Vec::new(),
         fault: None,
+        volume: None,
     };
     LoadReport {
         process: RandomId(1),

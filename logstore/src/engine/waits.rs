@@ -94,6 +94,12 @@ impl Waits {
 }
 
 impl Engine {
+    /// How long the oldest disk operation has been in flight at `now`.
+    #[must_use]
+    pub fn longest_wait(&self, now: Tick) -> Duration {
+        self.waits.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
+    }
+
     /// Reports overdue operations.
     pub(super) fn tend_waits(&mut self, now: Tick) {
         let (due, more) = self.waits.look(now);

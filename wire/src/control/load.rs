@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{AssignmentKey, RandomId, ResourceKind, ShardRef, is_default};
-use crate::storage::{ShardFault, VolumeSample};
+use crate::storage::{ShardFault, VolumeSample, VolumeView};
 
 /// The most shards and groups together in one [`LoadReport`].
 pub const LOAD_REPORT_ITEMS_MAX: usize = 8_192;
@@ -72,13 +72,16 @@ pub struct ShardSample {
     pub groups: Vec<GroupSample>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub fault: Option<ShardFault>,
+    /// An index into the report's `volumes`, if it has a log.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume: Option<u16>,
 }
 
 impl ShardSample {
     /// An empty shard that serves nobody.
     pub fn idle(shard: ShardRef, core: u16) -> ShardSample {
-        let (per_second, groups) = Default::default();
-        ShardSample { shard, core, leader: false, per_second, size_bytes: 0, items: 0, groups, fault: None }
+        let (per_second, groups, fault, volume) = Default::default();
+        ShardSample { shard, core, leader: false, per_second, size_bytes: 0, items: 0, groups, fault, volume }
     }
 }
 
@@ -146,6 +149,8 @@ pub struct BrokerLoad {
     pub cores: Vec<CoreLoad>,
     /// The furthest that one of its replicas is behind its leader, in offsets.
     pub replica_lag: Option<u64>,
+    #[serde(default)]
+    pub volumes: Vec<VolumeView>,
 }
 
 /// One shard at its leader. The figures are absent while the leader does not report it.

@@ -59,6 +59,7 @@ impl Hosts {
             free_bytes: (engine.counts().space_asked > 0).then(|| engine.counts().free_bytes),
             low_bytes: store.settings().space_low_bytes,
             fault: volume_fault(store, engine, volume),
+            waiting_ms: engine.longest_wait(now).as_millis() as u64,
             ..VolumeSample::default()
         };
         store.engines().zip(0..).map(sample).collect()
@@ -111,7 +112,8 @@ impl Faults<'_> {
         })
     }
 
-    fn volume(&self, key: ShardKey) -> Option<u16> {
+    /// The volume of a log that this core has, or will create.
+    pub fn volume(&self, key: ShardKey) -> Option<u16> {
         let open = self.shared.store.as_ref()?.find(key).map(|at| at.volume);
         open.or_else(|| Some(self.shared.granted.get(&key)?.volume))
     }

@@ -55,14 +55,16 @@ impl Hosts {
             total += served;
             let sample =
                 host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
-            shards.push(ShardWork { id: host.id, served, sample: ShardSample { fault, ..sample } });
+            let volume = host.logs.first().and_then(|key| faults.volume(*key));
+            shards.push(ShardWork { id: host.id, served, sample: ShardSample { fault, volume, ..sample } });
         }
         for (_, replica) in &mut self.replicas.all {
             let work = per_second(std::mem::take(&mut replica.tracked.work), elapsed);
             if !replica.serving && env.routes.cluster.replicas.contains_key(&replica.id) {
                 let sample = new_sample(replica.id, &replica.stream, work, env);
-                let fault = faults.of_logs(&replica.route.logs);
-                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, fault, ..sample };
+                let (fault, volume) =
+                    (faults.of_logs(&replica.route.logs), faults.volume(replica.route.logs[0]));
+                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, fault, volume, ..sample };
                 shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
             }
         }
