@@ -604,6 +604,7 @@ impl Agent {
             self.routes.memberships.update(&self.node, self.catalog.assignments(), &kept);
             (logs.missing_below, self.memberships_due) = (self.missing_below, true);
             let routes = self.routes.make(&self.catalog, logs);
+            logs.measured(self.load.volumes());
             logs.follow(&routes, links);
             self.routes.moves.follow(&routes, self.process.cores, links);
             for stream in self.catalog.take_ended_streams() {

@@ -5,7 +5,6 @@
 //! have metrics of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use felix_wire::control::{
 use felix_wire::id::ShardIndex;
 use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
-use super::storage::capacity;
+use super::storage;
 use crate::admin::logs::LogBook;
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
 use crate::id::{Resource, ShardId};
@@ -32,6 +31,7 @@ pub struct Totals {
     /// The streams beyond the limit.
     pub overflow: StreamTotal,
     pub timings: Timings,
+    pub volumes: Vec<VolumeSample>,
 }
 
 /// The shards of a stream or cache that this broker leads.
@@ -81,12 +81,13 @@ impl LoadReporter {
 
     /// Takes the volumes, once recovery has ended.
     pub fn use_logs(&mut self, logs: &LogBook) {
-        let volume = |root: &PathBuf| VolumeSample {
-            path: root.display().to_string(),
-            total_bytes: capacity(root),
-            ..VolumeSample::default()
-        };
-        (self.volumes, self.refused) = (logs.roots().iter().map(volume).collect(), logs.unopened().clone());
+        self.volumes = logs.roots().iter().map(|root| storage::sample(root)).collect();
+        self.refused.clone_from(logs.unopened());
+    }
+
+    /// The volumes at the last measurement.
+    pub fn volumes(&self) -> &[VolumeSample] {
+        &self.volumes
     }
 
     /// When the cores are measured next.
@@ -116,9 +117,9 @@ impl LoadReporter {
         };
         samples.sort_by_key(|sample| sample.load.core);
         self.keep_moving_shards(&mut samples);
+        self.update_volumes(&samples);
         self.add_up(&samples, routes);
         self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
-        self.update_volumes(&samples);
         let measured = samples.into_iter().flat_map(|sample| sample.shards);
         let shards = measured.chain(self.without_logs(routes)).map(|work| (work.sample.shard, work));
         let before = std::mem::replace(&mut self.shards, shards.collect());
@@ -178,7 +179,8 @@ impl LoadReporter {
     fn update_volumes(&mut self, samples: &[CoreSample]) {
         for (index, volume) in self.volumes.iter_mut().enumerate() {
             let views = || samples.iter().filter_map(|sample| sample.volumes.get(index));
-            volume.free_bytes = views().filter_map(|view| view.free_bytes).min();
+            volume.free_bytes = views().filter_map(|view| view.free_bytes).min().or(volume.free_bytes);
+            volume.waiting_ms = views().map(|view| view.waiting_ms).max().unwrap_or(0);
             volume.low_bytes = views().map(|view| view.low_bytes).max().unwrap_or(0);
             volume.fault = views().filter_map(|view| view.fault).min();
         }
@@ -194,7 +196,7 @@ impl LoadReporter {
                 let kind = if volume.is_some() { StorageFault::Refused } else { StorageFault::Missing };
                 let idle =
                     ShardSample::idle(ShardRef { incarnation: route.incarnation.0, index: shard.0 }, 0);
-                let sample = ShardSample { fault: Some(ShardFault { kind, volume }), ..idle };
+                let sample = ShardSample { fault: Some(ShardFault { kind, volume }), volume, ..idle };
                 shards.push(ShardWork {
                     id: ShardId { stream: route.uid, shard },
                     served: Traffic::default(),
@@ -217,7 +219,8 @@ impl LoadReporter {
     }
 
     fn add_up(&self, samples: &[CoreSample], routes: &Routes) {
-        let Totals { streams, overflow, timings } = &mut *self.totals.lock();
+        let Totals { streams, overflow, timings, volumes } = &mut *self.totals.lock();
+        volumes.clone_from(&self.volumes);
         let scratch = &mut String::new();
         streams.retain(|(resource, name), _| {
             let name = (&*name.tenant, &*name.namespace, &*name.stream);

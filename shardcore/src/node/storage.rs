@@ -2,9 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-/// The size of a volume's file system, or 0 if that is unknown.
-pub fn capacity(root: &Path) -> u64 {
-    rustix::fs::statvfs(root).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize))
+use felix_wire::storage::VolumeSample;
+
+/// The size and free space of a volume's file system. The size is 0 if it is unknown.
+pub fn sample(root: &Path) -> VolumeSample {
+    let space = rustix::fs::statvfs(root).ok();
+    VolumeSample {
+        path: root.display().to_string(),
+        total_bytes: space.as_ref().map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize)),
+        free_bytes: space.map(|space| space.f_bavail.saturating_mul(space.f_frsize)),
+        ..VolumeSample::default()
+    }
 }
 
 /// The kernel's boot id. If it has changed, unsynced writes may be lost.

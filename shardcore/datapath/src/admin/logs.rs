@@ -3,7 +3,7 @@
 //! Invariants: a log is given to one core at a time; a log is created only if recovery found none with its name and
 //! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or on an order for its
 //! replica; otherwise a log that recovery refused is left untouched.
-//! Not here: recovery and engines (`turn`), which core leads a shard (`agent::cores`).
+//! Not here: recovery and engines (`turn`), the volume of a new shard (`spread`), which core leads a shard (`agent::cores`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,9 @@ use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
+use felix_wire::storage::VolumeSample;
 
-use crate::cluster::ReplicaRoute;
+use super::spread::Spread;
 use crate::id::{LogRole, Resource, ShardId};
 use crate::logging::log;
 use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key, salted, unsalted};
@@ -32,11 +33,21 @@ enum Place {
     /// Open on a core, or being handed to it.
     At { volume: u16, core: CoreId },
     /// Moving from one core to another.
-    Leaving { to: CoreId },
+    Leaving { volume: u16, to: CoreId },
     /// On no core: found by recovery and not yet needed, or released by a core.
     Held { volume: u16, source: LogSource },
     /// Its files are being removed.
-    Deleting,
+    Deleting { volume: u16 },
+}
+
+impl Place {
+    fn volume(&self) -> u16 {
+        let (Place::At { volume, .. }
+        | Place::Leaving { volume, .. }
+        | Place::Held { volume, .. }
+        | Place::Deleting { volume }) = self;
+        *volume
+    }
 }
 
 /// Tracks where each of this node's logs is, and issues the orders that move or delete logs.
@@ -54,6 +65,8 @@ pub struct LogBook {
     pub missing_below: u64,
     /// Volumes that are too full for writes, each with the cores that report it.
     full: BTreeMap<u16, BTreeSet<CoreId>>,
+    /// What each volume could take when it was last measured.
+    room_bytes: Vec<Option<u64>>,
 }
 
 impl LogBook {
@@ -61,6 +74,7 @@ impl LogBook {
     pub fn new(roots: Vec<PathBuf>, boot: [u8; 16]) -> LogBook {
         let up = roots.is_empty();
         LogBook {
+            room_bytes: vec![None; roots.len()],
             roots,
             boot,
             up,
@@ -112,14 +126,14 @@ impl LogBook {
         let unclaimed = |(key, place): &(&ShardKey, &Place)| match place {
             Place::Held { .. } => true,
             Place::At { .. } | Place::Leaving { .. } => is_orphan(key),
-            Place::Deleting => false,
+            Place::Deleting { .. } => false,
         };
         self.places.iter().filter(unclaimed).count()
     }
 
     /// Every log of this node that is not being deleted, including damaged ones.
     pub fn keys(&self) -> impl Iterator<Item = ShardKey> {
-        let kept = self.places.iter().filter(|(_, place)| !matches!(place, Place::Deleting));
+        let kept = self.places.iter().filter(|(_, place)| !matches!(place, Place::Deleting { .. }));
         kept.map(|(key, _)| key).chain(self.refused.keys()).copied()
     }
 
@@ -162,16 +176,21 @@ impl LogBook {
         (0..cores).map(|_| runs.iter().map(&mut start).collect()).collect()
     }
 
+    /// Takes the latest measurement of the volumes, which decides where new logs go.
+    pub fn measured(&mut self, volumes: &[VolumeSample]) {
+        self.room_bytes.iter_mut().zip(volumes).for_each(|(room, volume)| *room = volume.room_bytes());
+    }
+
     /// Gives every replica, and every other durable shard that is led here, its logs. Call it before sending the routes.
     pub fn follow(&mut self, routes: &Routes, orders: &mut impl CarriesOrders) {
+        let spread = &mut None;
         for route in routes.iter().filter(|route| route.is_durable()) {
             for (shard, owner) in (0..).map(ShardIndex).zip(&route.owners) {
                 if let Some(replica) = routes.cluster.replicas.get(&ShardId { stream: route.uid, shard }) {
-                    self.place_replica(replica, orders);
+                    self.replicas.extend(replica.logs);
+                    self.place_shard(&replica.logs, replica.core(self.cores), spread, orders);
                 } else if let Owner::Here { core, .. } = owner {
-                    for key in routes.log_keys(route, shard) {
-                        self.place(key, *core, self.volume_for(key), orders);
-                    }
+                    self.place_shard(&Vec::from_iter(routes.log_keys(route, shard)), *core, spread, orders);
                 }
             }
         }
@@ -182,17 +201,32 @@ impl LogBook {
         self.replicas.contains(key)
     }
 
-    /// Both logs go on one volume, because one commit file holds the replica's state.
-    fn place_replica(&mut self, replica: &ReplicaRoute, orders: &mut impl CarriesOrders) {
-        let found = replica.logs.iter().find_map(|key| match self.places.get(key)? {
-            Place::At { volume, .. } | Place::Held { volume, .. } => Some(*volume),
-            Place::Leaving { .. } | Place::Deleting => None,
-        });
-        let volume = found.unwrap_or_else(|| self.volume_for(replica.logs[0]));
-        for key in replica.logs {
-            self.replicas.insert(key);
-            self.place(key, replica.core(self.cores), volume, orders);
-        }
+    /// A shard's new logs go on one volume, because one commit file holds a replica's state.
+    fn place_shard(
+        &mut self,
+        keys: &[ShardKey],
+        core: CoreId,
+        spread: &mut Option<Spread>,
+        orders: &mut impl CarriesOrders,
+    ) {
+        let Some(first) = keys.first() else { return };
+        let found = keys.iter().find_map(|key| Some(self.places.get(key)?.volume()));
+        let volume =
+            found.unwrap_or_else(|| spread.get_or_insert_with(|| self.spread()).choose(first.incarnation));
+        keys.iter().for_each(|key| self.place(*key, core, volume, orders));
+    }
+
+    /// What the volumes hold and can take.
+    fn spread(&self) -> Spread {
+        let is_full = |volume: u16| self.full.get(&volume).is_some_and(|cores| !cores.is_empty());
+        let room = self
+            .room_bytes
+            .iter()
+            .zip(0..)
+            .map(|(room, volume)| if is_full(volume) { Some(0) } else { *room });
+        let mut spread = Spread::new(&room.collect::<Vec<_>>());
+        self.places.iter().for_each(|(key, place)| spread.add_log(key.incarnation, place.volume()));
+        spread
     }
 
     /// Handles the control plane's deletion of this incarnation of a durable stream or cache, given its shard count.
@@ -223,17 +257,17 @@ impl LogBook {
             None => (new_volume, Some(open(new_volume, LogSource::New))),
             Some(Place::Held { volume, source }) => (volume, Some(open(volume, source))),
             Some(Place::At { volume, core: at }) if at == core => (volume, None),
-            Some(Place::At { core: at, .. }) => {
+            Some(Place::At { volume, core: at }) => {
                 orders.order(at, LogOrder::Release { key });
-                self.places.insert(key, Place::Leaving { to: core });
+                self.places.insert(key, Place::Leaving { volume, to: core });
                 return;
             }
-            Some(Place::Leaving { .. }) => {
-                self.places.insert(key, Place::Leaving { to: core });
+            Some(Place::Leaving { volume, .. }) => {
+                self.places.insert(key, Place::Leaving { volume, to: core });
                 return;
             }
-            Some(Place::Deleting) => {
-                self.places.insert(key, Place::Deleting);
+            Some(deleting @ Place::Deleting { .. }) => {
+                self.places.insert(key, deleting);
                 return;
             }
         };
@@ -252,12 +286,12 @@ impl LogBook {
         orders: &mut impl CarriesOrders,
     ) {
         match self.places.remove(&key) {
-            Some(Place::Leaving { to: core }) => {
+            Some(Place::Leaving { to: core, .. }) => {
                 self.places.insert(key, Place::At { volume, core });
                 orders.order(core, LogOrder::Open { key, volume, source });
             }
-            Some(Place::Deleting) => {
-                self.places.insert(key, Place::Deleting);
+            Some(Place::Deleting { .. }) => {
+                self.places.insert(key, Place::Deleting { volume });
                 orders.order(CoreId(0), LogOrder::Delete { key, volume, source });
             }
             _ => {
@@ -271,13 +305,13 @@ impl LogBook {
         let (core, volume, source) = match self.places.remove(&key) {
             Some(Place::Held { volume, source }) => (CoreId(0), volume, source),
             Some(Place::At { volume, core }) => (core, volume, LogSource::New),
-            Some(Place::Leaving { .. } | Place::Deleting) => {
-                self.places.insert(key, Place::Deleting);
+            Some(Place::Leaving { volume, .. } | Place::Deleting { volume }) => {
+                self.places.insert(key, Place::Deleting { volume });
                 return;
             }
             None => return,
         };
-        self.places.insert(key, Place::Deleting);
+        self.places.insert(key, Place::Deleting { volume });
         orders.order(core, LogOrder::Delete { key, volume, source });
     }
 
@@ -321,12 +355,6 @@ impl LogBook {
             _ => {}
         }
         before != now
-    }
-
-    /// New logs are spread over the volumes by name. A log stays on the volume where it was created.
-    fn volume_for(&self, key: ShardKey) -> u16 {
-        let volumes = u128::try_from(self.roots.len().max(1)).unwrap_or(1);
-        u16::try_from(key.name % volumes).unwrap_or(0)
     }
 }
 

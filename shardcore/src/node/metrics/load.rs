@@ -1,8 +1,9 @@
-//! The metrics of streams, and the histograms. They are as old as the last measurement, at most a second.
+//! The metrics of streams and volumes, and the histograms. They are as old as the last measurement, at most a second.
 
 use std::fmt;
 
 use felix_logstore::engine::Histogram;
+use felix_wire::storage::VolumeSample;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -25,6 +26,27 @@ const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 5] = [
     ("stream_size_bytes", "Size of the shards that this broker leads.", MetricType::Gauge, |own| {
         own.size_bytes
     }),
+];
+
+/// A gauge of each volume.
+struct VolumeFamily {
+    name: &'static str,
+    help: &'static str,
+    figure: fn(&VolumeSample) -> Option<u64>,
+}
+
+const VOLUME_FAMILIES: [VolumeFamily; 3] = [
+    VolumeFamily {
+        name: "volume_size_bytes",
+        help: "Size of the file system.",
+        figure: |own| Some(own.total_bytes),
+    },
+    VolumeFamily { name: "volume_free_bytes", help: "Bytes free.", figure: |own| own.free_bytes },
+    VolumeFamily {
+        name: "volume_writable",
+        help: "0 while the volume is full, stalled or cannot create files.",
+        figure: |own| Some(own.fault.is_none().into()),
+    },
 ];
 
 #[derive(Debug)]
@@ -51,6 +73,12 @@ impl Collector for LoadCollector {
                     }
                     _ => series.encode_gauge(&super::signed(figure(total)))?,
                 }
+            }
+        }
+        for VolumeFamily { name, help, figure } in VOLUME_FAMILIES {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (path, value) in totals.volumes.iter().filter_map(|own| Some((&own.path, figure(own)?))) {
+                family.encode_family(&[("volume", path.as_str())])?.encode_gauge(&super::signed(value))?;
             }
         }
         let help = "Sampled time of each stage of a publish.";
