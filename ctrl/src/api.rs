@@ -39,6 +39,7 @@ mod tenants;
 mod tiers;
 mod tokens;
 mod trust;
+mod volumes;
 mod warnings;
 
 use std::sync::{Arc, LazyLock};
@@ -81,6 +82,7 @@ fn routes() -> Routes {
         tiers::routes,
         tokens::routes,
         trust::routes,
+        volumes::routes,
     ];
     others.iter().for_each(|add| add(&mut routes));
     routes.add("GET /v1/cluster/backup", "Export the catalog", backup::export);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use felix_wire::control::{CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic};
 use felix_wire::storage::VolumeSample;
 
-use crate::supervisor::{Storage, Supervisor};
+use crate::supervisor::{Logs, Storage, Supervisor};
 
 /// Brokers report every second.
 const REPORT_TTL: Duration = Duration::from_millis(3_500);
@@ -75,7 +75,9 @@ impl Loads {
     pub fn storage(&self, node_id: &str) -> Option<Storage> {
         let Reported { process, at, volumes, shards, .. } = self.brokers.get(node_id)?;
         let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
-        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults })
+        let logs = |own: &ShardSample| Some(Logs { volume: own.volume?, size_bytes: own.size_bytes });
+        let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
+        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs })
     }
 
     /// The cores of a broker, unless it has stopped reporting.

@@ -17,6 +17,7 @@ mod status;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +33,9 @@ pub use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
-pub use self::storage::{Fault, Storage};
+pub use self::storage::{Fault, Logs, Storage};
+use self::volumes::Trend;
+pub use self::volumes::{VolumeCondition, VolumeState};
 
 /// Brokers report every second. After this much silence, a broker is no candidate and its suspicions lapse.
 const REPORT_TTL: Duration = Duration::from_secs(3);
@@ -98,6 +101,8 @@ struct Broker {
     node: Node,
     contact: Option<Contact>,
     storage: Option<Storage>,
+    /// One for each volume of `storage`.
+    trends: Vec<Trend>,
     /// When it last reported, or became known.
     seen_at: Duration,
 }
@@ -159,8 +164,11 @@ impl Supervisor {
             let old = before.remove(&node.node_id);
             let seen_at = old.as_ref().map_or(now, |old| old.seen_at);
             let same = old.filter(|old| old.node.status.process == node.status.process);
-            let (contact, storage) = same.map_or((None, None), |old| (old.contact, old.storage));
-            self.brokers.insert(node.node_id.clone(), Broker { node, contact, storage, seen_at });
+            let broker = match same {
+                Some(old) => Broker { node, ..old },
+                None => Broker { node, contact: None, storage: None, trends: Vec::new(), seen_at },
+            };
+            self.brokers.insert(broker.node.node_id.clone(), broker);
         }
     }
 
@@ -272,7 +280,7 @@ impl Supervisor {
             .any(|serving| serving.shard.row.replicas.iter().any(|member| serving.can_succeed(member)))
     }
 
-    /// Whether a broker has reported that it has no disk space left.
+    /// Whether a broker has reported that one of its volumes has no space left.
     pub fn is_full(&self, node_id: &str, now: Duration) -> bool {
         self.contact(node_id, now).is_some_and(|contact| contact.free_bytes == Some(0))
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use felix_wire::control::Finding;
-use felix_wire::storage::{StorageFault, VolumeSample};
+use felix_wire::storage::StorageFault;
 
 use super::{CRITICAL, Kind, WARNING};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Supervisor, VolumeCondition, VolumeState};
 
 const MISSING: Kind = Kind {
     severity: CRITICAL,
@@ -68,6 +68,11 @@ const LOW: Kind = Kind {
     problem: "{places} will soon be full and refuse writes",
     action: "enlarge the volume, lower a retention limit or delete a stream",
 };
+const FILLING: Kind = Kind {
+    code: "disk_filling",
+    problem: "{places} will refuse writes within an hour at the recent rate",
+    ..LOW
+};
 
 pub(super) fn kind_of(fault: StorageFault) -> Kind {
     match fault {
@@ -92,15 +97,24 @@ pub(super) fn place(node_id: &str, volume: Option<&str>) -> String {
 pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in supervisor.nodes().map(|node| &node.node_id).filter(|node| supervisor.is_up(node, now)) {
-        let volumes = supervisor.volumes(node);
-        let kind = |volume: &VolumeSample| volume.fault.map(kind_of).or(is_low(volume).then_some(LOW));
-        for found in [STALLED, FULL, UNWRITABLE, OTHER, LOW] {
-            let describe = |volume: &VolumeSample| {
-                let free = volume.free_bytes.map(|bytes| format!(" ({} MiB free)", bytes >> 20));
-                place(node, Some(&volume.path)) + &free.unwrap_or_default()
+        let kind = |volume: &VolumeCondition<'_>| match volume.state {
+            VolumeState::Ok => None,
+            VolumeState::Filling => Some(FILLING),
+            VolumeState::Low => Some(LOW),
+            VolumeState::Faulty(fault) => Some(kind_of(fault)),
+        };
+        for found in [STALLED, FULL, UNWRITABLE, OTHER, LOW, FILLING] {
+            let describe = |VolumeCondition { sample, full_in, .. }| {
+                let left = full_in.filter(|_| [LOW, FILLING].contains(&found));
+                let left = left.map(|left| format!(", {} min left", left.as_secs() / 60)).unwrap_or_default();
+                let free = sample.free_bytes.map(|bytes| format!(" ({} MiB free{left})", bytes >> 20));
+                place(node, Some(&sample.path)) + &free.unwrap_or_default()
             };
-            let places: Vec<_> =
-                volumes.iter().filter(|own| kind(own) == Some(found)).map(describe).collect();
+            let places: Vec<_> = supervisor
+                .volume_conditions(node)
+                .filter(|own| kind(own) == Some(found))
+                .map(describe)
+                .collect();
             if !places.is_empty() {
                 let finding = found.finding(node, "", node);
                 let problem = finding.problem.replace("{places}", &places.join(", "));
@@ -113,10 +127,4 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
         }
     }
     findings
-}
-
-/// The warning starts at a tenth of the volume, but between two and ten times `disk_low`.
-fn is_low(&VolumeSample { free_bytes, total_bytes, low_bytes, .. }: &VolumeSample) -> bool {
-    let threshold = (total_bytes / 10).clamp(low_bytes.saturating_mul(2), low_bytes.saturating_mul(10));
-    free_bytes.is_some_and(|free| free < threshold)
 }

@@ -90,6 +90,7 @@ impl Loads {
                 shards_per_core: node.status.process.map_or(0, |process| process.shards_per_core),
                 cores: cores.unwrap_or_default().to_vec(),
                 replica_lag: cores.and(lags.get(node.node_id.as_str()).copied()),
+                volumes: supervisor.volume_views(&node.node_id, now),
             }
         });
         brokers.collect()

@@ -25,6 +25,8 @@ pub enum Cause {
     Shutdown,
     Resigned,
     ReplicaFailed,
+    /// The leader cannot write, and could not hand over.
+    DiskFault,
     Stalled,
     HandedOver,
     /// One of two voters is lost, so the other goes on alone.
@@ -59,6 +61,7 @@ impl Cause {
             Cause::Shutdown => "shutdown",
             Cause::Resigned => "resigned",
             Cause::ReplicaFailed => "replica_failed",
+            Cause::DiskFault => "disk_fault",
             Cause::Stalled => "stalled",
             Cause::HandedOver => "handover",
             Cause::SoleSurvivor => "sole_survivor",

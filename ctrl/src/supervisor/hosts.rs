@@ -96,7 +96,7 @@ impl<'a> Hosts<'a> {
                 leaders: load,
                 replicas: load.preferring(node.shards_preferred()),
                 handovers: 0,
-                free_bytes: contact.and_then(|contact| contact.free_bytes).unwrap_or(u64::MAX),
+                free_bytes: supervisor.room_bytes(node_id, now).unwrap_or(u64::MAX),
                 copies: 0,
                 large_copies: 0,
             });

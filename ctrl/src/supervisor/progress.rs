@@ -30,7 +30,7 @@ impl<'a> Serving<'a> {
         if !self.quorum.next_voters.is_empty() {
             return self.end_voter_change();
         }
-        self.hand_over_for_shutdown(loads)
+        self.hand_over_urgently(loads)
             .or_else(|| self.abort())
             .or_else(|| self.start_voter_change())
             .or_else(|| self.follow_consistency())
@@ -67,6 +67,7 @@ impl<'a> Serving<'a> {
         node_id != shard.row.leader
             && self.is_current(node_id)
             && supervisor.may_lead(shard, node_id)
+            && supervisor.write_fault(shard.row.shard_ref(), node_id).is_none()
             && supervisor.contact(node_id, now).is_some_and(|contact| !contact.leaving)
             && supervisor.replica(shard, node_id).is_some_and(|status| !status.loading)
     }
@@ -136,23 +137,26 @@ impl<'a> Serving<'a> {
         })
     }
 
-    fn hand_over_for_shutdown(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
+    /// Hands over from a leader that is shutting down or cannot write, even while placement is paused.
+    fn hand_over_urgently(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
         let Serving { supervisor, shard, now, .. } = self;
         let row = &shard.row;
-        if !supervisor.contact(&row.leader, now)?.leaving
-            || row.successor.as_ref().is_some_and(|id| self.can_succeed(id))
-        {
+        let reason = match supervisor.contact(&row.leader, now)?.leaving {
+            true => MoveReason::Drain,
+            false => supervisor.avoidable_write_fault(shard, now).map(|_| MoveReason::Replace)?,
+        };
+        if row.successor.as_ref().is_some_and(|id| self.can_succeed(id)) {
             return None;
         }
-        self.hand_over(loads.get_or_insert_with(|| supervisor.loads()))
+        self.hand_over(reason, loads.get_or_insert_with(|| supervisor.loads()))
     }
 
-    fn hand_over(self, loads: &mut BTreeMap<&'a str, NodeLoad>) -> Option<Decision> {
+    fn hand_over(self, reason: MoveReason, loads: &mut BTreeMap<&'a str, NodeLoad>) -> Option<Decision> {
         let successor = self.successor(loads)?;
         loads.get_mut(successor.as_str())?.leaders += 1;
         let mut edit = self.edit();
         edit.row.successor = Some(successor.clone());
-        edit.row.move_reason.get_or_insert(MoveReason::Drain);
+        edit.row.move_reason.get_or_insert(reason);
         Some(self.step(edit))
     }
 
@@ -207,7 +211,7 @@ impl<'a> Serving<'a> {
         next.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         if next == quorum.voters {
             let stuck = complete && leaving == Some(&row.leader) && row.successor.is_none();
-            return stuck.then(|| self.hand_over(&mut supervisor.loads())).flatten();
+            return stuck.then(|| self.hand_over(MoveReason::Drain, &mut supervisor.loads())).flatten();
         }
         // Two voters tolerate no failure, so a shard that grows to three waits for both.
         let premature = !complete && next.len() == 2 && quorum.voters.len() == 1;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{Lifecycle, NodeLoad, Quorum, ReplicaPhase, ReplicaStatus, Takeover, Voter};
+use felix_wire::storage::StorageFault;
 
 use super::change::Edit;
 use super::{Cause, Decision, REPORT_TTL, Shard, Supervisor, fault};
@@ -22,6 +23,8 @@ const RETRY_CONNECTED: Duration = Duration::from_secs(5);
 /// How long a majority waits for the other members when a shard is new or the whole cluster is starting. A broker
 /// that is only a moment late should keep its share.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(2);
+/// How long a leader that cannot write may take to hand over, before it is replaced like one that has failed.
+const FAULTY_HANDOVER_WAIT: Duration = Duration::from_secs(2);
 
 impl Supervisor {
     /// The rows to write now, apart from new moves. It returns a decision again until `set_row` confirms the write.
@@ -66,11 +69,30 @@ impl Supervisor {
                 quorum.first_term.is_none() && shard.reports.iter().any(|report| report.status.end > 0);
             return Some(if used { Cause::Frozen } else { Cause::Created });
         }
-        self.leader_fault(shard, quorum, now).or_else(|| {
+        let handed_over = || {
             let (successor, serving) = (shard.row.successor.as_ref()?, self.serving(shard, now)?);
             (serving.leader.phase == ReplicaPhase::HandingOver && serving.can_succeed(successor))
                 .then_some(Cause::HandedOver)
-        })
+        };
+        // A handover comes first, because with `leader` consistency a failover can lose acknowledged records.
+        let disk_fault = || {
+            let is_stalled = self.avoidable_write_fault(shard, now)? == StorageFault::Stalled;
+            let is_stuck = shard.row.successor.is_some() || self.serving(shard, now).is_none();
+            (is_stalled || is_stuck && now >= shard.written_at + FAULTY_HANDOVER_WAIT)
+                .then_some(Cause::DiskFault)
+        };
+        self.leader_fault(shard, quorum, now).or_else(handed_over).or_else(disk_fault)
+    }
+
+    /// Why the leader cannot write, if the other voters could commit without it and one of them may lead.
+    pub(super) fn avoidable_write_fault(&self, shard: &Shard, now: Duration) -> Option<StorageFault> {
+        let fault = |node_id: &str| self.write_fault(shard.row.shard_ref(), node_id);
+        let writes = |node_id: &str| {
+            fault(node_id).is_none() && self.usable(shard, node_id, now).is_some_and(|status| status.intact)
+        };
+        let may_lead = |node_id: &String| writes(node_id) && self.may_lead(shard, node_id);
+        fault(&shard.row.leader)
+            .filter(|_| shard.has_majority(writes) && shard.row.replicas.iter().any(may_lead))
     }
 
     /// With two voters, each holds every committed record. If one is lost for good, or was only there for a move, the
@@ -250,11 +272,13 @@ impl Supervisor {
         let followers = last_report.map_or(&[][..], |report| &report.status.followers);
         let rank = |node_id: &'a String| {
             let status = candidate(node_id)?;
+            let cannot_write = self.write_fault(shard.row.shard_ref(), node_id).is_some();
             Some((
                 node_id == leader,
+                cannot_write && cause == Cause::DiskFault,
                 shard.tried.iter().position(|tried| tried == node_id),
                 self.suspicions(shard, node_id, now),
-                (status.damaged, !status.intact, self.contact(node_id, now)?.leaving),
+                (cannot_write, status.damaged, !status.intact, self.contact(node_id, now)?.leaving),
                 !followers.iter().any(|follower| follower.node_id == *node_id && follower.in_sync),
                 self.brokers.get(node_id)?.node.status.lifecycle == Lifecycle::Draining
                     || quorum.leaving.as_ref() == Some(node_id),

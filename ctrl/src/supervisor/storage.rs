@@ -7,9 +7,13 @@ use felix_wire::control::{RandomId, ShardRef};
 use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::Supervisor;
+use super::volumes::Trend;
 
 /// A broker reports its load every second, and only if every one of its cores responds.
 const SILENT_AFTER: Duration = Duration::from_secs(6);
+/// A replica whose disk has not responded for this long gives up its leadership. With a second for the report and one
+/// for the election, its shard is served again within 5 s.
+const STALLED_AFTER_MS: u64 = 3_000;
 
 /// The latest report of one process.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +22,16 @@ pub struct Storage {
     pub at: Duration,
     pub volumes: Vec<VolumeSample>,
     pub faults: BTreeMap<ShardRef, ShardFault>,
+    /// The shards that have logs.
+    pub logs: BTreeMap<ShardRef, Logs>,
+}
+
+/// One broker's logs of a shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Logs {
+    /// An index into `volumes`.
+    pub volume: u16,
+    pub size_bytes: u64,
 }
 
 /// What is wrong with one replica's logs.
@@ -43,6 +57,12 @@ impl Supervisor {
         if let Some(broker) =
             self.brokers.get_mut(node_id).filter(|own| own.process() == Some(storage.process))
         {
+            broker.trends.resize_with(storage.volumes.len(), Trend::default);
+            broker
+                .trends
+                .iter_mut()
+                .zip(&storage.volumes)
+                .for_each(|(trend, own)| trend.add(own, storage.at));
             broker.storage = Some(storage);
         }
     }
@@ -64,7 +84,24 @@ impl Supervisor {
         Some(Fault { kind, volume: volume.map(|volume| volume.path.as_str()) })
     }
 
-    fn storage(&self, node_id: &str) -> Option<&Storage> {
+    /// Why a member cannot store new records of the shard.
+    pub(super) fn write_fault(&self, shard: ShardRef, node_id: &str) -> Option<StorageFault> {
+        let storage = self.storage(node_id)?;
+        let volume = storage.logs.get(&shard).and_then(|logs| storage.volumes.get(usize::from(logs.volume)));
+        if volume.is_some_and(|volume| volume.waiting_ms >= STALLED_AFTER_MS) {
+            return Some(StorageFault::Stalled);
+        }
+        self.storage_fault(shard, node_id).filter(|fault| fault.blocks_writes()).map(|fault| fault.kind)
+    }
+
+    /// The largest new replica that a broker can take, if that is known. An older broker reports only its fullest
+    /// volume, and may choose it.
+    pub fn room_bytes(&self, node_id: &str, now: Duration) -> Option<u64> {
+        let roomiest = self.volumes(node_id).iter().filter_map(VolumeSample::room_bytes).max();
+        roomiest.or_else(|| self.contact(node_id, now)?.free_bytes)
+    }
+
+    pub(super) fn storage(&self, node_id: &str) -> Option<&Storage> {
         self.brokers.get(node_id)?.storage.as_ref()
     }
 }

@@ -1,5 +1,6 @@
 mod moves;
 mod repairs;
+mod volumes;
 
 use std::collections::BTreeSet;
 

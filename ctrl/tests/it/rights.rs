@@ -203,6 +203,7 @@ fn cluster_routes() -> Vec<Route> {
         "/v1/auth/snapshot",
         "/v1/cluster/events",
         "/v1/cluster/health",
+        "/v1/volumes",
         "/v1/cluster/members",
         "/v1/cluster/orphans",
         "/v1/fleet/features",

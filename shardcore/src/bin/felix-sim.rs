@@ -62,7 +62,7 @@ impl sim::Judge for ControlPlane {
         let process = report.process;
         self.0.report(node_id, report, at);
         if let Some(faults) = faults {
-            self.0.report_storage(node_id, Storage { process, at, volumes: Vec::new(), faults });
+            self.0.report_storage(node_id, Storage { process, at, faults, ..Storage::default() });
         }
     }
 

@@ -9,7 +9,10 @@
  * @typedef {{tenant_id: string, namespace: string, stream: string, kind?: string}} Named
  * @typedef {{core: number, busy_percent: number, shards: number, per_second: Traffic, fsync_p99_us: Figure,
  *   udp_drops: number, udp_drops_per_second: number}} Core
- * @typedef {{node_id: string, reachable: boolean, age_ms: Figure, cores: Core[], replica_lag: Figure}} Broker
+ * @typedef {{node_id: string, path: string, state: string, total_bytes: number, free_bytes: Figure, replicas: number,
+ *   full_in_seconds: Figure}} Volume
+ * @typedef {{node_id: string, reachable: boolean, age_ms: Figure, cores: Core[], replica_lag: Figure,
+ *   volumes: Volume[]}} Broker
  * @typedef {Named & {shard: number, node_id: string, core: Figure, busy_percent: Figure, per_second: Traffic | null,
  *   size_bytes: Figure, replica_lag: Figure}} Shard
  * @typedef {Named & {shards: number, unreachable_shards: number, per_second: Traffic | null,
@@ -247,6 +250,9 @@ function render(load, health) {
   if (health && load.brokers) {
     renderHealth(health, load.brokers);
     fillCounted("brokers", load.brokers.map(brokerRow), load.brokers.length);
+    const volumes = load.brokers.flatMap((broker) => broker.volumes);
+    volumes.sort((a, b) => Number(a.state === "ok") - Number(b.state === "ok"));
+    fillCounted("volumes", volumes.slice(0, ROWS_MAX).map(volumeRow), volumes.length);
   }
   fillCounted("streams", load.streams.map(streamRow), load.stream_count);
   fillCounted("groups", load.groups.map(groupRow), load.group_count);
@@ -309,6 +315,19 @@ function heatCell({ core, busy_percent, shards }) {
   const cell = element("li", `heat-${heat}`, element("small", "", `core ${core}`), `${Math.round(busy_percent)}%`);
   cell.title = `${shards} shard(s)`;
   return cell;
+}
+
+/** @param {Volume} volume */
+function volumeRow({ node_id, path, state, total_bytes, free_bytes, replicas, full_in_seconds }) {
+  const level = ["filling", "low", "unknown"].includes(state) ? "warning" : "critical";
+  return [
+    label(path, node_id),
+    state === "ok" ? state : element("span", level, state),
+    bytes(free_bytes),
+    bytes(total_bytes),
+    count(replicas),
+    full_in_seconds === null ? UNKNOWN : `${(full_in_seconds / 3600).toFixed(1)} h`,
+  ];
 }
 
 /** @param {Stream} stream */

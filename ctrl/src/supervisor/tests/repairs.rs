@@ -9,7 +9,7 @@ use crate::features::FeatureState;
 use crate::health::{self, Facts};
 
 impl World {
-    fn health(&self) -> ClusterHealth {
+    pub(super) fn health(&self) -> ClusterHealth {
         let stream = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "kind": "Stream", "durable": true,
             "shards": self.supervisor.rows().count(), "replication_factor": self.supervisor.specs[&0].replicas,
             "retention": {}, "consistency": "Quorum", "delivery": "AtLeastOnce"});
@@ -55,8 +55,16 @@ impl World {
         let storage = Storage {
             process: RandomId(self.brokers[node].process),
             at: self.now,
-            volumes: vec![VolumeSample { path, free_bytes, total_bytes: 500, low_bytes: 10, fault: kind }],
+            volumes: vec![VolumeSample {
+                path,
+                free_bytes,
+                total_bytes: 500,
+                low_bytes: 10,
+                fault: kind,
+                waiting_ms: 0,
+            }],
             faults: kind.iter().map(|&kind| (FIRST, ShardFault { kind, volume: Some(0) })).collect(),
+            ..Storage::default()
         };
         self.supervisor.report_storage(&node.to_string(), storage);
     }

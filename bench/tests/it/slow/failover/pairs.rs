@@ -180,10 +180,11 @@ mod privileged {
             "{finding:?}"
         );
         let key = &super::super::keys::one_per_shard("full")[0];
-        until("a refusal", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_err()).await;
+        until("a handover", async || cluster.leader(CACHE) != node).await;
+        until("a write", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_ok()).await;
         let shards = cluster.felix("shard ls").unwrap();
         let in_sync = |line: &str| line.split_whitespace().nth(9).unwrap().contains(&format!("dev-{node}"));
-        assert!(shards.contains("read_only") && !shards.lines().any(in_sync), "{shards}");
+        assert!(!shards.contains("read_only") && !shards.lines().any(in_sync), "{shards}");
         host.mount(&volume, "remount,size=4g");
         cluster.heal().await;
         cluster.felix(&format!("cache put {CACHE} {key} value")).unwrap();

@@ -1,0 +1,122 @@
+//! Volumes that fill or stall.
+
+use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+
+use super::*;
+
+const GIB: u64 = 1 << 30;
+
+fn volume(free_bytes: u64) -> VolumeSample {
+    let (path, free_bytes) = ("/mnt/a".into(), Some(free_bytes));
+    VolumeSample { path, free_bytes, total_bytes: 1_000 * GIB, low_bytes: GIB, ..VolumeSample::default() }
+}
+
+fn sound() -> VolumeSample {
+    volume(500 * GIB)
+}
+
+fn full() -> VolumeSample {
+    VolumeSample { fault: Some(StorageFault::Full), ..volume(0) }
+}
+
+impl World {
+    /// Reports these volumes for one broker. Its shards take turns on them.
+    fn report_volumes(&mut self, node: usize, volumes: &[VolumeSample]) {
+        let process = RandomId(self.brokers[node].process);
+        let mut storage = Storage { process, at: self.now, volumes: volumes.to_vec(), ..Storage::default() };
+        for shard in self.supervisor.rows().map(Assignment::shard_ref) {
+            let volume = (shard.index as usize % volumes.len()) as u16;
+            let fault =
+                volumes[usize::from(volume)].fault.map(|kind| ShardFault { kind, volume: Some(volume) });
+            storage.faults.extend(fault.map(|fault| (shard, fault)));
+            storage.logs.insert(shard, Logs { volume, size_bytes: 10 });
+        }
+        self.supervisor.report_storage(&node.to_string(), storage);
+    }
+
+    /// Runs while the first brokers report these volumes, and returns the causes of the new terms.
+    fn run_with(&mut self, seconds: u32, volumes: &[&[VolumeSample]]) -> Vec<Cause> {
+        let second = |_| {
+            volumes.iter().enumerate().for_each(|(node, own)| self.report_volumes(node, own));
+            self.run(1)
+        };
+        (0..seconds).flat_map(second).filter(|cause| cause.starts_term()).collect()
+    }
+}
+
+#[test]
+fn a_full_volume_hands_over_its_own_shards_and_gets_none_until_it_has_room() {
+    let mut world = World::serving(3, 12);
+    world.supervisor.policy.paused = true;
+    assert_eq!(world.run_with(1, &[&[full(), sound()]]), [Cause::HandedOver; 6]);
+    assert_eq!(world.leaders(), [6, 3, 3]);
+    assert!(world.supervisor.rows().all(|row| (row.leader == "0") == (row.shard_ref().index % 2 == 1)));
+
+    (world.supervisor.policy.paused, world.plans) = (false, true);
+    world.run_with(120, &[&[full()]]);
+    assert_eq!((world.leaders(), world.run_with(120, &[&[full()]])), (vec![0, 6, 6], vec![]));
+    world.run_with(10, &[&[sound()]]);
+    assert_eq!(world.leaders(), [4, 4, 4]);
+}
+
+#[test]
+fn a_leader_with_a_stalled_disk_is_replaced_without_a_handover() {
+    let mut world = World::serving(3, 2);
+    assert_eq!(world.run_with(5, &[&[VolumeSample { waiting_ms: 2_999, ..sound() }]]), []);
+    assert_eq!(world.run_with(1, &[&[VolumeSample { waiting_ms: 3_000, ..sound() }]]), [Cause::DiskFault; 2]);
+    assert_eq!(world.leaders(), [0, 1, 1]);
+}
+
+#[test]
+fn a_full_leader_that_cannot_finish_its_promotion_is_replaced() {
+    let mut world = World::serving(3, 1);
+    world.brokers[0].as_leader = ReplicaPhase::Recovering;
+    assert_eq!(world.run_with(3, &[&[full()]]), [Cause::DiskFault]);
+}
+
+#[test]
+fn a_leader_stays_if_no_majority_could_write_without_it() {
+    let stalled = VolumeSample { waiting_ms: 9_000, ..sound() };
+    assert_eq!(World::serving(3, 1).run_with(30, &[std::slice::from_ref(&stalled), &[full()]]), []);
+    assert_eq!(World::serving(2, 1).run_with(30, &[&[full()]]), []);
+    let mut world = World::serving(3, 1);
+    world.brokers[2].running = false;
+    assert_eq!(world.run_with(30, &[&[stalled]]), []);
+}
+
+#[test]
+fn a_failover_prefers_a_follower_that_can_write() {
+    let mut world = World::serving(5, 8);
+    world.brokers[0].running = false;
+    assert_eq!(world.run_with(1, &[&[sound()], &[full()]]), [Cause::Unreachable; 8]);
+    assert_eq!(world.leaders()[..2], [0, 0]);
+}
+
+#[test]
+fn a_broker_has_room_while_one_of_its_volumes_does() {
+    let mut world = World::serving(3, 1);
+    world.report_volumes(0, &[full(), volume(10 * GIB)]);
+    assert_eq!(world.supervisor.room_bytes("0", world.now), Some(8 * GIB));
+    world.report_volumes(0, &[full(), volume(2 * GIB)]);
+    assert_eq!(world.supervisor.room_bytes("0", world.now), Some(0));
+}
+
+#[test]
+fn steady_growth_predicts_a_full_volume_but_one_jump_does_not() {
+    let after = |free: fn(u64) -> u64| {
+        let mut world = World::serving(3, 3);
+        (0..=400).for_each(|second| _ = world.run_with(1, &[&[volume(free(second))]]));
+        let view = world.supervisor.volume_views("0", world.now).remove(0);
+        assert_eq!((view.leaders, view.replicas, view.shard_bytes), (3, 3, 30));
+        let problems: String = world.health().findings.iter().map(|finding| &*finding.problem).collect();
+        (view.state, view.full_in_seconds, problems)
+    };
+    let (state, seconds, problems) = after(|second| (1_001 - second) * GIB);
+    assert_eq!((&*state, seconds), ("filling", Some(600)));
+    assert!(problems.starts_with("0:/mnt/a (615424 MiB free, 10 min left) will refuse"), "{problems}");
+    assert_eq!(after(|second| (100_401 - second) * GIB), ("ok".into(), Some(100_000), String::new()));
+    assert_eq!(
+        after(|second| if second < 300 { 900 * GIB } else { 50 * GIB }),
+        ("ok".into(), None, String::new())
+    );
+}
