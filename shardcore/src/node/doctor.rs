@@ -3,6 +3,7 @@
 //! Not here: the host checks that startup and the benchmark's preflight also run (`felix_runtime::probe`).
 
 mod certificates;
+mod drives;
 mod host;
 mod script;
 mod stores;

@@ -10,7 +10,7 @@ use felix_runtime::probe::{self, Facts, Fix, Needs, tuning};
 use felix_wire::input::show_size;
 use rustix::process::geteuid;
 
-use super::{Row, Status};
+use super::{Row, Status, drives};
 use crate::node::config::Settings;
 use crate::node::start::{Machine, buffers};
 
@@ -51,6 +51,9 @@ fn storage(settings: &Settings) -> Vec<Row> {
     let volumes =
         volumes.iter().map(PathBuf::as_path).filter(|path| unusable.is_none_or(|dir| !path.starts_with(dir)));
     rows.extend(volumes.clone().map(|directory| volume(directory, settings.disk_low.0)));
+    if settings.storage_dir.is_some() {
+        rows.extend(drives::check(&volumes.clone().collect::<Vec<_>>()));
+    }
     rows.extend(other_owner(volumes.chain(data_dir)));
     rows
 }
