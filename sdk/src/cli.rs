@@ -40,7 +40,7 @@ use felix_wire::input::manual::Manual;
 
 use self::commands::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
-    signing_key, store, stream, tenant, token,
+    signing_key, store, stream, tenant, token, volume,
 };
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
@@ -121,6 +121,9 @@ enum Command {
     /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
+    /// Show the brokers' storage volumes
+    #[command(subcommand)]
+    Volume(volume::Verb),
     /// Check health, manage the control plane, and back up or recover the catalog
     #[command(subcommand)]
     Cluster(cluster::Verb),
@@ -210,6 +213,7 @@ impl Command {
             Command::Shard(verb) => verb.run(&context(settings()?)),
             Command::Placement(verb) => verb.run(&context(settings()?)),
             Command::Node(verb) => verb.run(&context(settings()?)),
+            Command::Volume(verb) => verb.run(&context(settings()?)),
             Command::Cluster(verb) => verb.run(&context(settings()?)),
             Command::Token(verb) => verb.run(&context(settings()?)),
             Command::Key(verb) => verb.run(&context(settings()?)),
@@ -236,6 +240,7 @@ impl Command {
             Command::Shard(verb) => verb.output().output,
             Command::Placement(verb) => verb.output().output,
             Command::Node(verb) => verb.output().output,
+            Command::Volume(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
             Command::Doctor(args) => args.output.output,
             Command::Init(args) => args.output.output,

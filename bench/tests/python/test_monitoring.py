@@ -232,6 +232,7 @@ def test_a_killed_broker_shows_as_unreachable_and_fires_alerts(cluster, browser,
         expect(console.row("streams", "local").nth(1)).to_contain_text("≥")
         expect(console.row("groups", "idle")).to_have_text(["unreachable", "–", "–"])
         console.shows("#findings", "broker-3")
+        console.shows("#volumes", "unknown")
         until("top shows no figures", lambda: re.search(r"^broker-3 +unreachable( +-){7}$", top.screen(), re.M))
     expected = {"FelixTargetDown", "FelixBrokerUnreachable", "FelixShardsUnavailable", "FelixShardsUnderReplicated"}
     until("the alerts fire", lambda: expected <= firing(query), WAIT_S)

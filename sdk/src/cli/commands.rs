@@ -24,6 +24,7 @@ pub mod store;
 pub mod stream;
 pub mod tenant;
 pub mod token;
+pub mod volume;
 
 use std::ops::Range;
 

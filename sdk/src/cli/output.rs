@@ -240,6 +240,29 @@ pub fn cell(value: &Value) -> String {
     }
 }
 
+/// A size in decimal units, to one decimal place.
+pub fn show_bytes(value: u64) -> String {
+    scaled(value, &["B", "kB", "MB", "GB", "TB", "PB"])
+}
+
+/// Each unit is 1,000 times the previous one.
+pub fn scaled(value: u64, units: &[&str]) -> String {
+    let (mut value, mut unit) = (value as f64, 0);
+    while value >= 999.95 && unit + 1 < units.len() {
+        (value, unit) = (value / 1_000.0, unit + 1);
+    }
+    format!("{value:.*}{}", usize::from(unit > 0), units[unit])
+}
+
+/// A duration, rounded down to minutes, hours or days.
+pub fn show_roughly(seconds: u64) -> String {
+    match seconds {
+        ..7_200 => format!("{}m", seconds / 60),
+        7_200..172_800 => format!("{}h", seconds / 3_600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,9 +4,12 @@ mod drain;
 
 use clap::Subcommand;
 use felix_wire::control::{ClusterHealth, Finding, Node, NodeView};
+use felix_wire::storage::VolumeView;
+use serde::Serialize;
 use serde_json::json;
 
-use super::{Api, Context, Outcome, OutputArgs, confirm, remark};
+use super::{Api, Context, Format, Outcome, OutputArgs, confirm, remark, volume};
+use crate::cli::output::print_line;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -98,9 +101,7 @@ impl Verb {
                 let row = |view: &NodeView| row(view, health.as_ref());
                 context.format.rows(&api.list::<NodeView>(&["v1", "nodes"], "")?, &headers, row)
             }
-            Verb::Info { node_id, .. } => {
-                context.format.one(&api.get::<NodeView>(&["v1", "nodes", &node_id])?)
-            }
+            Verb::Info { node_id, .. } => info(&api, context.format, &node_id),
             Verb::Drain(args) => args.run(context.format, &api),
             Verb::Undrain { node_id, .. } => context
                 .format
@@ -123,6 +124,23 @@ impl Verb {
             }
         }
     }
+}
+
+fn info(api: &Api, format: Format, node_id: &str) -> Outcome {
+    #[derive(Serialize)]
+    struct Info {
+        #[serde(flatten)]
+        view: NodeView,
+        volumes: Vec<VolumeView>,
+    }
+    let view = api.get::<NodeView>(&["v1", "nodes", node_id])?;
+    // An older control plane has no such route.
+    let volumes = volume::list(api, Some(node_id)).unwrap_or_default();
+    if format == Format::Json {
+        return format.one(&Info { view, volumes });
+    }
+    format.one(&view)?;
+    if volumes.is_empty() { Ok(()) } else { print_line("").and_then(|()| volume::show(format, &volumes)) }
 }
 
 fn row(view: &NodeView, health: Option<&ClusterHealth>) -> Vec<String> {

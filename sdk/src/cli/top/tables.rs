@@ -5,8 +5,10 @@
 use felix_wire::control::{
     BrokerLoad, CoreLoad, Finding, GroupLoad, ResourceKind, ShardLoad, StreamLoad, Traffic,
 };
+use felix_wire::storage::VolumeView;
 
 use super::Snapshot;
+use crate::cli::output::{scaled, show_bytes as bytes, show_roughly};
 
 /// A core this busy has little room for bursts.
 const HOT_PERCENT: f64 = 80.0;
@@ -58,6 +60,8 @@ pub fn all(Snapshot { load, health, .. }: &Snapshot) -> Vec<Table> {
     let mut cores: Vec<_> =
         brokers.iter().flat_map(|broker| broker.cores.iter().map(move |core| (broker, core))).collect();
     cores.sort_by(|a, b| b.1.busy_percent.total_cmp(&a.1.busy_percent));
+    let mut volumes: Vec<_> = brokers.iter().flat_map(|broker| &broker.volumes).collect();
+    volumes.sort_by_key(|volume| (volume.state == "ok", volume.free_bytes));
     let findings = health.iter().flat_map(|health| &health.findings);
     let table = |title, headers, total: usize, rows: Vec<Row>| Table {
         title,
@@ -72,6 +76,7 @@ pub fn all(Snapshot { load, health, .. }: &Snapshot) -> Vec<Table> {
         table("streams", STREAM, load.stream_count, load.streams.iter().map(stream).collect()),
         table("groups", GROUP, load.group_count, load.groups.iter().map(group).collect()),
         table("findings", FINDING, 0, findings.map(finding).collect()),
+        table("volumes", VOLUME, 0, volumes.into_iter().map(volume).collect()),
     ];
     // A short screen must not hide an unreachable broker.
     tables[0].rows.sort_by_key(|row| row.level != Level::Critical);
@@ -116,6 +121,26 @@ fn core((broker, core): (&BrokerLoad, &CoreLoad)) -> Row {
     cells.extend(traffic(Some(core.per_second)));
     cells.push(count(core.connections));
     Row { cells, level: warn_if(core.busy_percent >= HOT_PERCENT || core.udp_drops_per_second > 0) }
+}
+
+const VOLUME: &[&str] = &["VOLUME", "STATE", "FREE", "FULL_IN", "SIZE", "LEADERS", "REPLICAS"];
+
+fn volume(volume: &VolumeView) -> Row {
+    let cells = vec![
+        format!("{}:{}", volume.node_id, volume.path),
+        volume.state.clone(),
+        known(volume.free_bytes, bytes),
+        known(volume.full_in_seconds, show_roughly),
+        bytes(volume.total_bytes),
+        volume.leaders.to_string(),
+        volume.replicas.to_string(),
+    ];
+    let level = match &*volume.state {
+        "ok" => Level::Normal,
+        "filling" | "low" | "unknown" => Level::Warning,
+        _ => Level::Critical,
+    };
+    Row { cells, level }
 }
 
 const SHARD: &[&str] = &["SHARD", "CORE", "BUSY", "REPLICA_LAG", "RECORDS/S", "IN/S", "OUT/S", "SIZE"];
@@ -218,17 +243,4 @@ fn latency(us: u64) -> String {
 
 fn count(value: u64) -> String {
     scaled(value, &["", "k", "M", "G", "T"])
-}
-
-fn bytes(value: u64) -> String {
-    scaled(value, &["B", "kB", "MB", "GB", "TB", "PB"])
-}
-
-/// Each unit is 1,000 times the previous one.
-fn scaled(value: u64, units: &[&str]) -> String {
-    let (mut value, mut unit) = (value as f64, 0);
-    while value >= 999.95 && unit + 1 < units.len() {
-        (value, unit) = (value / 1_000.0, unit + 1);
-    }
-    format!("{value:.*}{}", usize::from(unit > 0), units[unit])
 }

@@ -1,0 +1,106 @@
+"""Brokers with several volumes, each on a file system of its own, of which one fills or freezes."""
+
+import contextlib
+import os
+import re
+import subprocess
+import urllib.request
+
+import pytest
+
+from instances import WAIT_S
+from production import NAMES, Production
+from waiting import until
+
+VOLUMES = ["a", "b"]
+KEYED = "".join(f"{number}\n" for number in range(200))
+
+
+class Drives(Production):
+    """Each broker mounts its volumes in a namespace of its own, so they end with it."""
+
+    def start_on(self, file_system):
+        self.start(1).offloads = False
+        for name in NAMES:
+            paths = [self.files / f"{name}-{volume}" for volume in VOLUMES]
+            node = self.node(name, f"--storage-dir={','.join(map(str, paths))}", "--disk-low=16MiB")
+            mount = "mount -t tmpfs -o size=256m felix-test {0}"
+            if file_system == "ext4":
+                mount = "truncate -s 256M {0}.img && mkfs.ext4 -q {0}.img && mount -o loop {0}.img {0}"
+            script = " && ".join([*(f"mkdir {path} && {mount.format(path)}" for path in paths), 'exec "$@"'])
+            namespace = "-m" if file_system == "ext4" else "-rm"
+            node.arguments = ["unshare", namespace, "sh", "-c", script, "sh", *node.arguments]
+            node.spawn()
+        for name in NAMES:
+            self.nodes[name].wait()
+        until("every volume is listed", lambda: len(self.volumes()) == len(NAMES) * len(VOLUMES), WAIT_S)
+        return self
+
+    def volumes(self):
+        return {os.path.basename(volume["path"]): volume for volume in self.json("volume", "ls")}
+
+    def until_volume(self, name, **expected):
+        until(f"{name} has {expected}", lambda: expected.items() <= self.volumes()[name].items(), WAIT_S)
+
+    def mounted(self, node, volume):
+        return f"/proc/{self.nodes[node].process.pid}/root{self.files / node}-{volume}"
+
+    @contextlib.contextmanager
+    def full(self, node, volume):
+        filler = f"{self.mounted(node, volume)}/filler"
+        space = os.statvfs(self.mounted(node, volume))
+        subprocess.run(["fallocate", f"--length={space.f_bavail * space.f_frsize - (12 << 20)}", filler], check=True)
+        yield
+        os.unlink(filler)
+
+    @contextlib.contextmanager
+    def stalled(self, node, volume):
+        subprocess.run(["fsfreeze", "--freeze", self.mounted(node, volume)], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", self.mounted(node, volume)], check=True)
+
+    def publish(self, stream):
+        self.run("pub", stream, "--key-column=1", "--retry-for=60s", stdin=KEYED)
+
+
+def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")
+        for name in cluster.volumes():
+            cluster.until_volume(name, state="ok", replicas=2)
+
+        with cluster.full("broker-2", "a"):
+            cluster.until_volume("broker-2-a", state="full")
+            cluster.run("stream", "create", "single", "--durable", "--shards=9", "--replication-factor=1")
+            cluster.publish("single")
+            cluster.until_volume("broker-2-b", replicas=2 + 3)
+            assert cluster.volumes()["broker-2-a"]["replicas"] == 2
+
+            assert [volume["state"] for volume in cluster.json("node", "info", "broker-2")["volumes"]] == ["full", "ok"]
+            assert "broker-2-a  full" in cluster.run("node", "info", "broker-2").stdout
+            assert re.search(r"broker-2:\S+-a +full", cluster.run("top", "--once").stdout)
+            with urllib.request.urlopen(cluster.nodes["broker-2"].ready["metrics_url"] + "/metrics") as page:
+                assert f'felix_volume_writable{{volume="{cluster.files}/broker-2-a"}} 0\n' in page.read().decode()
+        assert "does not exist" in cluster.run("volume", "ls", "--node=broker-9", check=False).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault", "file_system"), [("full", "tmpfs"), ("stalled", "ext4")])
+def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, fault, file_system):
+    if file_system == "ext4" and os.geteuid() != 0:
+        pytest.skip("this user may not mount a loop device")
+    with Drives(tmp_path) as cluster:
+        cluster.start_on(file_system).run("stream", "create", "orders", "--durable", "--shards=12")
+        cluster.publish("orders")
+        until("the leaders are known", lambda: sum(own["leaders"] for own in cluster.volumes().values()) == 12, WAIT_S)
+        volume = max(VOLUMES, key=lambda volume: cluster.volumes()[f"broker-1-{volume}"]["leaders"])
+
+        with getattr(cluster, fault)("broker-1", volume):
+            cluster.publish("orders")
+            cluster.until_volume(f"broker-1-{volume}", state=fault, leaders=0)
+            cluster.publish("orders")
+            assert f"disk_{fault}" in cluster.findings()
+        cluster.until_findings()
+        assert sorted(cluster.replay("orders").split()) == sorted(KEYED.split() * 3)
