@@ -68,11 +68,11 @@ groups:
           summary: "{{ $labels.instance }} cannot write to its logs"
           description: Free disk space, or see the broker's log.
       - alert: FelixDiskFillingUp
-        expr: min by (job, instance) (predict_linear(felix_log_disk_free_bytes[1h], 4 * 3600)) < 0
+        expr: predict_linear(felix_volume_free_bytes[1h], 4 * 3600) < 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "A volume of {{ $labels.instance }} will be full within four hours"
+          summary: "{{ $labels.volume }} on {{ $labels.instance }} will be full within four hours"
           description: Add space, or shorten retention.
       - alert: FelixDiskErrors
         expr: >-
