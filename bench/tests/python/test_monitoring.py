@@ -172,7 +172,7 @@ def test_top_fits_hundreds_of_cores_into_any_terminal_and_escapes_names(cluster)
             assert "of 304" in top.shows(r"\u{1b}[2J")
             for width, height in [(2, 1), (9, 2), (3, 40), (300, 3)]:
                 top.resize(width, height)
-                top.tmux("send-keys", *["Tab"] * 7)
+                top.tmux("send-keys", *["Tab"] * 8)
             top.resize(80, 13)
             top.shows("GROUP")
             top.tmux("send-keys", "2", *["PageDown"] * 40)
