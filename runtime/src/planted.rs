@@ -58,6 +58,8 @@ pub enum Defect {
     UnassignedDeleted,
     /// A forward that waited for its owner is overtaken by later ones.
     ForwardReordered,
+    /// A log leaves a volume that has not recorded the move.
+    MoveNotRecorded,
 }
 
 impl Defect {

@@ -53,6 +53,7 @@ impl Default for FilesSettings {
 }
 
 struct Handle {
+    volume: VolumeId,
     /// None while the file is parked.
     file: Option<Arc<File>>,
     /// Present if the file may be parked.
@@ -78,6 +79,7 @@ struct Note {
 /// A helper thread's result.
 struct Reply {
     token: Token,
+    volume: VolumeId,
     /// The open file that the job used.
     file: Option<FileId>,
     says: Says,
@@ -153,6 +155,9 @@ impl Files {
     pub fn open_volume(&mut self, root: &Path) -> Result<VolumeId, VolumeError> {
         let number = u16::try_from(self.volumes.len()).map_err(|_| VolumeError::TooMany)?;
         self.volumes.push(Volume::open(root)?);
+        if number == 1 {
+            self.ring.allow_worker_per_operation();
+        }
         Ok(VolumeId(number))
     }
 
@@ -197,9 +202,15 @@ impl Files {
     }
 
     /// Runs `job` on a helper thread.
-    fn help(&mut self, token: Token, file: Option<FileId>, job: impl FnOnce() -> Says + Send + 'static) {
-        let job = move || Reply { token, file, says: job() };
-        if let Err(error) = self.threads.start(job) {
+    fn help(
+        &mut self,
+        token: Token,
+        volume: VolumeId,
+        file: Option<FileId>,
+        job: impl FnOnce() -> Says + Send + 'static,
+    ) {
+        let job = move || Reply { token, volume, file, says: job() };
+        if let Err(error) = self.threads.start(volume, job) {
             self.finished_on(file);
             self.answer_now(token, Err(DiskError::from_io(&error)));
         }
@@ -224,7 +235,7 @@ impl Files {
             handle.deferred.push((token, op));
             return Ok(());
         };
-        let note = Note { token, file: id, tries: 1 };
+        let (note, volume) = (Note { token, file: id, tries: 1 }, handle.volume);
         match op {
             Op::Write { at, data, .. } => {
                 let whole = !data.is_empty() && data.len().is_multiple_of(BLOCK_BYTES);
@@ -250,24 +261,24 @@ impl Files {
             }
             Op::Presize { len, .. } => {
                 handle.busy += 1;
-                self.help(token, Some(id), move || Says::Answer(carry::presize(&file, len)));
+                self.help(token, volume, Some(id), move || Says::Answer(carry::presize(&file, len)));
             }
             Op::SetLen { len, .. } => {
                 handle.busy += 1;
-                self.help(token, Some(id), move || Says::Answer(carry::set_len(&file, len)));
+                self.help(token, volume, Some(id), move || Says::Answer(carry::set_len(&file, len)));
             }
             Op::Lock { kind, wait, .. } => {
                 handle.busy += 1;
                 let until = self.clock.now() + wait;
-                self.lock(token, id, LockTry { file, kind, until });
+                self.lock(token, volume, id, LockTry { file, kind, until });
             }
             _ => return Err(DiskError::WrongMode),
         }
         Ok(())
     }
 
-    fn lock(&mut self, token: Token, id: FileId, lock: LockTry) {
-        self.help(token, Some(id), move || match carry::lock(&lock.file, lock.kind) {
+    fn lock(&mut self, token: Token, volume: VolumeId, id: FileId, lock: LockTry) {
+        self.help(token, volume, Some(id), move || match carry::lock(&lock.file, lock.kind) {
             Err(DiskError::Locked) => Says::Held(lock),
             Err(error) => Says::Answer(Err(error)),
             Ok(_) => Says::Locked(lock.kind),
@@ -275,16 +286,16 @@ impl Files {
     }
 
     fn start_on_volume(&mut self, token: Token, volume: VolumeId, op: Op) -> Result<(), DiskError> {
-        let volume = self.volumes.get(usize::from(volume.0)).ok_or(DiskError::NoVolume)?;
+        let root = self.volumes.get(usize::from(volume.0)).ok_or(DiskError::NoVolume)?.root();
         if let Op::Open { path, flags } = &op
             && self.descriptors.covers(path)
         {
-            let path = volume.root().join(path.as_str());
-            self.waiters.push_back((token, Waiter::Open { path, flags: *flags }));
+            let path = root.join(path.as_str());
+            self.waiters.push_back((token, Waiter::Open { volume, path, flags: *flags }));
             return Ok(());
         }
-        let job = carry::by_name(volume.root(), op).ok_or(DiskError::WrongMode)?;
-        self.help(token, None, move || Says::Answer(job()));
+        let job = carry::by_name(root, op).ok_or(DiskError::WrongMode)?;
+        self.help(token, volume, None, move || Says::Answer(job()));
         Ok(())
     }
 
@@ -293,10 +304,10 @@ impl Files {
         if !self.handles.get(&id).is_some_and(idle) {
             return;
         }
-        if let Some(Handle { file, closing: Some(token), .. }) = self.handles.remove(&id) {
+        if let Some(Handle { volume, file, closing: Some(token), .. }) = self.handles.remove(&id) {
             self.descriptors.resident.remove(&id);
             // The last close of an unlinked file frees its space, which can be slow.
-            self.help(token, None, move || {
+            self.help(token, volume, None, move || {
                 drop(file);
                 Says::Answer(Ok(Answer::Done))
             });
@@ -339,10 +350,10 @@ impl Files {
     }
 
     fn take_reply(&mut self, reply: Reply) {
-        let Reply { token, file, says } = reply;
+        let Reply { token, volume, file, says } = reply;
         let answer = match (says, file) {
             (Says::Held(lock), Some(id)) if self.clock.now() < lock.until => {
-                return self.lock(token, id, lock);
+                return self.lock(token, volume, id, lock);
             }
             (Says::Held(_), _) => Err(DiskError::Locked),
             (Says::Locked(kind), id) => {
@@ -351,7 +362,7 @@ impl Files {
                 }
                 Ok(Answer::Done)
             }
-            (Says::Opened(opened), _) => return self.take_opened(token, opened),
+            (Says::Opened(opened), _) => return self.take_opened(token, volume, opened),
             (Says::Answer(answer), _) => answer,
         };
         self.finished_on(file);
@@ -361,16 +372,23 @@ impl Files {
             Answer::Listed(entries) => Outcome::Listed(entries),
             Answer::Space(space) => Outcome::Space(space),
             Answer::Opened { file, flags, len } => {
-                Outcome::Opened { file: self.add_handle(file, flags, None), len }
+                Outcome::Opened { file: self.add_handle(volume, file, flags, None), len }
             }
         });
         self.answer_now(token, result);
     }
 
-    fn add_handle(&mut self, file: File, flags: OpenFlags, origin: Option<Origin>) -> FileId {
+    fn add_handle(
+        &mut self,
+        volume: VolumeId,
+        file: File,
+        flags: OpenFlags,
+        origin: Option<Origin>,
+    ) -> FileId {
         self.files += 1;
         let (id, file) = (FileId(self.files), Some(Arc::new(file)));
-        let handle = Handle { file, origin, used: true, deferred: Vec::new(), flags, busy: 0, closing: None };
+        let handle =
+            Handle { volume, file, origin, used: true, deferred: Vec::new(), flags, busy: 0, closing: None };
         self.handles.insert(id, handle);
         id
     }

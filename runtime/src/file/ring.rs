@@ -84,6 +84,13 @@ impl<T> Ring<T> {
         Ok(Ring::over(open_cooperative(wanted)?, wanted as usize))
     }
 
+    /// Keeps operations that hang on one volume from taking all of the kernel's workers, of which there are only four
+    /// per CPU by default. Kernels before 5.15 keep that limit.
+    pub fn allow_worker_per_operation(&self) {
+        let workers = u32::try_from(self.entries).unwrap_or(u32::MAX);
+        let _ = self.ring.borrow().submitter().register_iowq_max_workers(&mut [workers, 0]);
+    }
+
     fn over(ring: IoUring, entries: usize) -> Ring<T> {
         Ring {
             ring: RefCell::new(ring),

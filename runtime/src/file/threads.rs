@@ -1,5 +1,5 @@
 //! Helper threads for operations that do not use the ring: names, directories, lengths, locks. Scope: a few per core
-//! that has files.
+//! and volume, so that a volume that hangs blocks no other.
 //! Owns: the threads, the queued jobs and the unpolled results.
 //! Invariants: each job yields one result, which wakes the core; threads start on demand, up to [`THREADS_MAX`]; they
 //! use the process's CPU affinity, not the core's.
@@ -8,12 +8,14 @@
 //! There are several threads because a directory sync waits for the file system, which commits all waiting syncs
 //! together.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::thread;
 
 use crossbeam::channel::{self, Receiver, Sender};
 
+use super::VolumeId;
 use crate::waker::CoreWaker;
 
 const THREADS_MAX: usize = 4;
@@ -22,11 +24,21 @@ type Job<A> = Box<dyn FnOnce() -> A + Send>;
 
 /// A pool of threads for blocking jobs. `A` is a job's result.
 pub(super) struct Threads<A> {
+    lanes: BTreeMap<VolumeId, Lane<A>>,
+    answer: Sender<Answer<A>>,
+    answers: Receiver<Answer<A>>,
+    bell: CoreWaker,
+}
+
+struct Answer<A> {
+    volume: VolumeId,
+    result: thread::Result<A>,
+}
+
+/// The threads of one volume.
+struct Lane<A> {
     jobs: Sender<Job<A>>,
     waiting: Receiver<Job<A>>,
-    answer: Sender<thread::Result<A>>,
-    answers: Receiver<thread::Result<A>>,
-    bell: CoreWaker,
     started: usize,
     /// Jobs whose result has not been polled.
     busy: usize,
@@ -35,42 +47,29 @@ pub(super) struct Threads<A> {
 impl<A: Send + 'static> Threads<A> {
     /// Creates an empty pool. Each result signals `bell`.
     pub fn new(bell: CoreWaker) -> Threads<A> {
-        // Neither channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
-        let (jobs, waiting) = channel::unbounded();
+        // No channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
         let (answer, answers) = channel::unbounded();
-        Threads { jobs, waiting, answer, answers, bell, started: 0, busy: 0 }
+        Threads { lanes: BTreeMap::new(), answer, answers, bell }
     }
 
-    /// Runs `job` on a thread. The caller bounds the number of concurrent jobs.
+    /// Runs `job` on a thread of `volume`. The caller bounds the number of concurrent jobs.
     ///
     /// # Errors
     /// When there is no thread and none can be started.
-    pub fn start(&mut self, job: impl FnOnce() -> A + Send + 'static) -> io::Result<()> {
-        if self.busy >= self.started
-            && self.started < THREADS_MAX
-            && let Err(error) = self.start_thread()
-            && self.started == 0
-        {
-            return Err(error);
-        }
-        self.busy += 1;
-        self.jobs.send(Box::new(job)).expect("this side keeps a receiver");
-        Ok(())
-    }
-
-    fn start_thread(&mut self) -> io::Result<()> {
-        let (waiting, answer, bell) = (self.waiting.clone(), self.answer.clone(), self.bell.clone());
-        thread::Builder::new().name("felix-files".to_owned()).spawn(move || {
-            leave_the_cores_processor();
-            for job in waiting {
-                let done = panic::catch_unwind(AssertUnwindSafe(job));
-                if answer.send(done).is_err() {
-                    return;
-                }
-                bell.wake();
+    pub fn start(&mut self, volume: VolumeId, job: impl FnOnce() -> A + Send + 'static) -> io::Result<()> {
+        let lane = self.lanes.entry(volume).or_insert_with(|| {
+            let (jobs, waiting) = channel::unbounded();
+            Lane { jobs, waiting, started: 0, busy: 0 }
+        });
+        if lane.busy >= lane.started && lane.started < THREADS_MAX {
+            match start_thread(volume, lane.waiting.clone(), self.answer.clone(), self.bell.clone()) {
+                Ok(()) => lane.started += 1,
+                Err(error) if lane.started == 0 => return Err(error),
+                Err(_) => {}
             }
-        })?;
-        self.started += 1;
+        }
+        lane.busy += 1;
+        lane.jobs.send(Box::new(job)).expect("this side keeps a receiver");
         Ok(())
     }
 
@@ -82,17 +81,34 @@ impl<A: Send + 'static> Threads<A> {
 
     /// Waits for the next result. None if no job is outstanding.
     pub fn wait(&mut self) -> Option<A> {
-        if self.busy == 0 {
-            return None;
-        }
+        self.lanes.values().find(|lane| lane.busy > 0)?;
         let answer = self.answers.recv().ok()?;
         Some(self.taken(answer))
     }
 
-    fn taken(&mut self, answer: thread::Result<A>) -> A {
-        self.busy -= 1;
-        answer.unwrap_or_else(|panic| panic::resume_unwind(panic))
+    fn taken(&mut self, Answer { volume, result }: Answer<A>) -> A {
+        self.lanes.entry(volume).and_modify(|lane| lane.busy -= 1);
+        result.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
+}
+
+fn start_thread<A: Send + 'static>(
+    volume: VolumeId,
+    waiting: Receiver<Job<A>>,
+    answer: Sender<Answer<A>>,
+    bell: CoreWaker,
+) -> io::Result<()> {
+    thread::Builder::new().name("felix-files".to_owned()).spawn(move || {
+        leave_the_cores_processor();
+        for job in waiting {
+            let result = panic::catch_unwind(AssertUnwindSafe(job));
+            if answer.send(Answer { volume, result }).is_err() {
+                return;
+            }
+            bell.wake();
+        }
+    })?;
+    Ok(())
 }
 
 /// Resets the thread's affinity, which it inherits from the core and is a single CPU if the core is pinned.
@@ -114,12 +130,27 @@ mod tests {
 
     use super::*;
 
+    const VOLUME: VolumeId = VolumeId(0);
+
+    #[test]
+    fn jobs_that_hang_on_one_volume_do_not_block_another() {
+        let mut pool = Threads::new(CoreWaker::new());
+        let (release, hang) = channel::bounded::<()>(0);
+        for hang in vec![hang; 2 * THREADS_MAX] {
+            pool.start(VOLUME, move || hang.recv_timeout(std::time::Duration::from_secs(60)).is_ok())
+                .expect("a thread");
+        }
+        pool.start(VolumeId(1), || true).expect("a thread");
+        assert_eq!(pool.wait(), Some(true));
+        drop(release);
+    }
+
     #[test]
     fn jobs_that_wait_for_each_other_run_at_once_and_a_panic_reaches_the_caller() {
         let mut pool = Threads::new(CoreWaker::new());
         let (go, went) = mpsc::channel();
-        pool.start(move || went.recv().expect("sent")).expect("a thread");
-        pool.start(move || {
+        pool.start(VOLUME, move || went.recv().expect("sent")).expect("a thread");
+        pool.start(VOLUME, move || {
             go.send(5).expect("waited for");
             6
         })
@@ -128,11 +159,11 @@ mod tests {
         both.sort_unstable();
         assert_eq!(both, [Some(5), Some(6)]);
         for _ in 0..20 {
-            pool.start(|| 7).expect("a thread");
+            pool.start(VOLUME, || 7).expect("a thread");
         }
-        assert_eq!(pool.started, THREADS_MAX);
+        assert_eq!(pool.lanes[&VOLUME].started, THREADS_MAX);
         assert!((0..20).all(|_| pool.wait() == Some(7)) && pool.wait().is_none());
-        pool.start(|| panic!("of the job")).expect("a thread");
+        pool.start(VOLUME, || panic!("of the job")).expect("a thread");
         let panicked = panic::catch_unwind(AssertUnwindSafe(|| pool.wait()));
         assert!(panicked.is_err());
     }

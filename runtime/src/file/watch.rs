@@ -94,9 +94,10 @@ impl Watch {
     }
 }
 
-/// The top directory of a path.
+/// The top directory of a path, or `moving` within the temporary directory of a log that changes volumes.
 fn place(path: &DiskPath) -> String {
     match path.as_str().split('/').next() {
+        _ if path.as_str().contains(".moving") => "moving".to_owned(),
         None | Some("") => "root".to_owned(),
         Some(top) => top.to_owned(),
     }

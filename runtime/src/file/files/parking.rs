@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::{Files, Handle, Reply, Says};
 use crate::clock::Tick;
 use crate::file::descriptors::{Descriptors, Origin};
-use crate::file::{DiskError, FileId, LockKind, OpenFlags, Outcome, Token};
+use crate::file::{DiskError, FileId, LockKind, OpenFlags, Outcome, Token, VolumeId};
 
 /// How long a reopen is retried while the process is out of descriptors. Giving up fails a write, which stops its log.
 const REOPEN_PATIENCE: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ const PARKED_PER_SHORTAGE: usize = 8;
 
 /// A request for a descriptor.
 pub(super) enum Waiter {
-    Open { path: PathBuf, flags: OpenFlags },
+    Open { volume: VolumeId, path: PathBuf, flags: OpenFlags },
     Reopen { id: FileId, since: Tick },
 }
 
@@ -50,14 +50,20 @@ impl Files {
             let Some((token, waiter)) = self.waiters.pop_front() else { return };
             self.descriptors.opening += 1;
             match waiter {
-                Waiter::Open { path, flags } => {
+                Waiter::Open { volume, path, flags } => {
                     let open = move || Origin::open(path, flags);
-                    self.start_open(token, parked, open, move |result| Opened::New { flags, result });
+                    self.start_open(token, volume, parked, open, move |result| Opened::New { flags, result });
                 }
                 Waiter::Reopen { id, since } => {
-                    let origin = self.handles.get(&id).and_then(|handle| handle.origin.clone());
+                    let handle = self.handles.get(&id);
+                    let volume = handle.map_or(VolumeId(0), |handle| handle.volume);
+                    let origin = handle.and_then(|handle| handle.origin.clone());
                     let open = move || origin.ok_or(DiskError::StaleFile)?.reopen();
-                    self.start_open(token, parked, open, move |result| Opened::Again { id, since, result });
+                    self.start_open(token, volume, parked, open, move |result| Opened::Again {
+                        id,
+                        since,
+                        result,
+                    });
                 }
             }
         }
@@ -67,16 +73,17 @@ impl Files {
     fn start_open<T>(
         &mut self,
         token: Token,
+        volume: VolumeId,
         parked: Option<Arc<File>>,
         open: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
         outcome: impl Fn(Result<T, DiskError>) -> Opened + Copy + Send + 'static,
     ) {
         let job = move || {
             drop(parked);
-            Reply { token, file: None, says: Says::Opened(outcome(open())) }
+            Reply { token, volume, file: None, says: Says::Opened(outcome(open())) }
         };
-        if let Err(error) = self.threads.start(job) {
-            self.take_opened(token, outcome(Err(DiskError::from_io(&error))));
+        if let Err(error) = self.threads.start(volume, job) {
+            self.take_opened(token, volume, outcome(Err(DiskError::from_io(&error))));
         }
     }
 
@@ -98,12 +105,12 @@ impl Files {
         }
     }
 
-    pub(super) fn take_opened(&mut self, token: Token, opened: Opened) {
+    pub(super) fn take_opened(&mut self, token: Token, volume: VolumeId, opened: Opened) {
         self.descriptors.opening -= 1;
         match opened {
             Opened::New { flags, result } => {
                 let result = result.map(|(file, len, origin)| {
-                    let id = self.add_handle(file, flags, Some(origin));
+                    let id = self.add_handle(volume, file, flags, Some(origin));
                     self.descriptors.resident.insert(id);
                     Outcome::Opened { file: id, len }
                 });
