@@ -6,6 +6,7 @@ use felix_wire::control::{
     FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE,
     REPLICATION_FEATURE, TIERING_FEATURE,
 };
+use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
 use crate::ledger::Tx;
 use crate::registry::FLEET_FEATURES;
@@ -21,6 +22,10 @@ pub enum Feature {
     RecordMetadata,
     /// A new cluster enables it with its first tiered stream.
     Tiering,
+    /// A new cluster enables it with its first move between volumes or stores.
+    StorageMoves,
+    /// A new cluster enables it when its first broker registers.
+    CounterDelete,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -40,14 +45,22 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 4] =
-        [Feature::Replication, Feature::RecordMetadata, Feature::Tiering, Feature::PublisherPrincipal];
+    pub const ALL: [Feature; 6] = [
+        Feature::Replication,
+        Feature::RecordMetadata,
+        Feature::Tiering,
+        Feature::StorageMoves,
+        Feature::CounterDelete,
+        Feature::PublisherPrincipal,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
             Feature::Replication => REPLICATION_FEATURE,
             Feature::RecordMetadata => RECORD_METADATA_FEATURE,
             Feature::Tiering => TIERING_FEATURE,
+            Feature::StorageMoves => STORAGE_MOVES_FEATURE,
+            Feature::CounterDelete => COUNTER_DELETE_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }

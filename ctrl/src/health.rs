@@ -1,11 +1,13 @@
 //! Turns the state of brokers and shards into findings for an operator. Pure.
 //! Invariants: there is at most one finding per code and subject, however many shards it affects.
 
+mod pools;
 mod recovery;
 mod shards;
 mod storage;
 mod tiers;
 
+pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
 pub(crate) use tiers::check_tiers;
 

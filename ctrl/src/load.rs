@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic};
-use felix_wire::storage::VolumeSample;
+use felix_wire::storage::{MoveProgress, VolumeSample};
 
 use crate::supervisor::{Logs, Storage, Supervisor};
 
@@ -33,6 +33,7 @@ struct Reported {
     at: Duration,
     cores: Vec<CoreLoad>,
     volumes: Vec<VolumeSample>,
+    moves: Vec<MoveProgress>,
     shards: BTreeMap<ShardRef, Measured>,
 }
 
@@ -59,25 +60,27 @@ impl Loads {
         if report.seq == 0 {
             *known = Reported { process: report.process, ..Reported::default() };
         } else if (known.process, known.seq) != (report.process, report.seq - 1) {
-            return Some(LoadAck { restart: true });
+            return Some(LoadAck { restart: true, volumes: None });
         }
         (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
+        known.moves = report.moves;
         report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
         for sample in report.shards.into_iter().filter(|sample| supervisor.row(sample.shard).is_some()) {
             let average_percent = known.shards.get(&sample.shard).map_or(0.0, |old| old.average_percent);
             known.shards.insert(sample.shard, Measured { sample, busy_percent: 0.0, average_percent });
         }
         known.attribute();
-        Some(LoadAck { restart: false })
+        Some(LoadAck::default())
     }
 
     /// What a broker has last reported about its volumes and logs.
     pub fn storage(&self, node_id: &str) -> Option<Storage> {
-        let Reported { process, at, volumes, shards, .. } = self.brokers.get(node_id)?;
+        let Reported { process, at, volumes, shards, moves, .. } = self.brokers.get(node_id)?;
         let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
         let logs = |own: &ShardSample| Some(Logs { volume: own.volume?, size_bytes: own.size_bytes });
         let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
-        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs })
+        let moves = moves.iter().map(|own| (own.shard, own.clone())).collect();
+        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs, moves })
     }
 
     /// The cores of a broker, unless it has stopped reporting.

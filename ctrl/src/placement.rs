@@ -50,7 +50,7 @@ pub struct NodeFacts {
     pub cores: u16,
     /// The other regions whose shards it may hold.
     pub bridged_from: Vec<String>,
-    /// Its disk is full, so it is the last choice.
+    /// Its volumes are full or short of space, so it is the last choice.
     pub full: bool,
 }
 

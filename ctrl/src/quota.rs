@@ -31,6 +31,11 @@ impl Counts {
         Ok(Counts::of(streams, tx.list(&row::caches_of(tenant))?.into_iter().map(|(_, cache)| cache)))
     }
 
+    /// What a storage quota leaves for caches and groups. They get a tenth even if streams have reserved all of it.
+    pub fn left_for_state(&self, quota: u64) -> u64 {
+        quota.saturating_sub(self.stored_bytes).max(quota / 10)
+    }
+
     fn of(streams: impl Iterator<Item = Stream>, caches: impl Iterator<Item = Cache>) -> Counts {
         let mut counts = Counts::default();
         for cache in caches.filter(|cache| cache.namespace != KAFKA_NAMESPACE) {
@@ -99,11 +104,12 @@ impl Meters {
                 connections: sum.connections.saturating_add(core.connections),
                 bytes_per_sec: sum.bytes_per_sec.saturating_add(core.bytes_per_sec),
                 throttled: sum.throttled || core.throttled,
+                state_bytes: sum.state_bytes.saturating_add(core.state_bytes),
             },
         )
     }
 
-    /// The share of each core of one broker.
+    /// The share of each core of one broker. `quota.stored_bytes` is the limit for caches and groups.
     pub fn allowances(&self, node_id: &str, tenant: &str, quota: Quota, now: Duration) -> Vec<Allowance> {
         let of = |(node, report)| {
             let (node, report): (&String, &Report) = (node, report);
@@ -111,12 +117,15 @@ impl Meters {
         };
         let (ours, cores): (Vec<bool>, Vec<Usage>) = self.0.iter().flat_map(of).unzip();
         let rates = quota.publish_bytes_per_sec.map(|rate| divide(rate, &cores));
-        let connections = self.total(tenant, now).connections;
+        let Usage { connections, state_bytes, .. } = self.total(tenant, now);
         let allowance = |at: usize| Allowance {
             connections: quota
                 .connections
                 .map(|limit| limit.saturating_sub(connections.saturating_sub(cores[at].connections))),
             bytes_per_sec: rates.as_ref().map(|rates| rates[at]),
+            state_bytes: quota
+                .stored_bytes
+                .map(|limit| limit.saturating_sub(state_bytes.saturating_sub(cores[at].state_bytes))),
         };
         (0..cores.len()).filter(|at| ours[*at]).map(allowance).collect()
     }

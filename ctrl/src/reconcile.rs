@@ -162,7 +162,8 @@ fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration
         just_started: clock::wall_millis().abs_diff(node.status.registered_at_millis) < STARTUP_WAIT_MS,
         cores: node.status.process.map_or(1, |process| process.cores),
         bridged_from: supervisor.policy.bridges.sources(&node.spec.region).cloned().collect(),
-        full: supervisor.room_bytes(&node.node_id, now) == Some(0),
+        full: supervisor.room_bytes(&node.node_id, now) == Some(0)
+            || supervisor.shortfall_bytes(&node.node_id) > 0,
     }
 }
 

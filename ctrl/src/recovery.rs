@@ -249,7 +249,7 @@ pub fn isolate(tx: &mut Tx<'_>, cluster_id: &str) -> Result<(), StoreError> {
     }
     for key in tx.keys(Want::under(&row::nodes(), usize::MAX))? {
         let node_id = row::last_part(&key);
-        [key, row::node_identity(&node_id), row::node_retention(&node_id)]
+        [key, row::node_identity(&node_id), row::node_retention(&node_id), row::node_volumes(&node_id)]
             .into_iter()
             .for_each(|key| tx.delete(key));
     }

@@ -100,18 +100,22 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
     };
     for feature in Feature::ALL {
         // A broker without replication never receives another broker's records.
-        let is_needed = feature != Feature::RecordMetadata || !Feature::Replication.is_missing_on(&node);
+        let is_needed = !FIRST_FEATURES.contains(&feature) || !Feature::Replication.is_missing_on(&node);
         if is_needed && feature.is_missing_on(&node) && feature.is_enabled(tx)? {
             return Err(RegistryError::LacksFeature(feature.name()));
         }
     }
     tx.put(row::node(&node.node_id), &node);
-    let metadata = Feature::RecordMetadata;
-    if !metadata.is_missing_on(&node) && metadata.state(tx)? == FeatureState::Automatic {
-        metadata.enable(tx)?;
+    for feature in FIRST_FEATURES {
+        if !feature.is_missing_on(&node) && feature.state(tx)? == FeatureState::Automatic {
+            feature.enable(tx)?;
+        }
     }
     Ok(node)
 }
+
+/// A new cluster enables these when its first broker registers.
+const FIRST_FEATURES: [Feature; 2] = [Feature::RecordMetadata, Feature::CounterDelete];
 
 /// Marks a serving node as draining.
 pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
@@ -189,6 +193,7 @@ pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
     tx.put(row::node_incarnation_floor(), &floor.max(node.status.incarnation));
     tx.delete(row::node_identity(node_id));
     tx.delete(row::node_retention(node_id));
+    tx.delete(row::node_volumes(node_id));
     tx.delete(row::enrolled(node_id));
     tx.delete(row::node(node_id));
     Ok(())

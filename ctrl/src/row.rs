@@ -79,6 +79,11 @@ pub fn node_identity(node_id: &str) -> Key {
     key(&["node-identity", node_id])
 }
 
+/// The drains and moves that are ordered for a node's volumes.
+pub fn node_volumes(node_id: &str) -> Key {
+    key(&["node-volumes", node_id])
+}
+
 /// The retention defaults that a node reported.
 pub fn node_retention(node_id: &str) -> Key {
     key(&["node-retention", node_id])

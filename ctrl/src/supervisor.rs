@@ -17,6 +17,7 @@ mod status;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod volume_moves;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
 pub use self::storage::{Fault, Logs, Storage};
+pub use self::volume_moves::VolumeQueue;
 use self::volumes::Trend;
 pub use self::volumes::{VolumeCondition, VolumeState};
 
@@ -103,6 +105,7 @@ struct Broker {
     storage: Option<Storage>,
     /// One for each volume of `storage`.
     trends: Vec<Trend>,
+    queue: VolumeQueue,
     /// When it last reported, or became known.
     seen_at: Duration,
 }
@@ -166,7 +169,14 @@ impl Supervisor {
             let same = old.filter(|old| old.node.status.process == node.status.process);
             let broker = match same {
                 Some(old) => Broker { node, ..old },
-                None => Broker { node, contact: None, storage: None, trends: Vec::new(), seen_at },
+                None => Broker {
+                    node,
+                    contact: None,
+                    storage: None,
+                    trends: Vec::new(),
+                    queue: VolumeQueue::default(),
+                    seen_at,
+                },
             };
             self.brokers.insert(broker.node.node_id.clone(), broker);
         }

@@ -28,6 +28,7 @@ mod spill;
 mod stop;
 mod sweep;
 mod tend;
+mod transfer;
 mod waits;
 mod write;
 
@@ -54,6 +55,7 @@ pub use event::{Event, LogId, ReadError, ReadId};
 pub use latency::{BUCKETS, Histogram, Latencies};
 pub use reserve::Reservations;
 use scripts::Ended;
+pub(crate) use scripts::remove_log;
 pub use sidecars::Snapshot;
 use slots::{Slots, Ways};
 
@@ -69,6 +71,10 @@ struct Shard {
     creating_segment: bool,
     /// The last attempt to create a segment failed for lack of space. It is retried when there is space.
     starved: bool,
+    /// New segments must leave this much free, in addition to the low mark.
+    headroom: u64,
+    /// The size of the segment that `headroom` has ruled out.
+    held_back: Option<u64>,
     /// The next segment may use the disk reserve, because its records will free older segments.
     frees: bool,
     /// A copy of another replica's batch waits for room, and may use this part of the reserve.
@@ -113,6 +119,7 @@ enum NoteThen {
     Replica { log: LogId, state: ReplicaState, start: Option<Offset> },
     Deleted { log: LogId },
     Released { log: LogId },
+    Moving { key: ShardKey },
 }
 
 /// The storage engine of one core and volume: a state machine that emits disk operations and events.
@@ -258,14 +265,11 @@ impl Engine {
     }
 
     fn insert(&mut self, log: Log, known_elsewhere: bool) -> Option<LogId> {
-        // A log that returns to this engine replaces its own tombstone.
-        let own = |mark: &Mark| mark.kind == MarkKind::Released && mark.key == log.key();
-        let others = self.tombstones.iter().filter(|tombstone| !own(&tombstone.mark)).count();
-        let full = self.logs.len() + others >= self.config.logs_max();
-        if full || self.by_key.contains_key(&log.key()) || self.closing != stop::Closing::No {
+        let key = log.key();
+        if !self.has_room_for(key) || self.by_key.contains_key(&key) || self.closing != stop::Closing::No {
             return None;
         }
-        self.tombstones.retain(|tombstone| !own(&tombstone.mark));
+        self.tombstones.retain(|tombstone| !tombstone.is_departure_of(key));
         let id = LogId(self.next_log);
         self.next_log += 1;
         self.by_key.insert(log.key(), id);
@@ -278,6 +282,8 @@ impl Engine {
             starved: false,
             frees: false,
             copy_waits: None,
+            headroom: 0,
+            held_back: None,
             sync_to: None,
             need_bytes: 0,
             memory_need: 0,
@@ -659,6 +665,7 @@ impl Engine {
             Ended::SnapshotRead { read, log, sidecar, contents } => {
                 self.snapshot_read(read, log, sidecar, contents)
             }
+            Ended::Transferred { key, result } => self.events.push_back(Event::Transferred { key, result }),
             Ended::Tidied => {}
             Ended::AllClosed => self.all_closed(),
         }

@@ -299,6 +299,9 @@ fn name_strangers(tree: &Tree, sink: &mut Sink<'_>) -> Result<(), InspectError> 
 fn find_shards(tree: &Tree, sink: &mut Sink<'_>) -> Result<Vec<ShardKey>, InspectError> {
     let mut keys = Vec::new();
     for entry in tree.list(&names::top(VOLUME, names::SHARDS))? {
+        if names::is_new_shard(&entry.name) {
+            continue;
+        }
         let key = names::shard_of(&entry.name).filter(|_| entry.kind == EntryKind::Directory);
         match key.filter(|key| key.to_string() == entry.name) {
             Some(key) => keys.push(key),

@@ -23,3 +23,4 @@ pub mod retention;
 pub mod script;
 pub mod segment;
 pub mod sidecar;
+pub mod transfer;

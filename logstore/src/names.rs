@@ -22,6 +22,8 @@ pub const SHARDS: &str = "shards";
 pub const SET_ASIDE: &str = "set-aside";
 /// The suffix of a log's directory while it is being recreated.
 const NEW: &str = ".new";
+/// The suffix of a log's copy while it arrives from another volume, or after it has left.
+const MOVING: &str = ".moving";
 
 /// Generated names use only safe characters, so they are always valid paths.
 fn path(volume: VolumeId, text: &str) -> DiskPath {
@@ -78,10 +80,16 @@ pub fn new_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}{NEW}"))
 }
 
-/// Whether `name` is such a temporary directory.
+/// A temporary directory for a log that moves between volumes.
+#[must_use]
+pub fn moving_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
+    path(volume, &format!("{SHARDS}/{key}{MOVING}"))
+}
+
+/// Whether `name` is a temporary directory of either kind.
 #[must_use]
 pub fn is_new_shard(name: &str) -> bool {
-    name.strip_suffix(NEW).is_some_and(|log| shard_of(log).is_some())
+    [NEW, MOVING].iter().any(|suffix| name.strip_suffix(suffix).and_then(shard_of).is_some())
 }
 
 /// The log a directory belongs to.
@@ -98,7 +106,11 @@ pub fn shard_of(name: &str) -> Option<ShardKey> {
 /// A segment of a log.
 #[must_use]
 pub fn segment(volume: VolumeId, key: ShardKey, seq: SegmentSeq) -> DiskPath {
-    path(volume, &format!("{SHARDS}/{key}/{:016x}.seg", seq.0))
+    path(volume, &format!("{SHARDS}/{key}/{}", segment_name(seq)))
+}
+
+pub(crate) fn segment_name(seq: SegmentSeq) -> String {
+    format!("{:016x}.seg", seq.0)
 }
 
 /// An index or a snapshot of a log.

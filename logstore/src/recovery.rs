@@ -59,6 +59,11 @@ pub struct Recovered {
     pub refused: Vec<Refused>,
     /// Logs whose tail was truncated because it was never durable, each with its new end.
     pub torn: Vec<(ShardKey, Offset)>,
+    /// The logs whose move between volumes was interrupted. If another volume has such a log too, one copy is spare.
+    pub moving: Vec<ShardKey>,
+    /// Logs that are on another volume, but that the slots kept for refused logs still describe. A new log with such a
+    /// key must not be created here.
+    pub moved_away: Vec<ShardKey>,
 }
 
 /// A log that cannot be served.

@@ -62,8 +62,8 @@ pub use kafka::{
 pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
     BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,
-    LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, ShardLoad, ShardSample,
-    StreamLoad, Traffic,
+    LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, Pool, PoolUse, ShardLoad,
+    ShardSample, StreamLoad, Traffic,
 };
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
@@ -92,7 +92,7 @@ pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
     CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreProgress,
     RestoreSource, StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask,
-    StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierOrders,
+    StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders,
     TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{

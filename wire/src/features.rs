@@ -103,6 +103,8 @@ impl Features {
         RECORD_METADATA = (0, 0x0002_0000);
         /// Private, brokers only: the cluster has enabled metadata, so annotated publishes are accepted.
         METADATA_ENABLED = (0, 0x0004_0000);
+        /// Private: serves `counter_delete`.
+        COUNTER_DELETE = (0, 0x0008_0000);
         /// Private: `cores` and `core` in `auth_ok`, `core` in `shard_owners_view` entries.
         CORE_HINTS = (0, 0x0100_0000);
         /// Private: events of in-memory streams carry offsets, `subscribed` carries `boot`, `stream_shards_view`

@@ -2,6 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::control::{AssignmentKey, ShardRef};
+
+/// The fleet feature of brokers that can move logs between volumes and histories between stores, and stop tiering.
+pub const STORAGE_MOVES_FEATURE: &str = "storage_moves";
+/// The fleet feature of brokers that can read a counter log with deletes.
+pub const COUNTER_DELETE_FEATURE: &str = "counter_delete";
+
 /// What is wrong with one broker's logs of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -51,13 +58,25 @@ pub struct VolumeSample {
     /// How long its oldest disk operation has been in flight.
     #[serde(default)]
     pub waiting_ms: u64,
+    /// Empty if it has none yet, or the broker is older.
+    #[serde(default)]
+    pub id: String,
+    /// A write to it has failed, so it gets no new logs until the broker restarts.
+    #[serde(default)]
+    pub failed: bool,
+    /// The broker knows that it is being drained.
+    #[serde(default)]
+    pub draining: bool,
+    /// Its logs, including those that no shard uses.
+    #[serde(default)]
+    pub logs: u32,
 }
 
 impl VolumeSample {
-    /// The bytes that new logs may use: none if it has a fault, and otherwise those beyond twice `disk_low`.
+    /// The bytes that new logs may use: none if it is faulty or draining, and otherwise those beyond twice `disk_low`.
     pub fn room_bytes(&self) -> Option<u64> {
         let room = self.free_bytes.map(|free| free.saturating_sub(self.low_bytes.saturating_mul(2)));
-        if self.fault.is_some() { Some(0) } else { room }
+        if self.fault.is_some() || self.failed || self.draining { Some(0) } else { room }
     }
 }
 
@@ -67,7 +86,8 @@ impl VolumeSample {
 pub struct VolumeView {
     pub node_id: String,
     pub path: String,
-    /// `ok`, `filling`, `low`, `full`, `stalled`, `unwritable`, or `unknown` while its broker is down.
+    /// `ok`, `filling`, `low`, `full`, `stalled`, `unwritable`, `failed`, `draining`, `drained`, or `unknown` while its
+    /// broker is down.
     pub state: String,
     /// The size of its file system.
     pub total_bytes: u64,
@@ -79,6 +99,105 @@ pub struct VolumeView {
     pub replicas: usize,
     /// When it will refuse writes. Absent unless its free space has been falling for six minutes.
     pub full_in_seconds: Option<u64>,
+}
+
+/// What the control plane wants of a broker's volumes, which it names by id.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeOrders {
+    pub draining: Vec<String>,
+    pub moves: Vec<VolumeMove>,
+}
+
+/// An order to move a shard's logs to another volume of their broker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeMove {
+    pub shard: ShardRef,
+    pub to: String,
+    pub reason: VolumeMoveReason,
+}
+
+/// Why a shard moves to another volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeMoveReason {
+    Operator,
+    Drain,
+    Balance,
+    /// Its volume is running out of space.
+    Space,
+    #[serde(other)]
+    Other,
+}
+
+impl VolumeMoveReason {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            VolumeMoveReason::Operator => "operator",
+            VolumeMoveReason::Drain => "drain",
+            VolumeMoveReason::Balance => "balance",
+            VolumeMoveReason::Space => "space",
+            VolumeMoveReason::Other => "other",
+        }
+    }
+}
+
+/// A broker's progress with a [`VolumeMove`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MoveProgress {
+    pub shard: ShardRef,
+    pub copied_bytes: u64,
+    pub total_bytes: u64,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+}
+
+/// Body of `POST /v1/volume-moves`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeRequest {
+    pub action: VolumeAction,
+    /// Without it, `balance` and `cancel` apply to every broker.
+    pub node_id: Option<String>,
+    /// The path of the volume to drain or undrain, or to move the shard to.
+    pub volume: Option<String>,
+    /// The shard to move.
+    pub shard: Option<AssignmentKey>,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// What an operator wants of a broker's volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeAction {
+    Drain,
+    Undrain,
+    Balance,
+    Move,
+    /// Ends balancing, and the moves that operators have ordered.
+    Cancel,
+}
+
+/// An item of `GET /v1/volume-moves`: a move that is running or planned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeMoveView {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    pub node_id: String,
+    /// The paths of the volumes. `to` is absent if the shard cannot move.
+    pub from: String,
+    pub to: Option<String>,
+    pub reason: VolumeMoveReason,
+    pub size_bytes: u64,
+    pub copied_bytes: u64,
+    /// Why it cannot move, or why the last attempt failed.
+    pub problem: Option<String>,
 }
 
 /// The term of a log's last batch, and its end offset. The greater of two is the better log.

@@ -14,7 +14,7 @@ const UNRESTRICTED: [&str; 3] = ["topology", "producer_init", "subscriptions_lis
 /// Requests that need a permission. The other messages are responses, which the broker rejects.
 const RESTRICTED: &str = "stream_shards cache_shards shard_owners publish publish_batch \
     publish_idempotent publish_if subscribe cache_put cache_get cache_delete cache_put_if cache_delete_if cache_watch \
-    counter_add counter_get commit state_get group_poll group_ack group_nack group_extend group_dead_letter \
+    counter_add counter_delete counter_get commit state_get group_poll group_ack group_nack group_extend group_dead_letter \
     group_dead_letters group_discard group_redrive group_seek group_describe group_delete group_join group_heartbeat \
     group_leave group_members group_list key_list offset_for_time stream_read shard_inspect \
     shard_stats stream_trim";

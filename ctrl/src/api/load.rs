@@ -47,7 +47,8 @@ async fn report(
     caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     let items: usize = report.shards.iter().map(|shard| 1 + shard.groups.len()).sum();
-    if items.max(report.cores.len()) > LOAD_REPORT_ITEMS_MAX {
+    let cores: usize = report.cores.iter().map(|core| 1 + core.full_pools.len()).sum();
+    if items.max(cores).max(report.moves.len()) > LOAD_REPORT_ITEMS_MAX {
         return Err(ApiError::invalid("too many cores, shards or groups"));
     }
     if report.volumes.len() > VOLUMES_MAX || report.volumes.iter().any(|own| own.path.len() > PATH_BYTES_MAX)
@@ -63,8 +64,9 @@ async fn report(
     if let Some(storage) = storage {
         plane.supervise(|supervisor, _| supervisor.report_storage(&node_id, storage))?;
     }
-    ack.map(Json)
-        .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))
+    let ack =
+        ack.ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))?;
+    Ok(Json(LoadAck { volumes: super::volumes::advance(&plane, node_id).await?, ..ack }))
 }
 
 /// A caller who may view the cluster sees everything. Others see the streams and caches that they manage.

@@ -113,6 +113,7 @@ async fn register(
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
     Ok(Json(RegisterAnswer {
         fleet_features: plane.ledger.view(|tx| features::enabled_for(tx, &node))?,
+        draining_volumes: plane.ledger.view(|tx| super::volumes::read(tx, &node.node_id))?.orders().draining,
         node,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),

@@ -56,14 +56,12 @@ async fn put(
 fn view(plane: &Plane, tenant: &str) -> Result<Json<QuotaView>, ApiError> {
     let limits: Quota = plane.ledger.get(row::quota(tenant))?.unwrap_or_default();
     let counts = plane.ledger.view(|tx| Counts::read(tx, tenant))?;
-    let usage = limits
-        .connections
-        .or(limits.publish_bytes_per_sec)
-        .map(|_| plane.meters().total(tenant, clock::since_boot()));
+    let measured = plane.meters().total(tenant, clock::since_boot());
+    let usage = limits.connections.or(limits.publish_bytes_per_sec).map(|_| measured);
     let used = Quota {
         streams: Some(counts.streams),
         shards: Some(counts.shards),
-        stored_bytes: Some(counts.stored_bytes),
+        stored_bytes: Some(counts.stored_bytes.saturating_add(measured.state_bytes)),
         connections: usage.map(|usage| usage.connections),
         publish_bytes_per_sec: usage.map(|usage| usage.bytes_per_sec),
     };
@@ -85,7 +83,10 @@ async fn report(
     let (mut meters, mut shares) = (plane.meters(), PerCore::default());
     meters.report(&node_id, usage, now);
     for tenant in tenants {
-        if let Some(quota) = plane.ledger.get(row::quota(&tenant))? {
+        if let Some(mut quota) = plane.ledger.get::<Quota>(row::quota(&tenant))? {
+            if let Some(limit) = &mut quota.stored_bytes {
+                *limit = plane.ledger.view(|tx| Counts::read(tx, &tenant))?.left_for_state(*limit);
+            }
             let cores = meters.allowances(&node_id, &tenant, quota, now);
             shares.tenants.insert(tenant, cores);
         }

@@ -1,20 +1,40 @@
-//! `/v1/volumes`: the brokers' storage directories.
+//! `/v1/volumes` and `/v1/volume-moves`: the brokers' storage directories, and moving shards between them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{Action, Object, Page};
-use felix_wire::storage::VolumeView;
+use felix_wire::control::{Action, Object, Page, ShardRef};
+use felix_wire::storage::{
+    VolumeAction, VolumeMoveReason, VolumeMoveView, VolumeOrders, VolumeRequest, VolumeView,
+};
 
 use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
+use super::placement::{ATTEMPTS_MAX, find};
+use super::request::Deferred;
+use crate::features::Feature;
+use crate::ledger::{Tx, WriteError};
 use crate::plane::Plane;
+use crate::store::StoreError;
+use crate::supervisor::{Supervisor, VolumeQueue};
+use crate::{clock, events, row};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/volumes?node", "List the brokers' volumes", list);
+    routes.add("GET /v1/volume-moves?node", "List the running and planned moves between volumes", moves);
+    routes.add("POST /v1/volume-moves", "Drain or balance volumes, or move a shard between them", order);
+}
+
+/// A broker's stored orders, and what they are to become.
+#[derive(Clone)]
+struct Update {
+    node_id: String,
+    old: VolumeQueue,
+    new: VolumeQueue,
 }
 
 async fn list(
@@ -23,12 +43,169 @@ async fn list(
     params: Params,
 ) -> Result<Json<Page<VolumeView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    let wanted = params.get("node");
-    let items = plane.supervise(|supervisor, now| {
-        let nodes = supervisor.nodes().filter(|node| wanted.is_none_or(|id| id == node.node_id));
-        let items = nodes.flat_map(|node| supervisor.volume_views(&node.node_id, now)).collect();
-        wanted.is_none_or(|id| supervisor.node(id).is_some()).then_some(items)
-    })?;
-    let items = items.ok_or_else(|| ApiError::not_found("the node does not exist"))?;
-    Ok(Json(Page { items, next_cursor: None }))
+    plane.supervise(|supervisor, now| {
+        let nodes = select(supervisor, params.get("node"))?;
+        Ok(page(nodes.iter().flat_map(|node_id| supervisor.volume_views(node_id, now)).collect()))
+    })?
+}
+
+async fn moves(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    let shared = Arc::clone(&plane);
+    let listed = plane.with_loads(move |_, supervisor, _| {
+        let mut items = Vec::new();
+        for node_id in select(supervisor, params.get("node"))? {
+            items.extend(supervisor.volume_moves(&node_id, &shared.ledger.view(|tx| read(tx, &node_id))?));
+        }
+        Ok(page(items))
+    });
+    listed.await?
+}
+
+async fn order(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<VolumeRequest>,
+) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let request: VolumeRequest = body.raw().await?.parse(&[])?;
+    let shard = request.shard.as_ref().map(|key| find(&plane, key)).transpose()?.map(|row| row.shard_ref());
+    let starts = !matches!(request.action, VolumeAction::Undrain | VolumeAction::Cancel);
+    if starts && !plane.ledger.view(|tx| Feature::StorageMoves.state(tx))?.is_usable() {
+        return Err(ApiError::conflict(
+            "moves between volumes are not enabled yet; see `felix cluster upgrade`",
+        ));
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let (shared, own) = (Arc::clone(&plane), request.clone());
+        let planned = plane.with_loads(move |_, supervisor, now| plan(&shared, supervisor, &own, shard, now));
+        let (updates, items) = planned.await??;
+        if request.dry_run {
+            return Ok(page(items));
+        }
+        let request = request.clone();
+        let written = caller.author.write(&plane, move |tx| {
+            let written = store(tx, &updates)?;
+            let volume = request.volume.as_ref().map(|path| format!(" {path}")).unwrap_or_default();
+            for Update { node_id, .. } in updates.iter().filter(|own| written && own.old != own.new) {
+                let message = format!("an operator's order: {:?}{volume}", request.action).to_lowercase();
+                events::record(tx, clock::wall_millis(), "volume_order", node_id, message)?;
+            }
+            Ok::<_, WriteError>(written)
+        });
+        if written.await? {
+            return Ok(page(items));
+        }
+    }
+    Err(WriteError::Busy.into())
+}
+
+/// Applies a request to the stored orders, and lists the moves that follow.
+fn plan(
+    plane: &Plane,
+    supervisor: &Supervisor,
+    request: &VolumeRequest,
+    shard: Option<ShardRef>,
+    now: Duration,
+) -> Result<(Vec<Update>, Vec<VolumeMoveView>), ApiError> {
+    let (mut updates, mut items) = (Vec::new(), Vec::new());
+    for node_id in select(supervisor, request.node_id.as_deref())? {
+        let old = plane.ledger.view(|tx| read(tx, &node_id))?;
+        let mut new = old.clone();
+        let volume = || match (&request.node_id, &request.volume) {
+            (Some(_), Some(path)) => Ok(supervisor.find_volume(&node_id, path)?),
+            _ => Err(ApiError::invalid("this action needs `node_id` and `volume`")),
+        };
+        match request.action {
+            VolumeAction::Drain => supervisor.drain_volume(&node_id, volume()?, &mut new)?,
+            VolumeAction::Undrain => _ = new.draining.remove(&volume()?.id),
+            VolumeAction::Balance if supervisor.is_up(&node_id, now) => new.balancing = true,
+            VolumeAction::Balance if request.node_id.is_none() => {}
+            VolumeAction::Balance => return Err(ApiError::conflict(format!("{node_id} is down"))),
+            VolumeAction::Move => {
+                let shard = shard.ok_or_else(|| ApiError::invalid("this action needs `shard`"))?;
+                supervisor.move_to_volume(&node_id, shard, volume()?, &mut new)?;
+            }
+            VolumeAction::Cancel => {
+                new.balancing = false;
+                new.moves.retain(|own| {
+                    !matches!(own.reason, VolumeMoveReason::Operator | VolumeMoveReason::Balance)
+                });
+            }
+        }
+        items.extend(supervisor.volume_moves(&node_id, &new));
+        updates.push(Update { node_id, old, new });
+    }
+    Ok((updates, items))
+}
+
+/// Advances a broker's orders after its report, and returns them if the cluster allows moves.
+pub(super) async fn advance(plane: &Arc<Plane>, node_id: String) -> Result<Option<VolumeOrders>, ApiError> {
+    let (mut queue, own_id) = (plane.ledger.view(|tx| read(tx, &node_id))?, node_id.clone());
+    let old = queue.clone();
+    let update = plane.with_loads(move |_, supervisor, _| Update {
+        new: supervisor.advance_volume_queue(&own_id, &old),
+        node_id: own_id,
+        old,
+    });
+    let update = update.await?;
+    if update.new != queue && plane.ledger.view(|tx| Feature::StorageMoves.state(tx))?.is_usable() {
+        let new = update.new.clone();
+        let written = plane.ledger.write(move |tx| {
+            let for_space =
+                |queue: &VolumeQueue| queue.moves.iter().any(|own| own.reason == VolumeMoveReason::Space);
+            let written = store(tx, std::slice::from_ref(&update))?;
+            if written && for_space(&update.new) && !for_space(&update.old) {
+                let message = "moving shards off a volume that is running out of space".to_owned();
+                events::record(tx, clock::wall_millis(), "volume_relieved", &update.node_id, message)?;
+            }
+            Ok::<_, WriteError>(written)
+        });
+        // The next report tries again.
+        if written.await.is_ok_and(|written| written) {
+            queue = new;
+        }
+    }
+    let orders = plane.ledger.view(|tx| Feature::StorageMoves.is_enabled(tx))?.then(|| queue.orders());
+    plane.supervise(|supervisor, _| supervisor.set_volume_queue(&node_id, queue))?;
+    Ok(orders)
+}
+
+pub(super) fn read(tx: &mut Tx<'_>, node_id: &str) -> Result<VolumeQueue, StoreError> {
+    Ok(tx.get(&row::node_volumes(node_id))?.unwrap_or_default())
+}
+
+/// Writes nothing and returns false if a row has changed meanwhile, or an older broker has joined.
+fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
+    for Update { node_id, old, .. } in updates {
+        if read(tx, node_id)? != *old || !tx.exists(&row::node(node_id))? {
+            return Ok(false);
+        }
+    }
+    for Update { node_id, new, .. } in updates.iter().filter(|own| own.old != own.new) {
+        if !Feature::StorageMoves.enable(tx)? {
+            return Ok(false);
+        }
+        tx.put(row::node_volumes(node_id), new);
+    }
+    Ok(true)
+}
+
+/// The ids of all brokers, or of the one that is wanted.
+fn select(supervisor: &Supervisor, wanted: Option<&str>) -> Result<Vec<String>, ApiError> {
+    let ids = supervisor.nodes().map(|node| &node.node_id).filter(|id| wanted.is_none_or(|own| own == *id));
+    let ids: Vec<String> = ids.cloned().collect();
+    if wanted.is_some() && ids.is_empty() {
+        Err(ApiError::not_found("the node does not exist"))
+    } else {
+        Ok(ids)
+    }
+}
+
+fn page<T>(items: Vec<T>) -> Json<Page<T>> {
+    Json(Page { items, next_cursor: None })
 }

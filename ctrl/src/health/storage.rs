@@ -30,7 +30,7 @@ const STALLED: Kind = Kind {
     severity: CRITICAL,
     code: "disk_stalled",
     problem: "cannot write to {places}, because the disk does not respond",
-    action: "check the drive and the kernel log of {nodes}; stopping that broker moves its replicated shards",
+    action: "check the drive and the kernel log of {nodes}; replicated shards are served by other brokers meanwhile",
 };
 const FULL: Kind = Kind {
     severity: CRITICAL,
@@ -73,6 +73,18 @@ const FILLING: Kind = Kind {
     problem: "{places} will refuse writes within an hour at the recent rate",
     ..LOW
 };
+const FAILED: Kind = Kind {
+    severity: WARNING,
+    code: "disk_failed",
+    problem: "{places} has had an I/O error, and gets no new shards",
+    action: "check the drive; restart {nodes} if it works, or else replace it or remove it from storage_dir",
+};
+const MOVE_BLOCKED: Kind = Kind {
+    severity: WARNING,
+    code: "volume_move_blocked",
+    problem: "some shards cannot move to another volume",
+    action: "run `felix volume moves --node {nodes}` for the reasons",
+};
 
 pub(super) fn kind_of(fault: StorageFault) -> Kind {
     match fault {
@@ -98,12 +110,17 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
     let mut findings = Vec::new();
     for node in supervisor.nodes().map(|node| &node.node_id).filter(|node| supervisor.is_up(node, now)) {
         let kind = |volume: &VolumeCondition<'_>| match volume.state {
-            VolumeState::Ok => None,
+            VolumeState::Ok | VolumeState::Draining | VolumeState::Drained => None,
+            VolumeState::Failed => Some(FAILED),
             VolumeState::Filling => Some(FILLING),
             VolumeState::Low => Some(LOW),
             VolumeState::Faulty(fault) => Some(kind_of(fault)),
         };
-        for found in [STALLED, FULL, UNWRITABLE, OTHER, LOW, FILLING] {
+        let moves = supervisor.volume_queue(node).map(|queue| supervisor.volume_moves(node, queue));
+        if !supervisor.policy.paused && moves.iter().flatten().any(|own| own.problem.is_some()) {
+            findings.push(MOVE_BLOCKED.finding(node, "", node));
+        }
+        for found in [STALLED, FULL, UNWRITABLE, FAILED, OTHER, LOW, FILLING] {
             let describe = |VolumeCondition { sample, full_in, .. }| {
                 let left = full_in.filter(|_| [LOW, FILLING].contains(&found));
                 let left = left.map(|left| format!(", {} min left", left.as_secs() / 60)).unwrap_or_default();

@@ -21,6 +21,7 @@ use crate::features::Feature;
 use crate::ledger::{Counter, Tx};
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
+use crate::supervisor::VolumeQueue;
 use crate::{events, row, tombstones};
 
 /// What the last registration of a node presented.
@@ -77,6 +78,7 @@ pub fn admit(
         return Ok(node);
     };
     check_bounds(identity)?;
+    let identity = &forget_drained(tx, node_id, identity)?;
     check_cluster(tx, identity, cluster)?;
     check_process(tx, node_id, identity.process)?;
     let known: Option<Known> = tx.get(&row::node_identity(node_id))?;
@@ -103,6 +105,23 @@ pub fn admit(
     let known = Known { process: Some(identity.process), volumes, was_draining: false, ..known };
     tx.put(row::node_identity(node_id), &known);
     Ok(node)
+}
+
+/// Returns `identity` with the drained volumes among those that it may lack, and ends the drains of those that it lacks.
+fn forget_drained(
+    tx: &mut Tx<'_>,
+    node_id: &str,
+    identity: &NodeIdentity,
+) -> Result<NodeIdentity, StoreError> {
+    let mut identity = identity.clone();
+    if let Some(mut queue) = tx.get::<VolumeQueue>(&row::node_volumes(node_id))? {
+        let is_gone =
+            |id: &String, empty: &mut bool| *empty && identity.volumes.iter().all(|own| own.id != *id);
+        let gone: Vec<String> = queue.draining.extract_if(.., is_gone).map(|(id, _)| id).collect();
+        identity.lost_volumes.extend(gone);
+        tx.put(row::node_volumes(node_id), &queue);
+    }
+    Ok(identity)
 }
 
 /// Records which volumes a new process lacks, and takes its votes away if a volume was rolled back.

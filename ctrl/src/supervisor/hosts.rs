@@ -56,6 +56,9 @@ pub(super) struct Host<'a> {
     pub leaders: Load,
     pub replicas: Load,
     pub handovers: u32,
+    /// As [`Supervisor::shortfall_bytes`] and [`Supervisor::spare_bytes`].
+    pub shortfall_bytes: u64,
+    pub spare_bytes: u64,
     free_bytes: u64,
     copies: u32,
     large_copies: u32,
@@ -96,6 +99,8 @@ impl<'a> Hosts<'a> {
                 leaders: load,
                 replicas: load.preferring(node.shards_preferred()),
                 handovers: 0,
+                shortfall_bytes: supervisor.shortfall_bytes(node_id),
+                spare_bytes: supervisor.spare_bytes(node_id).unwrap_or(u64::MAX),
                 free_bytes: supervisor.room_bytes(node_id, now).unwrap_or(u64::MAX),
                 copies: 0,
                 large_copies: 0,
@@ -166,6 +171,13 @@ impl<'a> Hosts<'a> {
         host.copies += 1;
         host.large_copies += u32::from(is_large(shard));
         host.free_bytes = host.free_bytes.saturating_sub(shard.bytes().unwrap_or(0));
+        host.spare_bytes = host.spare_bytes.saturating_sub(shard.bytes().unwrap_or(0));
+    }
+
+    /// Counts the space that a broker gets back when it has given up the shard.
+    pub fn remove_copy(&mut self, at: usize, shard: &Shard) {
+        let host = &mut self.all[at];
+        host.shortfall_bytes = host.shortfall_bytes.saturating_sub(shard.bytes().unwrap_or(0));
     }
 
     fn count(&mut self, shard: &Shard) {
@@ -179,6 +191,11 @@ impl<'a> Hosts<'a> {
             {
                 self.add_copy(at, shard);
             }
+        }
+        let deleting =
+            shard.row.quorum.iter().flat_map(|quorum| &quorum.deletions).map(|order| &order.node_id);
+        for node_id in leaving.into_iter().chain(deleting) {
+            self.find(node_id).into_iter().for_each(|at| self.remove_copy(at, shard));
         }
         if let Some(at) = self.leader(shard) {
             self.all[at].leaders.count += 1;

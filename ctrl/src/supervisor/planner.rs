@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{Assignment, MoveReason, PlanItem, ReplicaPhase};
+use felix_wire::storage::StorageFault;
 
 use super::change::{Change, is_moving};
 use super::hosts::{Hosts, Obstacle};
@@ -40,8 +41,14 @@ pub enum Blocked {
     Stuck(String),
 }
 
-/// Lower is better: in the home region, in a zone of its own, and then the least loaded.
-type Rank = (bool, bool, Price);
+/// How well a broker suits a replica. Lower is better, field by field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    foreign: bool,
+    shares_zone: bool,
+    short_of_space: bool,
+    price: Price,
+}
 
 /// The shards of one stream or cache, and their spread over the brokers.
 struct Planner<'a, 'h> {
@@ -115,10 +122,11 @@ impl Supervisor {
             }
         }
         count != spec.replicas
-            || shard
-                .reports
-                .iter()
-                .any(|report| report.status.damaged || super::fault(&report.status).is_some())
+            || shard.reports.iter().any(|report| {
+                report.status.damaged
+                    || super::fault(&report.status).is_some()
+                    || self.is_on_lost_volume(shard.row.shard_ref(), &report.node_id, false)
+            })
     }
 }
 
@@ -203,7 +211,7 @@ impl<'a, 'h> Planner<'a, 'h> {
         self.supervisor.unconvertible(shard, self.spec, self.now).map(Blocked::Stuck)
     }
 
-    /// Starts a damaged follower over, if the others form a majority. With a sound leader to copy from, damaged voters count
+    /// Starts a follower over that is damaged or on a lost volume, if the others form a majority. With a sound leader to copy from, damaged voters count
     /// towards that majority, so they are rebuilt one at a time.
     fn rebuild(&self, serving: Serving<'_>) -> Option<Change> {
         let Serving { shard, quorum, .. } = serving;
@@ -215,7 +223,9 @@ impl<'a, 'h> Planner<'a, 'h> {
         };
         let report = shard.reports.iter().find(|report| {
             let again = quorum.set_aside.iter().any(|kept| kept.node_id == report.node_id);
-            (report.status.damaged || report.status.phase == ReplicaPhase::Diverged)
+            let stopped = report.status.phase == ReplicaPhase::Failed;
+            let lost = self.supervisor.is_on_lost_volume(shard.row.shard_ref(), &report.node_id, stopped);
+            (report.status.damaged || report.status.phase == ReplicaPhase::Diverged || lost)
                 && report.node_id != shard.row.leader
                 && self.supervisor.replica(shard, &report.node_id).is_some()
                 && eviction(shard, &report.node_id, self.spec, self.hosts).is_none()
@@ -260,9 +270,9 @@ impl<'a, 'h> Planner<'a, 'h> {
         let serving = self.supervisor.serving(shard, self.now);
         let rank = |at: &usize| {
             let node_id = &self.hosts.all[*at].node.node_id;
-            let (foreign, shares_zone, price) = self.rank_of_member(*at, members);
+            let Rank { foreign, shares_zone, short_of_space, price } = self.rank_of_member(*at, members);
             let behind = serving.is_some_and(|serving| !serving.is_current(node_id));
-            (behind, foreign, shares_zone, *node_id != shard.row.leader, price)
+            (behind, foreign, shares_zone, short_of_space, *node_id != shard.row.leader, price)
         };
         members.iter().copied().max_by_key(rank).map(|at| self.hosts.name(at))
     }
@@ -303,9 +313,15 @@ impl<'a, 'h> Planner<'a, 'h> {
             return None;
         }
         let serving = self.supervisor.serving(shard, self.now)?;
-        let change = replacement
-            .filter(|_| shard.row.members().all(|member| serving.is_current(member)))
-            .or_else(|| self.hand_over(serving, Some(refund)))?;
+        // A replica on a full volume falls behind, and moving it is the cure.
+        let is_full = |node_id: &String| {
+            self.supervisor.write_fault(shard.row.shard_ref(), node_id) == Some(StorageFault::Full)
+        };
+        let is_sound = |change: &Change| {
+            let leaves = |member| change.remove.as_ref() == Some(member);
+            shard.row.members().all(|member| serving.is_current(member) || leaves(member) && is_full(member))
+        };
+        let change = replacement.filter(is_sound).or_else(|| self.hand_over(serving, Some(refund)))?;
         Some(Step { row: &shard.row, reason: MoveReason::Balance, change, blocked: None, loses_zone: false })
     }
 
@@ -316,12 +332,14 @@ impl<'a, 'h> Planner<'a, 'h> {
         ranked.into_iter().rev().find_map(|(current, from)| {
             let kept: Vec<usize> = members.iter().copied().filter(|at| *at != from).collect();
             let candidates = (0..self.hosts.all.len()).filter(|at| self.hosts.all[*at].settled);
+            let misplaced = current.foreign || current.shares_zone || current.short_of_space;
             // Prices are cheap to compare, and in a balanced cluster they rule out nearly every broker.
-            let plausible = candidates.filter(|at| current.0 || current.1 || self.price(*at) < current.2);
+            let plausible = candidates.filter(|at| misplaced || self.price(*at) < current.price);
             let better =
-                plausible.map(|at| (self.rank(at, &kept, self.price(at)), at)).filter(|(rank, at)| {
+                plausible.map(|at| (self.rank_of_destination(at, shard, &kept), at)).filter(|(rank, at)| {
                     *rank < current
-                        && rank.1 <= current.1
+                        && rank.shares_zone <= current.shares_zone
+                        && self.hosts.all[*at].shortfall_bytes == 0
                         && !members.contains(at)
                         && self.hosts.obstacle(*at, shard, self.spec).is_none()
                 });
@@ -361,7 +379,7 @@ impl<'a, 'h> Planner<'a, 'h> {
     ) -> Option<(Rank, usize)> {
         let outside = (0..self.hosts.all.len()).filter(|at| !kept.contains(at) && Some(*at) != removed);
         let able = outside.filter(|at| self.hosts.obstacle(*at, shard, self.spec).is_none());
-        able.map(|at| (self.rank(at, kept, self.price(at)), at)).min()
+        able.map(|at| (self.rank_of_destination(at, shard, kept), at)).min()
     }
 
     fn price(&self, at: usize) -> Price {
@@ -372,14 +390,24 @@ impl<'a, 'h> Planner<'a, 'h> {
         self.spec.region.as_ref().is_some_and(|home| *home != self.hosts.all[at].node.spec.region)
     }
 
-    fn rank(&self, at: usize, others: &[usize], price: Price) -> Rank {
+    fn rank(&self, at: usize, others: &[usize], short_of_space: bool, price: Price) -> Rank {
         let shares_zone =
             others.iter().any(|other| *other != at && self.hosts.all[*other].zone == self.hosts.all[at].zone);
-        (self.is_foreign(at), shares_zone, price)
+        Rank {
+            foreign: self.is_foreign(at),
+            shares_zone,
+            short_of_space: short_of_space && self.spec.has_log,
+            price,
+        }
+    }
+
+    fn rank_of_destination(&self, at: usize, shard: &Shard, kept: &[usize]) -> Rank {
+        self.rank(at, kept, self.hosts.all[at].spare_bytes <= shard.bytes().unwrap_or(0), self.price(at))
     }
 
     fn rank_of_member(&self, at: usize, members: &[usize]) -> Rank {
-        self.rank(at, members, self.replicas[at].refund(self.hosts.all[at].replicas))
+        let host = &self.hosts.all[at];
+        self.rank(at, members, host.shortfall_bytes > 0, self.replicas[at].refund(host.replicas))
     }
 
     fn leader_rank(
@@ -414,6 +442,7 @@ impl<'a, 'h> Planner<'a, 'h> {
             self.hosts.all[at].replicas.count += 1;
         }
         if let Some(at) = removed {
+            self.hosts.remove_copy(at, shard);
             self.replicas[at].count -= 1;
             self.hosts.all[at].replicas.count -= 1;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{RandomId, ShardRef};
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::Supervisor;
 use super::volumes::Trend;
@@ -14,6 +14,8 @@ const SILENT_AFTER: Duration = Duration::from_secs(6);
 /// A replica whose disk has not responded for this long gives up its leadership. With a second for the report and one
 /// for the election, its shard is served again within 5 s.
 const STALLED_AFTER_MS: u64 = 3_000;
+/// After this long, its replicas are rebuilt on the broker's other volumes.
+const GIVEN_UP_AFTER_MS: u64 = 60_000;
 
 /// The latest report of one process.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +26,7 @@ pub struct Storage {
     pub faults: BTreeMap<ShardRef, ShardFault>,
     /// The shards that have logs.
     pub logs: BTreeMap<ShardRef, Logs>,
+    pub moves: BTreeMap<ShardRef, MoveProgress>,
 }
 
 /// One broker's logs of a shard.
@@ -92,6 +95,20 @@ impl Supervisor {
             return Some(StorageFault::Stalled);
         }
         self.storage_fault(shard, node_id).filter(|fault| fault.blocks_writes()).map(|fault| fault.kind)
+    }
+
+    /// Whether a member's replica is on a drive that has failed, and its broker has room for it on another. A single
+    /// failed write costs only the replica that it `stopped`.
+    pub(super) fn is_on_lost_volume(&self, shard: ShardRef, node_id: &str, stopped: bool) -> bool {
+        let Some(storage) = self.storage(node_id) else { return false };
+        let Some(logs) = storage.logs.get(&shard) else { return false };
+        let is_lost = |own: &VolumeSample| {
+            own.waiting_ms >= GIVEN_UP_AFTER_MS
+                || own.failed && stopped
+                || (own.failed || own.draining) && own.fault == Some(StorageFault::Unwritable)
+        };
+        storage.volumes.get(usize::from(logs.volume)).is_some_and(is_lost)
+            && storage.volumes.iter().any(|own| own.room_bytes() > Some(logs.size_bytes))
     }
 
     /// The largest new replica that a broker can take, if that is known. An older broker reports only its fullest

@@ -32,6 +32,10 @@ pub enum VolumeState {
     Filling,
     Low,
     Faulty(StorageFault),
+    /// A write to it has failed since its broker started.
+    Failed,
+    Draining,
+    Drained,
 }
 
 /// One volume, as its broker last reported it.
@@ -67,16 +71,42 @@ impl Supervisor {
     /// The volumes of one broker, in its own order.
     pub fn volume_conditions(&self, node_id: &str) -> impl Iterator<Item = VolumeCondition<'_>> {
         let trends = self.brokers.get(node_id).map_or(&[][..], |broker| &broker.trends);
-        self.volumes(node_id).iter().zip(trends).map(|(sample, trend)| {
+        let queue = self.volume_queue(node_id);
+        self.volumes(node_id).iter().zip(trends).map(move |(sample, trend)| {
             let full_in = trend.full_in(sample);
+            let drain = queue.and_then(|queue| queue.draining.get(&sample.id));
             let state = match sample.fault {
+                _ if drain == Some(&true) => VolumeState::Drained,
+                _ if sample.failed => VolumeState::Failed,
                 Some(fault) => VolumeState::Faulty(fault),
-                None if is_low(sample) => VolumeState::Low,
+                None if drain.is_some() => VolumeState::Draining,
+                None if sample.free_bytes.is_some_and(|free| free < low_threshold(sample)) => {
+                    VolumeState::Low
+                }
                 None if full_in.is_some_and(|left| left < FILLING_WITHIN) => VolumeState::Filling,
                 None => VolumeState::Ok,
             };
             VolumeCondition { sample, state, full_in }
         })
+    }
+
+    /// What a broker must give up before one of its volumes is no longer short of space. 0 if one has enough.
+    pub fn shortfall_bytes(&self, node_id: &str) -> u64 {
+        let shortfall = |VolumeCondition { sample, state, .. }| match state {
+            VolumeState::Ok => Some(0),
+            VolumeState::Filling | VolumeState::Low | VolumeState::Faulty(StorageFault::Full) => {
+                Some(low_threshold(sample).saturating_sub(sample.free_bytes?).max(1))
+            }
+            _ => None,
+        };
+        self.volume_conditions(node_id).filter_map(shortfall).min().unwrap_or(0)
+    }
+
+    /// The largest shard that a broker can take without getting short of space, if that is known.
+    pub(super) fn spare_bytes(&self, node_id: &str) -> Option<u64> {
+        let spare =
+            |own: VolumeCondition<'_>| if own.state == VolumeState::Ok { spare_bytes(own.sample) } else { 0 };
+        self.volume_conditions(node_id).map(spare).max()
     }
 
     /// The volumes of one broker, with the shards on them.
@@ -114,12 +144,21 @@ impl VolumeState {
             VolumeState::Faulty(StorageFault::Full) => "full",
             VolumeState::Faulty(StorageFault::Stalled) => "stalled",
             VolumeState::Faulty(_) => "unwritable",
+            VolumeState::Failed => "failed",
+            VolumeState::Draining => "draining",
+            VolumeState::Drained => "drained",
         }
     }
 }
 
 /// The warning starts at a tenth of the volume, but between two and ten times `disk_low`.
-fn is_low(&VolumeSample { free_bytes, total_bytes, low_bytes, .. }: &VolumeSample) -> bool {
-    let threshold = (total_bytes / 10).clamp(low_bytes.saturating_mul(2), low_bytes.saturating_mul(10));
-    free_bytes.is_some_and(|free| free < threshold)
+fn low_threshold(&VolumeSample { total_bytes, low_bytes, .. }: &VolumeSample) -> u64 {
+    (total_bytes / 10).clamp(low_bytes.saturating_mul(2), low_bytes.saturating_mul(10))
+}
+
+/// What a volume can take and stay clear of the warning. The margin keeps shards from moving back and forth.
+pub(super) fn spare_bytes(volume: &VolumeSample) -> u64 {
+    volume
+        .free_bytes
+        .map_or(u64::MAX, |free| free.saturating_sub((low_threshold(volume) / 4).saturating_mul(5)))
 }

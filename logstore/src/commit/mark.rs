@@ -26,6 +26,8 @@ pub enum MarkKind {
     Deleted,
     /// The shard left this core with all its bytes in its segments.
     Released,
+    /// The shard is moving between volumes, so its directory may be absent. Older releases read this as `Released`.
+    Moving,
 }
 
 impl MarkKind {
@@ -35,7 +37,7 @@ impl MarkKind {
             MarkKind::Truncated => 1,
             MarkKind::Start => 2,
             MarkKind::Deleted => 3,
-            MarkKind::Released => 4,
+            MarkKind::Released | MarkKind::Moving => 4,
         }
     }
 
@@ -103,7 +105,7 @@ impl Mark {
             .u8(self.kind.code())
             .u8(self.policy.code())
             .u8(self.replica.is_some().into())
-            .zeros(1)
+            .u8((self.kind == MarkKind::Moving).into())
             .u64(self.next.0);
         debug_assert_eq!(out.len() - before, MARK_BYTES);
     }
@@ -122,7 +124,7 @@ impl Mark {
         let kind = MarkKind::from_code(fields.u8()?)?;
         let policy = Fsync::from_code(fields.u8()?)?;
         let replica = if fields.u8()? == 0 { None } else { Some(ReplicaState::decode(states)?) };
-        fields.bytes(1)?;
+        let kind = if fields.u8()? == 1 && kind == MarkKind::Released { MarkKind::Moving } else { kind };
         let next = Offset(fields.u64()?);
         Some(Mark {
             kind,

@@ -49,7 +49,26 @@ pub(super) struct Tombstone {
     removed: bool,
 }
 
+impl Tombstone {
+    /// Whether it says that this log has gone elsewhere. A log that returns replaces such a tombstone.
+    pub fn is_departure_of(&self, key: ShardKey) -> bool {
+        self.mark.key == key && self.mark.kind != MarkKind::Deleted
+    }
+}
+
 impl Engine {
+    /// Whether a slot could mark this log too.
+    pub(super) fn has_room_for(&self, key: ShardKey) -> bool {
+        let others = self.tombstones.iter().filter(|tombstone| !tombstone.is_departure_of(key)).count();
+        self.logs.len() + others < self.config.logs_max()
+    }
+
+    /// Repeats a mark in every slot, because no other engine may ever mark that log.
+    pub(super) fn remember_departure(&mut self, mark: Mark) {
+        self.tombstones.retain(|tombstone| !tombstone.is_departure_of(mark.key));
+        self.tombstones.push(Tombstone { mark, keep: true, removed: false });
+    }
+
     /// Makes `start` the first readable offset. `StartMoved` follows once that is durable, and segments entirely below
     /// it are retired. The start never moves back, and is clamped to the durable end. This does not move the start of a
     /// replicated log: see [`Engine::trim`].
@@ -259,13 +278,19 @@ impl Engine {
             NoteThen::Replica { log, state, start } => self.replica_saved(log, state, start),
             NoteThen::Deleted { log } => self.deleted(log),
             NoteThen::Released { log } => self.released(log),
+            NoteThen::Moving { key } => {
+                self.events.push_back(Event::Transferred { key, result: Ok(Vec::new()) })
+            }
         }
     }
 
     /// Queues a note again after its round failed. The first copy may be on disk, but repeating it is harmless.
-    pub(super) fn note_failed(&mut self, then: NoteThen) {
+    pub(super) fn note_failed(&mut self, then: NoteThen, error: DiskError) {
         let log = match &then {
             NoteThen::Nothing => return,
+            &NoteThen::Moving { key } => {
+                return self.events.push_back(Event::Transferred { key, result: Err(error.into()) });
+            }
             NoteThen::Ceiling { log, .. }
             | NoteThen::Start { log, .. }
             | NoteThen::Cut { log, .. }
@@ -282,7 +307,9 @@ impl Engine {
             NoteThen::Cut { point, .. } => shard.log.mark_of_cut(point),
             NoteThen::Replica { state, start, .. } => return self.note_replica(log, *state, *start),
             NoteThen::Deleted { .. } => shard.log.mark(MarkKind::Deleted),
-            NoteThen::Released { .. } | NoteThen::Nothing => shard.log.mark(MarkKind::Released),
+            NoteThen::Released { .. } | NoteThen::Moving { .. } | NoteThen::Nothing => {
+                shard.log.mark(MarkKind::Released)
+            }
         };
         self.notes.push_back(Note { mark, then });
     }
@@ -375,9 +402,7 @@ impl Engine {
         let Some(mut shard) = self.logs.remove(&log) else { return };
         let key = shard.log.key();
         self.forget_log(log, key, &shard.log);
-        // Until another engine has marked the log, which may be never, its state is only in this engine's slots.
-        let mark = shard.log.mark(MarkKind::Released);
-        self.tombstones.push(Tombstone { mark, keep: true, removed: false });
+        self.remember_departure(shard.log.mark(MarkKind::Released));
         let handles = shard.log.handles();
         let bare = shard.log.seal_for_move();
         let bare = bare.iter().map(|open| names::segment(self.config.volume, key, open.seq));

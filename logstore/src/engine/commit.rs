@@ -404,7 +404,7 @@ impl Engine {
         }
         self.unmarked.extend(round.marked);
         for note in round.notes {
-            self.note_failed(note);
+            self.note_failed(note, error);
         }
         self.slots.all[round.slot].failed = true;
         if self.slots.all[round.slot].state == SlotState::Open {

@@ -10,6 +10,7 @@ use super::Snapshot;
 use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutError, Log, StopReason};
 use crate::record::{Batch, BatchFault};
+use crate::transfer::StepResult;
 
 /// Identifies a log within an engine, which never reuses an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -96,6 +97,11 @@ pub enum Event {
         log: LogId,
         machine: Box<Log>,
     },
+    /// The result of `Engine::transfer`.
+    Transferred {
+        key: ShardKey,
+        result: StepResult,
+    },
     /// Writes were suspended for lack of space, or have resumed.
     Space {
         writes: bool,
@@ -136,9 +142,11 @@ impl Event {
             | Event::CutFailed { log, .. }
             | Event::Deleted { log, .. }
             | Event::Released { log, .. } => Some(*log),
-            Event::Space { .. } | Event::DiskTrouble { .. } | Event::Unanswered { .. } | Event::Closed => {
-                None
-            }
+            Event::Transferred { .. }
+            | Event::Space { .. }
+            | Event::DiskTrouble { .. }
+            | Event::Unanswered { .. }
+            | Event::Closed => None,
         }
     }
 }

@@ -150,6 +150,10 @@ pub(super) enum Ended {
         sidecar: Sidecar,
         contents: Option<Contents>,
     },
+    Transferred {
+        key: ShardKey,
+        result: crate::transfer::StepResult,
+    },
     Tidied,
     AllClosed,
 }
@@ -277,7 +281,7 @@ pub(super) async fn sync_all(disk_queue: &DiskQueue, files: Vec<FileId>) -> Resu
 }
 
 /// Removes a log's directory and its contents. After a failure, recovery sees the deletion mark and removes the rest.
-pub(super) async fn remove_log(
+pub(crate) async fn remove_log(
     disk_queue: &DiskQueue,
     dir: DiskPath,
     files: Vec<Handles>,

@@ -195,10 +195,51 @@ impl Engine {
         }
     }
 
+    /// Makes the log's claims fail with `NoSpace`, and its copies wait, while the others still have `bytes` to use.
+    /// Compaction and elections are exempt.
+    pub fn set_headroom(&mut self, log: LogId, bytes: u64) {
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.headroom = bytes;
+        }
+    }
+
+    /// Whether the log needs a segment that its headroom rules out.
+    #[must_use]
+    pub fn is_held_back(&self, log: LogId) -> bool {
+        let shard = self.logs.get(&log).filter(|shard| shard.headroom > 0);
+        shard.is_some_and(|shard| shard.held_back.is_some_and(|size| !self.leaves(shard.headroom, size)))
+    }
+
+    fn leaves(&self, headroom: u64, size: u64) -> bool {
+        let kept = self.config.space_low_bytes.saturating_add(headroom);
+        self.space.above(kept).is_none_or(|above| above >= size)
+    }
+
+    /// [`Engine::space_for_segment`] for a log that may have a headroom.
+    pub(super) fn space_within_headroom(
+        &mut self,
+        log: LogId,
+        wanted: u64,
+        need: usize,
+        reserve: Option<Reserve>,
+    ) -> SegmentSpace {
+        let Some(shard) = self.logs.get(&log) else { return SegmentSpace::Nothing };
+        let (max, headroom) = (shard.log.config().segment_bytes_max, shard.headroom);
+        let least = size_class(0, need as u64, max);
+        let exempt = headroom == 0 || matches!(reserve, Some(Reserve::Half));
+        let size = [wanted, least].into_iter().find(|size| exempt || self.leaves(headroom, *size));
+        if size.is_none() && self.empty_pool() {
+            self.space.waiting = true;
+            return SegmentSpace::Wait;
+        }
+        self.logs.entry(log).and_modify(|shard| shard.held_back = size.is_none().then_some(least));
+        size.map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve))
+    }
+
     /// Reserves space for a segment of `wanted` bytes, or else for the smallest that holds `need`. If neither leaves
     /// the volume above its low mark, the pool is emptied. If the pool is already empty, claims are refused until the
     /// volume is back at its high mark, but the smallest segment may still come out of the `reserve`.
-    pub(super) fn space_for_segment(
+    fn space_for_segment(
         &mut self,
         wanted: u64,
         need: usize,

@@ -94,7 +94,6 @@ impl Engine {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         let need = shard.need_bytes;
         let reserve = std::mem::take(&mut shard.frees).then_some(Reserve::Half).or(shard.copy_waits);
-        let most = shard.log.config().segment_bytes_max;
         let spare = shard.log.drop_spare(need);
         let wanted = shard.log.wants_segment(need);
         if let Some(spare) = spare {
@@ -103,7 +102,7 @@ impl Engine {
         let Some(size_bytes) = wanted else { return };
         let (size_bytes, pooled) = match self.take_recycled(log, size_bytes, need) {
             Some((size_bytes, path)) => (size_bytes, Some(path)),
-            None => match self.space_for_segment(size_bytes, need, most, reserve) {
+            None => match self.space_within_headroom(log, size_bytes, need, reserve) {
                 SegmentSpace::Taken(size_bytes) => (size_bytes, None),
                 SegmentSpace::Wait => return,
                 SegmentSpace::Nothing => {

@@ -100,6 +100,12 @@ impl Engine {
         self.waits.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
     }
 
+    /// The number of operations that `poll_op` has returned and that have not completed.
+    #[must_use]
+    pub fn ops_in_flight(&self) -> usize {
+        self.waits.started.len()
+    }
+
     /// Reports overdue operations.
     pub(super) fn tend_waits(&mut self, now: Tick) {
         let (due, more) = self.waits.look(now);

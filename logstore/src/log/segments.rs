@@ -419,8 +419,23 @@ impl Log {
         for sealed in &mut self.sealed {
             sealed.files = None;
         }
+        self.raise_lineage();
+        bare
+    }
+
+    /// Makes the log's next mark override all earlier ones. It must have no open segment.
+    pub(crate) fn raise_lineage(&mut self) {
         self.lineage = crate::id::Lineage(self.lineage.0 + 1);
         self.lineage_base = self.settled.end;
-        bare
+    }
+
+    /// Each segment with the length, in whole blocks, up to which its file will not change.
+    pub(crate) fn stable_lengths(&self) -> impl Iterator<Item = (SegmentSeq, u64)> {
+        let sealed = self.sealed.iter().map(|sealed| (sealed.seq, sealed.end.byte.next_multiple_of(BLOCK)));
+        let active = self.open.front().filter(|open| open.state == HeadState::Durable);
+        sealed.chain(active.map(|open| (open.seq, open.at - open.at % BLOCK))).map(|(seq, len)| {
+            let unwritten = self.runs.iter().filter(|run| run.segment == seq).map(|run| run.byte);
+            (seq, unwritten.fold(len, u64::min))
+        })
     }
 }

@@ -87,9 +87,14 @@ impl Evidence {
 
     /// Logs that should have a directory but are not among `keys`, the logs that have one.
     pub fn without_directory(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
-        let due =
-            self.logs.iter().filter(|(key, known)| known.listed && !known.deleted && !keys.contains(key));
-        due.map(|(key, _)| *key)
+        let due = self.logs.iter().filter(|(_, known)| known.listed && !known.deleted && !known.is_moving());
+        due.map(|(key, _)| *key).filter(|key| !keys.contains(key))
+    }
+
+    /// Logs that have moved to another volume, or have not arrived from one.
+    pub fn moved_away(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
+        let moving = self.logs.iter().filter(|(_, known)| known.is_moving() && !known.deleted);
+        moving.map(|(key, _)| *key).filter(|key| !keys.contains(key))
     }
 
     fn add_group(&mut self, group: &[(usize, &SlotRead)], newest: bool, damaged: bool) {
@@ -160,7 +165,7 @@ impl Evidence {
             last.insert(mark.key, mark.kind);
         }
         for (key, kind) in last {
-            let gone = matches!(kind, MarkKind::Deleted | MarkKind::Released);
+            let gone = matches!(kind, MarkKind::Deleted | MarkKind::Released | MarkKind::Moving);
             self.logs.entry(key).or_default().listed |= !gone;
         }
     }
@@ -173,6 +178,10 @@ pub(super) fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ 
 }
 
 impl Known {
+    fn is_moving(&self) -> bool {
+        self.mark.is_some_and(|mark| mark.kind == MarkKind::Moving)
+    }
+
     /// Whether the rounds show that the machine has rebooted since the log was last written. The volume's latest run
     /// may be more recent and still not count: a recovery that refused the log did not process it.
     pub fn is_from_before(&self, boot: [u8; 16]) -> bool {

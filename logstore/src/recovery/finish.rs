@@ -19,6 +19,7 @@ use super::{merge, reclaim};
 use crate::checksum::Epoch;
 use crate::commit::slot::{RECOVERY_CORE, ROUNDS_AT};
 use crate::commit::{Mark, MarkKind, Round, SlotHead};
+use crate::engine::remove_log;
 use crate::id::{Place, RoundNumber, Run, SegmentSeq, ShardKey};
 use crate::limits::BLOCK;
 use crate::log::LogState;
@@ -52,20 +53,7 @@ pub(super) async fn recover(
     for key in &keys {
         evidence.logs.entry(*key).or_default();
     }
-    let mut found = Vec::new();
-    let work = keys.iter().filter_map(|key| evidence.logs.get_key_value(key));
-    let work = work.filter(|(_, known)| !known.deleted);
-    let mut running = futures::stream::iter(work)
-        .map(|(key, known)| shard::recover(&setting, *key, known))
-        .buffer_unordered(LOGS_AT_ONCE);
-    while let Some(result) = running.next().await {
-        match result {
-            Ok(log) => found.push(log),
-            Err(refusal) => refused.push(refusal),
-        }
-    }
-    drop(running);
-    found.sort_by_key(|found| found.state.key);
+    let mut found = recover_logs(&setting, &evidence, &keys, &mut refused).await;
     refused.sort_by_key(|refused| refused.key);
     let named = slots.iter().filter_map(|slot| names::run_of_slot(slot.path.name())).map(|run| run.0).max();
     let mut run = Run(evidence.run.max(named.unwrap_or(0)) + 1);
@@ -88,7 +76,7 @@ pub(super) async fn recover(
     remove_pool(disk_queue, &config).await?;
     remove_leftovers(disk_queue, &mut found).await;
     let mut merged = false;
-    for log in &mut found {
+    for log in found.iter_mut().filter(|log| !log.moving) {
         merged |= merge::prepare(disk_queue, &config, log).await.is_some();
     }
     if merged {
@@ -98,9 +86,39 @@ pub(super) async fn recover(
     }
     let torn =
         found.iter().filter(|found| found.torn).map(|found| (found.state.key, found.state.end)).collect();
+    let mut moving = Vec::new();
+    for log in found.iter_mut().filter(|log| log.moving) {
+        // Its next mark must override the one in the recovery slot.
+        log.state.lineage.0 += 1;
+        moving.push(log.state.key);
+    }
+    let moved_away = evidence.moved_away(&keys).filter(|_| !refused.is_empty()).collect();
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
     reclaim::trim_segments(disk_queue, config.volume, &mut logs).await;
-    Ok(Recovered { run, lock, logs, refused, torn })
+    Ok(Recovered { run, lock, logs, refused, torn, moving, moved_away })
+}
+
+/// Returns the logs that can be served, sorted by key, and adds the others to `refused`.
+async fn recover_logs(
+    setting: &Setting,
+    evidence: &Evidence,
+    keys: &[ShardKey],
+    refused: &mut Vec<Refused>,
+) -> Vec<Found> {
+    let mut found = Vec::new();
+    let work = keys.iter().filter_map(|key| evidence.logs.get_key_value(key));
+    let work = work.filter(|(_, known)| !known.deleted);
+    let mut running = futures::stream::iter(work)
+        .map(|(key, known)| shard::recover(setting, *key, known))
+        .buffer_unordered(LOGS_AT_ONCE);
+    while let Some(result) = running.next().await {
+        match result {
+            Ok(log) => found.push(log),
+            Err(refusal) => refused.push(refusal),
+        }
+    }
+    found.sort_by_key(|found| found.state.key);
+    found
 }
 
 fn at(path: &DiskPath) -> impl Fn(DiskError) -> RecoveryError + use<> {
@@ -153,7 +171,7 @@ async fn find_logs(
     let (unfinished, complete): (Vec<&Entry>, Vec<&Entry>) =
         directories.partition(|entry| names::is_new_shard(&entry.name));
     for path in unfinished.iter().filter_map(|entry| dir.join(&entry.name).ok()) {
-        disk_queue.remove_dir(path.clone()).await.map_err(at(&path))?;
+        remove_log(disk_queue, path.clone(), Vec::new()).await.map_err(at(&path))?;
     }
     let keys: Vec<ShardKey> = complete.iter().filter_map(|entry| names::shard_of(&entry.name)).collect();
     let unmarked = |key: &&ShardKey| evidence.logs.get(*key).is_none_or(|known| known.mark.is_none());
@@ -190,7 +208,7 @@ async fn make_again(
 
 /// The marks of the recovery slot: the state of each log, and the deletion of logs that may still be referenced.
 fn all_marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[ShardKey]) -> Vec<Mark> {
-    let states = found.iter().map(|found| mark_of(&found.state));
+    let states = found.iter().map(mark_of);
     let known = |key: &ShardKey| evidence.logs.get(key).and_then(|known| known.mark);
     let kept = refused.iter().filter_map(|refused| known(&refused.key));
     let deleted = |(key, known): (&ShardKey, &Known)| {
@@ -202,10 +220,10 @@ fn all_marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[
     states.chain(kept).chain(evidence.logs.iter().filter_map(deleted)).collect()
 }
 
-fn mark_of(state: &LogState) -> Mark {
+fn mark_of(Found { state, moving, .. }: &Found) -> Mark {
     let last = state.segments.last();
     Mark {
-        kind: MarkKind::State,
+        kind: if *moving { MarkKind::Moving } else { MarkKind::State },
         next: state.next,
         key: state.key,
         lineage: state.lineage,
@@ -332,17 +350,10 @@ async fn remove_deleted(
 ) -> Result<(), RecoveryError> {
     for key in keys.iter().filter(|key| evidence.logs.get(*key).is_some_and(|known| known.deleted)) {
         let dir = names::shard(config.volume, *key);
-        let entries = match disk_queue.list(dir.clone()).await {
-            Err(DiskError::Missing) => continue,
-            entries => entries.map_err(at(&dir))?,
-        };
-        for entry in entries {
-            if let Ok(path) = dir.join(&entry.name) {
-                disk_queue.unlink(path.clone()).await.map_err(at(&path))?;
-            }
+        match remove_log(disk_queue, dir.clone(), Vec::new()).await {
+            Err(DiskError::Missing) => {}
+            removed => removed.map_err(at(&dir))?,
         }
-        disk_queue.remove_dir(dir.clone()).await.map_err(at(&dir))?;
-        disk_queue.sync_dir(dir.parent()).await.map_err(at(&dir))?;
     }
     Ok(())
 }

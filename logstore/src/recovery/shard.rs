@@ -19,7 +19,7 @@ use super::layout::{Link, Scanned, SegmentLayout};
 use super::look::{read, read_checked};
 use super::replay::{Move, write_pieces};
 use super::{Refusal, Refused};
-use crate::commit::ReplicaState;
+use crate::commit::{MarkKind, ReplicaState};
 use crate::holes::Holes;
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
@@ -55,6 +55,8 @@ pub(super) struct Found {
     pub leftovers: Vec<DiskPath>,
     /// A torn tail was truncated.
     pub torn: bool,
+    /// It has not been used since it began to move between volumes, so another volume may have a copy.
+    pub moving: bool,
 }
 
 struct Shard<'a> {
@@ -298,7 +300,8 @@ impl Shard<'_> {
             next_seq: SegmentSeq(last.unwrap_or(0) + 1),
             replica,
         };
-        Found { state, leftovers, torn }
+        let moving = self.layout.mark_in_force().is_some_and(|mark| mark.kind == MarkKind::Moving);
+        Found { state, leftovers, torn, moving }
     }
 
     /// Whether the machine restarted without a graceful shutdown of the log.

@@ -110,6 +110,10 @@ const REPLICA: ReplicaState = ReplicaState {
 };
 
 fn example_slot(replica: Option<ReplicaState>) -> Vec<u8> {
+    slot_with_mark(MarkKind::Start, replica)
+}
+
+fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
     let head = SlotHead {
         epoch: Epoch(99),
         run: Run(4),
@@ -127,7 +131,7 @@ fn example_slot(replica: Option<ReplicaState>) -> Vec<u8> {
         clean: false,
         prior: vec![Prior { key: key(0xabc, 7), lineage: Lineage(2), end: Offset(41) }],
         marks: vec![Mark {
-            kind: MarkKind::Start,
+            kind,
             key: key(0xabc, 7),
             lineage: Lineage(2),
             lineage_base: Offset(41),
@@ -206,6 +210,13 @@ fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
     assert!(head.replicated);
     let found = round::decode(&slot[8_192..], head.epoch).expect("a round");
     assert_eq!(found.round.marks[0].replica, Some(REPLICA));
+}
+
+#[test]
+fn this_version_writes_and_reads_the_golden_slot_of_a_moving_log() {
+    assert_eq!(to_text(&slot_with_mark(MarkKind::Moving, None)), golden("moving-slot.txt"));
+    let found = round::decode(&from_text(&golden("moving-slot.txt"))[8_192..], Epoch(99)).expect("a round");
+    assert_eq!(found.round.marks[0].kind, MarkKind::Moving);
 }
 
 #[test]

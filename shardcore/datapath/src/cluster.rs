@@ -32,6 +32,8 @@ pub struct Cluster {
     pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
     /// Every broker can store records with metadata, so this one may write them.
     pub record_metadata: bool,
+    /// Every broker can read a counter log that has deletes.
+    pub counter_delete: bool,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
     /// The cluster's id. Empty until this broker has registered.

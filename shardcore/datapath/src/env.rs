@@ -7,6 +7,7 @@ use felix_runtime::clock::{Tick, Timeline};
 use felix_wire::id::CoreId;
 
 use crate::count::counters::CoreCounters;
+use crate::shares::Capacity;
 use crate::snapshot::{CoreLimits, Routes};
 
 /// The read-only context that a core passes to its parts.
@@ -25,4 +26,11 @@ pub struct Env {
     /// restarts.
     pub steady_ms: u64,
     pub timeline: Timeline,
+}
+
+impl Env {
+    /// A pool of this core that holds `max`.
+    pub fn capacity(&self, max: usize) -> Capacity {
+        Capacity { max: max as u64, tenants: self.routes.tenant_count() }
+    }
 }

@@ -17,6 +17,7 @@ mod quota;
 pub mod route;
 pub mod session;
 pub mod shard;
+pub mod shares;
 pub mod snapshot;
 pub mod store;
 pub mod turn;

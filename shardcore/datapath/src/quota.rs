@@ -3,21 +3,28 @@
 //! Not here: dividing a quota among the cores (the control plane).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_wire::control::{Allowance, Usage};
 
+use crate::shares::{Capacity, Holdings};
+
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// The debt, in seconds of the rate, above which new streams start paused. Below it, readers are not delayed.
 const DEBT_MAX_S: f64 = 5.0;
 
-/// Empty unless some tenant has such a quota.
+const OVER_QUOTA: &str = "the tenant has reached its connection quota";
+const OVER_SHARE: &str = "the broker's remaining connections are kept for other tenants";
+
+/// The tenants' connections, and the meters of those that have a quota.
 #[derive(Debug, Default)]
 pub struct Quotas {
     tenants: BTreeMap<String, Meter>,
-    /// Open Kafka connections, whether or not their tenant has a quota.
-    kafka_connections: BTreeMap<String, u64>,
+    /// Authenticated connections, whether or not their tenant has a quota.
+    pub connections: Holdings,
+    pub kafka_connections: Holdings,
     refilled_at: Tick,
     reported_at: Tick,
     /// Some stream may be paused.
@@ -48,24 +55,39 @@ impl Quotas {
         }
     }
 
-    /// Counts a new connection, or returns false if the tenant has too many.
-    pub fn admit(&mut self, tenant: &str) -> bool {
-        let Some(meter) = self.tenants.get_mut(tenant) else { return true };
-        let admitted = meter.allowance.connections.is_none_or(|max| meter.connections < max);
-        meter.connections += u64::from(admitted);
-        admitted
+    /// Checks a new connection. It counts toward `connections` once it has an identity.
+    ///
+    /// # Errors
+    /// Says which limit the tenant has reached.
+    pub fn admit(&mut self, tenant: &str, capacity: Capacity) -> Result<(), &'static str> {
+        let has_share = capacity.tenants <= 1 || self.connections.admits(tenant, capacity);
+        self.count_connection(tenant, has_share)
     }
 
     /// Like `admit`, for a Kafka connection, which counts until `release_kafka`.
-    pub fn admit_kafka(&mut self, tenant: &str) -> bool {
-        let admitted = self.admit(tenant);
-        *self.kafka_connections.entry(tenant.to_owned()).or_default() += u64::from(admitted);
-        admitted
+    ///
+    /// # Errors
+    /// Says which limit the tenant has reached.
+    pub fn admit_kafka(&mut self, tenant: &Arc<str>, capacity: Capacity) -> Result<(), &'static str> {
+        let has_share = capacity.tenants <= 1 || self.kafka_connections.admits(tenant, capacity);
+        self.count_connection(tenant, has_share).inspect(|()| self.kafka_connections.add(tenant, 1))
     }
 
     pub fn release_kafka(&mut self, tenant: &str) {
-        self.kafka_connections.get_mut(tenant).into_iter().for_each(|connections| *connections -= 1);
-        self.kafka_connections.retain(|_, connections| *connections > 0);
+        self.kafka_connections.remove(tenant, 1);
+    }
+
+    fn count_connection(&mut self, tenant: &str, has_share: bool) -> Result<(), &'static str> {
+        match self.tenants.get_mut(tenant) {
+            Some(meter) if meter.allowance.connections.is_some_and(|max| meter.connections >= max) => {
+                Err(OVER_QUOTA)
+            }
+            _ if !has_share => Err(OVER_SHARE),
+            meter => {
+                meter.into_iter().for_each(|meter| meter.connections += 1);
+                Ok(())
+            }
+        }
     }
 
     /// How long the tenant must pause to repay its debt.
@@ -117,11 +139,11 @@ impl Quotas {
         }
     }
 
-    /// The usage since the last report, once a second. `connections` counts a tenant's open connections.
+    /// The usage since the last report, once a second. `state_bytes` is what counts toward a tenant's storage quota.
     pub fn poll_report(
         &mut self,
         now: Tick,
-        connections: impl Fn(&str) -> usize,
+        state_bytes: impl Fn(&str) -> u64,
     ) -> Option<BTreeMap<String, Usage>> {
         let elapsed = now.saturating_since(self.reported_at);
         if self.is_empty() || elapsed < REPORT_EVERY {
@@ -129,10 +151,18 @@ impl Quotas {
         }
         self.reported_at = now;
         let usage = |(tenant, meter): (&String, &mut Meter)| {
-            meter.connections = connections(tenant) as u64 + self.kafka_connections.get(tenant).unwrap_or(&0);
+            meter.connections = self.connections.of(tenant) + self.kafka_connections.of(tenant);
             let bytes_per_sec = (std::mem::take(&mut meter.bytes) as f64 / elapsed.as_secs_f64()) as u64;
             let throttled = std::mem::replace(&mut meter.throttled, meter.balance < 0.0);
-            (tenant.clone(), Usage { connections: meter.connections, bytes_per_sec, throttled })
+            (
+                tenant.clone(),
+                Usage {
+                    connections: meter.connections,
+                    bytes_per_sec,
+                    throttled,
+                    state_bytes: state_bytes(tenant),
+                },
+            )
         };
         Some(self.tenants.iter_mut().map(usage).collect())
     }
@@ -146,8 +176,9 @@ mod tests {
     fn a_greedy_publisher_gets_the_rate_whatever_its_batch_size() {
         for batch in [100, 30_000] {
             let mut quotas = Quotas::default();
-            quotas
-                .set([("t".to_owned(), Allowance { bytes_per_sec: Some(10_000), connections: None })].into());
+            quotas.set(
+                [("t".to_owned(), Allowance { bytes_per_sec: Some(10_000), ..Allowance::default() })].into(),
+            );
             let mut published = 0;
             for tick in 0..2_000 {
                 quotas.refill(Tick::ZERO + Duration::from_millis(50) * tick);

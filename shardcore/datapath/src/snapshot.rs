@@ -13,6 +13,7 @@ use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
 use felix_logstore::recovery::Recovered;
 use felix_logstore::retention::Retention;
+use felix_logstore::transfer::{Progress, TransferError};
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
@@ -134,6 +135,7 @@ pub struct Routes {
     caches: HashMap<Box<str>, Arc<StreamRoute>, HashState>,
     by_uid: HashMap<StreamUid, Arc<StreamRoute>, HashState>,
     tenants: HashMap<Arc<str>, (), foldhash::fast::RandomState>,
+    tenant_count: usize,
 }
 
 impl Routes {
@@ -153,6 +155,8 @@ impl Routes {
             };
             names.insert(route.name.key().into_boxed_str(), route);
         }
+        let users: std::collections::BTreeSet<&str> = all.iter().map(|route| &*route.name.tenant).collect();
+        all.tenant_count = users.len();
         all
     }
 
@@ -203,6 +207,11 @@ impl Routes {
     /// Whether the catalog holds the tenant.
     pub fn has_tenant(&self, tenant: &str) -> bool {
         self.tenants.contains_key(tenant)
+    }
+
+    /// The tenants that have a stream or cache. One that only administers the cluster needs no share of it.
+    pub fn tenant_count(&self) -> usize {
+        self.tenant_count
     }
 
     /// Every stream and cache, in no order.
@@ -332,11 +341,15 @@ pub struct CoreLimits {
     pub keys_bytes_max: usize,
     /// Total memory for commit state, which stays loaded while it is in use.
     pub state_bytes_max: usize,
+    /// Memory for the claims, attempts and dead letters of consumer groups.
+    pub groups_bytes_max: usize,
     /// How consumer groups behave, and how long a poll may wait.
     pub groups: GroupSettings,
     pub group_wait_max: Duration,
     /// The broker has log directories, so consumer groups are served.
     pub has_logs: bool,
+    /// Those directories, for error messages.
+    pub volume_paths: Vec<String>,
     pub kafka: KafkaLimits,
 }
 
@@ -427,9 +440,11 @@ impl Default for CoreLimits {
             cache_bytes_max: 512 * MIB,
             keys_bytes_max: 512 * MIB,
             state_bytes_max: 128 * MIB,
+            groups_bytes_max: 256 * MIB,
             groups: GroupSettings::default(),
             group_wait_max: Duration::from_secs(30),
             has_logs: true,
+            volume_paths: Vec::new(),
             kafka: KafkaLimits::default(),
         }
     }
@@ -451,6 +466,39 @@ pub enum LogOrder {
     Delete { key: ShardKey, volume: u16, source: LogSource },
     /// A step of a shard's move between cores.
     Move(MoveId, MoveOrder),
+    /// A step of a log's move between volumes.
+    Transfer(ShardKey, TransferOrder),
+    /// For the core's logs on volumes that are running out of space, the bytes that their tenant has there.
+    VolumeUse(BTreeMap<ShardKey, u64>),
+}
+
+/// The steps of a log's move between volumes. `felix_logstore::transfer` describes the protocol.
+#[derive(Debug)]
+pub enum TransferOrder {
+    /// Start copying the log, which stays in use.
+    Start {
+        shard: ShardId,
+        from: u16,
+        to: u16,
+    },
+    /// Like `LogOrder::Release`. If the copy can be completed, `LogReleased` names the new volume.
+    Finish,
+    Cancel,
+    /// Remove the copy that an interrupted move left on `spare`. `LogReleased` then returns `volume` and `source`.
+    Resolve {
+        spare: u16,
+        volume: u16,
+        source: LogSource,
+    },
+}
+
+/// A core's progress with a log's move between volumes.
+#[derive(Clone, Copy, Debug)]
+pub enum TransferReport {
+    Progress(Progress),
+    /// The log that `LogReleased` returns next must not be opened before a restart.
+    InDoubt(TransferError),
+    Ended(Result<(), TransferError>),
 }
 
 /// One move of a shard between cores.
@@ -491,12 +539,16 @@ pub struct RecoveredVolume {
     pub refused: Vec<(ShardKey, String)>,
     /// The number of logs whose torn tail was truncated. Those bytes were never promised to a client.
     pub torn: usize,
+    /// As in [`Recovered`].
+    pub moving: Vec<ShardKey>,
+    pub moved_away: Vec<ShardKey>,
 }
 
 impl From<Recovered> for RecoveredVolume {
     fn from(found: Recovered) -> RecoveredVolume {
         let refused = found.refused.iter().map(|refused| (refused.key, refused.to_string())).collect();
-        RecoveredVolume { run: found.run, logs: found.logs, refused, torn: found.torn.len() }
+        let Recovered { run, logs, torn, moving, moved_away, .. } = found;
+        RecoveredVolume { run, logs, refused, torn: torn.len(), moving, moved_away }
     }
 }
 
@@ -590,6 +642,7 @@ pub enum FromCore {
     Peer(PeerReport),
     Load(Box<CoreSample>),
     Move(MoveId, MoveReport),
+    Transfer(ShardKey, TransferReport),
     /// A Kafka client changes a topic. `ToCore::Topic` follows exactly once.
     Topic {
         core: CoreId,

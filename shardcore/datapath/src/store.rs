@@ -19,6 +19,7 @@ use felix_logstore::log::{Log, LogConfig, LogState};
 use felix_logstore::retention::Retention;
 use felix_logstore::segment::size_class;
 use felix_logstore::sidecar::Kind;
+use felix_logstore::transfer::Step;
 use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
 use felix_wire::id::{CoreId, Offset, Sequence};
@@ -37,6 +38,8 @@ pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect l
 const TOKENS_PER_VOLUME: u64 = 1 << 56;
 /// Concurrent reads per engine. Each holds buffers from the core's pool.
 const READS_MAX: usize = 16;
+/// Disk operations in flight per engine. The core's disk takes this many for each volume, so one that hangs blocks no other.
+pub const OPS_PER_VOLUME: usize = 256;
 
 /// The smallest size that `fit_segments` chooses, because each segment costs a sync of its header.
 const FITTED_BYTES_MIN: u64 = 256 << 10;
@@ -140,13 +143,15 @@ pub enum PageReader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotWritten {
     /// The volume of the log is nearly full.
-    NoSpace,
+    NoSpace { volume: u16 },
+    /// The rest of the volume is kept for other tenants or streams.
+    HeldBack { volume: u16 },
     /// The directory of the log's volume is gone.
-    VolumeGone,
+    VolumeGone { volume: u16 },
     /// The log needs a new file and cannot create one.
-    NoFile,
+    NoFile { volume: u16 },
     /// The log failed and accepts no writes until the process restarts.
-    Stopped,
+    Stopped { volume: u16 },
     /// Too large for one batch of the log.
     TooLarge,
     /// The producer state cannot be read from the log.
@@ -157,6 +162,21 @@ pub enum NotWritten {
     Number(NumberRefusal),
     /// The stream was deleted, along with its log.
     Deleted,
+}
+
+impl NotWritten {
+    /// The volume, if that is at fault.
+    pub fn volume(self) -> Option<u16> {
+        use NotWritten::{HeldBack, NoFile, NoSpace, Stopped, VolumeGone};
+        match self {
+            NoSpace { volume }
+            | HeldBack { volume }
+            | VolumeGone { volume }
+            | NoFile { volume }
+            | Stopped { volume } => Some(volume),
+            _ => None,
+        }
+    }
 }
 
 /// Why an idempotent publish was refused.
@@ -375,18 +395,24 @@ impl Store {
         new
     }
 
+    /// Whether the log cannot grow, because the rest of its volume is kept for others.
+    pub fn is_held_back(&self, at: LogAt) -> bool {
+        self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_held_back(at.log))
+    }
+
     /// Why logs on this volume cannot grow.
     pub fn why_no_space(&self, volume: u16) -> NotWritten {
-        let volume = usize::from(volume);
-        let Some(engine) = self.engines.get(volume).filter(|engine| !engine.is_full()) else {
-            return NotWritten::NoSpace;
+        let Some(engine) = self.engines.get(usize::from(volume)).filter(|engine| !engine.is_full()) else {
+            return NotWritten::NoSpace { volume };
         };
-        match self.troubles.get(volume).copied().flatten().map(|(error, _)| error) {
-            Some(DiskError::TooManyFiles) => NotWritten::NoFile,
-            _ if !engine.has_space() => NotWritten::NoSpace,
-            Some(DiskError::Missing | DiskError::NoVolume) => NotWritten::VolumeGone,
-            Some(DiskError::NoSpace) => NotWritten::NoSpace,
-            _ => NotWritten::NoFile,
+        match self.troubles.get(usize::from(volume)).copied().flatten().map(|(error, _)| error) {
+            Some(DiskError::TooManyFiles | DiskError::Io { .. } | DiskError::Denied) => {
+                NotWritten::NoFile { volume }
+            }
+            _ if !engine.has_space() => NotWritten::NoSpace { volume },
+            Some(DiskError::Missing | DiskError::NoVolume) => NotWritten::VolumeGone { volume },
+            Some(DiskError::NoSpace) => NotWritten::NoSpace { volume },
+            _ => NotWritten::NoFile { volume },
         }
     }
 
@@ -435,8 +461,9 @@ impl Store {
     }
 
     fn start_reads(&mut self) {
-        while self.reads.len() < READS_MAX
-            && let Some(wanted @ PageWanted { at, page, what }) = self.waiting.pop_front()
+        while self.reads.len() < READS_MAX * self.engines.len().max(1)
+            && let Some(next) = self.next_read()
+            && let Some(wanted @ PageWanted { at, page, what }) = self.waiting.remove(next)
         {
             let read = ReadId(self.reads.insert(wanted) as u64);
             if let Some(engine) = self.engines.get_mut(usize::from(at.volume)) {
@@ -449,6 +476,24 @@ impl Store {
                 self.poll_due = true;
             }
         }
+    }
+
+    /// The first waiting read whose volume can take one more.
+    fn next_read(&self) -> Option<usize> {
+        if self.reads.len() < READS_MAX {
+            return Some(0);
+        }
+        let mut running = vec![0; self.engines.len()];
+        let volumes = self.reads.iter().map(|(_, wanted)| usize::from(wanted.at.volume));
+        volumes.for_each(|volume| running.get_mut(volume).into_iter().for_each(|count| *count += 1));
+        let has_room = |volume: u16| running.get(usize::from(volume)).is_none_or(|count| *count < READS_MAX);
+        self.waiting.iter().position(|wanted| has_room(wanted.at.volume))
+    }
+
+    /// Starts a step of a log's move between volumes.
+    pub fn transfer(&mut self, volume: u16, key: ShardKey, step: Step) {
+        self.poll_due = true;
+        self.engines[usize::from(volume)].transfer(key, step);
     }
 
     /// Whether a page is being read for the shard.
@@ -581,7 +626,10 @@ impl Store {
 
     /// The next operation to carry out.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
-        self.engines.iter_mut().find_map(Engine::poll_op)
+        self.engines
+            .iter_mut()
+            .filter(|engine| engine.ops_in_flight() < OPS_PER_VOLUME)
+            .find_map(Engine::poll_op)
     }
 
     /// Takes a disk completion; `poll` is due afterwards.

@@ -173,6 +173,7 @@ impl Broker {
     /// Starts a process, continues recovery, or checks whether the cores have closed their logs.
     fn run_process(&mut self, now: Tick, trace: &mut Trace) -> Result<(), String> {
         let Some(storage) = &mut self.storage else { return Ok(()) };
+        storage.volumes.advance(now);
         storage.disks.advance(now);
         match storage.phase() {
             Phase::Down { until } if *until <= now => {
@@ -255,7 +256,8 @@ impl Broker {
 
     /// Lists the resources that an idle broker would not hold, optionally including connections.
     pub fn held(&self, connections: bool) -> Vec<String> {
-        let mut all = Vec::new();
+        let moves = self.storage.iter().flat_map(|storage| storage.volumes.moves.progress());
+        let mut all: Vec<String> = moves.map(|own| format!("{own:?}")).collect();
         for (id, thread) in self.threads.iter().enumerate() {
             let mail = thread.mail.iter().flatten().count() as u64;
             let held = thread.core.held(connections).into_iter().chain([("mail", mail)]);

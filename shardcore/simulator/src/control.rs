@@ -262,6 +262,7 @@ impl View {
             node: Some(node.clone()),
             brokers: self.brokers.clone(),
             record_metadata: true,
+            counter_delete: true,
             ..Cluster::default()
         };
         for route in routes {

@@ -30,6 +30,7 @@ mod storage;
 pub mod storage_plan;
 mod subscriber;
 mod trace;
+pub mod volumes;
 mod wall;
 mod watcher;
 mod world;

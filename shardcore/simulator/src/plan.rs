@@ -266,6 +266,9 @@ impl Plan {
         if seed >= pins::FIRST_SEED {
             pins::add(&mut plan);
         }
+        if seed >= crate::volumes::FIRST_SEED {
+            crate::volumes::add(&mut plan);
+        }
         plan
     }
 

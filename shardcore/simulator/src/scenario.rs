@@ -463,6 +463,7 @@ impl Scenario {
         report.acked += self.shared.model.acked;
         report.refused += self.shared.model.refused;
         report.core_moves += counted(Counter::CoreMoves);
+        report.volume_moves += counted(Counter::VolumeMoves);
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);

@@ -16,6 +16,7 @@ use felix_wire::id::CoreId;
 
 use crate::disks::Disks;
 use crate::storage_plan::{End, ReadFaults, StoragePlan};
+use crate::volumes::{VolumeEvent, Volumes};
 use felix_datapath::admin::logs::{CarriesOrders, LogBook};
 use felix_datapath::snapshot::{LogOrder, RecoveredVolume};
 use felix_datapath::store::{StoreSettings, VolumeStart};
@@ -65,6 +66,7 @@ pub struct Storage {
     pub disks: Disks,
     pub book: LogBook,
     pub orders: Orders,
+    pub volumes: Volumes,
     phase: Phase,
     rng: SimRng,
     /// The number of the machine's boots, which serves as its boot id.
@@ -85,7 +87,7 @@ pub struct Storage {
 impl Storage {
     /// Empty volumes and a process that starts at once.
     pub fn new(plan: &StoragePlan, cores: u16) -> Storage {
-        let sizes = vec![plan.volume_bytes; usize::from(plan.volumes)];
+        let sizes = vec![plan.volume_bytes; usize::from(plan.volumes + plan.spare_volumes)];
         let mut rng = SimRng::new(plan.seed);
         let disk = SimDisk::new(rng.next_u64(), &sizes, plan.sound);
         Storage {
@@ -93,6 +95,7 @@ impl Storage {
             disks: Disks::new(disk, usize::from(cores)),
             book: LogBook::new(Vec::new(), [0; 16]),
             orders: Orders::default(),
+            volumes: Volumes::default(),
             phase: Phase::Down { until: Tick::ZERO },
             rng,
             boots: 1,
@@ -115,6 +118,7 @@ impl Storage {
     /// The storage of a new machine with empty volumes or those of `image`.
     pub fn replacement(&self, image: Option<DiskImage>) -> Storage {
         let mut new = Storage::new(&self.plan, self.cores);
+        new.volumes.added = self.volumes.added;
         if let Some(image) = image {
             *new.disks.machine() = SimDisk::from_image(new.rng.next_u64(), image, self.plan.sound);
             (new.boots, new.rng) = (self.boots + 1, SimRng::new(self.entropy));
@@ -166,7 +170,9 @@ impl Storage {
 
     /// Starts a process, which begins to recover the volumes.
     pub fn start(&mut self) {
-        let roots = (0..self.plan.volumes).map(|volume| PathBuf::from(format!("/volume-{volume}")));
+        self.volumes.moves = Default::default();
+        let roots = (0..self.plan.volumes + self.volumes.added)
+            .map(|volume| PathBuf::from(format!("/volume-{volume}")));
         self.book = LogBook::new(roots.collect(), [self.boots; 16]);
         self.pool = Storage::pool();
         self.entropy = self.rng.next_u64();
@@ -198,7 +204,7 @@ impl Storage {
             }
             at.found.push(RecoveredVolume::from(found));
             let found = std::mem::take(&mut at.found);
-            if found.len() < usize::from(self.plan.volumes) {
+            if found.len() < self.book.roots().len() {
                 self.phase = Phase::Recovering(Box::new(self.recover(found)));
                 continue;
             }
@@ -231,6 +237,7 @@ impl Storage {
 
     /// Ends all faults.
     pub fn heal(&mut self) {
+        self.volumes.heal();
         self.set_faults(self.plan.sound);
         self.set_reads(ReadFaults::default());
         self.resize(self.plan.volume_bytes);
@@ -252,9 +259,19 @@ impl Storage {
         let recovering = matches!(self.phase, Phase::Recovering(_));
         let faults = self.reads.over(self.faults, recovering);
         let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
-        self.errors = errors + faults.read_error_ppm > 0;
+        self.errors = errors + faults.read_error_ppm > 0 || self.volumes.has_failed();
         self.fails |= self.errors;
         self.disks.machine().set_faults(faults);
+    }
+
+    /// Applies an event of one volume.
+    pub fn happen(&mut self, volume: u16, event: VolumeEvent, now: Tick) {
+        if event == VolumeEvent::Fill {
+            (self.small, self.fails) = (true, true);
+            self.disks.machine().set_volume_bytes(VolumeId(volume), 4 * MIB);
+        }
+        self.volumes.happen(volume, event, self.disks.machine(), now);
+        self.apply_faults();
     }
 
     /// Every volume has this size from now on.

@@ -11,6 +11,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::{DiskFaults, SimRng};
 
 use crate::plan::{Plan, ScheduledEvent, before, chance, on};
+use crate::volumes::VolumeEvent;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -52,6 +53,10 @@ pub enum ScheduledStorageEvent {
     Faults(DiskFaults),
     /// Sets the read faults, independently of the other faults.
     Reads(ReadFaults),
+    Volume {
+        volume: u16,
+        event: VolumeEvent,
+    },
 }
 
 #[doc(hidden)]
@@ -92,6 +97,8 @@ pub struct StoragePlan {
     pub segment_bytes_first: u64,
     pub segment_bytes_max: u64,
     pub volumes: u16,
+    /// Drives that are used only once they have been added.
+    pub spare_volumes: u16,
     pub volume_bytes: u64,
     /// The retention of every stream.
     pub retention: Retention,
@@ -124,6 +131,7 @@ impl StoragePlan {
             segment_bytes_first: 64 * KIB,
             segment_bytes_max: (64 * KIB) << rng.below(5),
             volumes: 1 + rng.below(2) as u16,
+            spare_volumes: 0,
             volume_bytes: VOLUME_BYTES,
             retention: retention(rng),
             retain_every: MS * (100 + rng.below(900) as u32),

@@ -29,6 +29,7 @@ pub struct Report {
     pub refused: u64,
     pub delivered: u64,
     pub core_moves: u64,
+    pub volume_moves: u64,
     /// Named counts of what the run exercised.
     pub met: Vec<(&'static str, u64)>,
 }

@@ -220,6 +220,9 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
             Event::Core(FromCore::Load(sample)) => self.agent.take_load(*sample),
             Event::Core(FromCore::Move(id, report)) => self.agent.take_move(id, report),
+            Event::Core(FromCore::Transfer(key, report)) => {
+                self.agent.take_transfer(key, report, &mut self.logs)
+            }
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Usage { core, tenants }) => self.agent.auth.take_usage(core, tenants),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {

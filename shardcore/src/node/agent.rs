@@ -25,10 +25,10 @@ mod routes;
 mod tenure;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -39,7 +39,7 @@ use felix_wire::control::{
     Allowance, AuthSnapshot, Heartbeat, Jwks, LoadAck, NodeProcess, NodeStorage, OrphanOrders, PerCore,
     RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention,
 };
-use felix_wire::id::{Incarnation, NodeId};
+use felix_wire::id::{CoreId, Incarnation, NodeId};
 use tokio::task::JoinSet;
 
 use self::api::Admission;
@@ -48,7 +48,6 @@ use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
 use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
-use self::memberships::Memberships;
 use self::orphans::Orphans;
 use self::reports::Reporter;
 use self::routes::RouteMaker;
@@ -59,10 +58,11 @@ use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::{CarriesOrders, LogBook};
+use crate::admin::transfers::VolumeMoves;
 use crate::count::load::CoreSample;
 use crate::id::Resource;
-use crate::snapshot::{MoveId, MoveReport, Routes, StreamName};
+use crate::snapshot::{LogOrder, MoveId, MoveReport, Routes, StreamName};
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
@@ -145,6 +145,9 @@ pub struct Agent {
     keys_trouble: Trouble,
     names: LogNames,
     volumes: Volumes,
+    /// The volumes that the control plane is draining.
+    draining: BTreeSet<u16>,
+    volume_moves: VolumeMoves,
     definitions: Definitions,
     orphans: Orphans,
     orphans_trouble: Trouble,
@@ -199,20 +202,13 @@ impl Agent {
             keys_trouble: Trouble::new("fetching verification keys"),
             names: LogNames::new(Vec::new()),
             volumes: Volumes::default(),
+            draining: BTreeSet::new(),
+            volume_moves: VolumeMoves::default(),
             definitions: Definitions::open(&[]),
             orphans: Orphans::new(settings.sync_interval),
             orphans_trouble: Trouble::new("reporting orphaned logs"),
             doomed: Vec::new(),
         }
-    }
-
-    /// Gives the agent the broker's storage. Call it before `ask`.
-    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf]) {
-        self.volumes = volumes;
-        self.process.storage = !roots.is_empty();
-        self.names = LogNames::new(roots.to_vec());
-        self.definitions = Definitions::open(roots);
-        self.routes.memberships = Memberships::open(roots);
     }
 
     /// The client for the cluster that the broker has joined.
@@ -287,7 +283,6 @@ impl Agent {
             }
         }
         if self.phase != Phase::Joined {
-            self.load.use_logs(logs);
             self.phase = Phase::Registering;
             return;
         }
@@ -379,7 +374,7 @@ impl Agent {
                 }
             }
             // The heartbeat logs an outage, and an older control plane lacks the route.
-            Done::Load(outcome) => self.load.answered(outcome.ok()),
+            Done::Load(outcome) => self.take_load_ack(outcome.ok()),
             Done::Orphans(outcome) => {
                 match &outcome {
                     Ok(_) => self.orphans_trouble.over(),
@@ -453,6 +448,7 @@ impl Agent {
         match &outcome {
             Ok(admission) => {
                 self.take_storage(&admission.answer.node.status.storage);
+                self.set_draining(&admission.answer.draining_volumes);
                 self.join(admission.cluster.as_deref())?;
             }
             Err(ApiError::Rejected(rejection, why)) => match rejection {
@@ -587,11 +583,17 @@ impl Agent {
         for key in self.doomed.drain(..) {
             logs.delete(key, links);
         }
+        logs.draining.clone_from(&self.draining);
         if self.routes.last.is_known() && self.load.start_measuring(now) {
+            self.describe_volumes(logs);
             self.load.note_moving(self.routes.moves.moving());
+            for (bytes, core) in self.load.volume_use(&self.routes.last).into_iter().flatten().zip(0..) {
+                links.order(CoreId(core), LogOrder::VolumeUse(bytes));
+            }
             links.measure();
         }
-        if self.update_tenure(now) | self.routes.moves.needs_routes(now) {
+        if self.update_tenure(now) | self.routes.moves.needs_routes(now) | self.volume_moves.needs_routes(now)
+        {
             self.catalog.touch();
         }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
@@ -606,6 +608,7 @@ impl Agent {
             let routes = self.routes.make(&self.catalog, logs);
             logs.measured(self.load.volumes());
             logs.follow(&routes, links);
+            self.volume_moves.follow(&routes, logs, &mut self.routes.moves, links);
             self.routes.moves.follow(&routes, self.process.cores, links);
             for stream in self.catalog.take_ended_streams() {
                 let name = [&*stream.tenant_id, &*stream.namespace, &*stream.stream];

@@ -29,7 +29,7 @@ pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePol
 
 use crate::projection::group::GroupSettings;
 use crate::snapshot::{CoreLimits, KafkaLimits};
-use crate::store::StoreSettings;
+use crate::store::{OPS_PER_VOLUME, StoreSettings};
 use crate::tier::config::StoreConfig;
 
 /// Names the configuration file when no flag does.
@@ -174,11 +174,12 @@ impl Settings {
         }
     }
 
-    /// The limits on a core's concurrent disk operations.
+    /// The limits on a core's concurrent disk operations. Each volume adds its own, so one that hangs cannot use them up.
     pub fn files_settings(&self) -> FilesSettings {
+        let volumes = self.storage_dirs().len().max(1);
         FilesSettings {
-            pool_bytes: self.log_memory.get().saturating_add(POOL_EXTRA_BYTES),
-            ..FilesSettings::default()
+            ops_max: OPS_PER_VOLUME * volumes,
+            pool_bytes: self.log_memory.get().saturating_add(POOL_EXTRA_BYTES).saturating_mul(volumes),
         }
     }
 
@@ -220,6 +221,7 @@ impl Settings {
             windows_bytes_max: Size(share / 100 * WINDOW_MEMORY_PERCENT).get(),
             cache_bytes_max: Size(share / 100 * self.cache_memory_percent).get(),
             keys_bytes_max: Size(share / 100 * self.key_memory_percent).get(),
+            groups_bytes_max: Size(share / 100 * self.group_memory_percent).get(),
             state_bytes_max: Size(share / 100 * self.key_memory_percent / 4).get(),
             groups: GroupSettings {
                 visibility: Duration::from_millis(self.group_visibility_timeout_ms),

@@ -29,6 +29,8 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             RECORD_METADATA_FEATURE,
             PUBLISHER_PRINCIPAL_FEATURE,
             TIERING_FEATURE,
+            felix_wire::storage::STORAGE_MOVES_FEATURE,
+            felix_wire::storage::COUNTER_DELETE_FEATURE,
         ]
         .map(str::to_owned)
         .to_vec(),

@@ -5,6 +5,7 @@
 //! have metrics of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,11 +15,12 @@ use felix_wire::control::{
     CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
 };
 use felix_wire::id::ShardIndex;
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::storage;
 use crate::admin::logs::LogBook;
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
+use crate::host::tenants::HEADROOM_MAX;
 use crate::id::{Resource, ShardId};
 use crate::snapshot::{Owner, Routes, StreamName};
 
@@ -64,6 +66,7 @@ pub struct LoadReporter {
     measure_at: Tick,
     cores: Vec<CoreLoad>,
     volumes: Vec<VolumeSample>,
+    moves: Vec<MoveProgress>,
     /// The volume of each log that recovery refused.
     refused: BTreeMap<ShardKey, u16>,
     shards: BTreeMap<ShardRef, ShardWork>,
@@ -72,6 +75,8 @@ pub struct LoadReporter {
     seq: u64,
     due: bool,
     in_flight: bool,
+    /// The last `volume_use` had entries.
+    was_short: bool,
 }
 
 impl LoadReporter {
@@ -79,15 +84,67 @@ impl LoadReporter {
         LoadReporter { process: RandomId(process), labels_max, ..LoadReporter::default() }
     }
 
-    /// Takes the volumes, once recovery has ended.
-    pub fn use_logs(&mut self, logs: &LogBook) {
-        self.volumes = logs.roots().iter().map(|root| storage::sample(root)).collect();
+    /// Takes the volumes with their ids, and the directories that the broker has started without.
+    pub fn use_volumes<'a>(
+        &mut self,
+        roots: &[PathBuf],
+        ids: impl Iterator<Item = &'a str>,
+        failed: &[PathBuf],
+    ) {
+        let usable = roots
+            .iter()
+            .zip(ids)
+            .map(|(root, id)| VolumeSample { id: id.to_owned(), ..storage::sample(root) });
+        let failed = failed.iter().map(|dir| VolumeSample {
+            path: dir.display().to_string(),
+            failed: true,
+            ..VolumeSample::default()
+        });
+        self.volumes = usable.chain(failed).collect();
+    }
+
+    /// Takes what the cores do not measure. Call it before each measurement.
+    pub fn describe_logs(&mut self, logs: &LogBook, moves: Vec<MoveProgress>) {
+        for ((volume, count), at) in self.volumes.iter_mut().zip(logs.count_by_volume()).zip(0..) {
+            (volume.logs, volume.draining) = (count, logs.draining.contains(&at));
+        }
         self.refused.clone_from(logs.unopened());
+        self.moves = moves;
     }
 
     /// The volumes at the last measurement.
     pub fn volumes(&self) -> &[VolumeSample] {
         &self.volumes
+    }
+
+    /// For each core, what the tenants of its logs have on the volumes that are running out of space. `None` while there
+    /// is nothing to say.
+    pub fn volume_use(&mut self, routes: &Routes) -> Option<Vec<BTreeMap<ShardKey, u64>>> {
+        // Twice the most that a log must leave free, so that the cores know in time.
+        let is_short = |volume: &VolumeSample| {
+            volume.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < volume.low_bytes)
+        };
+        let logs = || {
+            self.shards.values().filter(|_| routes.tenant_count() > 1).filter_map(|work| {
+                let volume = work
+                    .sample
+                    .volume
+                    .filter(|at| self.volumes.get(usize::from(*at)).is_some_and(is_short))?;
+                Some((work, routes.route(work.id.stream)?, volume))
+            })
+        };
+        let mut held = BTreeMap::<(&str, u16), u64>::new();
+        for (work, route, volume) in logs() {
+            *held.entry((&route.name.tenant, volume)).or_default() += work.sample.size_bytes;
+        }
+        let mut cores = vec![BTreeMap::new(); self.cores.len()];
+        for (work, route, volume) in logs() {
+            if let Some(core) = cores.get_mut(usize::from(work.sample.core)) {
+                core.insert(routes.log_keys(route, work.id.shard)[0], held[&(&*route.name.tenant, volume)]);
+            }
+        }
+        let is_short = !held.is_empty();
+        (std::mem::replace(&mut self.was_short, is_short) || is_short).then_some(cores)
     }
 
     /// When the cores are measured next.
@@ -148,6 +205,7 @@ impl LoadReporter {
             seq: self.seq,
             cores: self.cores.clone(),
             volumes: self.volumes.clone(),
+            moves: self.moves.clone(),
             ..LoadReport::default()
         };
         let mut items = 0;
@@ -166,11 +224,11 @@ impl LoadReporter {
     }
 
     /// Takes the response, `None` if the call failed. A failed call is repeated with the next measurement.
-    pub fn answered(&mut self, ack: Option<LoadAck>) {
+    pub fn answered(&mut self, ack: Option<&LoadAck>) {
         self.in_flight = false;
         (self.seq, self.due) = match ack {
-            Some(LoadAck { restart: false }) => (self.seq + 1, self.due),
-            Some(LoadAck { restart: true }) => (0, self.seq > 0),
+            Some(LoadAck { restart: false, .. }) => (self.seq + 1, self.due),
+            Some(LoadAck { restart: true, .. }) => (0, self.seq > 0),
             None => (0, false),
         };
     }
@@ -183,6 +241,7 @@ impl LoadReporter {
             volume.waiting_ms = views().map(|view| view.waiting_ms).max().unwrap_or(0);
             volume.low_bytes = views().map(|view| view.low_bytes).max().unwrap_or(0);
             volume.fault = views().filter_map(|view| view.fault).min();
+            volume.failed |= views().any(|view| view.failed);
         }
     }
 
@@ -276,7 +335,7 @@ mod tests {
             );
         }
         let report = reporter.next().unwrap();
-        reporter.answered(Some(LoadAck { restart: false }));
+        reporter.answered(Some(&LoadAck::default()));
         report
     }
 

@@ -206,8 +206,8 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     peers.advertise(settings, &mut registration.spec);
     registration.spec.kafka_addr = kafka.advertised(settings);
     tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, fsync = ?settings.fsync, "starting");
-    let roots = storage::make_roots(&settings.storage_dirs())
-        .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
+    let storage::Roots { usable: roots, failed } =
+        storage::make_roots(&settings.storage_dirs(), settings.has_peers()).map_err(NodeError::Storage)?;
     let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
@@ -225,7 +225,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         .with_tier(tier.overview.clone());
     let public = http::public_settings(settings);
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
-    agent.use_volumes(volumes, &roots);
+    agent.use_volumes(volumes, &roots, &failed);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
         clock,

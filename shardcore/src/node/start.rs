@@ -159,6 +159,7 @@ impl Cores<'_> {
     fn limits(&self) -> (Arc<CoreLimits>, usize) {
         let Machine { ref cpus, memory_bytes, descriptor_limit, .. } = *self.machine;
         let mut limits = self.settings.core_limits(self.machine.cores(), memory_bytes);
+        limits.volume_paths = self.roots.iter().map(|root| root.display().to_string()).collect();
         let wanted = self.settings.kafka_listen.map_or(0, |_| limits.kafka.connections_max);
         let shares = descriptors::shares(descriptor_limit, cpus.len(), self.roots.len(), wanted);
         if shares.kafka_connections < wanted {

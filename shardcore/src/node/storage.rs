@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use felix_wire::storage::VolumeSample;
+use rustix::io::Errno;
 
 /// The size and free space of a volume's file system. The size is 0 if it is unknown.
 pub fn sample(root: &Path) -> VolumeSample {
@@ -23,14 +24,42 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
     u128::from_str_radix(&digits, 16).map(u128::to_be_bytes).map_err(|_| wrong())
 }
 
-/// Creates the volume directories and returns their paths.
+/// The storage directories, by whether their drives work.
+#[derive(Debug, Default)]
+pub struct Roots {
+    pub usable: Vec<PathBuf>,
+    pub failed: Vec<PathBuf>,
+}
+
+/// Creates the volume directories. If `may_skip`, those on a failed drive are left out while another one works.
 ///
 /// # Errors
-/// The first directory that cannot be created or inspected.
-pub fn make_roots(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, (PathBuf, std::io::Error)> {
-    let make = |dir: &PathBuf| {
-        let created = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
-        created.map_err(|error| (dir.clone(), error))
-    };
-    dirs.iter().map(make).collect()
+/// Names the first directory that cannot be used.
+pub fn make_roots(dirs: &[PathBuf], may_skip: bool) -> Result<Roots, String> {
+    let mut roots = Roots::default();
+    for dir in dirs {
+        let may_skip = may_skip && roots.failed.len() + 1 < dirs.len();
+        let root = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
+        match root.and_then(|root| if may_skip { probe(&root).map(|()| root) } else { Ok(root) }) {
+            Ok(root) => roots.usable.push(root),
+            Err(error) if may_skip && is_drive_fault(&error) => {
+                tracing::error!(%error, volume = %dir.display(), "the drive has failed; starting without this volume");
+                roots.failed.push(dir.clone());
+            }
+            Err(error) => return Err(format!("storage_dir {}: {error}", dir.display())),
+        }
+    }
+    Ok(roots)
+}
+
+/// Writes a scratch file. Later checks have better messages for errors that are not the drive's.
+fn probe(root: &Path) -> std::io::Result<()> {
+    let path = root.join(".felix-start");
+    let written = super::ready_file::write_private(&path, b"\n").and_then(|()| std::fs::remove_file(&path));
+    written.or_else(|error| if is_drive_fault(&error) { Err(error) } else { Ok(()) })
+}
+
+/// A read-only file system does not count, because that is also what a service's sandbox looks like.
+fn is_drive_fault(error: &std::io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::NXIO | Errno::NODEV | Errno::UCLEAN))
 }

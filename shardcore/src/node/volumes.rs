@@ -48,6 +48,8 @@ pub struct Volumes {
     pub counter: VolumeCounter,
     /// Mixed into the ids of all replicas. Each new mask is greater than the last.
     pub id_mask: u64,
+    /// Drained volumes, which the next start does not require.
+    retired: BTreeSet<PathBuf>,
 }
 
 impl Volumes {
@@ -68,6 +70,7 @@ impl Volumes {
                 settings.disk_low.0.saturating_mul(2),
             ),
             labels: BTreeMap::new(),
+            retired: BTreeSet::new(),
             roots: roots.to_vec(),
             data_dir: settings.data_dir.as_ref().map(canonical),
             adopt_cluster: settings.adopt_cluster.as_ref().map(|id| id.trim().to_owned()),
@@ -124,12 +127,33 @@ impl Volumes {
                 save_json(&root.join(LABEL), label)?;
             }
         }
+        self.save_list()
+    }
+
+    /// The id of each volume, in the order of `storage_dir`. It is empty while the volume has no label.
+    pub fn ids(&self) -> impl Iterator<Item = &str> {
+        self.roots.iter().map(|root| self.labels.get(root).map_or("", |label| &label.id))
+    }
+
+    /// Sets the volumes that have been drained.
+    pub fn set_retired(&mut self, volumes: impl Iterator<Item = u16>) {
+        let retired: BTreeSet<PathBuf> =
+            volumes.filter_map(|at| self.roots.get(usize::from(at)).cloned()).collect();
+        if std::mem::replace(&mut self.retired, retired) != self.retired
+            && let Err(error) = self.save_list()
+        {
+            tracing::warn!(error, "the next start may require a drained volume");
+        }
+    }
+
+    fn save_list(&self) -> Result<(), String> {
         let Some(data_dir) = &self.data_dir else { return Ok(()) };
         // Relative paths let `data_dir` move as a whole.
         let line = |root: &Path| root.strip_prefix(data_dir).unwrap_or(root).display().to_string();
         let ids: BTreeMap<_, _> = self.labels.iter().map(|(root, label)| (line(root), &label.id)).collect();
         save_json(&data_dir.join(IDS_FILE), &ids)?;
-        let lines: String = self.roots.iter().map(|root| line(root) + "\n").collect();
+        let required = self.roots.iter().filter(|root| !self.retired.contains(*root));
+        let lines: String = required.map(|root| line(root) + "\n").collect();
         save(&data_dir.join(PATHS_FILE), &lines).map(drop)
     }
 

@@ -33,7 +33,7 @@ pub struct CounterAdd<'a> {
     pub sequence: Option<Sequence>,
 }
 
-/// `counter_get`.
+/// `counter_get` and `counter_delete`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CounterGet<'a> {
     /// Tenant.

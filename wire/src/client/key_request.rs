@@ -35,6 +35,7 @@ pub enum KeyWhat {
     DeleteIf { version: u64 },
     Add { delta: i64, producer_id: Option<ProducerId>, sequence: Option<Sequence> },
     CounterGet,
+    CounterDelete,
 }
 
 impl KeyWhat {
@@ -82,6 +83,7 @@ impl<'a> KeyRequest<'a> {
                 of!(m, Some(m.request_id), None, KeyWhat::Add { delta, producer_id, sequence })
             }
             Message::CounterGet(m) => of!(m, Some(m.request_id), None, KeyWhat::CounterGet),
+            Message::CounterDelete(m) => of!(m, Some(m.request_id), None, KeyWhat::CounterDelete),
             _ => None,
         }
     }
@@ -115,6 +117,9 @@ impl<'a> KeyRequest<'a> {
                 let of =
                     CounterAdd { tenant_id, namespace, cache, key, delta, request_id, producer_id, sequence };
                 Message::CounterAdd(of)
+            }
+            KeyWhat::CounterDelete => {
+                Message::CounterDelete(CounterGet { tenant_id, namespace, cache, key, request_id: id })
             }
             KeyWhat::CounterGet => {
                 Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id: id })

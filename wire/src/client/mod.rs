@@ -244,6 +244,8 @@ messages! {
     CounterAdd(CounterAdd<'a>) = "counter_add";
     /// Reads a counter.
     CounterGet(CounterGet<'a>) = "counter_get";
+    /// Private, `COUNTER_DELETE`: deletes a counter. `counter_value` has its last sum.
+    CounterDelete(CounterGet<'a>) = "counter_delete";
     /// A counter's sum.
     CounterValue(CounterValue) = "counter_value";
     /// One event with state changes, all or nothing.

@@ -161,6 +161,9 @@ pub struct Usage {
     pub bytes_per_sec: u64,
     /// Its publishers were slowed down.
     pub throttled: bool,
+    /// The live bytes of the caches, counters and groups that the core leads, on all their replicas.
+    #[serde(default)]
+    pub state_bytes: u64,
 }
 
 /// A core's share of a tenant's quota.
@@ -169,6 +172,8 @@ pub struct Usage {
 pub struct Allowance {
     pub connections: Option<u64>,
     pub bytes_per_sec: Option<u64>,
+    #[serde(default)]
+    pub state_bytes: Option<u64>,
 }
 
 /// One value for each tenant and core of a broker.

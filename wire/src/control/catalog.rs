@@ -113,7 +113,7 @@ impl Stream {
 
     /// See [`Tier::stores`].
     pub fn stores(&self) -> impl Iterator<Item = &str> {
-        self.tier.iter().flat_map(Tier::stores)
+        self.tier.iter().filter(|tier| !tier.stopped).flat_map(Tier::stores)
     }
 
     /// Whether a broker is still copying the backup that the stream starts from.

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{AssignmentKey, RandomId, ResourceKind, ShardRef, is_default};
-use crate::storage::{ShardFault, VolumeSample, VolumeView};
+use crate::storage::{MoveProgress, ShardFault, VolumeOrders, VolumeSample, VolumeView};
 
 /// The most shards and groups together in one [`LoadReport`].
 pub const LOAD_REPORT_ITEMS_MAX: usize = 8_192;
@@ -52,6 +52,38 @@ pub struct CoreLoad {
     /// Datagrams that the kernel has dropped at its sockets since the broker started.
     pub udp_drops: u64,
     pub udp_drops_per_second: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub full_pools: Vec<PoolUse>,
+}
+
+/// Something that the tenants of a core share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Pool {
+    Keys,
+    Groups,
+    Members,
+    Readers,
+    WatchedKeys,
+    Connections,
+    KafkaConnections,
+    Disk,
+    /// The core's part of one tenant's quota.
+    StorageQuota,
+    #[serde(other)]
+    Other,
+}
+
+/// A pool that refuses its largest holder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PoolUse {
+    pub pool: Pool,
+    pub tenant: String,
+    /// In bytes, or a count for readers and connections.
+    pub held: u64,
+    pub limit: u64,
 }
 
 /// One broker's part in a shard during the last second.
@@ -108,6 +140,9 @@ pub struct LoadReport {
     pub removed: Vec<ShardRef>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: Vec<VolumeSample>,
+    /// The shards that are moving between volumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub moves: Vec<MoveProgress>,
 }
 
 /// Response to a [`LoadReport`].
@@ -116,6 +151,9 @@ pub struct LoadReport {
 pub struct LoadAck {
     /// The control plane lacks the previous report, so the broker must start again at `seq` 0.
     pub restart: bool,
+    /// Absent until the cluster has enabled `volume_moves`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volumes: Option<VolumeOrders>,
 }
 
 /// Response of `GET /v1/cluster/load`. Each list is cut to `top` items, apart from `brokers`.

@@ -213,6 +213,9 @@ pub struct RegisterAnswer {
     pub expiry_timeout_ms: u64,
     #[serde(default)]
     pub fleet_features: Vec<String>,
+    /// The ids of the volumes that must get no new logs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub draining_volumes: Vec<String>,
 }
 
 /// Body of `POST /v1/nodes/{id}/heartbeat`.

@@ -39,6 +39,9 @@ pub struct StreamView {
     /// The bytes copied so far. Present while the stream is being restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_bytes: Option<u64>,
+    /// The bytes that the new store has. Present while the history is moving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_bytes: Option<u64>,
     /// Why the stream's history cannot be written or read at the moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier_problem: Option<StoreFailure>,
@@ -61,6 +64,7 @@ impl StreamView {
             stream,
             copies: None,
             restored_bytes: None,
+            moved_bytes: None,
             tier_problem: None,
         }
     }

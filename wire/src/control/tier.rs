@@ -30,7 +30,7 @@ pub struct Tier {
     #[serde(default)]
     pub retention: Retention,
     /// Names the stream's directory in the store. The control plane sets it once every shard has a manifest there, and
-    /// from then on the store cannot change. Requests cannot set it.
+    /// from then on only a move changes the store. Requests cannot set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// The `id` of the directory that brokers are preparing, after the stream has abandoned its history. Requests cannot set it.
@@ -42,6 +42,23 @@ pub struct Tier {
     /// Another cluster may own the directory, so brokers read it and change nothing there. Requests cannot set it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// The history is being copied to another store, which then replaces `store` and `id`. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<TierMove>,
+    /// Rises whenever a move starts or is cancelled. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub move_number: u64,
+    /// The stream has no history and offloads nothing, not even to the default store. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+}
+
+/// The directory that a history is moving to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TierMove {
+    pub store: String,
+    pub id: String,
 }
 
 impl Tier {

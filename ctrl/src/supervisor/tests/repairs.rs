@@ -61,7 +61,7 @@ impl World {
                 total_bytes: 500,
                 low_bytes: 10,
                 fault: kind,
-                waiting_ms: 0,
+                ..VolumeSample::default()
             }],
             faults: kind.iter().map(|&kind| (FIRST, ShardFault { kind, volume: Some(0) })).collect(),
             ..Storage::default()

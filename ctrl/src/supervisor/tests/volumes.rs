@@ -120,3 +120,60 @@ fn steady_growth_predicts_a_full_volume_but_one_jump_does_not() {
         ("ok".into(), None, String::new())
     );
 }
+
+/// Volumes with the ids and paths `0`, `1` and so on.
+fn named(volumes: &[VolumeSample]) -> Vec<VolumeSample> {
+    let name = |(own, at): (&VolumeSample, u8)| VolumeSample {
+        id: at.to_string(),
+        path: at.to_string(),
+        ..own.clone()
+    };
+    volumes.iter().zip(0..).map(name).collect()
+}
+
+/// The source and destination of each move that broker 0 would make, if its shards were on its first `used` volumes.
+fn planned(volumes: &[VolumeSample], used: u32, queue: &VolumeQueue) -> Vec<String> {
+    let mut world = World::serving(3, 6);
+    let process = RandomId(world.brokers[0].process);
+    let logs = |shard: ShardRef| (shard, Logs { volume: (shard.index % used) as u16, size_bytes: 10 * GIB });
+    let logs = world.supervisor.rows().map(Assignment::shard_ref).map(logs).collect();
+    let storage = Storage { process, at: world.now, volumes: named(volumes), logs, ..Storage::default() };
+    world.supervisor.report_storage("0", storage);
+    let moves = world.supervisor.volume_moves("0", queue).into_iter();
+    let mut moves: Vec<_> = moves.map(|own| format!("{}>{}", own.from, own.to.unwrap_or_default())).collect();
+    moves.sort();
+    moves
+}
+
+#[test]
+fn a_drain_spreads_a_volume_over_the_others_that_have_room() {
+    let drain = VolumeQueue { draining: [("0".into(), false)].into(), ..VolumeQueue::default() };
+    assert_eq!(planned(&[sound(), sound(), sound(), full()], 3, &drain), ["0>1", "0>2"]);
+    assert_eq!(planned(&[sound(), volume(15 * GIB)], 1, &drain), ["0>", "0>", "0>", "0>", "0>", "0>1"]);
+}
+
+#[test]
+fn balancing_fills_a_new_volume_and_then_ends() {
+    let balance = VolumeQueue { balancing: true, ..VolumeQueue::default() };
+    assert_eq!(planned(&[volume(470 * GIB), volume(470 * GIB), sound()], 2, &balance), ["0>2", "1>2"]);
+    assert_eq!(planned(&[sound(), sound(), sound()], 3, &balance), [""; 0]);
+}
+
+#[test]
+fn a_shard_leaves_a_volume_that_is_short_of_space_without_an_order() {
+    let idle = VolumeQueue::default();
+    assert_eq!(planned(&[volume(3 * GIB), sound()], 2, &idle), ["0>1"]);
+    assert_eq!(planned(&[volume(3 * GIB), volume(3 * GIB)], 2, &idle), [""; 0]);
+    assert_eq!(planned(&[sound(), volume(900 * GIB)], 1, &idle), [""; 0]);
+}
+
+#[test]
+fn replicas_leave_a_broker_that_is_short_of_space_only_for_one_with_room() {
+    let held = |world: &World| world.supervisor.rows().filter(|row| row.has_member("0")).count();
+    let (low, roomy) = ([volume(3 * GIB)], [sound()]);
+    let mut world = World::uniform(4, 8);
+    world.run_with(120, &[&low, &low, &low, &low]);
+    assert_eq!(held(&world), 6);
+    world.run_with(120, &[&low, &roomy, &roomy, &roomy]);
+    assert_eq!(held(&world), 0);
+}

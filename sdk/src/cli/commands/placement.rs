@@ -205,7 +205,7 @@ impl PromoteArgs {
     }
 }
 
-fn key_of(context: &Context, name: String, shard: u32, cache: bool) -> Outcome<AssignmentKey> {
+pub(super) fn key_of(context: &Context, name: String, shard: u32, cache: bool) -> Outcome<AssignmentKey> {
     Ok(AssignmentKey {
         tenant_id: context.settings.tenant()?.to_owned(),
         namespace: context.settings.namespace().to_owned(),

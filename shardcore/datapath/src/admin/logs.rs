@@ -13,19 +13,34 @@ use std::path::PathBuf;
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
+use felix_logstore::transfer::TransferError;
+use felix_replica::LOGS;
+use felix_wire::control::ShardRef;
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 use felix_wire::storage::VolumeSample;
 
 use super::spread::Spread;
 use crate::id::{LogRole, Resource, ShardId};
 use crate::logging::log;
-use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key, salted, unsalted};
+use crate::snapshot::{
+    LogOrder, Owner, RecoveredVolume, Routes, StreamName, TransferOrder, log_key, salted, unsalted,
+};
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
 /// Delivers log orders to the cores: for each core in the order given, and before routes that are sent later.
 pub trait CarriesOrders {
     /// Sends `order` to `core`.
     fn order(&mut self, core: CoreId, order: LogOrder);
+}
+
+/// A shard that has logs on this broker.
+#[derive(Clone, Copy)]
+pub struct LocalShard {
+    pub id: ShardId,
+    pub shard: ShardRef,
+    pub keys: [ShardKey; LOGS],
+    pub core: CoreId,
+    pub replicated: bool,
 }
 
 /// Where a log is.
@@ -38,6 +53,13 @@ enum Place {
     Held { volume: u16, source: LogSource },
     /// Its files are being removed.
     Deleting { volume: u16 },
+}
+
+/// A log that recovery found on one volume.
+struct FoundCopy {
+    volume: u16,
+    moving: bool,
+    state: LogState,
 }
 
 impl Place {
@@ -67,6 +89,10 @@ pub struct LogBook {
     full: BTreeMap<u16, BTreeSet<CoreId>>,
     /// What each volume could take when it was last measured.
     room_bytes: Vec<Option<u64>>,
+    /// Volumes that get no new logs.
+    pub draining: BTreeSet<u16>,
+    /// The volumes with a spare copy of a log, which an interrupted move left there.
+    spares: BTreeMap<ShardKey, Vec<u16>>,
 }
 
 impl LogBook {
@@ -85,6 +111,8 @@ impl LogBook {
             unopened: BTreeMap::new(),
             missing_below: 0,
             full: BTreeMap::new(),
+            draining: BTreeSet::new(),
+            spares: BTreeMap::new(),
         }
     }
 
@@ -146,26 +174,26 @@ impl LogBook {
         mut entropy: impl FnMut() -> u64,
     ) -> Vec<Vec<VolumeStart>> {
         let runs: Vec<_> = volumes.iter().map(|volume| (volume.run, Reservations::default())).collect();
+        let mut copies: BTreeMap<ShardKey, Vec<FoundCopy>> = BTreeMap::new();
+        let mut moved_away = Vec::new();
         for (volume, found) in (0..).zip(volumes) {
             for (key, why) in found.refused {
-                let why = format!("{why}; {REPAIR_HINT}");
-                log!(ERROR, "a log was refused and its shard is not served: {why}");
-                self.refused.insert(key, why);
-                self.unopened.insert(key, volume);
+                self.refuse(key, volume, format!("{why}; {REPAIR_HINT}"));
             }
+            moved_away.extend(found.moved_away.into_iter().map(|key| (key, volume)));
             for state in found.logs {
-                let key = state.key;
-                self.replicas.extend(state.replica.map(|_| key));
-                let place = Place::Held { volume, source: LogSource::Recovered(Box::new(state)) };
-                if self.places.insert(key, place).is_some() {
-                    let why = format!(
-                        "log {key} is on two volumes; stop the broker and move one copy of its directory away"
-                    );
-                    log!(ERROR, "{why}; its shard is not served");
-                    self.refused.insert(key, why);
-                }
+                let moving = found.moving.contains(&state.key);
+                copies.entry(state.key).or_default().push(FoundCopy { volume, moving, state });
             }
         }
+        for (key, volume) in moved_away.into_iter().filter(|(key, _)| !copies.contains_key(key)) {
+            self.refuse(
+                key,
+                volume,
+                format!("log {key} has moved to a volume that is missing, or was deleted"),
+            );
+        }
+        copies.into_iter().for_each(|(key, copies)| self.keep_one(key, copies));
         (self.up, self.cores) = (true, cores);
         let mut start = |(run, reservations): &(Run, Reservations)| VolumeStart {
             run: *run,
@@ -181,18 +209,95 @@ impl LogBook {
         self.room_bytes.iter_mut().zip(volumes).for_each(|(room, volume)| *room = volume.room_bytes());
     }
 
-    /// Gives every replica, and every other durable shard that is led here, its logs. Call it before sending the routes.
+    /// Keeps the copy that was last in use. Any other must be one that a move has marked as spare.
+    fn keep_one(&mut self, key: ShardKey, mut copies: Vec<FoundCopy>) {
+        copies.sort_by_key(|copy| (!copy.moving, copy.state.lineage));
+        let Some(FoundCopy { volume, state, .. }) = copies.pop() else { return };
+        if copies.iter().any(|copy| !copy.moving) {
+            let why = format!(
+                "log {key} is on two volumes; stop the broker and move one copy of its directory away"
+            );
+            log!(ERROR, "{why}; its shard is not served");
+            self.refused.insert(key, why);
+        } else if !copies.is_empty() {
+            self.spares.insert(key, copies.iter().map(|copy| copy.volume).collect());
+        }
+        self.replicas.extend(state.replica.map(|_| key));
+        self.places.insert(key, Place::Held { volume, source: LogSource::Recovered(Box::new(state)) });
+    }
+
+    fn refuse(&mut self, key: ShardKey, volume: u16, why: String) {
+        log!(ERROR, "a log was refused and its shard is not served: {why}");
+        self.refused.insert(key, why);
+        self.unopened.insert(key, volume);
+    }
+
+    /// Refuses a log whose move between volumes failed at a point where only recovery can tell where it is.
+    pub fn refuse_in_doubt(&mut self, key: ShardKey, error: TransferError) {
+        if let Some(volume) = self.places.get(&key).map(Place::volume) {
+            let why =
+                format!("cannot finish moving log {key} to another volume: {error}; restart the broker");
+            self.refuse(key, volume, why);
+        }
+    }
+
+    /// Every replica, and every other durable shard that is led here.
+    pub fn local_shards<'a>(&self, routes: &'a Routes) -> impl Iterator<Item = LocalShard> + use<'a> {
+        let cores = self.cores;
+        routes.iter().filter(|route| route.is_durable()).flat_map(move |route| {
+            (0..).map(ShardIndex).zip(&route.owners).filter_map(move |(index, owner)| {
+                let id = ShardId { stream: route.uid, shard: index };
+                let replica = routes.cluster.replicas.get(&id);
+                let (keys, core) = match (replica, owner) {
+                    (Some(replica), _) => (replica.logs, replica.core(cores)),
+                    (None, Owner::Here { core, .. }) => (routes.log_keys(route, index), *core),
+                    _ => return None,
+                };
+                let shard = ShardRef { incarnation: route.incarnation.0, index: index.0 };
+                Some(LocalShard { id, shard, keys, core, replicated: replica.is_some() })
+            })
+        })
+    }
+
+    /// Gives the local shards their logs. Call it before sending the routes.
     pub fn follow(&mut self, routes: &Routes, orders: &mut impl CarriesOrders) {
         let spread = &mut None;
-        for route in routes.iter().filter(|route| route.is_durable()) {
-            for (shard, owner) in (0..).map(ShardIndex).zip(&route.owners) {
-                if let Some(replica) = routes.cluster.replicas.get(&ShardId { stream: route.uid, shard }) {
-                    self.replicas.extend(replica.logs);
-                    self.place_shard(&replica.logs, replica.core(self.cores), spread, orders);
-                } else if let Owner::Here { core, .. } = owner {
-                    self.place_shard(&Vec::from_iter(routes.log_keys(route, shard)), *core, spread, orders);
-                }
-            }
+        for LocalShard { keys, core, replicated, .. } in self.local_shards(routes) {
+            self.replicas.extend(keys.into_iter().filter(|_| replicated));
+            self.place_shard(&keys, core, spread, orders);
+        }
+    }
+
+    /// The volume of a log, if `core` has the log.
+    pub fn volume_on(&self, key: ShardKey, core: CoreId) -> Option<u16> {
+        let place =
+            self.places.get(&key).filter(|place| matches!(place, Place::At { core: at, .. } if *at == core));
+        place.map(Place::volume)
+    }
+
+    /// Whether logs may move to a volume.
+    pub fn takes_logs(&self, volume: u16) -> bool {
+        self.room_bytes.get(usize::from(volume)).is_some_and(|room| *room != Some(0))
+            && !self.draining.contains(&volume)
+    }
+
+    /// The number of logs on each volume, whether they are in use or not.
+    pub fn count_by_volume(&self) -> Vec<u32> {
+        let mut counts = vec![0; self.roots.len()];
+        let others = self.unopened.values().chain(self.spares.values().flatten()).copied();
+        self.places
+            .values()
+            .map(Place::volume)
+            .chain(others)
+            .for_each(|volume| counts[usize::from(volume)] += 1);
+        counts
+    }
+
+    /// Releases a log for the last steps of its move between volumes.
+    pub fn finish_transfer(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
+        if let Some(&Place::At { volume, core }) = self.places.get(&key) {
+            self.places.insert(key, Place::Leaving { volume, to: core });
+            orders.order(core, LogOrder::Transfer(key, TransferOrder::Finish));
         }
     }
 
@@ -201,7 +306,7 @@ impl LogBook {
         self.replicas.contains(key)
     }
 
-    /// A shard's new logs go on one volume, because one commit file holds a replica's state.
+    /// A shard's new logs go on one volume, so that it depends on one drive.
     fn place_shard(
         &mut self,
         keys: &[ShardKey],
@@ -225,6 +330,7 @@ impl LogBook {
             .zip(0..)
             .map(|(room, volume)| if is_full(volume) { Some(0) } else { *room });
         let mut spread = Spread::new(&room.collect::<Vec<_>>());
+        self.draining.iter().for_each(|volume| spread.avoid(*volume));
         self.places.iter().for_each(|(key, place)| spread.add_log(key.incarnation, place.volume()));
         spread
     }
@@ -252,28 +358,37 @@ impl LogBook {
         if let Some(why) = self.obstacle(key) {
             return orders.order(core, LogOrder::Refuse { key, why: why.into() });
         }
-        let open = |volume, source| LogOrder::Open { key, volume, source };
-        let (volume, order) = match self.places.remove(&key) {
-            None => (new_volume, Some(open(new_volume, LogSource::New))),
-            Some(Place::Held { volume, source }) => (volume, Some(open(volume, source))),
-            Some(Place::At { volume, core: at }) if at == core => (volume, None),
-            Some(Place::At { volume, core: at }) => {
+        let place = match self.places.remove(&key) {
+            None => self.open(key, core, new_volume, LogSource::New, orders),
+            Some(Place::Held { volume, source }) => self.open(key, core, volume, source, orders),
+            Some(Place::At { volume, core: at }) if at != core => {
                 orders.order(at, LogOrder::Release { key });
-                self.places.insert(key, Place::Leaving { volume, to: core });
-                return;
+                Place::Leaving { volume, to: core }
             }
-            Some(Place::Leaving { volume, .. }) => {
-                self.places.insert(key, Place::Leaving { volume, to: core });
-                return;
-            }
-            Some(deleting @ Place::Deleting { .. }) => {
-                self.places.insert(key, deleting);
-                return;
-            }
+            Some(Place::Leaving { volume, .. }) => Place::Leaving { volume, to: core },
+            Some(place @ (Place::At { .. } | Place::Deleting { .. })) => place,
         };
-        self.places.insert(key, Place::At { volume, core });
-        if let Some(order) = order {
-            orders.order(core, order);
+        self.places.insert(key, place);
+    }
+
+    /// Gives a log that no core has to `core`, once its spare copies are gone. They must not outlive a write.
+    fn open(
+        &mut self,
+        key: ShardKey,
+        core: CoreId,
+        volume: u16,
+        source: LogSource,
+        orders: &mut impl CarriesOrders,
+    ) -> Place {
+        if let Some(why) = self.refused.get(&key) {
+            orders.order(core, LogOrder::Refuse { key, why: why.as_str().into() });
+            Place::Held { volume, source }
+        } else if let Some(spare) = self.spares.get_mut(&key).and_then(Vec::pop) {
+            orders.order(core, LogOrder::Transfer(key, TransferOrder::Resolve { spare, volume, source }));
+            Place::Leaving { volume, to: core }
+        } else {
+            orders.order(core, LogOrder::Open { key, volume, source });
+            Place::At { volume, core }
         }
     }
 
@@ -287,8 +402,8 @@ impl LogBook {
     ) {
         match self.places.remove(&key) {
             Some(Place::Leaving { to: core, .. }) => {
-                self.places.insert(key, Place::At { volume, core });
-                orders.order(core, LogOrder::Open { key, volume, source });
+                let place = self.open(key, core, volume, source, orders);
+                self.places.insert(key, place);
             }
             Some(Place::Deleting { .. }) => {
                 self.places.insert(key, Place::Deleting { volume });

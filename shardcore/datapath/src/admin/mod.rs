@@ -3,3 +3,4 @@
 pub mod logs;
 pub mod moves;
 mod spread;
+pub mod transfers;

@@ -79,6 +79,16 @@ impl CoreMoves {
         placed.pin
     }
 
+    /// Pauses a shard by moving it to the core that it is on. Returns true once it is paused. It then resumes with the
+    /// next `follow`, as soon as its logs are back on that core.
+    pub fn pause(&mut self, shard: ShardId, core: CoreId) -> bool {
+        let own = self.moves.entry(shard).or_insert_with(|| {
+            self.serial += 1;
+            Move { serial: self.serial, from: core, step: Step::Wanted }
+        });
+        own.step == Step::Packed
+    }
+
     /// Starts and continues moves. Call it before sending the routes.
     pub fn follow(&mut self, routes: &Routes, cores: u16, orders: &mut impl CarriesOrders) {
         self.stale = false;
@@ -114,7 +124,7 @@ impl CoreMoves {
             (Step::Sent { failed: true }, MoveReport::Arrived) => {
                 log!(
                     WARN,
-                    "a shard cannot move to its pinned core, because its disk is slow or has failed; retrying"
+                    "a shard cannot move to another core or volume, because its disk is slow or has failed; retrying"
                 );
                 let failures = self.shards.get_mut(&id.shard).map_or(0, |placed| {
                     placed.failures += 1;

@@ -16,6 +16,7 @@ pub(super) struct Spread {
 #[derive(Default)]
 struct Volume {
     room_bytes: u64,
+    avoided: bool,
     logs: u64,
     logs_by_stream: BTreeMap<Incarnation, u64>,
 }
@@ -26,6 +27,11 @@ impl Spread {
         let most = room_bytes.iter().flatten().copied().max().unwrap_or(0).max(1);
         let volume = |room: &Option<u64>| Volume { room_bytes: room.unwrap_or(most), ..Volume::default() };
         Spread { volumes: room_bytes.iter().map(volume).collect() }
+    }
+
+    /// Uses a volume only if all are avoided.
+    pub fn avoid(&mut self, volume: u16) {
+        self.volumes.get_mut(usize::from(volume)).into_iter().for_each(|volume| volume.avoided = true);
     }
 
     /// Counts a log that has a volume.
@@ -45,7 +51,13 @@ impl Spread {
             };
             // The first cost is rounded down, so that similar volumes tie and single shards take turns.
             let own = volume.logs_by_stream.get(&stream).copied().unwrap_or(0);
-            (volume.room_bytes == 0, cost(own), cost(volume.logs), u64::MAX - volume.room_bytes)
+            (
+                volume.avoided,
+                volume.room_bytes == 0,
+                cost(own),
+                cost(volume.logs),
+                u64::MAX - volume.room_bytes,
+            )
         };
         let chosen =
             self.volumes.iter().zip(0..).min_by_key(|(volume, _)| rank(volume)).map_or(0, |(_, at)| at);

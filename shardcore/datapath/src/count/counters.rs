@@ -43,6 +43,7 @@ counters! {
     Turns Counter "broker_turns" "Turns of the core's loop.";
     BusyMicros Counter "broker_busy_microseconds" "Time that the core did not spend waiting for work.";
     CoreMoves Counter "broker_core_moves" "Shards that have moved here from another core.";
+    VolumeMoves Counter "log_volume_moves" "Logs that have moved to another volume.";
     QuorumTimeouts Counter "quorum_timeouts" "Times a leader stopped serving for lack of a majority.";
     QuorumLostPower Counter "quorum_lost_power" "Promotions after a majority of a shard's replicas lost power.";
     FramesIn Counter "broker_frames" "Frames read on authenticated streams.";

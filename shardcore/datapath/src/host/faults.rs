@@ -2,7 +2,7 @@
 //! Invariants: it runs once per measurement, and adds nothing to a request that succeeds.
 //! Not here: logs that never reach a core (`node::load`), replicas that have halted (`replica`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_logstore::engine::Engine;
@@ -18,19 +18,21 @@ use crate::store::{LogAt, NotWritten, Store};
 /// How long a failed read is reported. Longer than the longest pause between a replay's retries.
 const UNREADABLE_FOR: Duration = Duration::from_secs(15);
 
-/// The logs whose reads have failed.
+/// The reads and writes that have failed.
 #[derive(Default)]
-pub(super) struct ReadFaults {
+pub(super) struct DiskFaults {
     /// The end of the last damaged range.
     damaged: BTreeMap<ShardKey, Offset>,
     /// When a read last failed for another reason.
     unreadable: BTreeMap<ShardKey, Tick>,
+    /// The volumes on which a log has stopped.
+    pub failed_volumes: BTreeSet<u16>,
 }
 
 /// What one measurement knows about storage.
 pub(super) struct Faults<'a> {
     pub shared: &'a Shared,
-    pub reads: &'a ReadFaults,
+    pub reads: &'a DiskFaults,
     pub volumes: &'a [VolumeSample],
 }
 
@@ -41,10 +43,10 @@ impl Hosts {
         match loss {
             // A replica reports its own damage.
             PageLoss::Damaged { next, .. } if !self.replicas.by_log.contains_key(&at) => {
-                let end = self.read_faults.damaged.entry(key).or_default();
+                let end = self.disk_faults.damaged.entry(key).or_default();
                 *end = next.max(*end);
             }
-            PageLoss::Unreadable => _ = self.read_faults.unreadable.insert(key, now),
+            PageLoss::Unreadable => _ = self.disk_faults.unreadable.insert(key, now),
             _ => {}
         }
     }
@@ -53,13 +55,14 @@ impl Hosts {
     pub(super) fn measure_volumes(&mut self, now: Tick) -> Vec<VolumeSample> {
         let Some(store) = &self.shared.store else { return Vec::new() };
         let start = |key: ShardKey| Some(store.log(store.find(key)?)?.start());
-        self.read_faults.damaged.retain(|key, end| start(*key).is_some_and(|start| start < *end));
-        self.read_faults.unreadable.retain(|_, at| now < *at + UNREADABLE_FOR);
+        self.disk_faults.damaged.retain(|key, end| start(*key).is_some_and(|start| start < *end));
+        self.disk_faults.unreadable.retain(|_, at| now < *at + UNREADABLE_FOR);
         let sample = |(engine, volume): (&Engine, u16)| VolumeSample {
             free_bytes: (engine.counts().space_asked > 0).then(|| engine.counts().free_bytes),
             low_bytes: store.settings().space_low_bytes,
             fault: volume_fault(store, engine, volume),
             waiting_ms: engine.longest_wait(now).as_millis() as u64,
+            failed: self.disk_faults.failed_volumes.contains(&volume),
             ..VolumeSample::default()
         };
         store.engines().zip(0..).map(sample).collect()
@@ -70,7 +73,7 @@ fn volume_fault(store: &Store, engine: &Engine, volume: u16) -> Option<StorageFa
     match store.why_no_space(volume) {
         _ if engine.gauges().unanswered > 0 => Some(StorageFault::Stalled),
         _ if engine.is_writable() => None,
-        NotWritten::NoSpace => Some(StorageFault::Full),
+        NotWritten::NoSpace { .. } => Some(StorageFault::Full),
         _ => Some(StorageFault::Unwritable),
     }
 }
@@ -106,6 +109,7 @@ impl Faults<'_> {
                 StorageFault::Stopped
             }
             Some(fault) => fault,
+            _ if store.find(key).is_some_and(|at| store.is_held_back(at)) => StorageFault::Full,
             _ if self.reads.damaged.contains_key(&key) => StorageFault::Damaged,
             _ if self.reads.unreadable.contains_key(&key) => StorageFault::Unreadable,
             _ => return None,

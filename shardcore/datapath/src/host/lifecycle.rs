@@ -113,11 +113,13 @@ impl Hosts {
                 {
                     engine.release(at.log);
                 } else if let Some(Grant { volume, source }) = grant {
-                    self.admin.push_back(FromCore::LogReleased { key, volume, source });
+                    self.log_released(key, volume, source, env.now);
                 }
             }
             // The core handles these.
             LogOrder::Move(..) => {}
+            LogOrder::Transfer(key, order) => self.apply_transfer_order(key, order, env),
+            LogOrder::VolumeUse(bytes) => self.set_volume_use(bytes),
             LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
             LogOrder::Delete { key, volume, source } => {
                 let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);

@@ -42,7 +42,7 @@ impl Hosts {
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
         let volumes = self.measure_volumes(env.now);
-        let faults = Faults { shared: &self.shared, reads: &self.read_faults, volumes: &volumes };
+        let faults = Faults { shared: &self.shared, reads: &self.disk_faults, volumes: &volumes };
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
         for host in self.all.values_mut() {
@@ -74,6 +74,7 @@ impl Hosts {
             shards: shards.len() as u32,
             per_second: per_second(total, elapsed),
             fsync_p99_us,
+            full_pools: self.exhausted_pools(env),
             ..CoreLoad::default()
         };
         CoreSample { load, shards, volumes, timings: self.shared.timings.clone() }

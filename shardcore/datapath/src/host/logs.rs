@@ -96,6 +96,7 @@ impl Hosts {
             Event::Room { log } => self.log_changed(at(log), Change::Room, env),
             Event::StartMoved { log, start } => self.log_changed(at(log), Change::Start(start), env),
             Event::Stopped { log, reason, unknown_from } => {
+                self.disk_faults.failed_volumes.insert(volume);
                 log!(ERROR, %reason, %unknown_from, key = %self.key_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
                 self.log_changed(at(log), Change::Stopped, env);
             }
@@ -134,8 +135,12 @@ impl Hosts {
             }
             Event::Released { log, machine } => {
                 self.close_log_owner(at(log), Ending::Moved, env);
-                let (key, source) = (machine.key(), LogSource::Moved(machine));
-                self.admin.push_back(FromCore::LogReleased { key, volume, source });
+                self.log_released(machine.key(), volume, LogSource::Moved(machine), env.now);
+            }
+            Event::Transferred { key, result } => {
+                if let Some(job) = self.transfers.get_mut(&key) {
+                    job.transfer.complete(result, env.now);
+                }
             }
             Event::Space { writes } => {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })

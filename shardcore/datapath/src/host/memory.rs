@@ -109,7 +109,7 @@ impl Hosts {
         }
     }
 
-    /// Bounds cache keys and watch queues, and sets the cache gauges. Over budget, every watch gets an equal share. One event
+    /// Bounds watch queues, and sets the cache gauges. Over budget, every watch gets an equal share. One event
     /// can exceed any share, so at twice the budget the shards also stop reading for watches.
     pub(super) fn bound_caches(&mut self, env: &Env) {
         let caches: Vec<&mut CacheShard> = self.all.values_mut().filter_map(Host::cache).collect();
@@ -117,13 +117,11 @@ impl Hosts {
         env.counters.set(Counter::CacheShards, caches.len() as u64);
         env.counters.set(Counter::CacheKeys, sum(|cache| cache.size().0) as u64);
         env.counters.set(Counter::CacheBytes, sum(|cache| cache.size().1) as u64);
-        let keys_full = sum(CacheShard::keys_memory_bytes) >= env.limits.keys_bytes_max;
         let max = env.limits.watch_bytes_max();
         let (watches, held) = (sum(|cache| cache.watches().0), sum(|cache| cache.watches().1));
         let per_watch = if held > max { max / watches.max(1) } else { usize::MAX };
         let per_shard = 2 * max / sum(|cache| usize::from(cache.watches().0 > 0)).max(1);
         for cache in caches {
-            cache.set_keys_full(keys_full);
             if cache.watches().0 > 0 {
                 cache.set_watch_bytes_max(
                     per_watch.max(WATCH_BYTES_MIN),

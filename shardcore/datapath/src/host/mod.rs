@@ -19,8 +19,10 @@ mod replicas;
 mod replicate;
 mod scrub;
 mod serve;
+pub mod tenants;
 pub mod tier;
 mod timers;
+mod transfers;
 mod transit;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -99,10 +101,13 @@ pub struct Hosts {
     next_idle_sweep: Tick,
     /// The last read error that was logged.
     read_error: Option<LoggedError>,
-    read_faults: faults::ReadFaults,
+    disk_faults: faults::DiskFaults,
+    tenancy: tenants::Tenancy,
     admin: VecDeque<FromCore>,
     /// Shards that are moving between cores. The routes open none of them.
     frozen: BTreeSet<ShardId>,
+    /// Logs that are moving to another volume.
+    transfers: BTreeMap<ShardKey, transfers::Job>,
 }
 
 /// What the machines of a core share. Every call into a machine goes through it, which keeps the budgets and the lists of
@@ -146,6 +151,7 @@ impl Hosts {
     pub fn run(&mut self, env: &Env) -> bool {
         let mut opened = self.run_replicas(env);
         self.run_logs(env);
+        self.run_transfers(env);
         opened |= self.open_waiting(env);
         self.run_timers(env);
         self.run_caches(env);
@@ -202,6 +208,7 @@ impl Hosts {
             self.members.next_deadline(),
             self.compaction.due(),
             self.replicas.next_timeout(),
+            self.next_transfer_timeout(),
         ]
         .into_iter()
         .flatten()

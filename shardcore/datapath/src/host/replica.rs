@@ -70,6 +70,8 @@ pub(super) struct Tracked {
     pub changed: bool,
     pub timer: Option<Tick>,
     pub queued_bytes: usize,
+    /// The volume that those bytes wait for.
+    pub volume: u16,
     pub reads: usize,
     /// Appended since a learner was last sent a page.
     pub live_bytes: usize,

@@ -21,9 +21,9 @@ use crate::shard::standby::Standby;
 use crate::store::replica_disk::size;
 use crate::store::{LogAt, PageFor, PageReader, Store};
 
-/// Bytes from peers that may wait for the disk, per replica and per core.
+/// Bytes from peers that may wait for the disk, per replica, and per core and volume.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
-const CORE_QUEUED_BYTES_MAX: usize = 128 << 20;
+const VOLUME_QUEUED_BYTES_MAX: usize = 128 << 20;
 /// Pages that a core reads for its peers at once.
 const READS_MAX: usize = 4;
 /// No page for a learner starts while this many are being read.
@@ -41,6 +41,14 @@ const CONVERT_RETRY: Duration = Duration::from_millis(5);
 pub(super) struct ReplicaLog {
     pub slot: usize,
     pub log: usize,
+}
+
+/// What waits for one volume.
+#[derive(Default)]
+struct VolumeQueue {
+    bytes: usize,
+    /// Replicas that wait for `bytes` to fall.
+    starved: BTreeSet<usize>,
 }
 
 /// A core's replicas and the queues that schedule them.
@@ -65,14 +73,19 @@ pub(super) struct Replicas {
     /// Replicas that have run since their progress was last reported.
     changed: Vec<usize>,
     next_progress: Tick,
-    queued_bytes: usize,
-    /// Replicas that wait for the core's queued bytes to fall.
-    starved: BTreeSet<usize>,
+    /// By volume, so that a stalled one does not hold up the replicas on the others.
+    queues: Vec<VolumeQueue>,
     reads: usize,
     waiting_reads: BTreeMap<PeerCore, VecDeque<(usize, Read)>>,
     /// Pages for learners. No commit waits for them, so they are paced.
     learner_reads: VecDeque<(usize, PeerCore, Read)>,
     learners_paused_until: Option<Tick>,
+}
+
+impl VolumeQueue {
+    fn pop_starved(&mut self) -> Option<usize> {
+        if self.bytes <= VOLUME_QUEUED_BYTES_MAX / 2 { self.starved.pop_first() } else { None }
+    }
 }
 
 impl Replicas {
@@ -94,7 +107,7 @@ impl Replicas {
         for key in &replica.route.logs {
             self.by_key.remove(key);
         }
-        self.queued_bytes -= replica.tracked.queued_bytes;
+        self.queue(replica.tracked.volume).bytes -= replica.tracked.queued_bytes;
         self.reads -= replica.tracked.reads;
         self.waiting_reads.values_mut().for_each(|reads| reads.retain(|(other, _)| *other != slot));
         self.learner_reads.retain(|(other, ..)| *other != slot);
@@ -112,7 +125,8 @@ impl Replicas {
             reads += replica.tracked.reads;
         }
         assert!(self.by_log.values().all(|log| self.all.contains(log.slot)), "no log outlives its replica");
-        assert_eq!(self.queued_bytes, queued_bytes, "the queue budget counts every replica once");
+        let budget: usize = self.queues.iter().map(|queue| queue.bytes).sum();
+        assert_eq!(budget, queued_bytes, "the queue budget counts every replica once");
         assert_eq!(self.reads, reads, "the read budget counts every replica once");
     }
 
@@ -140,9 +154,7 @@ impl Replicas {
             } else if self.timers.first().is_some_and(|(at, _)| *at <= now) {
                 let (_, slot) = self.timers.pop_first()?;
                 self.wake(slot);
-            } else if self.queued_bytes <= CORE_QUEUED_BYTES_MAX / 2
-                && let Some(slot) = self.starved.pop_first()
-            {
+            } else if let Some(slot) = self.queues.iter_mut().find_map(VolumeQueue::pop_starved) {
                 self.wake(slot);
             } else {
                 self.learners_paused_until.take_if(|until| *until <= now);
@@ -239,15 +251,27 @@ impl Replicas {
     /// Updates whether a replica has room for more batches.
     pub fn update_room(&mut self, slot: usize) {
         let replica = &mut *self.all[slot];
-        let bytes =
-            replica.files.as_ref().filter(|_| !replica.failed).map_or(0, |files| files.disk.queued_bytes());
-        self.queued_bytes =
-            self.queued_bytes + bytes - std::mem::replace(&mut replica.tracked.queued_bytes, bytes);
-        let starved = self.queued_bytes > CORE_QUEUED_BYTES_MAX;
-        self.starved.extend(starved.then_some(slot));
-        if let Some(protocol) = &mut replica.protocol {
+        let files = replica.files.as_ref().filter(|_| !replica.failed);
+        let bytes = files.map_or(0, |files| files.disk.queued_bytes());
+        let volume = files.map_or(0, |files| files.logs[0].volume);
+        let bytes_before = std::mem::replace(&mut replica.tracked.queued_bytes, bytes);
+        let volume_before = std::mem::replace(&mut replica.tracked.volume, volume);
+        self.queue(volume_before).bytes -= bytes_before;
+        let queue = self.queue(volume);
+        queue.bytes += bytes;
+        let starved = queue.bytes > VOLUME_QUEUED_BYTES_MAX;
+        queue.starved.extend(starved.then_some(slot));
+        if let Some(protocol) = &mut self.all[slot].protocol {
             protocol.set_full(starved || bytes > QUEUED_BYTES_MAX);
         }
+    }
+
+    fn queue(&mut self, volume: u16) -> &mut VolumeQueue {
+        let volume = usize::from(volume);
+        if volume >= self.queues.len() {
+            self.queues.resize_with(volume + 1, VolumeQueue::default);
+        }
+        &mut self.queues[volume]
     }
 
     /// Sets the timer of a replica that has run, and reports a new term or phase.

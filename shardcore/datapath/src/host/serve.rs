@@ -178,6 +178,7 @@ impl Hosts {
                 shared.rings.note_starved(shard);
             }
             (Admission::Stream(_), ShardInput::Ask { token, ask: Request::Lease(request) }) => {
+                self.members.set_full(!self.admits_members(id.stream, env));
                 self.with_members(|members, out| {
                     members.ask(requester(token), (id.stream, *request), env.now, out)
                 });

@@ -57,6 +57,7 @@ impl Hosts {
         self.sweep_machines(env);
         self.bound_state(env);
         self.bound_caches(env);
+        self.bound_tenants(env);
         self.save_snapshots(Some(env.now));
         self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
         self.sweep_tiers(env);

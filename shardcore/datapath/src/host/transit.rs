@@ -5,6 +5,7 @@
 
 use felix_logstore::id::ShardKey;
 use felix_replica::Replica;
+use felix_wire::id::CoreId;
 
 use super::confirm::Confirms;
 use super::logs::Change;
@@ -20,6 +21,7 @@ use crate::store::{LogAt, Store};
 /// A shard in transit to another core.
 pub struct Parcel {
     id: ShardId,
+    from: CoreId,
     host: Option<Host>,
     replica: Option<LocalReplica>,
     confirms: Confirms,
@@ -88,6 +90,7 @@ impl Hosts {
         self.share_cache_memory(env);
         Packing::Done(Box::new(Parcel {
             id,
+            from: env.core,
             host,
             replica: slot.map(|slot| self.replicas.remove(slot)).filter(|replica| replica.files.is_some()),
             confirms: self.confirms.take(id),
@@ -118,7 +121,7 @@ impl Hosts {
     /// Puts a shard in. If its logs have not arrived, it is closed instead, and reopens as after a restart.
     pub fn unpack(&mut self, parcel: Parcel, env: &Env) {
         let places = self.bring_logs(&parcel);
-        let Parcel { id, host, replica, confirms, members, logs, instances } = parcel;
+        let Parcel { id, from, host, replica, confirms, members, logs, instances } = parcel;
         let relocate = |old: LogAt| {
             let new = places.iter().flatten().zip(&logs).find(|(_, log)| log.at == old);
             new.map_or(LogAt { volume: u16::MAX, ..old }, |(at, _)| *at)
@@ -143,7 +146,7 @@ impl Hosts {
             self.all.remove(&id);
             return slot.into_iter().for_each(|slot| _ = self.replicas.remove(slot));
         };
-        env.counters.add(Counter::CoreMoves, 1);
+        env.counters.add(Counter::CoreMoves, u64::from(from != env.core));
         // The old core received these events, if there were any.
         for at in places {
             let start = self.store().and_then(|store| store.log(at)).map(|log| log.start());

@@ -28,7 +28,6 @@ use crate::snapshot::{FromCore, Keys, StreamRoute};
 /// How long a login waits for its tenant's keys.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
 const BAD_TOKEN: &str = "authentication failed: the password must be a broker token that has not expired, and the user its tenant or tenant/namespace";
-const QUOTA: &str = "the tenant has reached its connection quota";
 
 #[derive(Clone, Copy)]
 enum Mechanism {
@@ -172,7 +171,10 @@ impl Login {
         cx: &mut Cx<'_>,
     ) -> Result<(), &'static str> {
         match &self.client {
-            None if !cx.core.tenants.quotas.admit_kafka(&principal.tenant) => return Err(QUOTA),
+            None => {
+                let capacity = cx.core.env.capacity(cx.core.env.limits.kafka.connections_max as usize);
+                cx.core.tenants.quotas.admit_kafka(&principal.tenant, capacity)?;
+            }
             Some(old)
                 if (&old.principal.tenant, &old.principal.subject, &old.namespace)
                     != (&principal.tenant, &principal.subject, &namespace) =>

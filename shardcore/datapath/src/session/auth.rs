@@ -64,7 +64,8 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::GROUP_RANGES)
     .union(Features::STREAM_EXTENT)
     .union(Features::RECORD_METADATA)
-    .union(Features::LISTINGS);
+    .union(Features::LISTINGS)
+    .union(Features::COUNTER_DELETE);
 
 /// Features that are served only if the broker has log directories.
 const LOGGED: Features = Features::CONSUMER_GROUP
@@ -96,7 +97,8 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::STREAM_EXTENT)
     .union(Features::RECORD_METADATA)
     .union(Features::METADATA_ENABLED)
-    .union(Features::LISTINGS);
+    .union(Features::LISTINGS)
+    .union(Features::COUNTER_DELETE);
 
 impl Session {
     /// Handles the first frame of a stream.
@@ -164,6 +166,16 @@ impl Session {
         self.identities.iter().any(|identity| *identity.principal.tenant == *tenant)
     }
 
+    /// The tenants that count the connection as theirs.
+    pub fn tenants(&self) -> std::collections::BTreeSet<&str> {
+        self.identities.iter().map(|identity| &*identity.principal.tenant).collect()
+    }
+
+    /// The tenant of an identity.
+    pub fn tenant_name(&self, identity: usize) -> Arc<str> {
+        Arc::clone(&self.identities[identity].principal.tenant)
+    }
+
     /// Whether a stream waits for keys.
     pub fn waits_for_keys(&self) -> bool {
         self.streams.values().any(|s| matches!(s.phase, Phase::WaitingKeys { .. }))
@@ -191,15 +203,13 @@ impl Session {
             {
                 self.refuse_auth(id, &Refusal::unauthenticated(), "another client certificate", cx);
             }
-            Verdict::Accepted(_) if !self.has_tenant(tenant) && !cx.tenants.quotas.admit(tenant) => {
-                self.refuse_auth(
-                    id,
-                    &Refusal::limit("the tenant has reached its connection quota"),
-                    "quota",
-                    cx,
-                );
+            Verdict::Accepted(principal) if self.has_tenant(tenant) => self.accept(id, principal, words, cx),
+            Verdict::Accepted(principal) => {
+                match cx.tenants.quotas.admit(tenant, cx.env.capacity(cx.limits.connections_max as usize)) {
+                    Ok(()) => self.accept(id, principal, words, cx),
+                    Err(why) => self.refuse_auth(id, &Refusal::limit(why), "quota", cx),
+                }
             }
-            Verdict::Accepted(principal) => self.accept(id, principal, words, cx),
             Verdict::Refused { why } => self.refuse_auth(id, &Refusal::unauthenticated(), why, cx),
             Verdict::NeedKeys { kid } => {
                 let Some(stream) = self.streams.get_mut(&id) else { return };
@@ -305,6 +315,9 @@ impl Session {
                 return None;
             }
             let tenant = tenants.slot(&principal.tenant);
+            if !self.has_tenant(&principal.tenant) {
+                tenants.quotas.connections.add(&principal.tenant, 1);
+            }
             self.identities.push(Identity { principal, tenant, expired: false, revoked: false });
             return Some(self.identities.len() - 1);
         };

@@ -217,6 +217,9 @@ fn submit(
     let place = route
         .try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
         .map_err(|error| Refusal::from_route(&error))?;
+    if request.what == KeyWhat::CounterDelete && !cx.routes.cluster.counter_delete {
+        return Err(Refusal::invalid("counters cannot be deleted before `felix cluster upgrade finish`"));
+    }
     if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.
         let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
@@ -270,6 +273,9 @@ fn understood(
             let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
             let answering = Answering::Sum { request_id: named()?, reads_reused };
             (Request::CounterAdd { key, delta, number }, answering)
+        }
+        KeyWhat::CounterDelete => {
+            (Request::CounterDelete { key }, Answering::Sum { request_id: named()?, reads_reused: false })
         }
         KeyWhat::CounterGet => {
             (Request::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })

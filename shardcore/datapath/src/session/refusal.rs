@@ -10,6 +10,7 @@ use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use crate::access::Forbidden;
+use crate::env::Env;
 use crate::id::ShardId;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
@@ -166,6 +167,7 @@ impl Refusal {
             GroupRefused::NotListed => ErrorCode::NotFound,
             GroupRefused::TooManyPolls => ErrorCode::Overloaded,
             GroupRefused::TooManyGroups
+            | GroupRefused::NoRoomForGroups
             | GroupRefused::TooManyDeadLetters
             | GroupRefused::TooManyUnfinished => ErrorCode::LimitExceeded,
         };
@@ -206,15 +208,19 @@ impl Refusal {
     /// The shard's log rejected the publish; nothing was written.
     pub fn not_written(why: NotWritten) -> Refusal {
         let (code, message) = match why {
-            NotWritten::NoSpace => (ErrorCode::Storage, "the volume of the log is nearly full"),
-            NotWritten::VolumeGone => {
+            NotWritten::NoSpace { .. } => (ErrorCode::Storage, "the volume of the log is nearly full"),
+            NotWritten::HeldBack { .. } => (
+                ErrorCode::Storage,
+                "the volume of the log is nearly full, and the rest is kept for smaller tenants and for streams that can upload",
+            ),
+            NotWritten::VolumeGone { .. } => {
                 (ErrorCode::Storage, "the log's storage directory is missing; is its drive mounted?")
             }
-            NotWritten::NoFile => (
+            NotWritten::NoFile { .. } => (
                 ErrorCode::Storage,
                 "cannot create a new log segment; see the broker's log, and check its `ulimit -n`",
             ),
-            NotWritten::Stopped => {
+            NotWritten::Stopped { .. } => {
                 (ErrorCode::Storage, "the shard's log is read-only after a failed write; restart the broker")
             }
             NotWritten::Unreadable => (ErrorCode::Storage, "cannot read producer state from the log"),
@@ -234,6 +240,16 @@ impl Refusal {
         };
         let mut refusal = Refusal::new(code, message);
         (refusal.retry, refusal.retry_after_ms) = (RetryClass::RetryAfter, Some(1_000));
+        refusal
+    }
+
+    /// Like `not_written`, and names the broker and the volume that are at fault.
+    pub fn not_written_here(why: NotWritten, env: &Env) -> Refusal {
+        let mut refusal = Refusal::not_written(why);
+        if let Some(path) = why.volume().and_then(|volume| env.limits.volume_paths.get(usize::from(volume))) {
+            let node = env.routes.cluster.node.as_ref().map_or("", NodeId::as_str);
+            refusal.message = Cow::Owned(format!("{} ({node}:{path})", refusal.message));
+        }
         refusal
     }
 

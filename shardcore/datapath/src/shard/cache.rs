@@ -27,7 +27,7 @@ use crate::id::{LogRole, Requester, ShardId};
 use crate::logging::log;
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
-use crate::projection::counter::{self, AddRefused, CounterCore, IdempotentAdd};
+use crate::projection::counter::{self, Absent, AddRefused, CounterCore, IdempotentAdd};
 use crate::projection::producer::Verdict;
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
@@ -39,6 +39,7 @@ pub use now::{KeyReply, Seen};
 const LOOKS_MAX: u8 = 4;
 /// Counters may use one part in this many of an in-memory shard's memory.
 const COUNTERS_SHARE: usize = 4;
+const OVER_QUOTA: &str = "the tenant has reached its storage quota; delete keys, counters or groups";
 
 /// A request that waits for a value to be read.
 #[derive(Debug)]
@@ -67,6 +68,8 @@ pub struct CacheShard {
     /// When its first page of keys was returned, in milliseconds since 1970.
     listed_ms: Option<u64>,
     scratch: Vec<u8>,
+    /// The tenant has used up its storage quota.
+    over_quota: bool,
 }
 
 impl CacheShard {
@@ -124,6 +127,7 @@ impl CacheShard {
             time_floor_ms: 0,
             listed_ms: None,
             scratch: Vec::new(),
+            over_quota: false,
         }
     }
 
@@ -160,10 +164,16 @@ impl CacheShard {
         if logged { self.cache.keys_memory_bytes() + self.counters.memory_bytes() } else { 0 }
     }
 
-    /// Sets whether writes that add a key are refused. Keys already in the logs are still loaded.
-    pub fn set_keys_full(&mut self, full: bool) {
-        self.cache.set_keys_full(full && self.logs.is_some());
-        self.counters.set_keys_full(full && self.logs.is_some());
+    /// The bytes that its logs need for the current keys and counters.
+    pub fn live_bytes(&self) -> u64 {
+        self.cache.live_bytes() + self.counters.live_bytes()
+    }
+
+    /// Sets whether new keys are refused, and whether puts and new counters are. Keys in the logs are still loaded.
+    pub fn set_limits(&mut self, keys_full: bool, over_quota: bool) {
+        self.cache.set_keys_full(keys_full && self.logs.is_some());
+        self.counters.set_keys_full((keys_full || over_quota) && self.logs.is_some());
+        self.over_quota = over_quota;
     }
 
     /// Whether nothing waits.
@@ -270,6 +280,9 @@ impl CacheShard {
             Request::CounterAdd { ref key, delta, number } => {
                 self.add(requester, key, delta, number, cx).map_err(|why| (why, request))
             }
+            Request::CounterDelete { ref key } => {
+                self.delete_counter(requester, key, cx).map_err(|why| (why, request))
+            }
             Request::CacheGet { .. }
             | Request::CounterGet { .. }
             | Request::Keys(_)
@@ -299,6 +312,10 @@ impl CacheShard {
         cx: &mut ShardCx<'_>,
     ) -> Result<(), (NotApplied, Request)> {
         let Request::CachePut { key, value, ttl_ms, condition } = request else { return Ok(()) };
+        if self.over_quota {
+            self.instance.refuse(requester, RequestRefused::Limit(OVER_QUOTA.into()), cx.out);
+            return Ok(());
+        }
         let decided = Expiry::after(cx.unix_ms, ttl_ms)
             .map_err(|why| RequestRefused::Invalid(why.to_string().into()))
             .and_then(|expiry| {
@@ -421,8 +438,36 @@ impl CacheShard {
             Err(why @ AddRefused::KeyTooLong) => {
                 return Err(NotApplied::Refused(RequestRefused::Invalid(why.to_string().into())));
             }
+            Err(AddRefused::NoRoomForKeys) if self.over_quota => {
+                return Err(NotApplied::Refused(RequestRefused::Limit(OVER_QUOTA.into())));
+            }
             Err(why) => return Err(NotApplied::Refused(RequestRefused::Limit(why.to_string().into()))),
         };
+        self.write_counter(requester, draft, cx)
+    }
+
+    /// Deletes a counter, and replies with its last sum.
+    fn delete_counter(
+        &mut self,
+        requester: Requester,
+        key: &[u8],
+        cx: &mut ShardCx<'_>,
+    ) -> Result<(), NotApplied> {
+        match self.counters.delete(key) {
+            Ok(draft) => return self.write_counter(requester, draft, cx),
+            Err(Absent { after }) => {
+                self.reply_after(LogRole::Counters, after, requester, Reply::Sum(None), cx)
+            }
+        }
+        Ok(())
+    }
+
+    fn write_counter(
+        &mut self,
+        requester: Requester,
+        draft: counter::Draft,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<(), NotApplied> {
         let sum = draft.sum();
         self.scratch.clear();
         draft.encode(&mut self.scratch);
@@ -637,6 +682,9 @@ fn role_of(request: &Request) -> LogRole {
         // Leases are never logged.
         Request::Group(_) | Request::Lease(_) => LogRole::Groups,
         Request::Stream(_) => LogRole::Records,
-        Request::CounterAdd { .. } | Request::CounterGet { .. } | Request::Keys(_) => LogRole::Counters,
+        Request::CounterAdd { .. }
+        | Request::CounterDelete { .. }
+        | Request::CounterGet { .. }
+        | Request::Keys(_) => LogRole::Counters,
     }
 }

@@ -127,6 +127,21 @@ impl GroupShard {
         (self.groups.len(), self.polls.len())
     }
 
+    /// See [`GroupsCore::memory_bytes`].
+    pub fn memory_bytes(&self) -> usize {
+        self.groups.memory_bytes()
+    }
+
+    /// The bytes that its log needs for the current state.
+    pub fn live_bytes(&self) -> u64 {
+        self.groups.live_bytes()
+    }
+
+    /// See [`GroupsCore::set_full`].
+    pub fn set_full(&mut self, full: bool) {
+        self.groups.set_full(full);
+    }
+
     /// The first groups by name. There are none while the log is being replayed.
     pub fn list(&self, most: usize) -> GroupPage {
         self.groups.list("", if self.is_replaying() { 0 } else { most }, |_| true)

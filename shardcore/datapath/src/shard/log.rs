@@ -216,7 +216,7 @@ impl ShardLog {
     /// The engine to append to.
     fn engine<'c>(&self, cx: &'c mut ShardCx<'_>) -> Result<&'c mut Engine, NoClaim> {
         if self.stopped {
-            return Err(NoClaim::Refused(NotWritten::Stopped));
+            return Err(NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }));
         }
         cx.store.as_deref_mut().and_then(|store| store.engine(self.at)).ok_or(NoClaim::Gone)
     }
@@ -235,8 +235,11 @@ impl ShardLog {
                 self.full = true;
                 NoClaim::Full
             }
+            (ClaimError::NoSpace, Some(store)) if store.is_held_back(self.at) => {
+                NoClaim::Refused(NotWritten::HeldBack { volume: self.at.volume })
+            }
             (ClaimError::NoSpace, Some(store)) => NoClaim::Refused(store.why_no_space(self.at.volume)),
-            (ClaimError::Stopped(_), _) => NoClaim::Refused(NotWritten::Stopped),
+            (ClaimError::Stopped(_), _) => NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }),
             (ClaimError::TooLarge, _) => NoClaim::Refused(NotWritten::TooLarge),
         }
     }

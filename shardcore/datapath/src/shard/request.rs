@@ -51,6 +51,9 @@ pub enum Request {
         delta: i64,
         number: Option<(ProducerId, Sequence)>,
     },
+    CounterDelete {
+        key: Bytes,
+    },
     CounterGet {
         key: Bytes,
     },
@@ -284,7 +287,10 @@ impl Request {
             Request::CacheGet { .. } | Request::CounterGet { .. } | Request::Keys(_) | Request::Lease(_) => {
                 true
             }
-            Request::CachePut { .. } | Request::CacheDelete { .. } | Request::CounterAdd { .. } => false,
+            Request::CachePut { .. }
+            | Request::CacheDelete { .. }
+            | Request::CounterAdd { .. }
+            | Request::CounterDelete { .. } => false,
             Request::Stream(request) => {
                 !matches!(**request, StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. })
             }
@@ -302,6 +308,7 @@ impl Request {
             Request::CacheGet { key }
             | Request::CacheDelete { key, .. }
             | Request::CounterAdd { key, .. }
+            | Request::CounterDelete { key }
             | Request::CounterGet { key } => key.len(),
             Request::Keys(request) => request.prefix.len(),
             Request::Group(request) => {

@@ -106,7 +106,10 @@ impl Clients {
 
     /// Forgets a closed connection. Returns whether it had a session.
     pub fn closed(&mut self, conn: ConnKey) -> bool {
-        self.sessions.remove(&conn).map(|session| self.windows_bytes -= session.window_bytes).is_some()
+        let Some(session) = self.sessions.remove(&conn) else { return false };
+        self.windows_bytes -= session.window_bytes;
+        session.tenants().into_iter().for_each(|tenant| self.tenants.quotas.connections.remove(tenant, 1));
+        true
     }
 
     /// Queues a stream for reading.
@@ -250,7 +253,7 @@ impl Clients {
             self.resume(conn, env);
         }
         self.bound_partial_frames(hosts, env);
-        self.meter(env);
+        self.meter(hosts, env);
         expired
     }
 
@@ -319,12 +322,10 @@ impl Clients {
     }
 
     /// Resumes the publishers whose tenant is within its quota again, and reports usage.
-    fn meter(&mut self, env: &Env) {
+    fn meter(&mut self, hosts: &Hosts, env: &Env) {
         let (quotas, sessions) = (&mut self.tenants.quotas, &mut self.sessions);
         quotas.refill(env.now);
-        let connections =
-            |tenant: &str| sessions.values().filter(|session| session.has_tenant(tenant)).count();
-        let usage = quotas.poll_report(env.now, connections);
+        let usage = quotas.poll_report(env.now, |tenant| hosts.stored_bytes(tenant));
         self.admin.extend(usage.map(|tenants| FromCore::Usage { core: env.core, tenants }));
         if std::mem::take(&mut quotas.paused) {
             for (conn, session) in sessions {

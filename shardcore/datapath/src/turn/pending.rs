@@ -21,7 +21,7 @@ use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
 use crate::session::refusal::Refusal;
 use crate::shard::mail::ShardInput;
-use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request};
+use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 /// The requests that a core has sent to shards and that await replies.
 #[derive(Default)]
@@ -135,6 +135,11 @@ impl PendingRequests {
 
     /// Passes a shard's reply to the client. Polled records that cannot be delivered are released, without costing an attempt.
     pub fn complete(&mut self, token: RequestToken, reply: &Reply, cx: &mut Context) {
+        if let Reply::Refused(RequestRefused::NotWritten(why)) = reply
+            && why.volume().is_some()
+        {
+            return self.refuse(token, &Refusal::not_written_here(*why, &cx.env), cx);
+        }
         let Some(mut entry) = self.remove(token) else { return };
         let undelivered = entry.polled.take().filter(|_| !entry.can_deliver(reply, cx));
         entry.respond(Ok(reply), cx);

@@ -371,7 +371,9 @@ impl Publishes {
             ShardOutput::Published { token, base, logged } => {
                 self.complete(token, Outcome::Written { base, logged }, cx)
             }
-            ShardOutput::Refused { token, why } => self.refuse(token, Refusal::not_written(why), cx),
+            ShardOutput::Refused { token, why } => {
+                self.refuse(token, Refusal::not_written_here(why, &cx.env), cx)
+            }
             ShardOutput::Unknown { token, why } => self.doubt(token, Refusal::outcome_unknown(why), cx),
             ShardOutput::Bounced { job, why } => {
                 cx.env.counters.add(Counter::PublishesBounced, 1);

@@ -25,7 +25,10 @@ use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
 use crate::shard::cache::watch::WatchRequest;
 use crate::shard::mail::PageLoss;
-use crate::snapshot::{CoreLimits, Owner};
+use crate::shares::Holdings;
+use crate::snapshot::Owner;
+use felix_wire::control::{Pool, PoolUse};
+use std::sync::Arc;
 use subscriptions::{FeedKey, Returned, Sub};
 use watches::Watch;
 
@@ -41,8 +44,10 @@ pub struct Readers {
     subs: Table<Sub>,
     feeds: Map<FeedKey, Feed>,
     watches: Table<Watch>,
+    /// Subscriptions and watches together.
+    counts: Holdings,
     /// Bytes of the watches' keys and prefixes.
-    watched_bytes: usize,
+    watched_bytes: Holdings,
     /// Watches to retry because their shard was not served.
     retries: Vec<(SubToken, WatchRequest)>,
     /// The same for subscriptions.
@@ -59,6 +64,7 @@ struct Outlet {
     token: SubToken,
     conn: ConnKey,
     identity: usize,
+    tenant: Arc<str>,
     place: Place,
     reply_to: ReplyTo,
     /// The event stream, once the shard has confirmed.
@@ -118,7 +124,8 @@ impl Readers {
     pub fn end(&mut self, token: SubToken, cx: &mut Context) {
         let outlet =
             if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
-        let Some(Outlet { conn, stream, .. }) = outlet else { return };
+        let Some(Outlet { conn, stream, tenant, .. }) = outlet else { return };
+        self.counts.remove(&tenant, 1);
         if let Some(session) = cx.clients.get(conn) {
             session.subscriptions -= 1;
         }
@@ -172,9 +179,19 @@ impl Readers {
         outlets.filter(|outlet| wanted(outlet)).map(|outlet| outlet.token).collect()
     }
 
-    fn is_full(&self, session: &Session, limits: &CoreLimits) -> bool {
-        self.subscription_count() + self.watch_count() >= limits.subscriptions_max as usize
-            || session.subscriptions >= limits.subscriptions_per_connection
+    /// The pools that refuse their largest holder.
+    pub fn exhausted_pools(&self, env: &Env) -> [Option<PoolUse>; 2] {
+        [
+            self.counts.exhausted(Pool::Readers, env.capacity(env.limits.subscriptions_max as usize)),
+            self.watched_bytes.exhausted(Pool::WatchedKeys, env.capacity(watches::WATCHED_BYTES_MAX)),
+        ]
+    }
+
+    fn is_full(&self, session: &Session, tenant: &str, env: &Env) -> bool {
+        let max = env.limits.subscriptions_max as usize;
+        self.subscription_count() + self.watch_count() >= max
+            || !self.counts.admits(tenant, env.capacity(max))
+            || session.subscriptions >= env.limits.subscriptions_per_connection
     }
 
     fn next_token(&mut self, key: usize) -> SubToken {

@@ -49,13 +49,22 @@ struct Sum {
     settled: Option<i64>,
     /// The sum including claimed adds.
     claimed: i64,
-    /// Its newest record.
+    /// Its newest record, plus [`DELETED`] if that is a delete.
     record: Offset,
+}
+
+/// Puts a delete beyond every segment, so that no checkpoint brings its counter back.
+const DELETED: u64 = 1 << 63;
+
+/// The counter does not exist. Report this only once the settled end reaches `after`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Absent {
+    pub after: Offset,
 }
 
 const _: () = assert!(size_of::<Sum>() == 32, "the cost of a counter is stated");
 
-/// An add or a checkpoint that was decided and has no offset yet.
+/// A change that was decided and has no offset yet.
 #[must_use = "an add that is not claimed never happens"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Draft {
@@ -67,6 +76,7 @@ pub struct Draft {
 enum Change {
     Add { key: Box<[u8]>, delta: i64, sum: i64 },
     Checkpoint { key: Box<[u8]>, sum: i64 },
+    Delete { key: Box<[u8]>, sum: i64 },
     Producers { snapshot: Vec<u8> },
     Answers { answers: Vec<AnswerBytes> },
 }
@@ -80,6 +90,7 @@ impl Draft {
                 CounterRecord::Add { key, delta: *delta, sum: *sum }.encode(out)
             }
             Change::Checkpoint { key, sum } => CounterRecord::Checkpoint { key, sum: *sum }.encode(out),
+            Change::Delete { key, .. } => CounterRecord::Delete { key }.encode(out),
             Change::Producers { snapshot } => CounterRecord::Producers { snapshot }.encode(out),
             Change::Answers { answers } => CounterRecord::Answers { answers }.encode(out),
         }
@@ -90,10 +101,10 @@ impl Draft {
         self.number.map(|number| (number.producer, number.sequence))
     }
 
-    /// The sum including this add, to be returned once it is settled.
+    /// The sum including this add, or before this delete, to be returned once it is settled.
     pub fn sum(&self) -> i64 {
         match self.change {
-            Change::Add { sum, .. } | Change::Checkpoint { sum, .. } => sum,
+            Change::Add { sum, .. } | Change::Checkpoint { sum, .. } | Change::Delete { sum, .. } => sum,
             Change::Producers { .. } | Change::Answers { .. } => 0,
         }
     }
@@ -111,7 +122,7 @@ pub enum AddRefused {
     TooManyCounters,
     #[error("in-memory counters are limited to {bytes_max} bytes; raise cache_memory_percent")]
     NoRoom { bytes_max: usize },
-    #[error("no memory for new counters; raise key_memory_percent")]
+    #[error("no memory for new counters; delete some or raise key_memory_percent")]
     NoRoomForKeys,
     /// An idempotent add failed the producer's sequence check. Never `Append` or `Duplicate`.
     #[error("the add's sequence number was rejected: {0:?}")]
@@ -141,8 +152,8 @@ pub use IdempotentAdd as NumberedAdd;
 pub struct CounterCore {
     keeping: Keeping,
     table: KeyTable<Sum>,
-    /// Sums by the offset at which they become settled.
-    pending: VecDeque<(Offset, Slot, i64)>,
+    /// Sums by the offset at which they become settled. A delete has none.
+    pending: VecDeque<(Offset, Slot, Option<i64>)>,
     producers: ProducerCore,
     answers: Answers,
     checkpointing: Checkpointing,
@@ -218,7 +229,7 @@ impl CounterCore {
         self.table.slots()
     }
 
-    /// The key and settled sum of the counter in `slot`, if it has a settled add. A counter never changes its slot.
+    /// The key and settled sum of the counter in `slot`, if it has a settled add. A counter keeps its slot while it exists.
     pub fn counter_at(&self, slot: u32) -> Option<(&[u8], i64)> {
         let (key, sum) = self.table.at(slot)?;
         sum.settled.map(|sum| (key, sum))
@@ -271,6 +282,17 @@ impl CounterCore {
         }
     }
 
+    /// Decides a delete.
+    ///
+    /// # Errors
+    /// There is nothing to delete.
+    pub fn delete(&self, key: &[u8]) -> Result<Draft, Absent> {
+        let found =
+            self.table.find(key).map(|slot| self.table.value(slot)).filter(|sum| sum.record.0 < DELETED);
+        let sum = found.ok_or(Absent { after: self.claimed_end })?.claimed;
+        Ok(Draft { change: Change::Delete { key: key.into(), sum }, number: None })
+    }
+
     fn check_room(&self, key_len: usize) -> Result<(), AddRefused> {
         if self.table.len() >= KEYS_MAX {
             return Err(AddRefused::TooManyCounters);
@@ -307,10 +329,16 @@ impl CounterCore {
                 let known = self.table.value_mut(slot);
                 assert_eq!(known.claimed.checked_add(delta), Some(sum), "a draft is claimed before the next");
                 (known.claimed, known.record) = (sum, at);
-                self.pending.push_back((at, slot, sum));
+                self.pending.push_back((at, slot, Some(sum)));
+            }
+            Change::Delete { key, .. } => {
+                let slot = self.table.find(&key).expect("a draft is claimed before the next");
+                let known = self.table.value_mut(slot);
+                (known.claimed, known.record) = (0, Offset(at.0 | DELETED));
+                self.pending.push_back((at, slot, None));
             }
             Change::Checkpoint { key, sum } => {
-                let slot = self.table.find(&key).expect("a counter is never removed");
+                let slot = self.table.find(&key).expect("a draft is claimed before the next");
                 let known = self.table.value_mut(slot);
                 assert_eq!(known.claimed, sum, "a draft is claimed before the next");
                 known.record = at;
@@ -333,8 +361,12 @@ impl CounterCore {
 
     /// Settles every add below `end`.
     pub fn settle(&mut self, end: Offset) {
-        while let Some((_, slot, sum)) = self.pending.pop_front_if(|(at, _, _)| *at < end) {
-            self.table.value_mut(slot).settled = Some(sum);
+        while let Some((at, slot, sum)) = self.pending.pop_front_if(|(at, _, _)| *at < end) {
+            let known = self.table.value_mut(slot);
+            known.settled = sum;
+            if known.record.0 == at.0 | DELETED {
+                self.table.remove(slot);
+            }
         }
         self.settled_end = self.settled_end.max(end);
         self.claimed_end = self.claimed_end.max(end);
@@ -373,6 +405,11 @@ impl CounterCore {
         let (key, delta, sum) = match record {
             CounterRecord::Add { key, delta, sum } => (key, delta, sum),
             CounterRecord::Checkpoint { key, sum } => (key, 0, sum),
+            CounterRecord::Delete { key } => {
+                // Compaction may have removed its adds.
+                self.table.find(key).map(|slot| self.table.remove(slot));
+                return Ok(());
+            }
             CounterRecord::Producers { snapshot } => {
                 let decoded = ProducerCore::decode(snapshot);
                 let (producers, _) = decoded.map_err(|_| RecordFault::Malformed("producers"))?;

@@ -1,7 +1,7 @@
 //! The records of a counter log. Scope: values.
-//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers), then for an
-//! add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for producers: their
-//! snapshot; for each answer: the offset of its add (8), sum (8).
+//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers, 5 delete),
+//! then for an add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for
+//! producers: their snapshot; for each answer: the offset of its add (8), sum (8); for a delete: key length (2), key.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: the snapshot of producers (`producer::snapshot`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -15,6 +15,7 @@ const ADD: u8 = 1;
 const CHECKPOINT: u8 = 2;
 const PRODUCERS: u8 = 3;
 const ANSWERS: u8 = 4;
+const DELETE: u8 = 5;
 
 /// Bytes of one answer.
 pub const ANSWER_BYTES: usize = 16;
@@ -33,6 +34,8 @@ pub enum CounterRecord<'a> {
     Producers { snapshot: &'a [u8] },
     /// The answers to idempotent adds that may have left the log.
     Answers { answers: &'a [AnswerBytes] },
+    /// Removes the counter.
+    Delete { key: &'a [u8] },
 }
 
 impl<'a> CounterRecord<'a> {
@@ -53,10 +56,14 @@ impl<'a> CounterRecord<'a> {
                 Err(RecordFault::Short)
             };
         }
-        if !matches!(kind, ADD | CHECKPOINT) {
+        if !matches!(kind, ADD | CHECKPOINT | DELETE) {
             return Err(RecordFault::Kind(kind));
         }
         let key_len = usize::from(fields.u16()?);
+        if kind == DELETE {
+            let key = fields.bytes(key_len)?;
+            return fields.end().map(|()| CounterRecord::Delete { key });
+        }
         let delta = if kind == ADD { Some(fields.i64()?) } else { None };
         let sum = fields.i64()?;
         let key = fields.bytes(key_len)?;
@@ -82,6 +89,10 @@ impl<'a> CounterRecord<'a> {
             CounterRecord::Checkpoint { key, sum } => {
                 head(out, CHECKPOINT, key);
                 out.extend_from_slice(&sum.to_le_bytes());
+                out.extend_from_slice(key);
+            }
+            CounterRecord::Delete { key } => {
+                head(out, DELETE, key);
                 out.extend_from_slice(key);
             }
             CounterRecord::Producers { snapshot } => {

@@ -248,6 +248,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         CounterRecord::Add { key: b"", delta: i64::MIN, sum: i64::MAX },
         CounterRecord::Add { key: b"key", delta: -1, sum: 41 },
         CounterRecord::Checkpoint { key: b"key", sum: i64::MIN },
+        CounterRecord::Delete { key: b"key" },
         CounterRecord::Producers { snapshot: b"snapshot" },
         CounterRecord::Answers {
             answers: &[answer_bytes(Offset(7), -1), answer_bytes(Offset(u64::MAX), i64::MIN)],
@@ -264,14 +265,15 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         }
     }
     assert_eq!(CounterRecord::decode(&[3]), Err(RecordFault::Version(3)));
-    assert_eq!(CounterRecord::decode(&[1, 5]), Err(RecordFault::Kind(5)));
+    assert_eq!(CounterRecord::decode(&[1, 6]), Err(RecordFault::Kind(6)));
+    assert_eq!(CounterRecord::decode(&[1, 5, 1, 0, b'k']), Ok(CounterRecord::Delete { key: b"k" }));
     assert_eq!(CounterRecord::decode(&[1, 4, 0]), Err(RecordFault::Short));
     let mut rng = SimRng::new(4);
     for _ in 0..100_000 {
         let mut bytes = vec![0; rng.below(40) as usize];
         rng.fill(&mut bytes);
         if let [version, kind, low, high, ..] = bytes.as_mut_slice() {
-            (*version, *kind, *low, *high) = (1, rng.below(6) as u8, rng.below(20) as u8, 0);
+            (*version, *kind, *low, *high) = (1, rng.below(7) as u8, rng.below(20) as u8, 0);
         }
         if let Ok(record) = CounterRecord::decode(&bytes) {
             let mut again = Vec::new();
@@ -301,4 +303,30 @@ fn a_sum_that_contradicts_the_log_is_refused() {
     let bad = core.replay(&log.batches[0]).unwrap_err();
     assert_eq!(bad.offset, Offset(2));
     assert_eq!(core.table.find(b"k").map(|slot| core.table.value(slot).claimed), Some(55));
+}
+
+#[test]
+fn deleted_counters_stay_deleted_through_unsettled_writes_compaction_and_restarts() {
+    let (mut counters, mut model, mut rng) = (Logged::new(), BTreeMap::new(), SimRng::new(9));
+    for _ in 0..20_000 {
+        let key = vec![rng.below(12) as u8];
+        match rng.below(200) {
+            0 => counters.compact(1),
+            1 => counters = counters.rebuilt(),
+            2..20 => {
+                counters.settle();
+                assert_eq!((counters.sums(), counters.core.len()), (model.clone(), model.len()));
+            }
+            20..80 => {
+                let draft = counters.core.delete(&key).ok();
+                assert_eq!(draft.as_ref().map(Draft::sum), model.remove(&key));
+                draft.into_iter().for_each(|draft| _ = counters.claim(draft));
+            }
+            _ => {
+                counters.claim(counters.core.add(&key, 1).unwrap());
+                *model.entry(key).or_default() += 1;
+            }
+        }
+    }
+    assert!(counters.log.start > Offset(0), "the log was never compacted");
 }

@@ -107,6 +107,11 @@ impl Claims {
         usize::try_from(self.records).unwrap_or(usize::MAX)
     }
 
+    /// How many runs the slots are stored in.
+    pub fn runs(&self) -> usize {
+        self.runs.len()
+    }
+
     /// Whether no record has a slot.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()

@@ -51,6 +51,11 @@ impl Durable {
         self.position
     }
 
+    /// How many ranges and records it lists.
+    pub fn entries(&self) -> usize {
+        self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
+    }
+
     /// The dead letters.
     pub fn dead(&self) -> &Ranges {
         &self.dead

@@ -45,6 +45,8 @@ pub const POLLS_MAX: usize = 4_096;
 pub const DEAD_RANGES_MAX: usize = 65_536;
 /// The most (connection, member) pairs that a group remembers as having reclaimed. Beyond this, reclaims are ignored.
 pub const RECLAIMS_MAX: usize = 16_384;
+/// The records per group in flight while its tenant has no memory left. It keeps working, and that frees memory.
+pub const IN_FLIGHT_WHEN_FULL: usize = 64;
 /// The most claims that expire in one step.
 const LAPSES_MAX: usize = 2_048;
 /// A group that is unused for this long keeps only its durable state.
@@ -166,6 +168,10 @@ pub enum GroupRefused {
     AckCount,
     #[error("the shard has reached its limit of {GROUPS_MAX} groups")]
     TooManyGroups,
+    #[error(
+        "no room for new groups: the tenant has used up its share of group_memory_percent, or its storage quota"
+    )]
+    NoRoomForGroups,
     #[error("the group has reached its limit of {POLLS_MAX} waiting polls")]
     TooManyPolls,
     #[error("the record was never delivered")]
@@ -244,6 +250,7 @@ pub struct GroupsCore {
     compacting: Compacting,
     idle_next: usize,
     spare_last_attempts: bool,
+    full: bool,
     notices: BTreeMap<Box<str>, Notice>,
 }
 
@@ -266,6 +273,7 @@ impl GroupsCore {
             compacting: Compacting::default(),
             idle_next: 0,
             spare_last_attempts: false,
+            full: false,
             notices: BTreeMap::new(),
         }
     }
@@ -278,6 +286,16 @@ impl GroupsCore {
     /// Whether there are no groups.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
+    }
+
+    /// Roughly the memory of all groups. It visits each of them.
+    pub fn memory_bytes(&self) -> usize {
+        self.groups.iter().map(|(_, (name, group))| 2 * name.len() + group.memory_bytes()).sum()
+    }
+
+    /// Sets whether new groups are refused, and the others limited to [`IN_FLIGHT_WHEN_FULL`] records.
+    pub fn set_full(&mut self, full: bool) {
+        self.full = full;
     }
 
     /// One past the last record that can be read.
@@ -352,6 +370,9 @@ impl GroupsCore {
         if self.groups.len() >= GROUPS_MAX {
             return Err(GroupRefused::TooManyGroups);
         }
+        if self.full {
+            return Err(GroupRefused::NoRoomForGroups);
+        }
         Ok(self.add(name, Durable::default()))
     }
 
@@ -367,7 +388,9 @@ impl GroupsCore {
         let (_, group) = &mut self.groups[at];
         let mut outcomes = Vec::new();
         let done = work(group, extent, &settings, &mut outcomes);
-        group.pump(now, extent, &settings, &mut outcomes);
+        let in_flight_max =
+            settings.in_flight_max.min(if self.full { IN_FLIGHT_WHEN_FULL } else { usize::MAX });
+        group.pump(now, extent, &GroupSettings { in_flight_max, ..settings }, &mut outcomes);
         let (deadline, waits, changed) = (group.next_deadline(), group.waiting() > 0, group.has_changes());
         for outcome in outcomes {
             out.push(match outcome {

@@ -17,9 +17,13 @@ use super::claims::{Claims, ConnectionId, PollId, Run, Slot, State};
 use super::durable::{Durable, Lost};
 use super::record::Change;
 use super::{
-    DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, Handed, POLLS_MAX, Poll, RECLAIMS_MAX,
-    Rewind,
+    DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, Handed, IN_FLIGHT_WHEN_FULL, POLLS_MAX,
+    Poll, RECLAIMS_MAX, Rewind,
 };
+
+/// The memory of an attempt count or a range, and of a run of claims or a poll.
+const ENTRY_BYTES: usize = 40;
+const RUN_BYTES: usize = 200;
 
 /// A poll that is waiting for records, or whose records are being read.
 #[derive(Debug, Clone)]
@@ -103,6 +107,13 @@ impl Group {
             || !self.reading.is_empty()
             || !self.changes.is_empty();
         (!busy).then_some(self.used)
+    }
+
+    /// Roughly its memory. A delivered record counts with the attempt that is stored if its claim expires.
+    pub fn memory_bytes(&self) -> usize {
+        let entries = self.durable.entries().max(self.claims.len()).max(IN_FLIGHT_WHEN_FULL);
+        let polls = self.waiting.len() + self.reading.len() + self.reclaims.len();
+        size_of::<Group>() + ENTRY_BYTES * entries + RUN_BYTES * (self.claims.runs() + polls)
     }
 
     /// Drops the non-durable state.

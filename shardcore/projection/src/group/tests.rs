@@ -485,6 +485,21 @@ fn delays_without_end_do_not_grow_what_a_group_holds() {
 }
 
 #[test]
+fn without_memory_groups_keep_working_slowly_and_no_group_is_added() {
+    let mut shard = Shard::new(5_000, GroupSettings::default());
+    shard.poll(1_000);
+    let held = shard.core.memory_bytes();
+    assert!(held > 1_000 * 30, "claims count as the attempts that they may become");
+    shard.core.set_full(true);
+    let poll = shard.new_poll(1);
+    assert_eq!(shard.core.poll("new", poll, shard.now, &mut shard.out), Err(GroupRefused::NoRoomForGroups));
+    assert_eq!(shard.poll(1_000), []);
+    shard.ack_run(0, 1_000).unwrap();
+    assert_eq!(shard.poll(1_000).len(), IN_FLIGHT_WHEN_FULL);
+    assert!(shard.core.memory_bytes() < held / 4);
+}
+
+#[test]
 fn a_seek_moves_the_group_and_voids_its_claims() {
     let mut shard = Shard::new(10, GroupSettings::default());
     let seek = |shard: &mut Shard, to, if_new| {

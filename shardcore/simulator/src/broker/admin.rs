@@ -54,6 +54,11 @@ impl Broker {
                     }
                 }
                 FromCore::Move(id, report) => self.pins.moves.report(id, report, self.plan.cores, now),
+                FromCore::Transfer(key, report) => {
+                    if let Some(storage) = &mut self.storage {
+                        storage.volumes.moves.report(key, report, &mut storage.book, now);
+                    }
+                }
                 FromCore::Replicas(reports) => {
                     reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?
                 }
@@ -76,7 +81,8 @@ impl Broker {
                 }
             }
         }
-        if self.pins.moves.needs_routes(now) {
+        let moves = self.storage.as_mut().is_some_and(|storage| storage.volumes.moves.needs_routes(now));
+        if self.pins.moves.needs_routes(now) || moves {
             self.send_pins(now);
         }
         Ok(())
@@ -90,7 +96,7 @@ impl Broker {
     }
 
     /// Sends routes that the cores are allowed to disagree about.
-    fn send_pins(&mut self, now: Tick) {
+    pub fn send_pins(&mut self, now: Tick) {
         let agreed = self.routes_version;
         self.send_routes(now);
         self.routes_version = agreed;
@@ -123,6 +129,7 @@ impl Broker {
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
             storage.book.follow(&routes, &mut storage.orders);
+            storage.volumes.follow(&routes, &mut storage.book, &mut self.pins.moves, &mut storage.orders);
             let deletions = self.member.view.iter().flat_map(|view| &view.deletions);
             for (shard, old) in deletions.filter(|(_, old)| old.node == self.machine.node_id()) {
                 for key in

@@ -16,6 +16,7 @@ use crate::log_check::{self, Facts, StreamIncarnation};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
 use crate::request_plan::last_askers;
 use crate::storage_plan::{End, ReadFaults, ScheduledStorageEvent};
+use crate::volumes::VolumeEvent;
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
 
@@ -97,13 +98,23 @@ impl Excuses {
 impl Scenario {
     /// When the storage plan's next event is due.
     pub(super) fn next_storage(&self) -> Option<Tick> {
-        let storage = self.plan.storage.as_ref()?;
-        storage.happenings.get(self.durable.next).map(|(at, _)| *at)
+        let traps = self.brokers.iter().filter_map(|broker| broker.storage.as_ref()?.volumes.sprung);
+        traps.map(|(at, _)| at).chain(self.next_planned()).min()
+    }
+
+    fn next_planned(&self) -> Option<Tick> {
+        self.plan.storage.as_ref()?.happenings.get(self.durable.next).map(|(at, _)| *at)
     }
 
     /// Applies the storage plan's events that are due.
     pub(super) fn happen_storage(&mut self) {
-        while self.next_storage().is_some_and(|at| at <= self.now) {
+        for index in 0..self.brokers.len() {
+            let sprung = self.brokers[index].storage.as_mut().map(|storage| &mut storage.volumes.sprung);
+            if let Some((_, how)) = sprung.and_then(|sprung| sprung.take_if(|(at, _)| *at <= self.now)) {
+                self.restart(index, how, DOWN);
+            }
+        }
+        while self.next_planned().is_some_and(|at| at <= self.now) {
             let Some(storage) = &self.plan.storage else { return };
             let (_, what) = storage.happenings[self.durable.next];
             self.durable.next += 1;
@@ -144,6 +155,14 @@ impl Scenario {
                 shared.excuses.unreadable |= wrong;
                 shared.excuses.refused |= wrong;
                 storage.set_reads(reads);
+            }
+            ScheduledStorageEvent::Volume { volume, event } => {
+                shared.trace.note(now, "volume event", [victim as u64, volume.into(), 0]);
+                shared.excuses.refused |= matches!(event, VolumeEvent::Fill | VolumeEvent::Fail);
+                shared.excuses.unreadable |= event == VolumeEvent::Fail;
+                shared.excuses.unsettled |= event == VolumeEvent::Fail;
+                storage.happen(volume, event, now);
+                self.brokers[victim].send_pins(now);
             }
         }
     }

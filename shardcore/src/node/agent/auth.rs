@@ -109,7 +109,10 @@ impl AuthFeed {
     fn limited(&self) -> impl Iterator<Item = &String> {
         let tenants = self.snapshot.iter().flat_map(|snapshot| &snapshot.tenants);
         tenants
-            .filter(|(_, own)| own.quota.connections.or(own.quota.publish_bytes_per_sec).is_some())
+            .filter(|(_, own)| {
+                let quota = own.quota;
+                quota.connections.or(quota.publish_bytes_per_sec).or(quota.stored_bytes).is_some()
+            })
             .map(|(name, _)| name)
     }
 }

@@ -165,6 +165,7 @@ mod tests {
             storage: Default::default(),
         };
         Said::Registered(Box::new(RegisterAnswer {
+            draining_volumes: Vec::new(),
             node: Node { node_id: "n".to_owned(), spec, status },
             heartbeat_interval_ms: 5_000,
             expiry_timeout_ms: 15_000,

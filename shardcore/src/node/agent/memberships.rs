@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use felix_runtime::Tick;
@@ -28,7 +29,8 @@ type Generations = BTreeMap<ShardRef, u64>;
 /// The latest known voters of this broker's shards, and how much of that is on disk.
 #[derive(Default)]
 pub struct Memberships {
-    roots: Vec<PathBuf>,
+    /// The file on each volume, locked while it is being written.
+    files: Vec<Arc<Mutex<PathBuf>>>,
     latest: BTreeMap<ShardRef, Quorum>,
     durable: Generations,
     writing: Option<Generations>,
@@ -41,7 +43,8 @@ pub struct Memberships {
 
 impl Memberships {
     pub fn open(roots: &[PathBuf]) -> Memberships {
-        let mut all = Memberships { roots: roots.to_vec(), ..Memberships::default() };
+        let files = roots.iter().map(|root| Arc::new(Mutex::new(root.join(FILE)))).collect();
+        let mut all = Memberships { files, ..Memberships::default() };
         for Membership { shard, stored, .. } in roots.iter().flat_map(|root| read_lines(&root.join(FILE))) {
             stored.into_iter().for_each(|stored| all.remember(shard, &stored));
         }
@@ -106,14 +109,14 @@ impl Memberships {
     }
 
     pub fn next_due(&self) -> Option<Tick> {
-        self.due.filter(|_| self.writing.is_none() && !self.roots.is_empty())
+        self.due.filter(|_| self.writing.is_none() && !self.files.is_empty())
     }
 
     /// The write that is due, to run on a blocking thread. Pass its result to `written`.
     pub fn next_write(&mut self, now: Tick) -> Option<impl FnOnce() -> std::io::Result<()> + use<>> {
         self.next_due().filter(|due| *due <= now)?;
         (self.writing, self.due) = (Some(self.generations()), None);
-        let (roots, latest) = (self.roots.clone(), self.latest.clone());
+        let (files, latest) = (self.files.clone(), self.latest.clone());
         Some(move || {
             let mut text = Vec::new();
             for (shard, stored) in latest {
@@ -123,7 +126,7 @@ impl Memberships {
                 )?;
                 text.push(b'\n');
             }
-            roots.iter().try_for_each(|root| write_private(&root.join(FILE), &text))
+            write_all(files, text.into())
         })
     }
 
@@ -150,6 +153,28 @@ impl Memberships {
     fn generations(&self) -> Generations {
         self.latest.iter().map(|(shard, quorum)| (*shard, quorum.voters_generation)).collect()
     }
+}
+
+/// Succeeds if any file was written. A volume that has failed or hangs must not keep its replicas from being rebuilt.
+fn write_all(files: Vec<Arc<Mutex<PathBuf>>>, text: Arc<[u8]>) -> std::io::Result<()> {
+    let (sender, results) = mpsc::channel();
+    for file in files {
+        let (sender, text) = (sender.clone(), Arc::clone(&text));
+        std::thread::Builder::new().spawn(move || {
+            let path = file.try_lock().map_err(|_| std::io::ErrorKind::TimedOut.into());
+            let _ = sender.send(path.and_then(|path| write_private(&path, &text)));
+        })?;
+    }
+    drop(sender);
+    let mut outcome = Err(std::io::ErrorKind::TimedOut.into());
+    while let Ok(result) = if outcome.is_ok() {
+        results.recv_timeout(WRITE_RETRY).map_err(drop)
+    } else {
+        results.recv().map_err(drop)
+    } {
+        outcome = outcome.or(result);
+    }
+    outcome
 }
 
 /// Deletes a replica's logs, and returns whether they are gone.

@@ -187,6 +187,7 @@ impl RouteMaker {
             id_mask: self.id_mask,
             barred,
             record_metadata,
+            counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
@@ -212,7 +213,7 @@ impl RouteMaker {
                 ..Tier::default()
             })
         };
-        let tier = stream.tier.clone().or_else(default).filter(|_| stream.durable)?;
+        let tier = stream.tier.clone().or_else(default).filter(|tier| stream.durable && !tier.stopped)?;
         let uid = self.incarnations.get(&Spec::of_stream(stream).key)?.uid;
         let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();
         let id = tier.directory_id(&self.cluster_id, stream.incarnation);

@@ -30,8 +30,8 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
 const SLOT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// From two of the largest batches up to the most that a core can use.
 const LOG_MEMORY: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
-/// At least two objects must fit.
-const OFFLOAD_CACHE: std::ops::RangeInclusive<u64> = 8 << 20..=64 << 30;
+const OFFLOAD_OBJECT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=64 << 20;
+const OFFLOAD_MEMORY_MAX: u64 = 64 << 30;
 /// Longest time any setting may name, in milliseconds: one day.
 const TIME_MS_MAX: u64 = 86_400_000;
 
@@ -179,11 +179,15 @@ impl Settings {
         );
         let twice = (0..dirs.len()).any(|at| dirs[..at].contains(&dirs[at]));
         refuse(twice, "storage_dir lists a directory twice".to_owned());
+        let object_bytes = self.offload_object_bytes.0.min(*OFFLOAD_OBJECT_BYTES.end());
+        let two_objects = 2 * object_bytes..=OFFLOAD_MEMORY_MAX;
         for (name, value, range) in [
             ("segment_bytes", self.segment_bytes, SEGMENT_BYTES),
             ("commit_slot_bytes", self.commit_slot_bytes, SLOT_BYTES),
             ("log_memory", self.log_memory, LOG_MEMORY),
-            ("offload_cache", self.offload_cache, OFFLOAD_CACHE),
+            ("offload_cache", self.offload_cache, two_objects.clone()),
+            ("offload_memory", self.offload_memory, two_objects),
+            ("offload_object_bytes", self.offload_object_bytes, OFFLOAD_OBJECT_BYTES),
         ] {
             refuse(
                 !range.contains(&value.0),
@@ -246,18 +250,14 @@ impl Settings {
                 self.subscriber_queue_capacity, self.subscriber_queue_max
             ),
         );
-        refuse(
-            self.ring_memory_percent == 0 || self.ring_memory_percent > 60,
-            format!("ring_memory_percent is {}; it must be 1 to 60", self.ring_memory_percent),
-        );
-        refuse(
-            self.cache_memory_percent == 0 || self.cache_memory_percent > 60,
-            format!("cache_memory_percent is {}; it must be 1 to 60", self.cache_memory_percent),
-        );
-        refuse(
-            self.key_memory_percent == 0 || self.key_memory_percent > 60,
-            format!("key_memory_percent is {}; it must be 1 to 60", self.key_memory_percent),
-        );
+        for (name, percent) in [
+            ("ring_memory_percent", self.ring_memory_percent),
+            ("cache_memory_percent", self.cache_memory_percent),
+            ("key_memory_percent", self.key_memory_percent),
+            ("group_memory_percent", self.group_memory_percent),
+        ] {
+            refuse(!(1..=60).contains(&percent), format!("{name} is {percent}; it must be 1 to 60"));
+        }
         for (name, value, least) in [
             ("auth_timeout_ms", self.auth_timeout_ms, 1),
             ("publish_queue_wait_ms", self.publish_queue_wait_ms, 0),

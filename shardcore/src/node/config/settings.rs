@@ -75,6 +75,8 @@ settings! {
     cache_memory_percent: u64 = 15, "FELIX_CACHE_MEMORY_PERCENT";
     /// Percentage of each core's memory for durable cache and counter keys. Commit state gets a quarter as much.
     key_memory_percent: u64 = 20, "FELIX_KEY_MEMORY_PERCENT";
+    /// Percentage of each core's memory for the claims, attempts and dead letters of consumer groups.
+    group_memory_percent: u64 = 10, "FELIX_GROUP_MEMORY_PERCENT";
     /// Shards to place on a core before trying the next. 0 spreads them evenly.
     shards_per_core: u64 = 0, "FELIX_SHARDS_PER_CORE";
     /// When a shard is full, drop publishes that request no ack instead of applying backpressure.
@@ -107,6 +109,10 @@ settings! {
     offload_after_ms: u64 = 3_600_000, "FELIX_OFFLOAD_AFTER_MS";
     /// Memory for objects that were read from stores, for the whole broker. It is in addition to `memory`.
     offload_cache: Size = Size(256 * MIB), "FELIX_OFFLOAD_CACHE";
+    /// Size of the objects that are uploaded. Readers download them whole.
+    offload_object_bytes: Size = Size(4 * MIB), "FELIX_OFFLOAD_OBJECT_BYTES";
+    /// The most memory for uploads to each store. It is in addition to `memory`.
+    offload_memory: Size = Size(256 * MIB), "FELIX_OFFLOAD_MEMORY";
     /// Compaction I/O rate per core, quadrupled when compaction falls far behind. 0 disables compaction.
     compaction_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_COMPACTION_BYTES_PER_SEC";
     /// Rate per core at which new and rebuilt replicas are filled, on top of live writes. 0 is unlimited.

@@ -66,7 +66,8 @@ impl GroupShard {
             | GroupWhat::Seek { .. }
             | GroupWhat::Delete => true,
         };
-        (writes && self.has_no_space(cx)).then_some(RequestRefused::NotWritten(NotWritten::NoSpace))
+        (writes && self.has_no_space(cx))
+            .then_some(RequestRefused::NotWritten(NotWritten::NoSpace { volume: self.log().volume }))
     }
 
     pub(super) fn has_no_space(&self, cx: &mut ShardCx<'_>) -> bool {
@@ -111,7 +112,7 @@ impl GroupShard {
             Err(NoClaim::Full) => {}
             // The changes are written if the log accepts them later, and otherwise dropped with it.
             Err(NoClaim::Gone) => self.fail_answers(Failure::Closed(Ending::Moved), cx),
-            Err(NoClaim::Refused(NotWritten::Stopped)) => self.fail_answers(Failure::Stopped, cx),
+            Err(NoClaim::Refused(NotWritten::Stopped { .. })) => self.fail_answers(Failure::Stopped, cx),
             Err(NoClaim::Refused(_)) => {
                 self.unsaved.short = true;
                 return Saved::Short;

@@ -229,7 +229,7 @@ impl ShardLog {
     pub fn reject(&self, to: Requester, request: Request, failure: Failure, out: &mut Outputs) {
         let why = match failure {
             Failure::TimedOut => RequestRefused::Overloaded,
-            Failure::Stopped => RequestRefused::NotWritten(NotWritten::Stopped),
+            Failure::Stopped => RequestRefused::NotWritten(NotWritten::Stopped { volume: self.at.volume }),
             Failure::Closed(Ending::Deleted) if self.role == LogRole::Records => {
                 RequestRefused::NotWritten(NotWritten::Deleted)
             }

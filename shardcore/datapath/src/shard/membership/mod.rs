@@ -218,9 +218,26 @@ pub struct Leases {
     rosters: Slab<Kept>,
     due: BTreeSet<(Tick, usize)>,
     bytes: usize,
+    /// The tenant of the next request has used up its share.
+    full: bool,
 }
 
 impl Leases {
+    /// Sets whether new members are refused.
+    pub fn set_full(&mut self, full: bool) {
+        self.full = full;
+    }
+
+    /// Each group's stream, and its part of [`BYTES_MAX`]. A small group counts as its part of [`ROSTERS_MAX`].
+    pub fn weights(&self) -> impl Iterator<Item = (StreamUid, usize)> {
+        self.rosters.iter().map(|(_, kept)| (kept.key.0, kept.bytes.max(BYTES_MAX / ROSTERS_MAX)))
+    }
+
+    /// An upper bound on the sum of the weights.
+    pub fn weight(&self) -> usize {
+        self.bytes + self.rosters.len() * (BYTES_MAX / ROSTERS_MAX)
+    }
+
     /// Sets the clock for numbers, before the first request; later calls do nothing. `unix_ms` is milliseconds since
     /// 1970.
     pub fn begin(&mut self, now: Tick, unix_ms: u64) {
@@ -304,7 +321,7 @@ impl Leases {
             if known.is_none() {
                 more += Roster::new(shards).bytes() + 2 * key.1.len();
             }
-            if self.bytes + more > BYTES_MAX {
+            if self.full || self.bytes + more > BYTES_MAX {
                 return Err(LeaseRefused::TooMuchMemory);
             }
         }

@@ -44,7 +44,8 @@ impl Shard {
             return self.instance.reply(requester, Reply::Trimmed(self.start(None)), cx.out);
         };
         if log.is_stopped() {
-            return self.instance.refuse(requester, RequestRefused::NotWritten(NotWritten::Stopped), cx.out);
+            let why = NotWritten::Stopped { volume: log.at().volume };
+            return self.instance.refuse(requester, RequestRefused::NotWritten(why), cx.out);
         }
         let before = cx.store.as_deref().map_or(before, |store| store.holes(log.at()).records_end(before));
         if self.has_read_only_history(cx) && self.start(cx.store.as_deref()) < before {

@@ -89,7 +89,13 @@ impl Core {
                 clients.retry_auth(hosts, env);
                 self.retry_forwards();
             }
-            ToCore::Allowances(allowances) => clients.tenants().quotas.set(allowances),
+            ToCore::Allowances(allowances) => {
+                let limits =
+                    allowances.iter().filter_map(|(tenant, own)| Some((tenant.clone(), own.state_bytes?)));
+                let limits = limits.collect();
+                clients.tenants().quotas.set(allowances);
+                self.cx.hosts.set_stored_max(limits);
+            }
             ToCore::Logs(orders) => orders.into_iter().for_each(|order| match order {
                 LogOrder::Move(id, order) => self.handle_move_order(id, order),
                 order => self.cx.hosts.apply_order(order, &self.cx.env),

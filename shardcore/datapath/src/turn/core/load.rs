@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
-use felix_wire::control::CoreLoad;
+use felix_wire::control::{CoreLoad, Pool};
 
 use super::Core;
 use crate::count::counters::Counter;
@@ -41,6 +41,16 @@ impl Core {
         let (busy, seconds) = (elapsed.saturating_sub(meter.waited), elapsed.as_secs_f64().max(1e-3));
         env.counters.add(Counter::BusyMicros, busy.as_micros() as u64);
         let mut sample = self.cx.hosts.measure(elapsed, env);
+        let (quotas, limits) = (&self.cx.clients.tenants().quotas, &env.limits);
+        let connections = [
+            quotas.connections.exhausted(Pool::Connections, env.capacity(limits.connections_max as usize)),
+            (quotas.kafka_connections)
+                .exhausted(Pool::KafkaConnections, env.capacity(limits.kafka.connections_max as usize)),
+        ];
+        sample
+            .load
+            .full_pools
+            .extend(connections.into_iter().chain(self.readers.exhausted_pools(env)).flatten());
         sample.load = CoreLoad {
             busy_percent: (busy.as_secs_f64() / seconds * 1_000.0).round() / 10.0,
             connections: self.cx.clients.sessions().len() as u64

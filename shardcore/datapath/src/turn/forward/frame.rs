@@ -110,6 +110,7 @@ pub(super) fn key_of(request: &Request) -> Option<&[u8]> {
         | Request::CachePut { key, .. }
         | Request::CacheDelete { key, .. }
         | Request::CounterAdd { key, .. }
+        | Request::CounterDelete { key }
         | Request::CounterGet { key } => Some(key),
         _ => None,
     }
@@ -127,6 +128,7 @@ peer_layout!(enum Request {
     3 => CounterAdd { key, delta, number },
     4 => CounterGet { key },
     5 => Keys(request),
+    6 => CounterDelete { key },
 } except Request::Group(_) | Request::Lease(_) | Request::Stream(_));
 peer_layout!(struct KeysRequest { counters, prefix, from });
 
@@ -184,6 +186,7 @@ mod tests {
             Request::CacheDelete { key: key(), condition: Condition::Absent },
             Request::CounterAdd { key: key(), delta: -4, number: Some((ProducerId(1), Sequence(2))) },
             Request::CounterGet { key: key() },
+            Request::CounterDelete { key: key() },
             Request::Keys(Box::new(KeysRequest { counters: true, prefix: key(), from: Some((1, 2)) })),
         ];
         let forward = |work| {

@@ -95,13 +95,15 @@ impl Readers {
         let (place, reply_to, limits) =
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
-        if self.is_full(session, limits) {
+        let tenant = session.tenant_name(identity);
+        if self.is_full(session, &tenant, &cx.env) {
             cx.session(conn, |s, cx| {
                 s.answer_refusal(reply_to, &Refusal::limit("too many subscriptions"), cx)
             });
             return;
         }
         session.subscriptions += 1;
+        self.counts.add(&tenant, 1);
         let frames = request.queue_frames.filter(|n| *n > 0).unwrap_or(limits.subscriber_queue_frames);
         let queue = QueueLimits {
             frames_max: frames.min(limits.subscriber_queue_frames_max) as usize,
@@ -109,7 +111,7 @@ impl Readers {
         };
         let token = self.next_token(self.subs.0.vacant_key());
         self.subs.0.insert((
-            Outlet { token, conn, identity, place, reply_to, stream: None, reads_moved, reads_codes },
+            Outlet { token, conn, identity, tenant, place, reply_to, stream: None, reads_moved, reads_codes },
             Sub {
                 request,
                 since,

@@ -26,7 +26,7 @@ use crate::turn::context::Context;
 
 /// Bytes of watched keys and prefixes, per connection and per core.
 const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
-const WATCHED_BYTES_MAX: usize = 64 << 20;
+pub(super) const WATCHED_BYTES_MAX: usize = 64 << 20;
 /// The minimum bytes that a watch may request at once.
 const PULL_BYTES_MIN: usize = 4 << 10;
 /// Resets a lagging event stream that is in the middle of a frame.
@@ -49,21 +49,24 @@ impl Readers {
         let (place, reply_to, watched_bytes) =
             (*place.get(), ReplyTo { stream, slot }, interest.bytes().len());
         let Some(session) = cx.clients.get(conn) else { return };
-        if self.is_full(session, &cx.env.limits)
+        let tenant = session.tenant_name(identity);
+        if self.is_full(session, &tenant, &cx.env)
             || session.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
-            || self.watched_bytes + watched_bytes > WATCHED_BYTES_MAX
+            || self.watched_bytes.total() as usize + watched_bytes > WATCHED_BYTES_MAX
+            || !self.watched_bytes.admits(&tenant, cx.env.capacity(WATCHED_BYTES_MAX))
         {
             cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit("too many watches"), cx));
             return;
         }
         session.subscriptions += 1;
         session.watched_bytes += watched_bytes;
-        self.watched_bytes += watched_bytes;
+        self.watched_bytes.add(&tenant, watched_bytes as u64);
+        self.counts.add(&tenant, 1);
         let token = SubToken(WATCH_BIT | self.next_token(self.watches.0.vacant_key()).0);
         let requested = if let WatchFrom::Offset(offset) = from { offset } else { Offset(0) };
         let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
         let outlet =
-            Outlet { token, conn, identity, place, reply_to, stream: None, reads_moved, reads_codes };
+            Outlet { token, conn, identity, tenant, place, reply_to, stream: None, reads_moved, reads_codes };
         send(&outlet, WatchRequest::Begin { interest, from }, cx);
         self.watches.0.insert((outlet, Watch { watched_bytes, requested, deadline, delivery: None }));
     }
@@ -146,7 +149,7 @@ impl Readers {
     pub(super) fn remove_watch(&mut self, token: SubToken, cx: &mut Context) -> Option<Outlet> {
         let (outlet, watch) = self.watches.remove(token)?;
         send(&outlet, WatchRequest::End, cx);
-        self.watched_bytes -= watch.watched_bytes;
+        self.watched_bytes.remove(&outlet.tenant, watch.watched_bytes as u64);
         if let Some(session) = cx.clients.get(outlet.conn) {
             session.watched_bytes -= watch.watched_bytes;
         }

@@ -30,7 +30,14 @@ impl CarriesOrders for Orders {
 fn world() -> World {
     let mut world = World::new(3);
     world.logs = LogBook::new(vec!["/a".into(), "/b".into()], [0; 16]);
-    let empty = || RecoveredVolume { run: Run(1), logs: Vec::new(), refused: Vec::new(), torn: 0 };
+    let empty = || RecoveredVolume {
+        run: Run(1),
+        logs: Vec::new(),
+        refused: Vec::new(),
+        torn: 0,
+        moving: Vec::new(),
+        moved_away: Vec::new(),
+    };
     world.logs.recovered(vec![empty(), empty()], 3, || 7);
     let nodes = NodePage { items: vec![node("other", "127.0.0.1:1")], ..NodePage::default() };
     world.catalog.answered(Answer::Nodes(nodes), Tick::ZERO);

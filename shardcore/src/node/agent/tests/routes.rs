@@ -194,6 +194,8 @@ fn a_shard_whose_log_was_refused_says_so_and_what_is_wrong_with_it() {
         logs: Vec::new(),
         refused: vec![(key, "the segment is missing".to_owned())],
         torn: 0,
+        moving: Vec::new(),
+        moved_away: Vec::new(),
     };
     world.logs.recovered(vec![found], 1, || 7);
     let durable = Stream { durable: true, ..stream("d", 2, 1) };

@@ -418,7 +418,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
     send(&mut world, 2, add(5));
     world.run(Duration::from_millis(20));
     assert_eq!(answers(&mut world), [(1, Some(unknown.clone())), (2, Some(unknown.clone()))]);
-    let stopped = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped));
+    let stopped = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped { volume: 0 }));
     assert_eq!(ask(&mut world, put(1, b"three")), stopped);
     assert_eq!(value(&mut world, 1), Some(b"one".to_vec()), "what was answered stays readable");
     assert_eq!(ask(&mut world, add(i64::MAX)), unknown, "a refusal that hangs on what is not known");

@@ -215,7 +215,7 @@ fn small_disk(bytes: u64) -> World {
 fn compaction_frees_a_full_volume_and_writes_resume() {
     let mut world = small_disk(64 * MIB);
     let full = |reply: &Option<Reply>| {
-        matches!(reply, Some(Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace))))
+        matches!(reply, Some(Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace { volume: 0 }))))
     };
     // Every segment holds live data, so none can be removed until some of it is rewritten.
     let big = |number: usize| vec![number as u8; 100 << 10];

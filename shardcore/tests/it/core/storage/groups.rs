@@ -383,7 +383,7 @@ fn groups_of_a_volume_that_is_nearly_full_go_on_and_refuse_writes_alone() {
     ack(&mut world, 0);
     world.disk.set_volume_bytes(VolumeId(0), 12 * MIB);
     world.run(Duration::from_secs(2));
-    let full = Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace));
+    let full = Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace { volume: 0 }));
     assert_eq!(ask(&mut world, GroupWhat::Ack { offset: Offset(1), count: 1 }), full);
     let unread = GroupWhat::Nack { offset: Offset(2), attempts: 1, delay: Duration::ZERO, unread: true };
     assert_eq!(ask(&mut world, unread), Reply::Written, "there is nothing to write");

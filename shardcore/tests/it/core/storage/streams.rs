@@ -329,7 +329,7 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     send(&mut world, 2, publish_if(9, 0));
     world.run(MS * 30);
     let replies = answers(&mut world);
-    let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped));
+    let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped { volume: 0 }));
     assert!(
         replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))),
         "{replies:?}"

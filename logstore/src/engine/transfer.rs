@@ -1,0 +1,118 @@
+//! Carries out the steps of a log's transfer that touch this engine's volume. Scope: part of [`Engine`].
+//! Invariants: every step ends with one `Event::Transferred`; only the temporary directory is written or removed.
+//! Not here: the order of the steps (`crate::transfer`).
+
+use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode, VolumeId};
+
+use super::scripts::{self, Ended};
+use super::stop::Closing;
+use super::{Engine, Event, Note, NoteThen};
+use crate::commit::Mark;
+use crate::id::ShardKey;
+use crate::names;
+use crate::script::DiskQueue;
+use crate::transfer::{Step, StepResult, TransferError};
+
+/// How often two reads of the same bytes may differ before the copy fails.
+const READ_TRIES: usize = 4;
+
+impl Engine {
+    /// Starts a step of the transfer of `key`.
+    pub fn transfer(&mut self, key: ShardKey, step: Step) {
+        let refusal = match &step {
+            _ if self.closing != Closing::No => Some(TransferError::Closing),
+            Step::Write { .. } if !self.has_space() => Some(TransferError::Disk(DiskError::NoSpace)),
+            Step::Record(_) if !self.has_room_for(key) => Some(TransferError::TooManyLogs),
+            _ => None,
+        };
+        match (refusal, step) {
+            (Some(error), _) => self.events.push_back(Event::Transferred { key, result: Err(error) }),
+            (None, Step::Record(mark)) => self.record_move(*mark),
+            (None, step) => {
+                let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
+                self.scripts.start(async move {
+                    Ended::Transferred { key, result: run(&disk_queue, volume, key, step).await }
+                });
+            }
+        }
+    }
+
+    fn record_move(&mut self, mark: Mark) {
+        self.slots.replicated |= mark.replica.is_some();
+        self.remember_departure(mark);
+        self.notes.push_back(Note { mark, then: NoteThen::Moving { key: mark.key } });
+    }
+}
+
+async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step) -> StepResult {
+    let (own, temporary) = (names::shard(volume, key), names::moving_shard(volume, key));
+    let inside = |dir: &DiskPath, name: String| dir.join(&name).map_err(|_| DiskError::Missing);
+    match step {
+        Step::Prepare => {
+            if !disk_queue.list(own).await?.is_empty() {
+                return Err(TransferError::Exists);
+            }
+            discard(disk_queue, temporary.clone()).await?;
+            disk_queue.make_dir(temporary).await?;
+        }
+        Step::Read { file, at, len } => {
+            let path = inside(&own, file.name())?;
+            let read = async |file| read_twice(disk_queue, file, at, len).await;
+            return with_file(disk_queue, path, OpenMode::Read, read).await;
+        }
+        Step::Write { file, at, bytes } => {
+            let write = async |file| Ok(disk_queue.write_bytes(file, at, &bytes).await?);
+            with_file(disk_queue, inside(&temporary, file.name())?, OpenMode::Create, write).await?;
+        }
+        Step::Sync(file) => {
+            let sync = async |file| Ok(disk_queue.sync(file).await?);
+            with_file(disk_queue, inside(&temporary, file.name())?, OpenMode::Write, sync).await?;
+        }
+        Step::Remove(file) => disk_queue.unlink(inside(&temporary, file.name())?).await?,
+        Step::SyncNames => disk_queue.sync_dir(temporary).await?,
+        Step::Install => rename(disk_queue, temporary, own).await?,
+        Step::Withdraw => rename(disk_queue, own, temporary).await?,
+        Step::Discard => discard(disk_queue, temporary).await?,
+        Step::Record(_) => unreachable!("a round writes the mark"),
+    }
+    Ok(Vec::new())
+}
+
+async fn with_file<T>(
+    disk_queue: &DiskQueue,
+    path: DiskPath,
+    mode: OpenMode,
+    work: impl AsyncFnOnce(FileId) -> Result<T, TransferError>,
+) -> Result<T, TransferError> {
+    let (file, _) = disk_queue.open(path, OpenFlags::plain(mode)).await?;
+    let result = work(file).await;
+    disk_queue.close(file).await;
+    result
+}
+
+/// The original is removed afterwards, so one bad read must not become permanent. Checksums would also reject damage
+/// that is on the disk, and such a log could then never leave its drive.
+async fn read_twice(disk_queue: &DiskQueue, file: FileId, at: u64, len: usize) -> StepResult {
+    let mut previous = disk_queue.read_all(file, at, len).await?;
+    for _ in 0..READ_TRIES {
+        let bytes = disk_queue.read_all(file, at, len).await?;
+        if bytes == previous {
+            return Ok(bytes);
+        }
+        previous = bytes;
+    }
+    Err(TransferError::Unstable)
+}
+
+async fn rename(disk_queue: &DiskQueue, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
+    let (since, dir) = (disk_queue.before_name(), to.parent());
+    disk_queue.rename(from, to).await?;
+    disk_queue.sync_name(dir, since).await
+}
+
+async fn discard(disk_queue: &DiskQueue, dir: DiskPath) -> Result<(), DiskError> {
+    match scripts::remove_log(disk_queue, dir, Vec::new()).await {
+        Err(DiskError::Missing) => Ok(()),
+        result => result,
+    }
+}

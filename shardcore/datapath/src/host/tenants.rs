@@ -1,0 +1,188 @@
+//! Keeps one tenant's shards from exhausting the key memory, group memory and volumes of a core. Scope: part of [`Hosts`].
+//! Invariants: state that is already stored is always loaded; a tenant at its limit can still read, delete and acknowledge.
+//! Not here: the rule (`shares`), connections and readers (`turn`), dividing a storage quota (the control plane).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_logstore::id::ShardKey;
+use felix_runtime::clock::Tick;
+use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
+
+use super::{Host, Hosts, Machine};
+use crate::env::Env;
+use crate::id::StreamUid;
+use crate::shard::membership;
+use crate::shares::{HELD_PER_FREE, Holdings};
+
+/// How often groups and logs are added up, which visits all of them.
+const ADD_UP_EVERY: Duration = Duration::from_millis(250);
+/// The most that a tenant must leave free on a volume, in multiples of `disk_low`. The same goes for a lagging upload.
+pub const HEADROOM_MAX: u64 = 4;
+
+/// What the tenants hold on this core.
+#[derive(Default)]
+pub(super) struct Tenancy {
+    keys: Holdings,
+    groups: Holdings,
+    /// The live bytes of caches, counters and groups, on all their replicas.
+    stored: Holdings,
+    /// What `stored` may reach, for the tenants that have a storage quota.
+    stored_max: BTreeMap<String, u64>,
+    /// For the logs on volumes that are running out of space, what their tenant holds there on all cores.
+    on_volume: BTreeMap<ShardKey, u64>,
+    add_up_at: Tick,
+}
+
+impl Tenancy {
+    fn is_over_quota(&self, host: &Host) -> bool {
+        let tenant = &*host.route.name.tenant;
+        host.counts_toward_quota()
+            && self.stored_max.get(tenant).is_some_and(|max| self.stored.of(tenant) >= *max)
+    }
+}
+
+impl Host {
+    fn counts_toward_quota(&self) -> bool {
+        !self.logs.is_empty() && *self.route.name.namespace != *KAFKA_NAMESPACE
+    }
+
+    fn live_state_bytes(&self) -> u64 {
+        match &self.machine {
+            Machine::Cache(cache) => cache.live_bytes(),
+            Machine::Stream { groups: Some(groups), .. } => groups.live_bytes(),
+            _ => 0,
+        }
+    }
+}
+
+impl Hosts {
+    /// Takes this core's part of each storage quota.
+    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) {
+        self.shared.active |= self.tenancy.stored_max != limits;
+        self.tenancy.stored_max = limits;
+    }
+
+    /// What counts toward the tenant's storage quota on this core.
+    pub fn stored_bytes(&self, tenant: &str) -> u64 {
+        self.tenancy.stored.of(tenant)
+    }
+
+    pub(super) fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, u64>) {
+        (self.tenancy.on_volume, self.shared.active) = (on_volume, true);
+    }
+
+    /// Tells each shard whether it may grow.
+    pub(super) fn bound_tenants(&mut self, env: &Env) {
+        let tenancy = &mut self.tenancy;
+        tenancy.keys = Holdings::default();
+        for host in self.all.values() {
+            if let Machine::Cache(cache) = &host.machine {
+                tenancy.keys.add(&host.route.name.tenant, cache.keys_memory_bytes() as u64);
+            }
+        }
+        if env.now >= tenancy.add_up_at {
+            tenancy.add_up_at = env.now + ADD_UP_EVERY;
+            self.add_up_state(env);
+            self.set_headroom(env);
+        }
+        let [keys, groups] =
+            [env.limits.keys_bytes_max, env.limits.groups_bytes_max].map(|max| env.capacity(max));
+        for host in self.all.values_mut() {
+            let (tenant, over_quota) = (&host.route.name.tenant, self.tenancy.is_over_quota(host));
+            match &mut host.machine {
+                Machine::Cache(cache) => {
+                    cache.set_limits(!self.tenancy.keys.admits(tenant, keys), over_quota)
+                }
+                Machine::Stream { groups: Some(own), .. } => {
+                    own.set_full(over_quota || !self.tenancy.groups.admits(tenant, groups));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn add_up_state(&mut self, env: &Env) {
+        let Tenancy { groups, stored, stored_max, .. } = &mut self.tenancy;
+        (*groups, *stored) = Default::default();
+        for host in self.all.values() {
+            let tenant = &host.route.name.tenant;
+            if let Machine::Stream { groups: Some(own), .. } = &host.machine {
+                groups.add(tenant, own.memory_bytes() as u64);
+            }
+            if stored_max.contains_key(&**tenant) && host.counts_toward_quota() {
+                let replica = env.routes.cluster.replicas.get(&host.id);
+                let copies = replica.map_or(1, |replica| replica.assignment.voters.len().max(1));
+                stored.add(tenant, host.live_state_bytes() * copies as u64);
+            }
+        }
+    }
+
+    /// Makes the logs of large tenants, and those that wait for uploads, stop before their volume is full.
+    fn set_headroom(&mut self, env: &Env) {
+        let Some(store) = &mut self.shared.store else { return };
+        let most = store.settings().space_low_bytes.saturating_mul(HEADROOM_MAX);
+        let leaders = self.all.values().filter_map(|host| host.logs.first());
+        // The logs of groups and counters are bounded by memory, and must take acks and deletes.
+        for key in leaders.chain(self.replicas.all.iter().map(|(_, replica)| &replica.route.logs[0])) {
+            let Some(at) = store.find(*key) else { continue };
+            let own = store.log(at).map_or(0, |log| log.disk_bytes());
+            let of_tenant = self.tenancy.on_volume.get(key).map_or(own, |bytes| own.max(*bytes));
+            let held = if env.routes.tenant_count() > 1 { of_tenant } else { 0 };
+            let parts = [held, store.upload_lag_bytes(at).unwrap_or(0)];
+            let headroom = parts.iter().map(|bytes| most.min(bytes / HELD_PER_FREE)).sum();
+            store.engine(at).into_iter().for_each(|engine| engine.set_headroom(at.log, headroom));
+        }
+    }
+
+    /// Whether the tenant of this stream may add group members.
+    pub(super) fn admits_members(&self, stream: StreamUid, env: &Env) -> bool {
+        // No tenant is refused in the first half, and adding up visits every group.
+        self.members.weight() < membership::BYTES_MAX / 2
+            || env.routes.tenant_count() <= 1
+            || env.routes.route(stream).is_none_or(|route| {
+                self.member_holdings(env).admits(&route.name.tenant, env.capacity(membership::BYTES_MAX))
+            })
+    }
+
+    fn member_holdings(&self, env: &Env) -> Holdings {
+        let mut holdings = Holdings::default();
+        for (stream, weight) in self.members.weights() {
+            env.routes.route(stream).inspect(|route| holdings.add(&route.name.tenant, weight as u64));
+        }
+        holdings
+    }
+
+    /// The pools that refuse their largest holder.
+    pub(super) fn exhausted_pools(&self, env: &Env) -> Vec<PoolUse> {
+        let Tenancy { keys, groups, stored, stored_max, .. } = &self.tenancy;
+        let pools = [
+            keys.exhausted(Pool::Keys, env.capacity(env.limits.keys_bytes_max)),
+            groups.exhausted(Pool::Groups, env.capacity(env.limits.groups_bytes_max)),
+            self.member_holdings(env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX)),
+        ];
+        let over = stored_max.iter().map(|(tenant, limit)| PoolUse {
+            pool: Pool::StorageQuota,
+            tenant: tenant.clone(),
+            held: stored.of(tenant),
+            limit: *limit,
+        });
+        let over = over.filter(|own| own.held >= own.limit.max(1));
+        pools.into_iter().flatten().chain(over).chain(self.exhausted_volume()).collect()
+    }
+
+    /// The tenant whose log has stopped furthest from the end of its volume.
+    fn exhausted_volume(&self) -> Option<PoolUse> {
+        let store = self.store()?;
+        let leaders = self.all.values().filter_map(|host| Some((host.logs.first()?, &host.route)));
+        let replicas = self.replicas.all.iter().map(|(_, replica)| (&replica.route.logs[0], &replica.stream));
+        let held = |key: &ShardKey, tenant: &Arc<str>| {
+            let at = store.find(*key).filter(|at| store.is_held_back(*at))?;
+            let held = store.log(at)?.disk_bytes().max(self.tenancy.on_volume.get(key).copied().unwrap_or(0));
+            Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held, limit: held })
+        };
+        let stopped = leaders.chain(replicas).filter_map(|(key, route)| held(key, &route.name.tenant));
+        stopped.max_by_key(|own| own.held)
+    }
+}

@@ -1,0 +1,56 @@
+//! Passes the control plane's orders about volumes on, and collects what it needs to know of them. Scope: part of [`Agent`].
+
+use std::path::PathBuf;
+
+use felix_logstore::id::ShardKey;
+use felix_wire::control::LoadAck;
+use felix_wire::storage::VolumeMove;
+
+use super::Agent;
+use super::definitions::Definitions;
+use super::memberships::Memberships;
+use crate::admin::logs::LogBook;
+use crate::node::log_names::LogNames;
+use crate::node::volumes::Volumes;
+use crate::snapshot::TransferReport;
+
+impl Agent {
+    /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `ask`.
+    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], failed: &[PathBuf]) {
+        self.load.use_volumes(roots, volumes.ids(), failed);
+        self.volumes = volumes;
+        self.process.storage = !roots.is_empty();
+        self.names = LogNames::new(roots.to_vec());
+        self.definitions = Definitions::open(roots);
+        self.routes.memberships = Memberships::open(roots);
+    }
+
+    /// Takes a core's progress with a log's move between volumes.
+    pub fn take_transfer(&mut self, key: ShardKey, report: TransferReport, logs: &mut LogBook) {
+        self.volume_moves.report(key, report, logs, self.clock.now());
+    }
+
+    pub(super) fn take_load_ack(&mut self, ack: Option<LoadAck>) {
+        self.load.answered(ack.as_ref());
+        if let Some(orders) = ack.and_then(|ack| ack.volumes) {
+            self.set_draining(&orders.draining);
+            let wanted = |VolumeMove { shard, to, .. }: &VolumeMove| Some((*shard, self.volume_of(to)?));
+            self.volume_moves.want(orders.moves.iter().filter_map(wanted).collect());
+        }
+    }
+
+    pub(super) fn set_draining(&mut self, ids: &[String]) {
+        self.draining = ids.iter().filter_map(|id| self.volume_of(id)).collect();
+    }
+
+    /// Call it before each measurement. The next start may do without a volume before it is reported as drained.
+    pub(super) fn describe_volumes(&mut self, logs: &LogBook) {
+        self.load.describe_logs(logs, self.volume_moves.progress());
+        let volumes = self.load.volumes().iter().zip(0..);
+        self.volumes.set_retired(volumes.filter(|(own, _)| own.draining && own.logs == 0).map(|(_, at)| at));
+    }
+
+    fn volume_of(&self, id: &str) -> Option<u16> {
+        self.volumes.ids().zip(0..).find(|(own, _)| *own == id).map(|(_, at)| at)
+    }
+}
