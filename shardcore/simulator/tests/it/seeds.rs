@@ -89,7 +89,7 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::GapUntold, Kind::Durable, 0..10),
     (Defect::AnswerBeforeSettled, Kind::Asks, 0..20),
     (Defect::DeleteForgotten, Kind::Asks, 0..10),
-    (Defect::LifeForgotten, Kind::Asks, 0..20),
+    (Defect::LifeForgotten, Kind::Asks, 20..40),
     (Defect::AddCountedTwice, Kind::Asks, 30..40),
     (Defect::AckForgotten, Kind::Asks, 0..10),
     (Defect::ClaimNotHeld, Kind::Asks, 0..10),
@@ -349,6 +349,26 @@ mod slow {
             }
             assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
         }
+    }
+
+    #[test]
+    fn moves_between_volumes_and_faults_of_one_volume_keep_every_guarantee() {
+        let count = number("FELIX_SIM_VOLUME_SEEDS").unwrap_or(if number("FELIX_TEST_LONG") == Some(1) {
+            300
+        } else {
+            12
+        });
+        let seeds = || volumes::FIRST_SEED..volumes::FIRST_SEED + count;
+        for kind in [Kind::Durable, Kind::Asks, Kind::Cluster] {
+            let moves =
+                |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).volume_moves;
+            let moves: u64 = seeds().map(moves).sum();
+            assert!(moves > count, "only {moves} logs moved in {kind:?}");
+        }
+        plant(Some(Defect::MoveNotRecorded));
+        let found = seeds().any(|seed| run(seed, Kind::Durable).is_err());
+        plant(None);
+        assert!(found, "no seed finds a move that its source has not recorded");
     }
 
     #[test]
