@@ -59,8 +59,21 @@ impl TierLink {
             catalog_changed: Arc::default(),
         };
         let (cache_bytes, routes) = (settings.offload_cache.0, link.routes.subscribe());
-        tier::spawn(TierArgs { stores, cache_bytes, to_cores, from_cores, routes, orders, overview })
-            .map_err(NodeError::io("tier thread"))?;
+        let uploads = tier::UploadSettings {
+            object_bytes: settings.offload_object_bytes.get(),
+            memory_bytes: settings.offload_memory.get(),
+        };
+        tier::spawn(TierArgs {
+            stores,
+            cache_bytes,
+            uploads,
+            to_cores,
+            from_cores,
+            routes,
+            orders,
+            overview,
+        })
+        .map_err(NodeError::io("tier thread"))?;
         let reporter = Reporter {
             node,
             api: link.api.subscribe(),

@@ -3,10 +3,12 @@
 //! it or when none can list it any more. Each version is created conditionally, so a deposed leader cannot overwrite its
 //! successor's; what it appends is committed, and therefore the same as on every replica. An archive never adopts another
 //! writer's manifest: its user opens a new archive, and checks that against the shard.
-//! Not here: reading (`archive::read`), deleting (`archive::clean`), damage (`archive::repair`), what to append and when (`offload`, `backup`).
+//! Not here: reading (`archive::read`), deleting (`archive::clean`), damage (`archive::repair`), moves
+//! (`archive::relocate`), what to append and when (`offload`, `backup`).
 
 mod clean;
 mod read;
+mod relocate;
 mod repair;
 mod state;
 #[cfg(test)]
@@ -14,9 +16,8 @@ mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,13 +33,15 @@ use super::bucket::{Bucket, from_document, to_document};
 use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
+use super::uploads::UploadSettings;
 use crate::store::history::Filter;
+pub use relocate::Destination;
 pub use repair::{Salvaged, gap};
 
-/// An object is complete at this size. It is read whole, so it is also the unit of the cache.
-pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 /// An append commits after this long, so that a backlog frees local space step by step.
-const APPEND_FOR: Duration = Duration::from_secs(2);
+const APPEND_FOR: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(10);
+/// Within those bounds an append lasts as long as this many uploads, because its last ones leave the store idle.
+const APPEND_ROUNDS: u32 = 10;
 
 /// Returns the first batches of a range of offsets, at least one.
 pub trait Source: AsyncFn(Range<u64>) -> Result<Vec<Batch>> {}
@@ -55,13 +58,15 @@ pub struct Archive {
     tidy: Cell<bool>,
     /// The version whose garbage has been deleted.
     collected: Cell<u64>,
+    /// Older versions have been deleted. A bucket with versioning would list a marker for each of them.
+    oldest: Cell<u64>,
 }
 
 impl Archive {
     /// Writes version 0 of the manifest, unless it exists.
     pub async fn create(bucket: &Bucket, dir: &Path, source: &str) -> Result<()> {
         bucket.check_writes().await?;
-        if versions(bucket, dir).await?.is_empty() {
+        if versions(bucket, dir, 0).await?.is_empty() {
             bucket.put(&manifest_path(dir, 0), to_document(&Manifest::new(source)), PutMode::Create).await?;
         }
         Ok(())
@@ -69,7 +74,7 @@ impl Archive {
 
     /// `None` if there is no manifest.
     pub async fn open(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path) -> Result<Option<Rc<Archive>>> {
-        let Some(version) = versions(bucket, &dir).await?.pop() else { return Ok(None) };
+        let Some(version) = versions(bucket, &dir, 0).await?.pop() else { return Ok(None) };
         let manifest = load(bucket, &dir, version).await?;
         Ok(Some(Archive::with(bucket, cache, dir, manifest)))
     }
@@ -82,6 +87,7 @@ impl Archive {
             manifest: RefCell::new(Rc::new(manifest)),
             tidy: Cell::new(false),
             collected: Cell::new(0),
+            oldest: Cell::new(0),
         })
     }
 
@@ -122,20 +128,20 @@ impl Archive {
         let was_tidy = self.tidy.replace(false);
         let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
         let (mut next, mut end, mut failure) = ((*base).clone(), base.end, None);
-        let deadline = Instant::now() + APPEND_FOR;
-        while end < until && failure.is_none() && (end == base.end || Instant::now() < deadline) {
-            let permit = Arc::clone(&self.bucket.uploads).acquire_owned().await;
+        let (began, limits) = (Instant::now(), &self.bucket.uploads);
+        let duration = || (APPEND_ROUNDS * limits.latency()).clamp(*APPEND_FOR.start(), *APPEND_FOR.end());
+        while end < until && failure.is_none() && (end == base.end || began.elapsed() < duration()) {
+            let slot = limits.slot().await;
             let mut object = Packed::at(end, next.records_end);
             // What was read before a failure is still worth committing.
-            failure = object.fill(source, until).await.err();
+            failure = object.fill(source, until, limits.settings).await.err();
             let Packed { mut extent, bytes, .. } = object;
             if extent.end > end {
                 (end, next.last, next.records_end) = (extent.end, object.last, object.records_end);
                 let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
                 extents.push(extent);
                 next.add_holes(&object.holes);
-                uploads
-                    .spawn_local(async move { (bucket.put_verified(&path, bytes.into()).await, permit).0 });
+                uploads.spawn_local(async move { bucket.upload(&path, bytes.into(), slot).await });
             }
             while let Some(uploaded) = uploads.try_join_next() {
                 uploaded.expect("an upload does not panic")?;
@@ -239,13 +245,15 @@ impl Archive {
         self.manifest.replace(Rc::new(next));
         let old = stored.iter().rev().skip(2).map(|version| manifest_path(&self.dir, *version));
         // The next commit tries again.
-        let _ = self.bucket.delete(old.collect()).await;
+        if self.bucket.delete(old.collect()).await.is_ok() {
+            self.oldest.set(base.version);
+        }
         Ok(())
     }
 
     /// Returns the stored versions if `version` is the newest.
     async fn expect_version(&self, version: u64) -> Result<Vec<u64>> {
-        let stored = versions(&self.bucket, &self.dir).await?;
+        let stored = versions(&self.bucket, &self.dir, self.oldest.get()).await?;
         match stored.last().cmp(&Some(&version)) {
             Ordering::Equal => Ok(stored),
             Ordering::Greater => Err(Error::Overtaken),
@@ -290,9 +298,9 @@ impl Packed {
         }
     }
 
-    async fn fill(&mut self, source: &impl Source, until: u64) -> Result<()> {
-        self.bytes.reserve(OBJECT_BYTES + OBJECT_BYTES / 8);
-        while self.extent.end < until && self.bytes.len() < OBJECT_BYTES {
+    async fn fill(&mut self, source: &impl Source, until: u64, size: UploadSettings) -> Result<()> {
+        self.bytes.reserve(size.buffer_bytes());
+        while self.extent.end < until && self.bytes.len() < size.object_bytes {
             let from = self.extent.end;
             let batches = source(from..until).await?;
             for batch in &batches {
@@ -326,9 +334,10 @@ fn manifest_path(dir: &Path, version: u64) -> Path {
     dir.clone().join("manifest").join(format!("{}.json", sortable(version)))
 }
 
-/// The versions of the stored manifests, oldest first.
-async fn versions(bucket: &Bucket, dir: &Path) -> Result<Vec<u64>> {
-    let names = bucket.list(&dir.clone().join("manifest"), "").await?;
+/// The versions of the stored manifests from `oldest` on, in order.
+async fn versions(bucket: &Bucket, dir: &Path, oldest: u64) -> Result<Vec<u64>> {
+    let after = if oldest == 0 { String::new() } else { sortable(oldest) };
+    let names = bucket.list(&dir.clone().join("manifest"), &after).await?;
     Ok(names.iter().filter_map(|name| number_of(name)).collect())
 }
 

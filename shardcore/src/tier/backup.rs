@@ -17,11 +17,12 @@ use felix_wire::id::{CoreId, ShardIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 
-use super::archive::{Archive, OBJECT_BYTES, Salvaged};
+use super::archive::{Archive, Salvaged};
 use super::bucket::{Bucket, to_document};
 use super::cache::Cache;
 use super::error::{Error, Result};
 use super::streams::open;
+use super::uploads::OBJECT_BYTES;
 use super::{Tier, layout};
 use crate::id::ShardId;
 use crate::snapshot::Owner;

@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,14 +25,14 @@ use tokio::time::Instant;
 
 use super::config::{Backend, StoreConfig};
 use super::error::{Error, Result};
+use super::uploads::{Slot, UploadSettings, Uploads};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 /// A store that completes nothing for this long is reported, well before its operations time out.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Uploads and downloads in flight for one store.
-const UPLOADS_MAX: usize = 4;
+/// Downloads in flight for one store.
 pub const DOWNLOADS_MAX: usize = 8;
-/// Operations in flight, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
+/// Operations in flight besides uploads, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
 const OPERATIONS_MAX: usize = 24;
 /// Larger than anything that a broker writes.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
@@ -45,9 +46,11 @@ pub struct Bucket {
     pub info: StoreInfo,
     directory: Option<PathBuf>,
     client: OnceCell<Arc<dyn ObjectStore>>,
-    pub uploads: Arc<Semaphore>,
+    pub uploads: Uploads,
     pub downloads: Semaphore,
     operations: Semaphore,
+    /// Each operation in flight holds a clone.
+    in_flight: Rc<()>,
     /// Set once the store has passed [`Bucket::check_writes`].
     checked: OnceCell<()>,
     /// One for each process, so a store that cannot delete collects few.
@@ -60,7 +63,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    pub fn new(StoreConfig { info, backend }: StoreConfig) -> Bucket {
+    pub fn new(StoreConfig { info, backend }: StoreConfig, uploads: UploadSettings) -> Bucket {
         let (directory, client) = match backend {
             Backend::Directory(directory) => (Some(directory), None),
             Backend::Client(client) => (None, Some(client)),
@@ -69,9 +72,10 @@ impl Bucket {
             info,
             directory,
             client: OnceCell::new_with(client),
-            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            uploads: Uploads::new(uploads),
             downloads: Semaphore::new(DOWNLOADS_MAX),
             operations: Semaphore::new(OPERATIONS_MAX),
+            in_flight: Rc::default(),
             checked: OnceCell::new(),
             probe: Path::from(format!("felix-probe-{:016x}", rand::random::<u64>())),
             silent_since: Cell::new(Instant::now()),
@@ -97,13 +101,19 @@ impl Bucket {
     }
 
     fn is_idle(&self) -> bool {
-        self.operations.available_permits() == OPERATIONS_MAX
+        Rc::strong_count(&self.in_flight) == 1
     }
 
     /// `None` if the object does not exist. An oversized object reads as empty, which fails every checksum.
     pub async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
+        let _permit = self.operations.acquire().await;
+        self.get_unqueued(path).await
+    }
+
+    /// [`Bucket::get`] for a caller that limits its own requests.
+    pub async fn get_unqueued(&self, path: &Path) -> Result<Option<Bytes>> {
         let bytes = self
-            .run(async |client| match client.get(path).await {
+            .run_unqueued(async |client| match client.get(path).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 Ok(object) if object.meta.size > OBJECT_BYTES_MAX => Ok(Some(Bytes::new())),
                 object => object?.bytes().await.map(Some),
@@ -150,12 +160,46 @@ impl Bucket {
 
     /// Writes an object and reads it back, because some stores ignore checksum headers.
     pub async fn put_verified(&self, path: &Path, bytes: Bytes) -> Result<()> {
-        self.put(path, bytes.clone(), PutMode::Overwrite).await?;
-        failpoint::hit("tier.written");
-        match self.get(path).await? {
-            Some(stored) if stored == bytes => Ok(()),
-            _ => Err(self.unavailable(format!("{path} reads back differently than it was written"))),
+        let _permit = self.operations.acquire().await;
+        self.write_and_compare(path, bytes, || {}).await
+    }
+
+    /// [`Bucket::put_verified`] for an object of records. Its outcome adjusts the concurrency.
+    pub async fn upload(&self, path: &Path, bytes: Bytes, mut slot: Slot) -> Result<()> {
+        let (began, len) = (Instant::now(), bytes.len());
+        let result = self.write_and_compare(path, bytes, || slot.free_buffer()).await;
+        match result {
+            Ok(()) => self.uploads.completed(len, began.elapsed()),
+            Err(_) => self.uploads.failed(),
         }
+        result
+    }
+
+    /// Calls `free` once it holds no copy of the object any more.
+    async fn write_and_compare(&self, path: &Path, bytes: Bytes, free: impl FnOnce()) -> Result<()> {
+        let (len, crc) = (bytes.len() as u64, crc32c::crc32c(&bytes));
+        self.run_unqueued(async |client| client.put(path, bytes.into()).await).await?;
+        self.written_bytes.update(|sum| sum + len);
+        failpoint::hit("tier.written");
+        let read_back = async |client: &dyn ObjectStore| {
+            let object = match client.get(path).await {
+                Err(object_store::Error::NotFound { .. }) => return Ok(None),
+                Ok(object) if object.meta.size != len => return Ok(None),
+                object => object?,
+            };
+            // A file's stream has tiny chunks, each read on another thread.
+            if self.directory.is_some() {
+                return Ok(Some(crc32c::crc32c(&object.bytes().await?)));
+            }
+            free();
+            let add = async |crc, chunk: Bytes| Ok(crc32c::crc32c_append(crc, &chunk));
+            object.into_stream().try_fold(0, add).await.map(Some)
+        };
+        if self.run_unqueued(read_back).await? != Some(crc) {
+            return Err(self.unavailable(format!("{path} reads back differently than it was written")));
+        }
+        self.read_bytes.update(|sum| sum + len);
+        Ok(())
     }
 
     /// Reads a document that [`to_document`] encoded.
@@ -248,10 +292,18 @@ impl Bucket {
     }
 
     async fn run<T>(&self, call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
+        let _permit = self.operations.acquire().await;
+        self.run_unqueued(call).await
+    }
+
+    async fn run_unqueued<T>(
+        &self,
+        call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>,
+    ) -> Result<T> {
         if self.is_idle() {
             self.silent_since.set(Instant::now());
         }
-        let _permit = self.operations.acquire().await;
+        let _in_flight = Rc::clone(&self.in_flight);
         let work = async {
             let client = self.client.get_or_try_init(|| self.open_directory()).await?;
             let result = call(&**client).await;
@@ -300,12 +352,14 @@ fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     let element = |name: &str| Some(response.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let parts: Vec<&str> =
         [response.split(':').next(), element("Code"), element("Message")].into_iter().flatten().collect();
-    let denied = response.starts_with("401") || response.starts_with("403");
-    format!(
-        "{}{}",
-        if denied { "access denied; check the credentials in offload_stores: " } else { "" },
-        parts.join(": ")
-    )
+    let advice = if element("Code") == Some("InvalidObjectState") {
+        "the bucket has archived the object; restore it, and remove the lifecycle rule: "
+    } else if response.starts_with("401") || response.starts_with("403") {
+        "access denied; check the credentials in offload_stores: "
+    } else {
+        ""
+    };
+    format!("{advice}{}", parts.join(": "))
 }
 
 /// Appends a line with the CRC-32C of `body`.
@@ -331,4 +385,17 @@ pub fn to_document(value: &impl Serialize) -> Bytes {
 
 pub fn from_document<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(unseal(bytes)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_archived_object_is_not_blamed_on_the_credentials() {
+        let explain = |code: &str| {
+            let body = format!("status code: 403 Forbidden: <Error><Code>{code}</Code></Error>");
+            super::explain(&std::io::Error::other(body))
+        };
+        assert!(explain("InvalidObjectState").starts_with("the bucket has archived the object"));
+        assert!(explain("AccessDenied").starts_with("access denied"));
+    }
 }

@@ -11,10 +11,10 @@ use felix_logstore::record::Batch;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::archive::OBJECT_BYTES;
 use super::bucket::DOWNLOADS_MAX;
 use super::error::Result;
 use super::manifest::Extent;
+use super::uploads::OBJECT_BYTES;
 
 /// The least that an entry counts, which bounds their number.
 const ENTRY_BYTES_MIN: u64 = OBJECT_BYTES as u64 / 64;
@@ -46,6 +46,8 @@ impl Entry {
 /// A bounded cache of decoded objects, shared by all readers.
 pub struct Cache {
     bytes_max: u64,
+    /// What a download is expected to take.
+    object_bytes: u64,
     /// By the name of the object, which is random.
     entries: RefCell<HashMap<String, Rc<Entry>>>,
     uses: Cell<u64>,
@@ -53,7 +55,16 @@ pub struct Cache {
 
 impl Cache {
     pub fn new(bytes_max: u64) -> Cache {
-        Cache { bytes_max, entries: RefCell::default(), uses: Cell::new(0) }
+        Cache {
+            bytes_max,
+            object_bytes: OBJECT_BYTES as u64,
+            entries: RefCell::default(),
+            uses: Cell::new(0),
+        }
+    }
+
+    pub fn for_objects_of(self, bytes: usize) -> Cache {
+        Cache { object_bytes: bytes as u64, ..self }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -70,8 +81,8 @@ impl Cache {
         let (entries, now) = (self.entries.borrow(), Instant::now());
         let needed = entries.values().filter(|entry| entry.is_needed(now));
         let bytes = needed
-            .map(|entry| if entry.object.initialized() { entry.bytes.get() } else { OBJECT_BYTES as u64 });
-        bytes.sum::<u64>() + OBJECT_BYTES as u64 <= self.bytes_max / 2
+            .map(|entry| if entry.object.initialized() { entry.bytes.get() } else { self.object_bytes });
+        bytes.sum::<u64>() + self.object_bytes <= self.bytes_max / 2
     }
 
     /// A reader has passed the object, which may now be evicted before the others.
@@ -109,7 +120,7 @@ impl Cache {
         // A download whose readers have all given up leaves an empty entry.
         entries.retain(|_, entry| entry.bytes.get() > 0 || Rc::strong_count(entry) > 1);
         let downloads = entries.values().filter(|entry| entry.bytes.get() == 0).take(DOWNLOADS_MAX).count();
-        let reserved = ((downloads * OBJECT_BYTES) as u64).min(self.bytes_max / 2);
+        let reserved = (downloads as u64 * self.object_bytes).min(self.bytes_max / 2);
         while bytes + reserved > self.bytes_max
             && let Some((name, oldest)) = entries
                 .iter()

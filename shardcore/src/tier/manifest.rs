@@ -37,6 +37,9 @@ pub struct Manifest {
     pub last: Option<u32>,
     /// Every unlisted object that ends here or earlier has been deleted.
     pub swept: u64,
+    /// The number of the last move that has stopped all changes. It binds leaders that know of no higher number.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub sealed: u64,
     pub extents: Vec<Extent>,
     /// Dropped, and perhaps not deleted yet.
     pub garbage: Vec<Extent>,
@@ -58,6 +61,10 @@ pub struct Extent {
     pub newest_event_ms: u64,
     /// It may have atomic commits.
     pub commits: bool,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Manifest {

@@ -16,6 +16,7 @@ mod manifest;
 mod offload;
 mod streams;
 mod supervisor;
+mod uploads;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -38,6 +39,7 @@ use cache::Cache;
 use config::StoreConfig;
 use error::{Error, Result};
 use identity::StoreIds;
+pub use uploads::UploadSettings;
 
 /// Threads for the file operations of directory stores.
 const FILE_THREADS: usize = 16;
@@ -52,6 +54,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 pub struct TierArgs {
     pub stores: Vec<StoreConfig>,
     pub cache_bytes: u64,
+    pub uploads: UploadSettings,
     pub to_cores: Vec<LaneSender<FromTier>>,
     pub from_cores: AsyncReceiver<(CoreId, ToTier)>,
     pub routes: watch::Receiver<Arc<Routes>>,
@@ -77,6 +80,8 @@ pub struct Overview {
     pub written_bytes: u64,
     pub read_bytes: u64,
     pub errors: u64,
+    /// Uploads that may be in flight, in all stores.
+    pub upload_limit: u64,
 }
 
 /// Starts the thread.

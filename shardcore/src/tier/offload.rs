@@ -199,6 +199,9 @@ impl Offload {
             return Ok(false);
         };
         let manifest = archive.manifest();
+        if manifest.sealed >= route.tier.move_number.max(1) {
+            return if route.tier.moving.is_some() { Ok(false) } else { Err(moved_away()) };
+        }
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
         // Right after an upload, the status still counts the uploaded bytes as lag.
         let lag_bytes = if status.lag_from.0 == manifest.end { status.lag_bytes } else { 0 };
@@ -399,6 +402,15 @@ impl Offload {
         let stream = &route.stream;
         format!("{}/{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream, self.shard.shard.0)
     }
+}
+
+/// The catalog is older than the move, or its change has not arrived yet.
+fn moved_away() -> Error {
+    Error::Conflict(
+        "the history is being moved to another store, but the catalog does not say so; offloading has stopped. If the \
+         catalog was restored, repeat `felix stream move-history`"
+            .into(),
+    )
 }
 
 /// The control plane checks the regions when a stream gets its tier, but the store's region and the bridges can change later.

@@ -1,4 +1,4 @@
-//! Prepares, restores and deletes the directories of whole streams. Scope: functions, on the tier thread.
+//! Prepares, restores, moves and deletes the directories of whole streams. Scope: functions, on the tier thread.
 //! Invariants: a stream is reported as prepared only when every shard has a manifest, and a restored one only when every
 //! object was checked on both sides, apart from the gaps that the order accepts. Each step can be repeated after a crash.
 
@@ -9,18 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_runtime::failpoint;
-use felix_wire::control::{RestoreSource, Stream, StreamKey, TierRef};
+use felix_wire::control::{RestoreSource, Stream, StreamKey, TierMove, TierRef};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
+use tokio::time::Instant;
 
-use super::archive::{Archive, OBJECT_BYTES, Salvaged, gap, missing_manifest};
+use super::archive::{Archive, Destination, Salvaged, gap, missing_manifest};
 use super::bucket::{Bucket, to_document};
 use super::error::{Error, Result};
+use super::uploads::OBJECT_BYTES;
 use super::{Backoff, Tier, key_of, layout};
 use crate::cluster::TierRoute;
 use crate::store::history::Filter;
 
 const SHARDS_AT_ONCE: usize = 4;
+/// A move stops the uploads after a pass over the shards that was this short, or after this many passes.
+const LAST_PASS: Duration = Duration::from_secs(5);
+const PASSES_MAX: usize = 5;
 /// An upload of a deleted stream may still arrive, so its directory must stay empty for this long.
 const DELETE_SETTLE: Duration = Duration::from_secs(3);
 
@@ -42,6 +47,15 @@ impl Setup {
             done: Cell::new(false),
             copied_bytes: Cell::new(0),
             failure: RefCell::default(),
+        }
+    }
+
+    /// The directory that it is filling, if any.
+    pub fn target(&self) -> Option<TierRef> {
+        let own = reference(&self.route);
+        match self.route.tier.moving.clone().filter(|_| self.leads) {
+            Some(TierMove { store, id }) => Some(TierRef { store, id, ..own }),
+            None => (!self.route.is_ready()).then_some(own),
         }
     }
 
@@ -96,7 +110,58 @@ impl Setup {
         {
             bucket.put_verified(&path, to_document(stream)).await?;
         }
-        Ok(())
+        match &target.moving {
+            Some(to) if self.leads => self.relocate(to, tier).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Copies the history while it grows, and the rest after sealing it.
+    async fn relocate(&self, to: &TierMove, tier: &Tier) -> Result<()> {
+        let TierRoute { stream, tier: from, id } = &*self.route;
+        if from.read_only {
+            return Err(Error::Unavailable(
+                "the history cannot move, because the catalog was restored and is not confirmed".into(),
+            ));
+        }
+        let (old, new) = (tier.bucket(&from.store)?, tier.checked_bucket(&to.store).await?);
+        new.check_writes().await?;
+        let (old_dir, new_dir) =
+            (layout::history(&key_of(stream), id)?, layout::history(&key_of(stream), &to.id)?);
+        let pass = async |last: bool| {
+            self.copied_bytes.set(0);
+            let copy = async |shard| {
+                let copy = Destination {
+                    bucket: &new,
+                    dir: layout::shard(&new_dir, shard),
+                    bytes: &self.copied_bytes,
+                };
+                if copy.is_complete().await? {
+                    return Ok(());
+                }
+                let source = open(&old, layout::shard(&old_dir, shard), tier).await?;
+                if !last {
+                    return source.copy_objects(&copy).await;
+                }
+                source.seal(from.move_number).await?;
+                failpoint::hit("tier.sealed");
+                source.finish_copy(&copy, &to.id).await
+            };
+            stream::iter(0..stream.shards)
+                .map(&copy)
+                .buffer_unordered(SHARDS_AT_ONCE)
+                .try_collect::<()>()
+                .await
+        };
+        for _ in 0..PASSES_MAX {
+            let began = Instant::now();
+            pass(false).await?;
+            self.failure.take();
+            if began.elapsed() < LAST_PASS {
+                break;
+            }
+        }
+        pass(true).await
     }
 
     async fn restore(&self, from: &RestoreSource, shard: u32, target: &Archive, tier: &Tier) -> Result<()> {
@@ -129,6 +194,16 @@ impl Setup {
             target.append(&read, end).await?;
             self.failure.take();
         }
+    }
+}
+
+/// The stream's own directory.
+pub fn reference(route: &TierRoute) -> TierRef {
+    TierRef {
+        key: key_of(&route.stream),
+        incarnation: route.stream.incarnation,
+        store: route.tier.store.clone(),
+        id: route.id.clone(),
     }
 }
 

@@ -20,7 +20,7 @@ use super::bucket::Bucket;
 use super::cache::Cache;
 use super::error::Error;
 use super::offload::Offload;
-use super::streams::{self, Setup};
+use super::streams::{self, Setup, reference};
 use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
 use crate::cluster::TierRoute;
 use crate::host::tier::{FromTier, ToTier};
@@ -64,13 +64,14 @@ struct Supervisor {
 }
 
 pub async fn run(args: TierArgs) {
-    let TierArgs { stores, cache_bytes, to_cores, mut from_cores, mut routes, mut orders, overview } = args;
+    let TierArgs { stores, cache_bytes, uploads, to_cores, mut from_cores, mut routes, mut orders, overview } =
+        args;
     let tier = Rc::new(Tier {
         buckets: stores
             .into_iter()
-            .map(|store| (store.info.name.clone(), Rc::new(Bucket::new(store))))
+            .map(|store| (store.info.name.clone(), Rc::new(Bucket::new(store, uploads))))
             .collect(),
-        cache: Rc::new(Cache::new(cache_bytes)),
+        cache: Rc::new(Cache::new(cache_bytes).for_objects_of(uploads.object_bytes)),
         cores: to_cores,
         routes: routes.clone(),
         store_ids: watch::Sender::new(None),
@@ -207,9 +208,10 @@ impl Supervisor {
     fn overview(&self) -> Overview {
         let buckets = || self.tier.buckets.values();
         let unready =
-            || self.streams.values().map(|setup| &setup.state).filter(|setup| !setup.route.is_ready());
-        let restores =
-            unready().filter(|setup| setup.route.tier.restore.is_some()).map(|setup| RestoreProgress {
+            || self.streams.values().map(|setup| &setup.state).filter(|setup| setup.target().is_some());
+        let restores = unready()
+            .filter(|setup| setup.route.tier.restore.is_some() || setup.route.is_ready())
+            .map(|setup| RestoreProgress {
                 key: key_of(&setup.route.stream),
                 incarnation: setup.route.stream.incarnation,
                 copied_bytes: setup.copied_bytes.get(),
@@ -223,7 +225,7 @@ impl Supervisor {
             store_ids: self.tier.found_ids.borrow().clone(),
             prepared: unready()
                 .filter(|setup| setup.done.get())
-                .map(|setup| reference(&setup.route))
+                .filter_map(|setup| setup.target())
                 .take(TIER_ITEMS_MAX)
                 .collect(),
             deleted: deleted.collect(),
@@ -237,14 +239,17 @@ impl Supervisor {
             written_bytes: buckets().map(|bucket| bucket.written_bytes.get()).sum(),
             read_bytes: buckets().map(|bucket| bucket.read_bytes.get()).sum(),
             errors: buckets().map(|bucket| bucket.errors.get()).sum(),
+            upload_limit: buckets().map(|bucket| bucket.uploads.limit() as u64).sum(),
         }
     }
 
     /// One for each stream that has any.
     fn problems(&self) -> Vec<TierProblem> {
         let routes = self.tier.routes.borrow();
-        let stall =
-            |route: &TierRoute| route.tier.stores().find_map(|store| self.tier.buckets.get(store)?.stall());
+        let stall = |route: &TierRoute| {
+            let moving = route.tier.moving.as_ref().map(|to| to.store.as_str());
+            route.tier.stores().chain(moving).find_map(|store| self.tier.buckets.get(store)?.stall())
+        };
         let of_shards = self.shards.values().filter_map(|shard| {
             let (id, route) = (shard.state.shard, routes.cluster.tiers.get(&shard.state.shard.stream)?);
             let error =
@@ -305,13 +310,4 @@ async fn delete(tier: Rc<Tier>, order: TierRef, failure: Rc<RefCell<Option<Error
     }
     backoff.succeeded(&failure, &name);
     tracing::info!(stream = name, store = order.store, "deleted the history of a deleted stream");
-}
-
-fn reference(route: &TierRoute) -> TierRef {
-    TierRef {
-        key: key_of(&route.stream),
-        incarnation: route.stream.incarnation,
-        store: route.tier.store.clone(),
-        id: route.id.clone(),
-    }
 }

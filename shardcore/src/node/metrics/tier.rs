@@ -32,6 +32,7 @@ impl Collector for TierCollector {
                 "Streams whose history cannot be written or read.",
                 overview.report.problems.len() as u64,
             ),
+            ("tier_upload_limit", "Uploads that the stores may have in flight.", overview.upload_limit),
             ("tier_cache_bytes", "Memory of the cache of remote objects.", overview.cache_bytes),
         ] {
             encoder

@@ -8,12 +8,13 @@ use std::rc::Rc;
 use bytes::Bytes;
 use felix_logstore::record::Batch;
 
-use super::{Archive, OBJECT_BYTES};
+use super::Archive;
 use crate::store::history::Filter;
 use crate::tier::bucket::from_document;
 use crate::tier::cache::Object;
 use crate::tier::error::{Error, Result};
 use crate::tier::manifest::{Extent, Manifest, has_records};
+use crate::tier::uploads::OBJECT_BYTES;
 
 /// Objects that are downloaded ahead of a sequential reader.
 const READ_AHEAD_MAX: u64 = 4;

@@ -38,7 +38,7 @@ impl Salvaged {
         dir: Path,
         until: u64,
     ) -> Result<Option<Salvaged>> {
-        let (stored, mut corrupt) = (versions(bucket, &dir).await?, None);
+        let (stored, mut corrupt) = (versions(bucket, &dir, 0).await?, None);
         let Some(&newest) = stored.last() else { return Ok(None) };
         for version in stored.into_iter().rev() {
             let mut manifest = match load(bucket, &dir, version).await {
@@ -79,7 +79,7 @@ impl Salvaged {
         manifest_repaired: bool,
         rewrite: impl AsyncFn(Range<u64>) -> Result<Option<u64>>,
     ) -> Result<VerifyProgress> {
-        let (archive, deadline) = (&self.archive, Instant::now() + APPEND_FOR);
+        let (archive, deadline) = (&self.archive, Instant::now() + *APPEND_FOR.start());
         let (mut next, mut damage) = (offsets.start, Vec::new());
         if let Some(problem) = self.fault.clone().filter(|_| next <= archive.manifest().start) {
             damage.push(BackupDamage { start: next, end: next, problem, repaired: manifest_repaired });
@@ -109,7 +109,7 @@ impl Archive {
     async fn rewrite(&self, lost: Range<u64>, source: &impl Source) -> Result<Option<u64>> {
         let mut next = (*self.manifest()).clone();
         let mut object = Packed::at(lost.start, 0);
-        match object.fill(source, lost.end).await {
+        match object.fill(source, lost.end, self.bucket.uploads.settings).await {
             Ok(()) if object.extent.end <= lost.end => {}
             Ok(()) | Err(Error::TooOld(_) | Error::Damaged { .. } | Error::LogDamaged { .. }) => {
                 return Ok(None);

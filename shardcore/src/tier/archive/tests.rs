@@ -1,4 +1,5 @@
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
@@ -16,6 +17,7 @@ use crate::projection::commit::{Found, StateCore};
 use crate::projection::test_log::TestLog;
 use crate::store::history::Filter;
 use crate::tier::config::{Backend, StoreConfig};
+use crate::tier::uploads::OBJECT_BYTES;
 
 /// Each operation of the test store takes at least this long, so a timeout interrupts a writer between any two.
 const OP: Duration = Duration::from_millis(1);
@@ -46,7 +48,10 @@ impl World {
 
     fn over(backend: Backend) -> World {
         let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
-        World { bucket: Rc::new(Bucket::new(StoreConfig { info, backend })), log: TestLog::default() }
+        World {
+            bucket: Rc::new(Bucket::new(StoreConfig { info, backend }, UploadSettings::default())),
+            log: TestLog::default(),
+        }
     }
 
     /// As a new process would.
@@ -146,7 +151,7 @@ fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
         for until in [30, 60, 90, 120] {
             leader.append(&world.source(), until).await.unwrap();
         }
-        assert_eq!(versions(&world.bucket, &leader.dir).await, Ok(vec![4, 5]));
+        assert_eq!(versions(&world.bucket, &leader.dir, 0).await, Ok(vec![4, 5]));
         assert_eq!(deposed.append(&world.source(), 15).await, Err(Error::Overtaken));
         assert_eq!(leader.manifest(), world.assert_readable().await.manifest());
         assert_eq!(deposed.manifest().end, 0, "it does not adopt an unchecked manifest");
