@@ -15,6 +15,7 @@ mod credentials;
 pub(crate) mod error;
 mod feeds;
 mod fleet;
+mod histories;
 mod join;
 mod kafka;
 mod load;

@@ -12,7 +12,9 @@ mod tier;
 pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
 pub use orphan::{adopt_orphan, check_definition, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
-pub use tier::{abandon_history, attach_directory, is_directory_id, with_directory};
+pub use tier::{
+    NextHistory, abandon_history, attach_directory, is_directory_id, move_history, with_directory,
+};
 
 use felix_wire::control::{
     AssignmentChange, AssignmentOp, CatalogOp, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameError, NameKind,

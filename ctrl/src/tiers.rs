@@ -102,11 +102,13 @@ impl Tiers {
     pub fn describe(&self, view: &mut StreamView, now: Duration) {
         let incarnation = view.stream.incarnation;
         let reports = || self.current(now).map(|(_, reported)| &reported.report);
-        if view.stream.is_restoring() {
+        let copied = || {
             let own =
                 reports().flat_map(|report| &report.restores).filter(|own| own.incarnation == incarnation);
-            view.restored_bytes = Some(own.map(|progress| progress.copied_bytes).max().unwrap_or(0));
-        }
+            own.map(|progress| progress.copied_bytes).max().unwrap_or(0)
+        };
+        view.restored_bytes = view.stream.is_restoring().then(copied);
+        view.moved_bytes = view.stream.tier.as_ref().is_some_and(|tier| tier.moving.is_some()).then(copied);
         let own = reports().flat_map(|report| &report.problems).filter(|own| own.incarnation == incarnation);
         let worst = own.map(|problem| &problem.error).min_by_key(|error| error.is_retryable());
         view.tier_problem = worst

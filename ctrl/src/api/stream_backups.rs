@@ -21,7 +21,7 @@ use super::page::Params;
 use super::request::Deferred;
 use super::tiers::{Stores, require_current_brokers};
 use crate::audit::TenantDeletion;
-use crate::catalog::{self, CatalogError};
+use crate::catalog::CatalogError;
 use crate::limits::BACKUP_BYTES_MAX;
 use crate::plane::Plane;
 use crate::recovery::Hold;
@@ -44,11 +44,7 @@ pub fn routes(routes: &mut Routes) {
         "Verify a shard's next records in a backup, and copy the damaged ones again",
         repair,
     );
-    routes.add(
-        "POST /v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/history/abandon?store",
-        "Give up a stream's offloaded history, and start a new one from its local records",
-        abandon,
-    );
+    super::histories::routes(routes);
 }
 
 /// A stream name that the caller manages, and a store that a broker has.
@@ -342,25 +338,11 @@ fn offsets(params: &Params) -> Result<Range<u64>, ApiError> {
     Ok(params.number("from")?.unwrap_or(0)..until)
 }
 
-async fn abandon(
-    State(plane): State<Arc<Plane>>,
-    TenantCaller(caller): TenantCaller,
-    Path((tenant, namespace, stream)): Path<(String, String, String)>,
-    params: Params,
-) -> Result<Json<Stream>, ApiError> {
-    let key = authorize(&caller, [tenant, namespace, stream], None)?;
-    let store = params.get("store").map(str::to_owned);
-    let stores = Stores::read(&plane, store.as_deref().as_slice()).await?;
-    require_current_brokers(&plane)?;
-    let written = caller.author.write(&plane, move |tx| {
-        let stream = catalog::abandon_history(tx, &key, store.as_deref(), clock::wall_millis())?;
-        stores.admit(tx, &stream)?;
-        Ok::<_, ApiError>(stream)
-    });
-    Ok(Json(written.await?))
-}
-
-fn authorize(caller: &Caller, path: [String; 3], backup: Option<&str>) -> Result<StreamKey, ApiError> {
+pub(super) fn authorize(
+    caller: &Caller,
+    path: [String; 3],
+    backup: Option<&str>,
+) -> Result<StreamKey, ApiError> {
     let [tenant_id, namespace, stream] = path;
     caller.require(
         Action::StreamManage,

@@ -115,6 +115,17 @@ impl Stores {
         ))
     }
 
+    /// Checks that every broker with the store `old` also has `new`.
+    pub fn require_beside(&self, new: &str, old: &str) -> Result<(), ApiError> {
+        let brokers =
+            |name| self.known.iter().filter(move |own| own.name == name).flat_map(|own| &own.brokers);
+        if brokers(old).all(|broker| brokers(new).any(|other| other == broker)) {
+            return Ok(());
+        }
+        let why = format!("some brokers lack the store `{new}`; define it on all of them first");
+        Err(ApiError::against_policy("unknown_store", why))
+    }
+
     /// Checks that the stream's region allows the store.
     pub fn require_region(&self, stream: &Stream, store: &str) -> Result<(), ApiError> {
         let refusal = tiers::region_refusal(stream, store, &self.known, &self.bridges);

@@ -1,11 +1,12 @@
 //! A stream's tier in the catalog, and the orders to delete its directory in the store.
-//! Invariants: a tier is never removed; its store is fixed while it has an id or a restore; the deletion of a tiered
-//! stream leaves an order until a broker has carried it out, and an abandoned history leaves none.
+//! Invariants: a tier is never removed; while it has an id or a restore, only a completed move changes its store; the
+//! deletion of a tiered stream leaves an order until a broker has carried it out, and an abandoned history, the source of a
+//! move and the copy of a cancelled one leave none.
 //! Not here: which stores exist (`tiers`).
 
 use felix_wire::control::{
-    CatalogOp, DEFAULT_STORE, NameKind, RESTORE_GAPS_MAX, RestoreSource, Stream, StreamKey, Tier, TierRef,
-    check_name,
+    CatalogOp, DEFAULT_STORE, NameKind, RESTORE_GAPS_MAX, RestoreSource, Stream, StreamKey, Tier, TierMove,
+    TierRef, check_name,
 };
 
 use super::CatalogError;
@@ -23,7 +24,15 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
         return Ok(None);
     };
     let tier = stream.tier.get_or_insert_with(default_tier);
-    if tier.store != *store || tier.id.is_some() || tier.next_id.as_ref().is_some_and(|next| next != id) {
+    if tier.moving.take_if(|to| to.store == *store && to.id == *id).is_some() {
+        (tier.store, tier.id, tier.restore) = (store.clone(), Some(id.clone()), None);
+        return Ok(Some(stream));
+    }
+    if tier.stopped
+        || tier.store != *store
+        || tier.id.is_some()
+        || tier.next_id.as_ref().is_some_and(|next| next != id)
+    {
         return Ok(None);
     }
     (tier.id, tier.next_id) = (Some(id.clone()), None);
@@ -36,35 +45,78 @@ pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogE
     announce(tx, CatalogOp::Updated, stream)
 }
 
-/// Gives a stream a new directory, in `store` or else in the same store. The old directory stays as it is.
+/// What follows an abandoned history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextHistory<'a> {
+    SameStore,
+    In(&'a str),
+    /// The stream stops tiering.
+    None,
+}
+
+/// Gives a stream a new directory, or none. The old directory stays as it is.
 pub fn abandon_history(
     tx: &mut Tx<'_>,
     key: &StreamKey,
-    store: Option<&str>,
+    next: NextHistory<'_>,
     now_millis: u64,
+) -> Result<Stream, CatalogError> {
+    change_history(tx, key, now_millis, |tier, new_id| {
+        if tier.id.take().is_some() || next == NextHistory::None {
+            tier.next_id = Some(new_id);
+        }
+        if let NextHistory::In(store) = next {
+            store.clone_into(&mut tier.store);
+        }
+        (tier.restore, tier.moving, tier.stopped) = (None, None, next == NextHistory::None);
+        Ok(())
+    })
+}
+
+/// Starts to move a history to `store`. The stream's own store cancels a move.
+pub fn move_history(
+    tx: &mut Tx<'_>,
+    key: &StreamKey,
+    store: &str,
+    now_millis: u64,
+) -> Result<Stream, CatalogError> {
+    change_history(tx, key, now_millis, |tier, id| {
+        if tier.id.is_none() {
+            return Err("has no history yet; choose its store with `felix stream set --tier`");
+        }
+        if tier.moving.as_ref().map_or(&tier.store, |to| &to.store) != store {
+            tier.moving = (tier.store != store).then(|| TierMove { store: store.to_owned(), id });
+            // The time keeps it above the numbers that a restored catalog has forgotten.
+            tier.move_number = now_millis.max(tier.move_number + 1);
+        }
+        Ok(())
+    })
+}
+
+/// Applies `change`, which gets an unused directory id, to a tier that this cluster may write to.
+fn change_history(
+    tx: &mut Tx<'_>,
+    key: &StreamKey,
+    now_millis: u64,
+    change: impl FnOnce(&mut Tier, String) -> Result<(), &'static str>,
 ) -> Result<Stream, CatalogError> {
     let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
     let mut stream = found.ok_or(CatalogError::NotFound("the stream"))?;
-    let refusal = |why: &str| Err(CatalogError::Conflict(format!("`{}` {why}", key.stream)));
     let is_held = Hold::read(tx)?.is_some_and(|hold| hold.covers(&stream));
-    let tier = match &mut stream.tier {
-        None => return refusal("has no tier, and so no history to abandon"),
+    // The time keeps it apart from the directories of a cluster that was restored from the same catalog.
+    let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
+    let stamp = now_millis.max(stream.tier.as_ref().map_or(0, |tier| tier.move_number + 1));
+    let changed = match &mut stream.tier {
+        None => Err("has no tier, and so no history"),
         Some(tier) if tier.restore.is_some() && tier.id.is_none() => {
-            return refusal("is still being restored; abort that with `felix stream rm`");
+            Err("is still being restored; abort that with `felix stream rm`")
         }
         Some(_) if is_held => {
-            return refusal(
-                "has a read-only history, because the catalog was restored; see `felix cluster health`",
-            );
+            Err("has a read-only history, because the catalog was restored; see `felix cluster health`")
         }
-        Some(tier) => tier,
+        Some(tier) => change(tier, format!("{cluster_id}.{stamp}-{}", stream.incarnation)),
     };
-    if tier.id.take().is_some() {
-        // The time keeps it apart from the directories of a cluster that was restored from the same catalog.
-        let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
-        tier.next_id = Some(format!("{cluster_id}.{now_millis}-{}", stream.incarnation));
-    }
-    (tier.store, tier.restore) = (store.unwrap_or(&tier.store).to_owned(), None);
+    changed.map_err(|why| CatalogError::Conflict(format!("`{}` {why}", key.stream)))?;
     check(&stream)?;
     attach_directory(tx, &stream)?;
     Ok(stream)
@@ -76,11 +128,18 @@ pub fn is_directory_id(id: &str, incarnation: u64) -> bool {
 }
 
 pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
-    let Some(Tier { store, retention, id, next_id, restore, .. }) = &stream.tier else { return Ok(()) };
+    let Some(Tier { store, retention, id, next_id, restore, moving, .. }) = &stream.tier else {
+        return Ok(());
+    };
     if !stream.durable {
         return Err(CatalogError::Invalid("a stream with a tier must be durable"));
     }
-    if id.iter().chain(next_id).any(|id| !is_directory_id(id, stream.incarnation)) {
+    if id
+        .iter()
+        .chain(next_id)
+        .chain(moving.as_ref().map(|to| &to.id))
+        .any(|id| !is_directory_id(id, stream.incarnation))
+    {
         return Err(CatalogError::Invalid("tier.id does not belong to this stream"));
     }
     check_name(NameKind::Store, store)?;
@@ -107,7 +166,8 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
 
 /// A tier without the fields that only the control plane sets.
 pub(super) fn requested(tier: &Tier) -> Tier {
-    Tier { id: None, next_id: None, read_only: false, ..tier.clone() }
+    let Tier { store, retention, restore, .. } = tier.clone();
+    Tier { store, retention, restore, ..Tier::default() }
 }
 
 /// Whether a repeated creation asks for the tier that the stream has, apart from what the control plane added.
@@ -132,21 +192,29 @@ pub(super) fn patched(stream: &Stream, patch: Option<&Tier>) -> Result<Option<Ti
     }
     if patch.store != found.store && (found.id.is_some() || found.restore.is_some()) {
         return Err(CatalogError::Conflict(format!(
-            "`{}` keeps its history in the store `{}`, which cannot change; back it up and restore it with another tier, or \
-             keep only its local records with `felix stream abandon-history --tier`",
+            "`{}` keeps its history in the store `{}`, which cannot change here; move it with `felix stream \
+             move-history`, or keep only its local records with `felix stream abandon-history --tier`",
             stream.stream, found.store
         )));
     }
-    Ok(Some(Tier { store: patch.store.clone(), retention: patch.retention, restore, ..found }))
+    Ok(Some(Tier {
+        store: patch.store.clone(),
+        retention: patch.retention,
+        restore,
+        stopped: false,
+        ..found
+    }))
 }
 
 pub(super) fn order_deletion(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), StoreError> {
-    let Some(tier) = &stream.tier else { return Ok(()) };
+    let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped) else { return Ok(()) };
     let (key, incarnation) = (stream.key(), stream.incarnation);
     let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
     // An aborted restore has objects but no id yet.
-    let (store, id) = (tier.store.clone(), tier.directory_id(&cluster_id, incarnation));
-    tx.put(row::tier_deletion(&store, &id), &TierRef { key, incarnation, store, id });
+    let own = TierMove { store: tier.store.clone(), id: tier.directory_id(&cluster_id, incarnation) };
+    for TierMove { store, id } in std::iter::once(own).chain(tier.moving.clone()) {
+        tx.put(row::tier_deletion(&store, &id), &TierRef { key: key.clone(), incarnation, store, id });
+    }
     Ok(())
 }
 

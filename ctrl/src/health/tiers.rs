@@ -93,8 +93,10 @@ pub fn check_tiers(
     let mut restoring = BTreeSet::new();
     for stream in streams {
         restoring.extend(stream.is_restoring().then_some(stream.incarnation));
-        if let Some(tier) = &stream.tier {
-            used.entry(&tier.store).or_default().insert(stream.region.as_deref());
+        let tier = stream.tier.as_ref().filter(|tier| !tier.stopped);
+        let moving = tier.and_then(|tier| tier.moving.as_ref()).map(|to| &to.store);
+        for store in tier.map(|tier| &tier.store).into_iter().chain(moving) {
+            used.entry(store).or_default().insert(stream.region.as_deref());
         }
     }
     let stores = tiers.stores(now);

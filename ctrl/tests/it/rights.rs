@@ -145,6 +145,7 @@ fn backup_routes() -> Vec<Route> {
             NO_STREAM,
         ),
         route("POST", "/v1/tenants/t/namespaces/n/streams/s/history/abandon", None, STREAM, NO_STREAM),
+        route("POST", "/v1/tenants/t/namespaces/n/streams/s/history/move?store=x", None, STREAM, NO_STREAM),
         route("POST", "/v1/tenants/t/kafka/groups", None, &["cache.manage:cache:t/*/*"], NO_CACHE),
     ]
 }
@@ -204,6 +205,7 @@ fn cluster_routes() -> Vec<Route> {
         "/v1/cluster/events",
         "/v1/cluster/health",
         "/v1/volumes",
+        "/v1/volume-moves",
         "/v1/cluster/members",
         "/v1/cluster/orphans",
         "/v1/fleet/features",

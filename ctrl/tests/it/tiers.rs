@@ -35,7 +35,7 @@ impl World {
     }
 
     async fn add_broker(&self, node_id: &str, port: u16) {
-        let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"), "features": ["tiering"]});
+        let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"), "features": ["tiering", "storage_moves"]});
         assert_eq!(self.post("/v1/nodes", body).await.status, 200);
         self.poll(node_id, json!({})).await;
     }
@@ -342,4 +342,34 @@ async fn an_abandoned_history_is_replaced_once_and_never_deleted() {
     assert_eq!((&tier["id"], &tier["next_id"]), (&id, &Value::Null));
     assert_eq!(world.delete(S).await.status, 204);
     assert_eq!(world.poll("a", json!({})).await["delete"], json!([new]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
+    let world = World::with_stores().await;
+    let created = world.create_stream(tiered("s", &json!({"store": "far"}))).await.json();
+    let to = async |store| world.post(&format!("{S}/history/move?store={store}"), json!({})).await;
+    let copy = |moving: &Value| merged(world.directory(&created, "default"), &moving["tier"]["moving"]);
+    assert!(message(&to("default").await).contains("has no history yet"));
+    world.poll("a", json!({"prepared": [world.directory(&created, "far")]})).await;
+    assert_eq!(to("unknown").await.status, 412);
+
+    let cancelled = to("default").await.json();
+    assert_eq!(to("default").await.json()["tier"], cancelled["tier"]);
+    assert!(to("far").await.json()["tier"]["moving"].is_null());
+    let current = to("default").await.json();
+    assert!(current["tier"]["move_number"].as_u64() > cancelled["tier"]["move_number"].as_u64());
+    world.poll("a", json!({"prepared": [copy(&cancelled)]})).await;
+    assert_eq!(world.get(S).await.json()["tier"], current["tier"]);
+    world.poll("a", json!({"prepared": [copy(&current)]})).await;
+    let tier = &world.get(S).await.json()["tier"];
+    assert_eq!(json!({"store": tier["store"], "id": tier["id"]}), current["tier"]["moving"]);
+
+    let stopped = world.post(&format!("{S}/history/abandon?stop=true"), json!({})).await.json();
+    world
+        .poll("a", json!({"prepared": [merged(copy(&current), &json!({"id": stopped["tier"]["next_id"]}))]}))
+        .await;
+    assert!(world.get(S).await.json()["tier"]["id"].is_null());
+    assert_eq!(world.delete(S).await.status, 204);
+    assert_eq!(world.poll("a", json!({})).await["delete"], json!([]));
 }

@@ -3,6 +3,7 @@
 mod abandon;
 mod backup;
 pub(super) mod positions;
+mod relocate;
 mod restore;
 mod retention;
 mod stats;
@@ -77,6 +78,10 @@ pub enum Verb {
     /// Use it when the history is lost, or another cluster has written to it. The stream then starts at its oldest local
     /// record, and offloads to a new directory. Nothing in the old directory is deleted.
     AbandonHistory(abandon::AbandonArgs),
+    /// Move a stream's offloaded history to another store, while the stream is in use
+    ///
+    /// A broker copies and checks every object, and the stream then switches. Nothing in the old store is deleted.
+    MoveHistory(relocate::MoveArgs),
     /// Delete a stream and its records, including those in its tier. Backups stay
     Rm {
         /// Stream name
@@ -297,6 +302,7 @@ impl Verb {
             Verb::Backups(args) => args.output,
             Verb::Restore(args) => args.output,
             Verb::AbandonHistory(args) => args.output,
+            Verb::MoveHistory(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
@@ -356,6 +362,7 @@ impl Verb {
             Verb::Backups(args) => args.run(context, &api),
             Verb::Restore(args) => args.run(context, &api),
             Verb::AbandonHistory(args) => args.run(context, &api),
+            Verb::MoveHistory(args) => args.run(context, &api),
             Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
             Verb::Rm { stream, yes } => {
                 confirm(&format!("delete the stream `{stream}` and its records"), yes)?;
@@ -406,8 +413,12 @@ fn list(format: Format, streams: &[StreamView]) -> Outcome {
             stream.durable.to_string(),
             shown(stream.retention, view.effective_retention),
         ];
-        if let Some(tier) = &stream.tier {
-            let state = if stream.is_restoring() { "(restoring)" } else { "" };
+        if let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped) {
+            let state = match &tier.moving {
+                Some(to) => format!("(moving to {})", to.store),
+                None if stream.is_restoring() => "(restoring)".to_owned(),
+                None => String::new(),
+            };
             cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
         }
         cells.resize(headers.len(), "-".to_owned());
@@ -485,7 +496,7 @@ impl CreateArgs {
 impl SetArgs {
     fn body(&self, held: &Stream) -> Outcome<StreamPatch> {
         let tier = self.mutable.tier(held.tier.as_ref());
-        if tier.is_some() && self.mutable.tier.is_none() && held.tier.is_none() {
+        if tier.is_some() && self.mutable.tier.is_none() && held.stores().next().is_none() {
             return Err(Failure::usage("the stream has no tier; choose a store with --tier"));
         }
         let patch = StreamPatch {

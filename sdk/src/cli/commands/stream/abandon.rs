@@ -24,6 +24,9 @@ pub struct AbandonArgs {
     /// Store for the new history [default: the same]
     #[arg(long, value_name = "STORE")]
     tier: Option<String>,
+    /// Start no new history. The stream's own retention then limits its whole log
+    #[arg(long, conflicts_with = "tier")]
+    stop: bool,
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
@@ -40,7 +43,9 @@ impl AbandonArgs {
         let (name, namespace) = (&self.stream, context.settings.namespace());
         let path = ["v1", "tenants", context.settings.tenant()?, "namespaces", namespace, "streams", name];
         let held = find(api, &path)?.ok_or_else(|| absent_in(namespace, "stream", name))?.tier;
-        let old = held.ok_or_else(|| Failure::new(Kind::Conflict, format!("`{name}` has no tier")))?;
+        let old = held
+            .filter(|tier| !tier.stopped)
+            .ok_or_else(|| Failure::new(Kind::Conflict, format!("`{name}` has no tier")))?;
         let loss = format!(
             "remove from every shard of `{name}` the records that only the store `{}` has",
             old.store
@@ -48,11 +53,15 @@ impl AbandonArgs {
         confirm(&loss, self.yes)?;
         let store = self.tier.as_ref().unwrap_or(&old.store);
         let abandon = [&path[..], &["history", "abandon"]].concat();
-        api.write::<Stream>(&Method::POST, &abandon, &format!("store={}", encode(store)))?;
-        let id =
-            self.wait(api, &path).map_err(|failure| failure.while_doing("the old history is abandoned"))?;
+        // An older control plane rejects the empty store, whereas it would ignore `stop`.
+        let query =
+            if self.stop { "stop=true&store=".to_owned() } else { format!("store={}", encode(store)) };
+        api.write::<Stream>(&Method::POST, &abandon, &query)?;
+        let id = (!self.stop).then(|| self.wait(api, &path)).transpose();
+        let id = id.map_err(|failure| failure.while_doing("the old history is abandoned"))?;
         let abandoned = old.id.map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}"));
         if context.format == Format::Json {
+            let store = (!self.stop).then_some(store);
             return Format::Json
                 .one(&json!({"stream": name, "store": store, "id": id, "abandoned": abandoned}));
         }
@@ -61,6 +70,9 @@ impl AbandonArgs {
                 "whatever is left of the old history stays in the store `{}` as `{abandoned}`, even if you delete the stream",
                 old.store
             ));
+        }
+        if self.stop {
+            return print_line(&format!("`{name}` keeps its local records, and is not tiered any more"));
         }
         print_line(&format!("`{name}` keeps its local records, and has a new history in the store `{store}`"))
     }

@@ -343,7 +343,7 @@ impl RestoreArgs {
 /// The limits that applied to the whole log of the backed-up stream, if the restored one has none.
 fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention> {
     let none = Retention::default();
-    let limits = match &backup.stream.tier {
+    let limits = match backup.stream.tier.as_ref().filter(|tier| !tier.stopped) {
         Some(tier) => tier.retention,
         // The restored stream has the same limits, but only for its local records.
         None => restored.effective_retention.unwrap_or(backup.stream.retention),

@@ -52,14 +52,14 @@ pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bo
 /// The limits that fall. With a tier, local limits only move records to the store.
 fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
     let defaults = held.default_retention.unwrap_or_default();
-    let (old, new) = match (&held.stream.tier, &patch.tier) {
+    let (old, new) = match (held.stream.tier.as_ref().filter(|tier| !tier.stopped), &patch.tier) {
         (None, None) => {
             let new = patch.retention.unwrap_or(held.stream.retention);
             (held.stream.retention.effective(defaults), new.effective(defaults))
         }
         (Some(_), None) => return Retention::default(),
         (old, Some(new)) => {
-            let old = old.as_ref().map_or(held.stream.retention.effective(defaults), |tier| tier.retention);
+            let old = old.map_or(held.stream.retention.effective(defaults), |tier| tier.retention);
             (old.effective(Retention::default()), new.retention)
         }
     };
