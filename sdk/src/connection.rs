@@ -58,6 +58,7 @@ fn client_features() -> Features {
         .union(Features::GROUP_RANGES)
         .union(Features::STREAM_EXTENT)
         .union(Features::LISTINGS)
+        .union(Features::COUNTER_DELETE)
         .union(Features::RECORD_METADATA)
 }
 

@@ -83,6 +83,21 @@ impl Counters {
         };
         self.place.answer(call, message, value).await
     }
+
+    /// Deletes a counter, and returns its last sum, or `None` if it did not exist. The next add starts from 0.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. If the response is lost, the outcome is unknown.
+    pub async fn delete(&self, key: &str) -> Result<Option<i64>, RequestError> {
+        check_key(key)?;
+        let shard = self.place.shard_of(key.as_bytes()).await?;
+        let call = Call::new("counter_delete", Features::COUNTER_DELETE, shard, Repeat::Twice);
+        let message = |request_id| {
+            let (tenant_id, namespace, cache, key) = names(&self.place, key);
+            Message::CounterDelete(CounterGet { tenant_id, namespace, cache, key, request_id })
+        };
+        self.place.answer(call, message, value).await
+    }
 }
 
 fn value(answer: &Message<'_>) -> Option<(Option<RequestId>, Option<i64>)> {

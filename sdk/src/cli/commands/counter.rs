@@ -38,6 +38,15 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Delete a counter and print its last sum (exit status 5 if it does not exist)
+    Delete {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
 }
 
 #[derive(Serialize)]
@@ -49,7 +58,7 @@ struct Sum<'a> {
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
-            Verb::Add { output, .. } | Verb::Get { output, .. } => *output,
+            Verb::Add { output, .. } | Verb::Get { output, .. } | Verb::Delete { output, .. } => *output,
             Verb::Ls(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
             Verb::Ls(_) => OutputArgs::default(),
         }
@@ -69,6 +78,12 @@ impl Verb {
                 let sum = with(context, &cache, async |counters| Ok(counters.get(&key).await?))?;
                 let never = || Failure::new(Kind::NotFound, format!("nothing was ever added to `{key}`"));
                 show(context.format, &key, sum.ok_or_else(never)?)
+            }
+            Verb::Delete { cache, key, .. } => {
+                let key = argument::key(&key)?;
+                let sum = with(context, &cache, async |counters| Ok(counters.delete(&key).await?))?;
+                let absent = || Failure::new(Kind::NotFound, format!("there is no counter `{key}`"));
+                show(context.format, &key, sum.ok_or_else(absent)?)
             }
         }
     }
