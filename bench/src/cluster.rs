@@ -112,9 +112,23 @@ impl DevBroker {
     /// # Errors
     /// The binary is missing, or did not become ready within a minute. Nothing is left running.
     pub fn start(dir: &Path, cores: &str, extra_args: &[&str]) -> Result<DevBroker, ClusterError> {
+        DevBroker::start_from(None, dir, cores, extra_args)
+    }
+
+    /// Like `start`, with the server binaries of another directory.
+    ///
+    /// # Errors
+    /// As `start`.
+    pub fn start_from(
+        servers: Option<&Path>,
+        dir: &Path,
+        cores: &str,
+        extra_args: &[&str],
+    ) -> Result<DevBroker, ClusterError> {
+        let environment = Vec::from_iter(servers.map(|servers| (BIN_DIR_ENV, servers.into())));
         let ttl = if extra_args.contains(&TOKEN_TTL[0]) { &[][..] } else { &TOKEN_TTL };
         let args = [&["--cores", cores], ttl, extra_args].concat().into_iter().map(str::to_owned).collect();
-        let launch = DevLaunch { dir: dir.to_owned(), args, environment: Vec::new() };
+        let launch = DevLaunch { dir: dir.to_owned(), args, environment };
         let ready_file = dir.join("ready.json");
         let (process, ready) = launch.start(0, &ready_file)?;
         Ok(DevBroker { launch, process, ready_file, ready, folder: None })

@@ -197,6 +197,8 @@ class Broker:
 
     # Extra fields for new durable streams and caches.
     replication = ()
+    # A command that the broker is started through.
+    launcher = ()
 
     def __init__(self, plane, folder, cores=4, settings=(), relay=None, stored=True, env=()):
         self.plane = plane
@@ -223,6 +225,7 @@ class Broker:
         ready.path.unlink(missing_ok=True)
         self.process = start(
             [
+                *self.launcher,
                 program("felix-broker"),
                 "--spin-us=0",
                 f"--quic-bind={self._bind}",

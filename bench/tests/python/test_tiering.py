@@ -541,6 +541,62 @@ def test_kills_during_uploads_lose_and_repeat_nothing(cluster, failpoint):
     survive(cluster, failpoint, upload, stream)
 
 
+@kills("sealed", "copied")
+def test_a_history_moves_to_another_store_under_load_and_despite_kills(make_folder, new_store, failpoint):
+    annex = new_store()
+    with running(make_folder, TieredCluster, new_store(), annex=annex) as cluster:
+        stream = Stream.create(cluster, "moved", shards=2)
+        stream.offload(3 * MIB, steps=3)
+        stream.until_evicted()
+
+        def move():
+            publishing = Job(lambda: stream.offload(3 * MIB, steps=6))
+            assert cluster.json("stream move-history moved --tier annex")["done"]
+            publishing.result(RECOVERY_S)
+
+        survive(cluster, failpoint, move, stream)
+        left = stream.objects()
+        assert left, "the old copy is not deleted"
+        for path in left:
+            cluster.store.delete(path)
+        cluster.store = annex
+        cluster.kill()
+        cluster.start()
+        stream.offload(2 * MIB)
+        stream.until_evicted()
+        stream.check()
+        stream.until_tidy()
+        cluster.kill()
+
+
+def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new_store):
+    annex = Directory(make_folder("annex") / "store")
+    with running(make_folder, TieredBroker, new_store(), annex=annex) as broker:
+        stream = Stream.create(broker, "undecided")
+        stream.offload(4 * MIB)
+        stream.until_evicted()
+        until("the annex has its id", lambda: annex.get("felix-store-id"))
+        with annex.outage():
+            stuck = broker.run("stream move-history undecided --tier annex --retry-for 2s", check=False)
+            assert stuck.returncode == UNREACHABLE and "moving to annex" in broker.run("stream ls").stdout
+            until("health reports the move", lambda: broker.problem(stream))
+            stream.offload(MIB)
+            broker.run("stream move-history undecided --tier archive")
+        (records,) = stream.check()
+
+        broker.run("stream abandon-history undecided --stop --yes")
+        until("the history is gone", lambda: stream.read()[0][0] != records[0])
+        kept, objects = stream.read()[0], stream.objects()
+        assert kept == records[-len(kept) :]
+        stream.publish(4 * MIB)
+        until("retention applies without uploads", lambda: stream.stats()[0]["start"] > records[-1][0])
+        until("health forgets the move", lambda: broker.problem(stream) is None)
+        assert stream.objects() == objects
+
+        broker.run("stream set undecided --tier annex")
+        until("the annex gets records", lambda: any(path.endswith(".batches") for path in annex.objects("streams")))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("failpoint", ["prepared", "written"])
 def test_kills_while_a_stream_gets_its_tier(cluster, failpoint):

@@ -24,9 +24,11 @@ SETTINGS = {
 }
 
 
-def define(folder, definition):
+def define(folder, definition, annex=None):
     """Writes the file for `offload_stores`."""
-    lines = ["[archive]", *(f"{key} = {json.dumps(value)}" for key, value in definition.items())]
+    lines = []
+    for name, own in [("archive", definition), *([("annex", annex.definition)] if annex else [])]:
+        lines += [f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in own.items())]
     (folder / "stores.toml").touch(0o600)
     (folder / "stores.toml").write_text("\n".join(lines))
     return folder / "stores.toml"
@@ -35,9 +37,9 @@ def define(folder, definition):
 class TieredBroker(Broker, Clients):
     user = f"{TENANT}/{NAMESPACE}"
 
-    def __init__(self, plane, folder, store, cores=1, env=(), **settings):
+    def __init__(self, plane, folder, store, cores=1, env=(), annex=None, **settings):
         self.store = store
-        settings = SETTINGS | settings | {"offload_stores": define(folder, store.definition)}
+        settings = SETTINGS | settings | {"offload_stores": define(folder, store.definition, annex)}
         super().__init__(plane, folder, settings=settings, cores=cores, env=env)
         self._admin = self.login(TENANT)
         self.servers, self.token = self.kafka_addr, self._admin["FELIX_AUTH_TOKEN"]

@@ -48,9 +48,19 @@ impl Cluster {
 
     /// `flags` are added to those of `felix dev`.
     pub async fn start_with_flags(nodes: usize, consistency: &str, flags: &str) -> Cluster {
+        Cluster::start_from(None, nodes, consistency, flags).await
+    }
+
+    /// `servers` is a directory with stand-ins for `felix-broker` and `felix-ctrl`.
+    pub async fn start_from(servers: Option<&Path>, nodes: usize, consistency: &str, flags: &str) -> Cluster {
         let directory = tempfile::tempdir().unwrap();
         let flags = format!("--nodes {nodes} {FLAGS} {flags}");
-        let dev = DevBroker::start(directory.path(), "0,1", &flags.split_whitespace().collect::<Vec<_>>());
+        let dev = DevBroker::start_from(
+            servers,
+            directory.path(),
+            "0,1",
+            &flags.split_whitespace().collect::<Vec<_>>(),
+        );
         let (ended, paused) = Default::default();
         let mut cluster = Cluster { dev: dev.unwrap(), directory, ended, paused, watch: None };
         (NODES..nodes).for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait")).unwrap());

@@ -11,6 +11,7 @@ mod load;
 mod network;
 mod pairs;
 mod streams;
+mod volumes;
 
 use std::time::Duration;
 

@@ -68,7 +68,8 @@ impl Network {
     }
 }
 
-fn run(program: &str, arguments: &[&str]) -> String {
+/// Returns the standard output of a program that must succeed.
+pub fn run(program: &str, arguments: &[&str]) -> String {
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let output = Command::new(program).env("PATH", path).args(arguments).output();
     let output =

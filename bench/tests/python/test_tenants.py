@@ -1,0 +1,70 @@
+"""One tenant fills each pool of a broker, and another is not refused."""
+
+import pytest
+
+from conftest import Brokers
+from tenants import POOLS, Shared
+from tiered import MIB, Stream
+from waiting import until
+
+
+@pytest.fixture
+def shared(make_folder):
+    brokers = Brokers(make_folder, Shared)
+    yield brokers()
+    brokers.end()
+
+
+def as_operator(shared, command):
+    token = shared.plane.mint(["tenant.manage:cluster:*"], audience="felix-controlplane")
+    shared.run(command, env={"FELIX_CONTROLPLANE_TOKEN": token})
+
+
+def until_named(shared, pool):
+    expected = f"tenant `{shared.greedy.name}` gets no more {pool};"
+    until(f"health says: {expected}", lambda: any(found.startswith(expected) for found in shared.full_pools()))
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_small_tenant_keeps_its_share_of_a_pool_that_another_has_filled(shared, pool):
+    assert shared.full_pools() == []
+    shared.greedy.fill(pool)
+    until_named(shared, POOLS[pool])
+    for _ in range(20 if pool == "disk" else 1):
+        shared.small.take(pool)
+    assert shared.small.held != [0], "the group got no records"
+
+
+def test_deleting_counters_gives_their_memory_back(shared):
+    greedy, keys = shared.greedy, [f"{number}".ljust(60_000, "k") for number in range(20)]
+    for key in keys:
+        greedy.run(f"counter add keys {key} 3")
+    assert "no memory for new keys" in greedy.fill("keys")
+    assert [greedy.run(f"counter delete keys {key}").stdout for key in keys] == ["3\n"] * len(keys)
+    assert greedy.run(f"counter delete keys {keys[0]}", check=False).returncode == 5
+    until("the pool has room", lambda: not shared.full_pools())
+    assert greedy.run(f"counter add keys {keys[0]}").stdout == "1\n"
+
+
+def test_caches_and_groups_count_toward_the_storage_quota(shared):
+    greedy = shared.greedy
+    as_operator(shared, f"tenant quota {greedy.name} --stored-bytes 100kB")
+    greedy.run("cache put keys large", "v" * 200_000)
+    until_named(shared, "storage quota for caches and groups")
+    for command in ["cache put keys other value", "counter add keys n", "group poll jobs new"]:
+        assert "storage quota" in greedy.run(command, check=False).stderr
+    shared.small.run("cache put keys other value")
+    greedy.run("cache delete keys large")
+    until("puts work again", lambda: greedy.run("cache put keys other value", check=False).returncode == 0)
+
+
+def test_a_stream_that_cannot_upload_is_refused_before_the_others(shared):
+    as_operator(shared, f"tenant rm {shared.greedy.name} --yes")
+    Stream.create(shared, "plain", "")
+    Stream.create(shared, "tiered").offload(MIB // 4)
+    records = ("x" * 99_999 + "\n") * 100
+    with shared.store.outage():
+        attempts = (shared.run("pub tiered --retry-for 1s", records, check=False) for _ in range(30))
+        assert "streams that can upload" in next(done.stderr for done in attempts if done.returncode)
+        shared.run("pub plain", records)
+    until("uploads have made room", lambda: shared.run("pub tiered", records, check=False).returncode == 0, 120)
