@@ -112,6 +112,13 @@ groups:
         annotations:
           summary: "A follower is {{ $value }} offsets behind its leader"
           description: Find it with `felix top`, and check its disk and network.
+      - alert: FelixOffloadLagging
+        expr: felix_tier_lag_seconds > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Uploads of {{ $labels.instance }} are {{ $value | humanizeDuration }} behind, so its disks are filling"
+          description: Run `felix cluster health` and `felix stream stats`, and check the store.
       - alert: FelixCoreSaturated
         expr: rate(felix_broker_busy_microseconds_total[5m]) / 1e6 > 0.9
         for: 15m
