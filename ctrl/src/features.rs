@@ -11,7 +11,7 @@ use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 use crate::ledger::Tx;
 use crate::registry::FLEET_FEATURES;
 use crate::row;
-use crate::store::StoreError;
+use crate::store::{Key, StoreError};
 
 /// A feature that older brokers lack. Every release has those in [`FLEET_FEATURES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum Feature {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FeatureState {
     Enabled,
-    /// This release created the store, so the first use enables it.
+    /// A release that has it created the store, so the first use enables it.
     Automatic,
     /// It waits for `felix cluster upgrade finish`.
     Ready,
@@ -49,9 +49,9 @@ impl Feature {
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
+        Feature::PublisherPrincipal,
         Feature::StorageMoves,
         Feature::CounterDelete,
-        Feature::PublisherPrincipal,
     ];
 
     pub fn name(self) -> &'static str {
@@ -85,7 +85,7 @@ impl Feature {
             FeatureState::Optional
         } else if !self.lacking(tx)?.is_empty() {
             FeatureState::Blocked
-        } else if tx.get(&row::automatic_features())?.unwrap_or(false) {
+        } else if tx.get(&self.automatic_row())?.unwrap_or(false) {
             FeatureState::Automatic
         } else {
             FeatureState::Ready
@@ -101,6 +101,13 @@ impl Feature {
             tx.put(row::feature(self.name()), &true);
         }
         Ok(true)
+    }
+
+    fn automatic_row(self) -> Key {
+        match self {
+            Feature::StorageMoves | Feature::CounterDelete => row::automatic_storage_features(),
+            _ => row::automatic_features(),
+        }
     }
 
     /// The serving brokers without the feature.

@@ -75,6 +75,7 @@ impl Ledger {
         let mut tx = Tx::new(&*store, retention_rows);
         if tx.counter(Counter::Incarnation)? == 0 {
             tx.put(row::automatic_features(), &true);
+            tx.put(row::automatic_storage_features(), &true);
         }
         for key in Feed::ALL.map(feed::seq_key) {
             if tx.get::<u64>(&key)?.is_none() {

@@ -353,9 +353,14 @@ pub fn feature(name: &str) -> Key {
     key(&["feature", name])
 }
 
-/// Marks a store that no older release created, so that features need no manual step.
+/// Marks a store that 9739acd did not create, so that the features of cb1a8af need no manual step.
 pub fn automatic_features() -> Key {
     key(&["cluster", "automatic-features"])
+}
+
+/// The same for a store that cb1a8af did not create either, and the features that it lacks.
+pub fn automatic_storage_features() -> Key {
+    key(&["cluster", "automatic-storage-features"])
 }
 
 /// Whether an operator has paused drains and balancing.

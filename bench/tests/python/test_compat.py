@@ -125,6 +125,9 @@ def differences(released, current, path=""):
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
     elif path.endswith("/status/features"):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
+    elif path.endswith(": cluster upgrade -o json") and len(current) > len(released):
+        # A new fleet feature adds a row.
+        yield from differences(released, current[: len(released)], path)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
             yield from differences(old, new, f"{path}/{index}")

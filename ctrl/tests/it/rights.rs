@@ -235,6 +235,7 @@ fn load_routes() -> Vec<Route> {
         route("GET", "/v1/stores", None, &["node.view:cluster:*", "stream.manage:stream:t/n/s"], NO_LOAD),
         route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
         route("POST", "/v1/shard-pins", Some(pin), MANAGE, NO_MANAGE),
+        route("POST", "/v1/volume-moves", Some(json!({"action": "cancel"})), MANAGE, NO_MANAGE),
     ]
 }
 

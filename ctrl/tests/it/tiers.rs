@@ -373,3 +373,28 @@ async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
     assert_eq!(world.delete(S).await.status, 204);
     assert_eq!(world.poll("a", json!({})).await["delete"], json!([]));
 }
+
+#[tokio::test]
+async fn a_cluster_from_the_last_release_gets_its_new_features_only_on_request() {
+    for is_new in [true, false] {
+        let world = World::new().await;
+        let born = world.plane.ledger.write(move |tx| {
+            if !is_new {
+                tx.delete(row::automatic_storage_features());
+            }
+            Ok::<_, WriteError>(())
+        });
+        born.await.unwrap();
+        let features = ["storage_moves", "counter_delete"];
+        world
+            .post(
+                "/v1/nodes",
+                json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}),
+            )
+            .await;
+        let enabled = world.get("/v1/fleet/features").await.json()["enabled"].to_string();
+        assert_eq!(enabled.contains("counter_delete"), is_new);
+        let balance = world.post("/v1/volume-moves", json!({"action": "balance"})).await;
+        assert_eq!(balance.status == 409, !is_new);
+    }
+}
