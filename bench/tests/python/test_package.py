@@ -7,11 +7,13 @@ import contextlib
 import json
 import os
 import pathlib
+import queue
 import re
 import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 
 import pytest
 import yaml
@@ -98,15 +100,21 @@ def test_the_servers_report_readiness_and_shutdown_to_systemd(tmp_path, monkeypa
         """The states up to and including `wanted`."""
         states = []
         while wanted not in states:
-            states += [line.partition("=")[0] for line in inbox.recv(4096).decode().splitlines()]
+            states += [line.partition("=")[0] for line in inbox.get(timeout=30).decode().splitlines()]
         return states
+
+    def listen(path):
+        """Reads all the time, as systemd does, because a server blocks once its socket's queue is full."""
+        own, inbox = sockets.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)), queue.Queue()
+        own.bind(str(path))
+        sockets.callback(own.shutdown, socket.SHUT_RD)
+        threading.Thread(target=lambda: [inbox.put(sent) for sent in iter(lambda: own.recv(4096), b"")]).start()
+        return inbox
 
     with Deployment(tmp_path) as cluster, contextlib.ExitStack() as sockets:
         inboxes, servers = {}, {}
         for name in ["broker", "ctrl"]:
-            inboxes[name] = sockets.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-            inboxes[name].bind(str(tmp_path / name))
-            inboxes[name].settimeout(30)
+            inboxes[name] = listen(tmp_path / name)
             monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / name))
             monkeypatch.setenv("WATCHDOG_USEC", "800000")
             servers[name] = cluster.server(f"felix-{name}", name, f"--config={cluster.files / name}.toml").spawn()
@@ -120,8 +128,6 @@ def test_the_servers_report_readiness_and_shutdown_to_systemd(tmp_path, monkeypa
         for name, server in servers.items():
             server.process.terminate()
             receive(inboxes[name], "STOPPING")
-            # A full socket would block the server.
-            inboxes[name].close()
             assert server.process.wait(60) == 0
 
 
