@@ -121,7 +121,7 @@ enum Command {
     /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
-    /// Show the brokers' storage volumes
+    /// Show, drain and balance the brokers' storage volumes
     #[command(subcommand)]
     Volume(volume::Verb),
     /// Check health, manage the control plane, and back up or recover the catalog

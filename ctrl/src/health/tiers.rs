@@ -52,6 +52,11 @@ const UNAVAILABLE: Kind = Kind {
     action: "restore access to the store on {nodes}; local records are kept until they are uploaded. If the store is \
              gone for good, run `felix stream abandon-history {stream} --tier OTHER`",
 };
+const MOVE_STUCK: Kind = Kind {
+    action: "the history is being moved; restore access to both stores on {nodes}, or cancel \
+             with `felix stream move-history {stream} --tier OLD`",
+    ..UNAVAILABLE
+};
 const REFUSED: Kind = Kind {
     severity: WARNING,
     code: "offload_refused",
@@ -90,12 +95,13 @@ pub fn check_tiers(
         Definition::Cache(_) => None,
     });
     let mut used = BTreeMap::<&str, BTreeSet<Option<&str>>>::new();
-    let mut restoring = BTreeSet::new();
+    let (mut restoring, mut moving) = (BTreeSet::new(), BTreeSet::new());
     for stream in streams {
         restoring.extend(stream.is_restoring().then_some(stream.incarnation));
         let tier = stream.tier.as_ref().filter(|tier| !tier.stopped);
-        let moving = tier.and_then(|tier| tier.moving.as_ref()).map(|to| &to.store);
-        for store in tier.map(|tier| &tier.store).into_iter().chain(moving) {
+        let next = tier.and_then(|tier| tier.moving.as_ref()).map(|to| &to.store);
+        moving.extend(next.map(|_| stream.incarnation));
+        for store in tier.map(|tier| &tier.store).into_iter().chain(next) {
             used.entry(store).or_default().insert(stream.region.as_deref());
         }
     }
@@ -116,15 +122,16 @@ pub fn check_tiers(
             health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
         }
     }
-    let totals = check_streams(tiers, &restoring, now, health);
+    let totals = check_streams(tiers, &restoring, &moving, now, health);
     health.tier = (!used.is_empty()).then_some(totals);
     super::conclude(health);
 }
 
-/// Adds what the brokers report about streams, and returns their totals. `restoring` has incarnations.
+/// Adds what the brokers report about streams, and returns their totals. The sets have incarnations.
 fn check_streams(
     tiers: &Tiers,
     restoring: &BTreeSet<u64>,
+    moving: &BTreeSet<u64>,
     now: Duration,
     health: &mut ClusterHealth,
 ) -> TierTotals {
@@ -144,6 +151,7 @@ fn check_streams(
                 StoreFailureKind::Lost => LOST,
                 StoreFailureKind::LogDamaged => LOG_DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
+                StoreFailureKind::Unavailable if moving.contains(&problem.incarnation) => MOVE_STUCK,
                 StoreFailureKind::Unavailable => UNAVAILABLE,
             };
             problems.insert((&problem.key, kind), (&problem.error.message, node_id));

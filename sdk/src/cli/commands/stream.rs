@@ -143,7 +143,7 @@ struct MutableArgs {
     #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
     #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
     retention_bytes: Option<Limit>,
-    /// Keep the history in this object store; see `felix store ls`. A tier cannot be removed, or changed once in use
+    /// Keep the history in this object store; see `felix store ls`. Once in use, it changes only with `move-history`
     #[arg(long, value_name = "STORE")]
     tier: Option<String>,
     /// Delete records older than this from the tier too. `none` or 0 lifts the limit [default: none]

@@ -141,10 +141,12 @@ impl Verb {
                 )
             }
             Verb::Undrain { volume: Volume { node_id, path }, .. } => {
-                show_moves(format, &order(api, &request(VolumeAction::Undrain, Some(node_id), Some(path)))?)
+                let left = order(api, &request(VolumeAction::Undrain, Some(node_id), Some(path)))?;
+                show_rest(format, "the volume takes shards again", &left)
             }
             Verb::Cancel(Brokers { node, .. }) => {
-                show_moves(format, &order(api, &request(VolumeAction::Cancel, node, None))?)
+                let left = order(api, &request(VolumeAction::Cancel, node, None))?;
+                show_rest(format, "cancelled `move` and `balance`; a drain ends only with `undrain`", &left)
             }
         }
     }
@@ -240,8 +242,11 @@ fn remaining(api: &Api, request: &VolumeRequest) -> Outcome<Option<Remaining>> {
     }
     let Some(first) = left.first() else {
         return match (request.action, named) {
+            (VolumeAction::Drain, Some(volume)) if ["ok", "low", "filling"].contains(&&*volume.state) => {
+                Err(Failure::new(Kind::Refused, "the drain was ended with `undrain`"))
+            }
             (VolumeAction::Drain, Some(volume)) if volume.state != "drained" => blocked(
-                "the volume is no longer draining, or has logs that no shard uses; see `felix volume ls` and `felix cluster orphans`",
+                "the volume is faulty, or has logs that no shard uses; see `felix volume ls` and `felix cluster orphans`",
             ),
             (VolumeAction::Move, Some(volume))
                 if !request.shard.as_ref().is_some_and(|key| is_on(api, key, volume)) =>
@@ -286,6 +291,12 @@ fn moves(api: &Api, node_id: Option<&str>) -> Outcome<Vec<VolumeMoveView>> {
 
 fn of_node(node_id: Option<&str>) -> String {
     node_id.map(|id| format!("node={}", encode(id))).unwrap_or_default()
+}
+
+/// Confirms an order that ends moves, and shows those that continue.
+fn show_rest(format: Format, done: &str, left: &[VolumeMoveView]) -> Outcome {
+    remark(done);
+    if left.is_empty() && format == Format::Table { Ok(()) } else { show_moves(format, left) }
 }
 
 fn show_moves(format: Format, moves: &[VolumeMoveView]) -> Outcome {

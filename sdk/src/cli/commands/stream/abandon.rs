@@ -57,6 +57,7 @@ impl AbandonArgs {
         let query =
             if self.stop { "stop=true&store=".to_owned() } else { format!("store={}", encode(store)) };
         api.write::<Stream>(&Method::POST, &abandon, &query)?;
+        old.moving.as_ref().inspect(|to| super::relocate::note_cancelled(to, &path));
         let id = (!self.stop).then(|| self.wait(api, &path)).transpose();
         let id = id.map_err(|failure| failure.while_doing("the old history is abandoned"))?;
         let abandoned = old.id.map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}"));

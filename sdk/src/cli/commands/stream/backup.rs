@@ -140,8 +140,10 @@ impl<'a> Backups<'a> {
 
     /// The complete backup or the offloaded history of this name.
     fn named(&self, name: &str) -> Outcome<Backup> {
-        let absent =
-            format!("the store `{}` has no complete backup `{name}` of `{}`", self.store, self.path[6]);
+        let absent = format!(
+            "the store `{}` has no complete backup `{name}` of `{}`; --store names another store",
+            self.store, self.path[6]
+        );
         let found = self.list()?.into_iter().find(|backup| backup.name == name);
         readable(found.ok_or_else(|| Failure::new(Kind::NotFound, absent))?)
     }

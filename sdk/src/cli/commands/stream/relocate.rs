@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, Stream, StreamView, Tier};
+use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, Stream, StreamView, Tier, TierMove};
 use serde_json::json;
 use ureq::http::Method;
 
@@ -44,16 +44,14 @@ impl MoveArgs {
             ([&path[..], &["history", "move"]].concat(), format!("store={}", encode(&self.tier)));
         api.write::<Stream>(&Method::POST, &route, &query)?;
         let old = before.tier.unwrap_or_default();
-        if let Some(given_up) = old.moving.filter(|to| to.store != self.tier) {
-            remark(&format!(
-                "the move to `{}` is cancelled; delete streams/{tenant}/{namespace}/{name}/{} there",
-                given_up.store, given_up.id
-            ));
-        }
+        old.moving.filter(|to| to.store != self.tier).inspect(|to| note_cancelled(to, &path));
         let moves = old.store != self.tier;
         let done = !(moves && self.no_wait);
         if moves && done {
-            self.wait(api, &path).map_err(|failure| failure.while_doing("the move continues"))?;
+            self.wait(api, &path).map_err(|failure| match failure.kind {
+                Kind::NotFound | Kind::Conflict => failure,
+                _ => failure.while_doing("the move continues; see `felix cluster health`"),
+            })?;
         }
         let left = old.id.filter(|_| moves).map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}"));
         if context.format == Format::Json {
@@ -62,7 +60,7 @@ impl MoveArgs {
         }
         if let Some(left) = left {
             remark(&format!(
-                "the old copy stays in the store `{}` as `{left}`, until you delete it there",
+                "the old copy stays in the store `{}` as `{left}`, until you delete it there. Backups stay too; name it with --store",
                 old.store
             ));
         }
@@ -94,4 +92,11 @@ impl MoveArgs {
             std::thread::sleep(POLL_PAUSE);
         }
     }
+}
+
+/// Says where a cancelled move has left its copy. `path` is the stream's route.
+pub fn note_cancelled(TierMove { store, id }: &TierMove, [_, _, tenant, _, namespace, _, name]: &[&str; 7]) {
+    remark(&format!(
+        "the move to `{store}` is cancelled; delete streams/{tenant}/{namespace}/{name}/{id} there"
+    ));
 }
