@@ -60,7 +60,7 @@ impl Loads {
         if report.seq == 0 {
             *known = Reported { process: report.process, ..Reported::default() };
         } else if (known.process, known.seq) != (report.process, report.seq - 1) {
-            return Some(LoadAck { restart: true, volumes: None });
+            return Some(LoadAck { restart: true, ..LoadAck::default() });
         }
         (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
         known.moves = report.moves;

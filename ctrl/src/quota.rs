@@ -63,7 +63,7 @@ pub fn check(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
     let after = Counts::of(streams, tx.list_with_writes(&row::caches_of(tenant))?.into_iter());
     let before = Counts::read(tx, tenant)?;
     if quota.stored_bytes.is_some() && after.unlimited > before.unlimited {
-        let why = "the tenant has a storage quota, so a durable stream needs retention.max_size_bytes";
+        let why = "the tenant has a storage quota, so a durable stream needs retention.max_size_bytes (--retention-bytes)";
         return Err(CatalogError::Quota(why.to_owned()));
     }
     for (name, limit, before, after) in [

@@ -58,6 +58,7 @@ use scripts::Ended;
 pub(crate) use scripts::remove_log;
 pub use sidecars::Snapshot;
 use slots::{Slots, Ways};
+pub use space::SpaceLimit;
 
 /// One log may use at most this fraction (1/n) of the memory, so that a stalled log leaves the rest to the others.
 const LOG_MEMORY_SHARE: usize = 2;
@@ -71,9 +72,8 @@ struct Shard {
     creating_segment: bool,
     /// The last attempt to create a segment failed for lack of space. It is retried when there is space.
     starved: bool,
-    /// New segments must leave this much free, in addition to the low mark.
-    headroom: u64,
-    /// The size of the segment that `headroom` has ruled out.
+    limit: SpaceLimit,
+    /// The size of the segment that did not fit in the headroom.
     held_back: Option<u64>,
     /// The next segment may use the disk reserve, because its records will free older segments.
     frees: bool,
@@ -282,7 +282,7 @@ impl Engine {
             starved: false,
             frees: false,
             copy_waits: None,
-            headroom: 0,
+            limit: SpaceLimit::default(),
             held_back: None,
             sync_to: None,
             need_bytes: 0,
@@ -340,7 +340,8 @@ impl Engine {
         count: NonZeroU32,
         payload_bytes: usize,
     ) -> Result<Claim, ClaimError> {
-        self.claim_if(self.has_space(), log, kind, (count, payload_bytes))
+        let refuses = matches!(kind, BatchKind::Data | BatchKind::Commit) && self.refuses(log);
+        self.claim_if(self.has_space() && !refuses, log, kind, (count, payload_bytes))
     }
 
     /// Claims offsets for data that frees older segments once it is durable. Low space does not refuse the claim: its

@@ -22,7 +22,7 @@ from tenants import POOLS, Shared
 from tiered import MIB, Stream
 from waiting import until
 
-ROUNDS = 7
+ROUNDS = 5
 DELAY_S, REQUEST_BYTES_PER_S = 0.03, 10e6
 HISTORY_MIB = 4_000
 

@@ -1,6 +1,7 @@
 """Brokers with several volumes, each on a file system of its own, of which one fills or freezes."""
 
 import contextlib
+import itertools
 import os
 import re
 import subprocess
@@ -75,8 +76,9 @@ def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
             cluster.until_volume("broker-2-a", state="full")
             cluster.run("stream", "create", "single", "--durable", "--shards=9", "--replication-factor=1")
             cluster.publish("single")
-            cluster.until_volume("broker-2-b", replicas=2 + 3)
-            assert cluster.volumes()["broker-2-a"]["replicas"] == 2
+            # It gets the broker's three new shards, and the two that leave the full volume.
+            cluster.until_volume("broker-2-b", replicas=2 + 3 + 2)
+            cluster.until_volume("broker-2-a", replicas=0)
 
             assert [volume["state"] for volume in cluster.json("node", "info", "broker-2")["volumes"]] == ["full", "ok"]
             assert "broker-2-a  full" in cluster.run("node", "info", "broker-2").stdout
@@ -104,3 +106,35 @@ def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, faul
             assert f"disk_{fault}" in cluster.findings()
         cluster.until_findings()
         assert sorted(cluster.replay("orders").split()) == sorted(KEYED.split() * 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("crowded", [2, 1])
+def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_can_be_trimmed(tmp_path, crowded):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
+        cluster.run("tenant", "create", "small")
+        key = cluster.run("key", "create", "boss", "--tenant=small", "--permission=tenant.manage:tenant:small").stdout
+        (tmp_path / "boss.key").write_text(key)
+        for command in ["namespace create default", "stream create other --shards=1"]:
+            cluster.run(*command.split(), "--tenant=small", "--credential-file=boss.key")
+        cluster.publish("greedy")
+        followers = cluster.json("shard", "ls", "--name=greedy")[0]["replicas"]
+        for node, volume in itertools.product(followers[:crowded], VOLUMES):
+            subprocess.run(["fallocate", "--length=120M", f"{cluster.mounted(node, volume)}/filler"], check=True)
+        records = ("x" * 99_999 + "\n") * 20
+
+        def publish():
+            return cluster.run("pub", "greedy", "--rate=50", "--retry-for=3s", stdin=records, check=False)
+
+        refusal = next((done for done in (publish() for _ in range(65)) if done.returncode), None)
+        if crowded == 2:
+            assert "other replicas are nearly full" in refusal.stderr and "unknown" not in refusal.stderr
+        else:
+            assert refusal is None
+        assert "pool_full" in cluster.findings()
+        assert all(volume["state"] != "full" for volume in cluster.volumes().values())
+        assert len(cluster.run("sub", "greedy", "--from=earliest", "--count=5").stdout.splitlines()) == 5
+        cluster.run("stream", "trim", "greedy", "--keep=1", "--yes")
+        cluster.until_findings()
+        cluster.publish("greedy")

@@ -61,11 +61,12 @@ async fn report(
             (loads.report(supervisor, &reporter, report, now), loads.storage(&reporter))
         })
         .await?;
-    if let Some(storage) = storage {
-        plane.supervise(|supervisor, _| supervisor.report_storage(&node_id, storage))?;
-    }
-    let ack =
+    let mut ack =
         ack.ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))?;
+    plane.supervise(|supervisor, now| {
+        storage.into_iter().for_each(|storage| supervisor.report_storage(&node_id, storage));
+        supervisor.order_holds(&node_id, now, &mut ack);
+    })?;
     Ok(Json(LoadAck { volumes: super::volumes::advance(&plane, node_id).await?, ..ack }))
 }
 

@@ -200,7 +200,7 @@ fn select(supervisor: &Supervisor, wanted: Option<&str>) -> Result<Vec<String>, 
     let ids = supervisor.nodes().map(|node| &node.node_id).filter(|id| wanted.is_none_or(|own| own == *id));
     let ids: Vec<String> = ids.cloned().collect();
     if wanted.is_some() && ids.is_empty() {
-        Err(ApiError::not_found("the node does not exist"))
+        Err(ApiError::not_found("the node does not exist; see `felix node ls`"))
     } else {
         Ok(ids)
     }

@@ -32,7 +32,7 @@ fn describe(pool: Pool) -> (&'static str, bool, &'static str) {
         Pool::Disk => (
             "disk space",
             true,
-            "let its uploads catch up, lower its retention or add space; see `felix volume ls`",
+            "lower its retention, add space, or let its uploads catch up if it has a tier; see `felix volume ls`",
         ),
         Pool::StorageQuota => (
             "storage quota for caches and groups",
@@ -51,7 +51,12 @@ pub fn check_pools(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec
         for core in loads.cores(node, now).unwrap_or_default() {
             for PoolUse { pool, tenant, held, .. } in &core.full_pools {
                 let held = if describe(*pool).1 { format!("{} KiB", held >> 10) } else { held.to_string() };
-                full.entry((*pool, tenant)).or_default().push(format!("{held} on core {}", core.core));
+                let places = full.entry((*pool, tenant)).or_default();
+                match pool {
+                    Pool::Disk if places.is_empty() => places.push(format!("{held} on one volume")),
+                    Pool::Disk => {}
+                    _ => places.push(format!("{held} on core {}", core.core)),
+                }
             }
         }
         findings.extend(full.into_iter().map(|((pool, tenant), cores)| {

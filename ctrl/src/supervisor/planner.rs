@@ -126,6 +126,7 @@ impl Supervisor {
                 report.status.damaged
                     || super::fault(&report.status).is_some()
                     || self.is_on_lost_volume(shard.row.shard_ref(), &report.node_id, false)
+                    || self.is_stuck_behind_trim(&shard.row, &report.node_id)
             })
     }
 }
@@ -211,7 +212,7 @@ impl<'a, 'h> Planner<'a, 'h> {
         self.supervisor.unconvertible(shard, self.spec, self.now).map(Blocked::Stuck)
     }
 
-    /// Starts a follower over that is damaged or on a lost volume, if the others form a majority. With a sound leader to copy from, damaged voters count
+    /// Starts a follower over that is damaged, on a lost volume or stuck behind a trim, if the others form a majority. With a sound leader to copy from, damaged voters count
     /// towards that majority, so they are rebuilt one at a time.
     fn rebuild(&self, serving: Serving<'_>) -> Option<Change> {
         let Serving { shard, quorum, .. } = serving;
@@ -224,7 +225,8 @@ impl<'a, 'h> Planner<'a, 'h> {
         let report = shard.reports.iter().find(|report| {
             let again = quorum.set_aside.iter().any(|kept| kept.node_id == report.node_id);
             let stopped = report.status.phase == ReplicaPhase::Failed;
-            let lost = self.supervisor.is_on_lost_volume(shard.row.shard_ref(), &report.node_id, stopped);
+            let lost = self.supervisor.is_on_lost_volume(shard.row.shard_ref(), &report.node_id, stopped)
+                || self.supervisor.is_stuck_behind_trim(&shard.row, &report.node_id);
             (report.status.damaged || report.status.phase == ReplicaPhase::Diverged || lost)
                 && report.node_id != shard.row.leader
                 && self.supervisor.replica(shard, &report.node_id).is_some()

@@ -1,9 +1,9 @@
 //! What brokers report about their volumes and logs. It arrives with their load, also from brokers that do not replicate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{RandomId, ShardRef};
+use felix_wire::control::{Assignment, LoadAck, RandomId, ShardRef, Voter};
 use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::Supervisor;
@@ -95,6 +95,39 @@ impl Supervisor {
             return Some(StorageFault::Stalled);
         }
         self.storage_fault(shard, node_id).filter(|fault| fault.blocks_writes()).map(|fault| fault.kind)
+    }
+
+    /// Adds the shards that a broker must not let grow. A write that no majority can store would cost its shard the leader,
+    /// and with it reads and trims, so the leader refuses it first.
+    pub fn order_holds(&self, node_id: &str, now: Duration, ack: &mut LoadAck) {
+        let storages = self.brokers.values().filter_map(|broker| broker.storage.as_ref());
+        let faults = storages.flat_map(|storage| &storage.faults);
+        let full: BTreeSet<ShardRef> =
+            faults.filter(|(_, fault)| fault.kind == StorageFault::Full).map(|(shard, _)| *shard).collect();
+        for shard in full {
+            let Some(row) = self.row(shard).filter(|row| row.has_member(node_id)) else { continue };
+            let Some(quorum) = row.quorum.as_ref().filter(|quorum| !quorum.voters.is_empty()) else {
+                continue;
+            };
+            let is_full = |node_id: &str| self.write_fault(shard, node_id) == Some(StorageFault::Full);
+            let can_write = |own: &Voter| {
+                self.is_up(&own.node_id, now) && self.write_fault(shard, &own.node_id).is_none()
+            };
+            let commits = super::is_majority(&quorum.voters, can_write);
+            if row.leader == node_id {
+                ack.refuse.extend((!commits).then_some(shard));
+            } else if commits && is_full(node_id) {
+                ack.lag.push(shard);
+            }
+        }
+    }
+
+    /// Whether a follower has no space, and is full of records that its leader has removed since. It cannot remove them
+    /// itself, because the trim waits behind its appends.
+    pub(super) fn is_stuck_behind_trim(&self, row: &Assignment, node_id: &str) -> bool {
+        let size = |node_id: &str| Some(self.storage(node_id)?.logs.get(&row.shard_ref())?.size_bytes);
+        self.write_fault(row.shard_ref(), node_id) == Some(StorageFault::Full)
+            && size(&row.leader).zip(size(node_id)).is_some_and(|(leader, own)| leader < own / 2)
     }
 
     /// Whether a member's replica is on a drive that has failed, and its broker has room for it on another. A single

@@ -153,7 +153,11 @@ impl Supervisor {
             }
             _ => {
                 let paths: Vec<&str> = volumes.iter().map(|own| &*own.path).collect();
-                let message = format!("name one of the volumes of {node_id}: {}", paths.join(", "));
+                let message = format!(
+                    "`{}` is not exactly one of the volumes of {node_id}: {}",
+                    felix_wire::input::excerpt(path),
+                    paths.join(", ")
+                );
                 Err(Refusal { code: "unknown_volume", message })
             }
         }

@@ -72,7 +72,11 @@ impl Supervisor {
     pub fn volume_conditions(&self, node_id: &str) -> impl Iterator<Item = VolumeCondition<'_>> {
         let trends = self.brokers.get(node_id).map_or(&[][..], |broker| &broker.trends);
         let queue = self.volume_queue(node_id);
-        self.volumes(node_id).iter().zip(trends).map(move |(sample, trend)| {
+        let faults = self.storage(node_id).into_iter().flat_map(|storage| storage.faults.values());
+        // A tenant's share ends before the volume does.
+        let full: Vec<u16> =
+            faults.filter(|own| own.kind == StorageFault::Full).filter_map(|own| own.volume).collect();
+        self.volumes(node_id).iter().zip(trends).zip(0..).map(move |((sample, trend), at)| {
             let full_in = trend.full_in(sample);
             let drain = queue.and_then(|queue| queue.draining.get(&sample.id));
             let state = match sample.fault {
@@ -80,7 +84,9 @@ impl Supervisor {
                 _ if sample.failed => VolumeState::Failed,
                 Some(fault) => VolumeState::Faulty(fault),
                 None if drain.is_some() => VolumeState::Draining,
-                None if sample.free_bytes.is_some_and(|free| free < low_threshold(sample)) => {
+                None if full.contains(&at)
+                    || sample.free_bytes.is_some_and(|free| free < low_threshold(sample)) =>
+                {
                     VolumeState::Low
                 }
                 None if full_in.is_some_and(|left| left < FILLING_WITHIN) => VolumeState::Filling,

@@ -42,6 +42,17 @@ enum Free {
     Bytes { free: u64, created: u64 },
 }
 
+/// What keeps one log from using the rest of its volume. Compaction and elections are exempt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SpaceLimit {
+    /// Claims fail with `NoSpace` if a new segment would not leave this much free above the low mark.
+    pub headroom: u64,
+    /// Copies wait for the headroom too. Otherwise they go on, because the leader may need them for a majority.
+    pub lags: bool,
+    /// Claims fail with `NoSpace`, whatever is free.
+    pub refuses: bool,
+}
+
 /// The result of reserving space for a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SegmentSpace {
@@ -195,19 +206,23 @@ impl Engine {
         }
     }
 
-    /// Makes the log's claims fail with `NoSpace`, and its copies wait, while the others still have `bytes` to use.
-    /// Compaction and elections are exempt.
-    pub fn set_headroom(&mut self, log: LogId, bytes: u64) {
-        if let Some(shard) = self.logs.get_mut(&log) {
-            shard.headroom = bytes;
-        }
+    /// Applies from the log's next claim.
+    pub fn set_limit(&mut self, log: LogId, limit: SpaceLimit) {
+        self.logs.entry(log).and_modify(|shard| shard.limit = limit);
     }
 
-    /// Whether the log needs a segment that its headroom rules out.
+    /// Whether the log's limit refuses every claim.
+    #[must_use]
+    pub fn refuses(&self, log: LogId) -> bool {
+        self.logs.get(&log).is_some_and(|shard| shard.limit.refuses)
+    }
+
+    /// Whether the log has reached its headroom.
     #[must_use]
     pub fn is_held_back(&self, log: LogId) -> bool {
-        let shard = self.logs.get(&log).filter(|shard| shard.headroom > 0);
-        shard.is_some_and(|shard| shard.held_back.is_some_and(|size| !self.leaves(shard.headroom, size)))
+        let shard = self.logs.get(&log).filter(|shard| shard.limit.headroom > 0);
+        shard
+            .is_some_and(|shard| shard.held_back.is_some_and(|size| !self.leaves(shard.limit.headroom, size)))
     }
 
     fn leaves(&self, headroom: u64, size: u64) -> bool {
@@ -224,16 +239,17 @@ impl Engine {
         reserve: Option<Reserve>,
     ) -> SegmentSpace {
         let Some(shard) = self.logs.get(&log) else { return SegmentSpace::Nothing };
-        let (max, headroom) = (shard.log.config().segment_bytes_max, shard.headroom);
+        let (max, SpaceLimit { headroom, lags, .. }) = (shard.log.config().segment_bytes_max, shard.limit);
         let least = size_class(0, need as u64, max);
-        let exempt = headroom == 0 || matches!(reserve, Some(Reserve::Half));
-        let size = [wanted, least].into_iter().find(|size| exempt || self.leaves(headroom, *size));
+        let size = [wanted, least].into_iter().find(|size| headroom == 0 || self.leaves(headroom, *size));
         if size.is_none() && self.empty_pool() {
             self.space.waiting = true;
             return SegmentSpace::Wait;
         }
         self.logs.entry(log).and_modify(|shard| shard.held_back = size.is_none().then_some(least));
-        size.map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve))
+        let exempt = reserve.is_some_and(|reserve| !lags || matches!(reserve, Reserve::Half));
+        size.or(exempt.then_some(least))
+            .map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve))
     }
 
     /// Reserves space for a segment of `wanted` bytes, or else for the smallest that holds `need`. If neither leaves

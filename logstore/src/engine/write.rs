@@ -36,7 +36,10 @@ impl Engine {
         let max = self.config.memory_bytes_max;
         let fits =
             self.memory_bytes + growth <= max && shard.log.memory_bytes() + growth <= max / LOG_MEMORY_SHARE;
-        let open = shard.change.is_none() && !shard.starved && self.closing == stop::Closing::No;
+        let open = shard.change.is_none()
+            && !shard.starved
+            && !shard.limit.refuses
+            && self.closing == stop::Closing::No;
         let way = self.has_space() && self.slots.ways() != Ways::Coming && !self.is_stalled(log);
         if !fits || !open || !way {
             return None;

@@ -468,8 +468,18 @@ pub enum LogOrder {
     Move(MoveId, MoveOrder),
     /// A step of a log's move between volumes.
     Transfer(ShardKey, TransferOrder),
-    /// For the core's logs on volumes that are running out of space, the bytes that their tenant has there.
-    VolumeUse(BTreeMap<ShardKey, u64>),
+    /// Replaces what the core knows about its logs that are running out of space.
+    VolumeUse(BTreeMap<ShardKey, LogUse>),
+}
+
+/// What only the admin thread knows about a log's space.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogUse {
+    /// What its tenant has on its volume, on all cores.
+    pub tenant_bytes: u64,
+    /// The control plane's orders, as in `SpaceLimit`.
+    pub lags: bool,
+    pub refuses: bool,
 }
 
 /// The steps of a log's move between volumes. `felix_logstore::transfer` describes the protocol.

@@ -146,6 +146,8 @@ pub enum NotWritten {
     NoSpace { volume: u16 },
     /// The rest of the volume is kept for other tenants or streams.
     HeldBack { volume: u16 },
+    /// No majority of the shard's replicas has space.
+    ReplicasFull,
     /// The directory of the log's volume is gone.
     VolumeGone { volume: u16 },
     /// The log needs a new file and cannot create one.
@@ -398,6 +400,13 @@ impl Store {
     /// Whether the log cannot grow, because the rest of its volume is kept for others.
     pub fn is_held_back(&self, at: LogAt) -> bool {
         self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_held_back(at.log))
+    }
+
+    /// Whether the log refuses writes only because its other replicas lack space.
+    pub fn has_full_replicas(&self, at: LogAt) -> bool {
+        self.engines
+            .get(usize::from(at.volume))
+            .is_some_and(|engine| engine.has_space() && engine.refuses(at.log))
     }
 
     /// Why logs on this volume cannot grow.

@@ -587,10 +587,10 @@ impl Agent {
         if self.routes.last.is_known() && self.load.start_measuring(now) {
             self.describe_volumes(logs);
             self.load.note_moving(self.routes.moves.moving());
-            for (bytes, core) in self.load.volume_use(&self.routes.last).into_iter().flatten().zip(0..) {
-                links.order(CoreId(core), LogOrder::VolumeUse(bytes));
-            }
             links.measure();
+        }
+        for (logs, core) in self.load.volume_use(&self.routes.last).into_iter().flatten().zip(0..) {
+            links.order(CoreId(core), LogOrder::VolumeUse(logs));
         }
         if self.update_tenure(now) | self.routes.moves.needs_routes(now) | self.volume_moves.needs_routes(now)
         {

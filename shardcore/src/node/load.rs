@@ -22,7 +22,7 @@ use crate::admin::logs::LogBook;
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
 use crate::host::tenants::HEADROOM_MAX;
 use crate::id::{Resource, ShardId};
-use crate::snapshot::{Owner, Routes, StreamName};
+use crate::snapshot::{LogUse, Owner, Routes, StreamName};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -77,6 +77,10 @@ pub struct LoadReporter {
     in_flight: bool,
     /// The last `volume_use` had entries.
     was_short: bool,
+    use_due: bool,
+    /// From the last [`LoadAck`]. They end when the control plane does not respond, which could not lift them.
+    refusing: BTreeSet<ShardRef>,
+    lagging: BTreeSet<ShardRef>,
 }
 
 impl LoadReporter {
@@ -117,33 +121,38 @@ impl LoadReporter {
         &self.volumes
     }
 
-    /// For each core, what the tenants of its logs have on the volumes that are running out of space. `None` while there
-    /// is nothing to say.
-    pub fn volume_use(&mut self, routes: &Routes) -> Option<Vec<BTreeMap<ShardKey, u64>>> {
+    /// What each core must know about its logs that are running out of space, if there is news.
+    pub fn volume_use(&mut self, routes: &Routes) -> Option<Vec<BTreeMap<ShardKey, LogUse>>> {
+        std::mem::take(&mut self.use_due).then_some(())?;
         // Twice the most that a log must leave free, so that the cores know in time.
-        let is_short = |volume: &VolumeSample| {
-            volume.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < volume.low_bytes)
-        };
-        let logs = || {
-            self.shards.values().filter(|_| routes.tenant_count() > 1).filter_map(|work| {
-                let volume = work
-                    .sample
-                    .volume
-                    .filter(|at| self.volumes.get(usize::from(*at)).is_some_and(is_short))?;
-                Some((work, routes.route(work.id.stream)?, volume))
+        let is_short = |at: &u16| {
+            let volume = self.volumes.get(usize::from(*at)).filter(|_| routes.tenant_count() > 1);
+            volume.is_some_and(|own| {
+                own.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < own.low_bytes)
             })
         };
+        let place = |work: &ShardWork| {
+            let volume = work.sample.volume.filter(is_short)?;
+            Some((&*routes.route(work.id.stream)?.name.tenant, volume))
+        };
         let mut held = BTreeMap::<(&str, u16), u64>::new();
-        for (work, route, volume) in logs() {
-            *held.entry((&route.name.tenant, volume)).or_default() += work.sample.size_bytes;
+        for work in self.shards.values() {
+            place(work)
+                .into_iter()
+                .for_each(|place| *held.entry(place).or_default() += work.sample.size_bytes);
         }
         let mut cores = vec![BTreeMap::new(); self.cores.len()];
-        for (work, route, volume) in logs() {
-            if let Some(core) = cores.get_mut(usize::from(work.sample.core)) {
-                core.insert(routes.log_keys(route, work.id.shard)[0], held[&(&*route.name.tenant, volume)]);
+        for (shard, work) in &self.shards {
+            let tenant_bytes = place(work).map_or(0, |place| held[&place]);
+            let (lags, refuses) = (self.lagging.contains(shard), self.refusing.contains(shard));
+            if (tenant_bytes > 0 || lags || refuses)
+                && let Some((core, route)) =
+                    cores.get_mut(usize::from(work.sample.core)).zip(routes.route(work.id.stream))
+            {
+                core.insert(routes.log_keys(route, work.id.shard)[0], LogUse { tenant_bytes, lags, refuses });
             }
         }
-        let is_short = !held.is_empty();
+        let is_short = cores.iter().any(|core| !core.is_empty());
         (std::mem::replace(&mut self.was_short, is_short) || is_short).then_some(cores)
     }
 
@@ -225,7 +234,9 @@ impl LoadReporter {
 
     /// Takes the response, `None` if the call failed. A failed call is repeated with the next measurement.
     pub fn answered(&mut self, ack: Option<&LoadAck>) {
-        self.in_flight = false;
+        (self.in_flight, self.use_due) = (false, true);
+        self.refusing = ack.iter().flat_map(|ack| &ack.refuse).copied().collect();
+        self.lagging = ack.iter().flat_map(|ack| &ack.lag).copied().collect();
         (self.seq, self.due) = match ack {
             Some(LoadAck { restart: false, .. }) => (self.seq + 1, self.due),
             Some(LoadAck { restart: true, .. }) => (0, self.seq > 0),

@@ -151,9 +151,15 @@ pub struct LoadReport {
 pub struct LoadAck {
     /// The control plane lacks the previous report, so the broker must start again at `seq` 0.
     pub restart: bool,
-    /// Absent until the cluster has enabled `volume_moves`.
+    /// Absent until the cluster has enabled `storage_moves`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: Option<VolumeOrders>,
+    /// Shards that the broker leads, and that must refuse writes because no majority has space for them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub refuse: Vec<ShardRef>,
+    /// Shards whose replica here has used up its share of a volume, and may fall behind because the others can commit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lag: Vec<ShardRef>,
 }
 
 /// Response of `GET /v1/cluster/load`. Each list is cut to `top` items, apart from `brokers`.

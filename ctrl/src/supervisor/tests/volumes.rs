@@ -177,3 +177,22 @@ fn replicas_leave_a_broker_that_is_short_of_space_only_for_one_with_room() {
     world.run_with(120, &[&low, &roomy, &roomy, &roomy]);
     assert_eq!(held(&world), 0);
 }
+
+#[test]
+fn a_full_follower_lags_while_the_others_can_commit_and_otherwise_the_leader_refuses_writes() {
+    let holds = |world: &World| {
+        ["0", "1", "2"].map(|node| {
+            let mut ack = felix_wire::control::LoadAck::default();
+            world.supervisor.order_holds(node, world.now, &mut ack);
+            (ack.refuse.len(), ack.lag.len())
+        })
+    };
+    let mut world = World::serving(3, 1);
+    world.run_with(1, &[&[sound()], &[full()], &[sound()]]);
+    assert_eq!(holds(&world), [(0, 0), (0, 1), (0, 0)]);
+    world.run_with(1, &[&[sound()], &[full()], &[full()]]);
+    assert_eq!(holds(&world), [(1, 0), (0, 0), (0, 0)]);
+    world.brokers[2].running = false;
+    world.run_with(30, &[&[sound()], &[full()], &[sound()]]);
+    assert_eq!(holds(&world), [(1, 0), (0, 0), (0, 0)]);
+}

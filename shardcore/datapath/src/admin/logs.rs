@@ -215,7 +215,8 @@ impl LogBook {
         let Some(FoundCopy { volume, state, .. }) = copies.pop() else { return };
         if copies.iter().any(|copy| !copy.moving) {
             let why = format!(
-                "log {key} is on two volumes; stop the broker and move one copy of its directory away"
+                "log {key} is on two volumes; a replica is rebuilt by itself, otherwise stop the broker and move one copy \
+                 of its directory away"
             );
             log!(ERROR, "{why}; its shard is not served");
             self.refused.insert(key, why);

@@ -79,6 +79,7 @@ impl Hosts {
                 replica: None,
                 work: Traffic::default(),
                 tiered: None,
+                groups_full: false,
             }
         });
         host.route = Arc::clone(route);
@@ -119,7 +120,7 @@ impl Hosts {
             // The core handles these.
             LogOrder::Move(..) => {}
             LogOrder::Transfer(key, order) => self.apply_transfer_order(key, order, env),
-            LogOrder::VolumeUse(bytes) => self.set_volume_use(bytes),
+            LogOrder::VolumeUse(bytes) => self.set_volume_use(bytes, env),
             LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
             LogOrder::Delete { key, volume, source } => {
                 let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);
@@ -325,6 +326,7 @@ impl Host {
             store.serve(log.at(), self.id, LogRole::Groups);
             let groups = groups.insert(Box::new(GroupShard::open(log, env.limits.groups, records)));
             warm.into_iter().for_each(|projection| groups.adopt(projection));
+            groups.set_full(self.groups_full);
             shared.groups(groups, env, |groups, cx| groups.read_on(cx));
         }
         Ok(())

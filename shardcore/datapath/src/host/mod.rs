@@ -69,6 +69,8 @@ struct Host {
     work: Traffic,
     /// Present while the machine of a tiered stream is open.
     tiered: Option<Box<tier::Tiered>>,
+    /// Its tenant has no room for group state. The groups may open between two sweeps.
+    groups_full: bool,
 }
 
 enum Machine {

@@ -1,11 +1,13 @@
 //! Keeps one tenant's shards from exhausting the key memory, group memory and volumes of a core. Scope: part of [`Hosts`].
-//! Invariants: state that is already stored is always loaded; a tenant at its limit can still read, delete and acknowledge.
+//! Invariants: state that is already stored is always loaded; a tenant at a memory limit or quota can still read, delete and
+//! acknowledge.
 //! Not here: the rule (`shares`), connections and readers (`turn`), dividing a storage quota (the control plane).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_logstore::engine::SpaceLimit;
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
 use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
@@ -15,6 +17,7 @@ use crate::env::Env;
 use crate::id::StreamUid;
 use crate::shard::membership;
 use crate::shares::{HELD_PER_FREE, Holdings};
+use crate::snapshot::LogUse;
 
 /// How often groups and logs are added up, which visits all of them.
 const ADD_UP_EVERY: Duration = Duration::from_millis(250);
@@ -30,8 +33,8 @@ pub(super) struct Tenancy {
     stored: Holdings,
     /// What `stored` may reach, for the tenants that have a storage quota.
     stored_max: BTreeMap<String, u64>,
-    /// For the logs on volumes that are running out of space, what their tenant holds there on all cores.
-    on_volume: BTreeMap<ShardKey, u64>,
+    /// Only for the logs that are running out of space.
+    on_volume: BTreeMap<ShardKey, LogUse>,
     add_up_at: Tick,
 }
 
@@ -69,8 +72,9 @@ impl Hosts {
         self.tenancy.stored.of(tenant)
     }
 
-    pub(super) fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, u64>) {
-        (self.tenancy.on_volume, self.shared.active) = (on_volume, true);
+    pub(super) fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, LogUse>, env: &Env) {
+        self.tenancy.on_volume = on_volume;
+        self.set_headroom(env);
     }
 
     /// Tells each shard whether it may grow.
@@ -95,10 +99,11 @@ impl Hosts {
                 Machine::Cache(cache) => {
                     cache.set_limits(!self.tenancy.keys.admits(tenant, keys), over_quota)
                 }
-                Machine::Stream { groups: Some(own), .. } => {
-                    own.set_full(over_quota || !self.tenancy.groups.admits(tenant, groups));
+                Machine::Stream { groups: own, .. } => {
+                    host.groups_full = over_quota || !self.tenancy.groups.admits(tenant, groups);
+                    own.iter_mut().for_each(|own| own.set_full(host.groups_full));
                 }
-                _ => {}
+                Machine::Closed => {}
             }
         }
     }
@@ -128,11 +133,15 @@ impl Hosts {
         for key in leaders.chain(self.replicas.all.iter().map(|(_, replica)| &replica.route.logs[0])) {
             let Some(at) = store.find(*key) else { continue };
             let own = store.log(at).map_or(0, |log| log.disk_bytes());
-            let of_tenant = self.tenancy.on_volume.get(key).map_or(own, |bytes| own.max(*bytes));
-            let held = if env.routes.tenant_count() > 1 { of_tenant } else { 0 };
+            let LogUse { tenant_bytes, lags, refuses } =
+                self.tenancy.on_volume.get(key).copied().unwrap_or_default();
+            let held = if env.routes.tenant_count() > 1 { own.max(tenant_bytes) } else { 0 };
             let parts = [held, store.upload_lag_bytes(at).unwrap_or(0)];
             let headroom = parts.iter().map(|bytes| most.min(bytes / HELD_PER_FREE)).sum();
-            store.engine(at).into_iter().for_each(|engine| engine.set_headroom(at.log, headroom));
+            store
+                .engine(at)
+                .into_iter()
+                .for_each(|engine| engine.set_limit(at.log, SpaceLimit { headroom, lags, refuses }));
         }
     }
 
@@ -179,7 +188,10 @@ impl Hosts {
         let replicas = self.replicas.all.iter().map(|(_, replica)| (&replica.route.logs[0], &replica.stream));
         let held = |key: &ShardKey, tenant: &Arc<str>| {
             let at = store.find(*key).filter(|at| store.is_held_back(*at))?;
-            let held = store.log(at)?.disk_bytes().max(self.tenancy.on_volume.get(key).copied().unwrap_or(0));
+            let held = store
+                .log(at)?
+                .disk_bytes()
+                .max(self.tenancy.on_volume.get(key).map_or(0, |own| own.tenant_bytes));
             Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held, limit: held })
         };
         let stopped = leaders.chain(replicas).filter_map(|(key, route)| held(key, &route.name.tenant));

@@ -213,6 +213,10 @@ impl Refusal {
                 ErrorCode::Storage,
                 "the volume of the log is nearly full, and the rest is kept for smaller tenants and for streams that can upload",
             ),
+            NotWritten::ReplicasFull => (
+                ErrorCode::Storage,
+                "the volumes of the shard's other replicas are nearly full; see `felix cluster health`",
+            ),
             NotWritten::VolumeGone { .. } => {
                 (ErrorCode::Storage, "the log's storage directory is missing; is its drive mounted?")
             }

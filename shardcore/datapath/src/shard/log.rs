@@ -238,6 +238,9 @@ impl ShardLog {
             (ClaimError::NoSpace, Some(store)) if store.is_held_back(self.at) => {
                 NoClaim::Refused(NotWritten::HeldBack { volume: self.at.volume })
             }
+            (ClaimError::NoSpace, Some(store)) if store.has_full_replicas(self.at) => {
+                NoClaim::Refused(NotWritten::ReplicasFull)
+            }
             (ClaimError::NoSpace, Some(store)) => NoClaim::Refused(store.why_no_space(self.at.volume)),
             (ClaimError::Stopped(_), _) => NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }),
             (ClaimError::TooLarge, _) => NoClaim::Refused(NotWritten::TooLarge),
