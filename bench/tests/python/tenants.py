@@ -18,6 +18,7 @@ SETTINGS = {
     "group_memory_percent": 1,
     "max_subscriptions_total": 180,
     "max_client_connections": 90,
+    "auth_timeout_ms": 600_000,
     "disk_low": "8MiB",
     "group_max_attempts": 1_000_000,
 }

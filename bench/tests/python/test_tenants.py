@@ -35,6 +35,12 @@ def test_a_small_tenant_keeps_its_share_of_a_pool_that_another_has_filled(shared
     assert shared.small.held != [0], "the group got no records"
 
 
+def test_refused_connections_give_up_their_slots(shared):
+    for _ in range(20):
+        shared.greedy.fill("connections")
+    until("the small tenant connects", lambda: shared.small.run("cache put keys k v", check=False).returncode == 0)
+
+
 def test_deleting_counters_gives_their_memory_back(shared):
     greedy, keys = shared.greedy, [f"{number}".ljust(60_000, "k") for number in range(20)]
     for key in keys:

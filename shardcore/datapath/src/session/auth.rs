@@ -67,6 +67,9 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::LISTINGS)
     .union(Features::COUNTER_DELETE);
 
+/// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
+const TURNED_AWAY_GRACE: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// Features that are served only if the broker has log directories.
 const LOGGED: Features = Features::CONSUMER_GROUP
     .union(Features::GROUP_DEAD_LETTERS)
@@ -207,7 +210,10 @@ impl Session {
             Verdict::Accepted(principal) => {
                 match cx.tenants.quotas.admit(tenant, cx.env.capacity(cx.limits.connections_max as usize)) {
                     Ok(()) => self.accept(id, principal, words, cx),
-                    Err(why) => self.refuse_auth(id, &Refusal::limit(why), "quota", cx),
+                    Err(why) => {
+                        self.turned_away_until.get_or_insert(cx.now + TURNED_AWAY_GRACE);
+                        self.refuse_auth(id, &Refusal::limit(why), "quota", cx);
+                    }
                 }
             }
             Verdict::Refused { why } => self.refuse_auth(id, &Refusal::unauthenticated(), why, cx),

@@ -267,6 +267,8 @@ pub struct Session {
     violations_since: Tick,
     next_check: Option<Tick>,
     no_identity_since: Option<Tick>,
+    /// Its tenant may have no more connections, so it must give up its slot by then unless it authenticates.
+    turned_away_until: Option<Tick>,
     /// The earliest deadline of a stream that waits for keys.
     keys_due: Option<Tick>,
     closing: bool,
@@ -301,6 +303,7 @@ impl Session {
             violations_since: now,
             next_check: None,
             no_identity_since: None,
+            turned_away_until: None,
             keys_due: None,
             closing: false,
             held_streams: 0,
@@ -540,11 +543,20 @@ impl Session {
             now + Duration::from_secs(if i.revoked { 0 } else { end_s.saturating_sub(now_s) })
         });
         let closing = self.no_identity_since.filter(|_| !self.closing).map(|t| t + NO_IDENTITY_GRACE);
-        auth.into_iter().chain(expiry).chain(self.next_check).chain(self.keys_due).chain(closing).min()
+        auth.into_iter()
+            .chain(expiry)
+            .chain(self.next_check)
+            .chain(self.keys_due)
+            .chain(closing)
+            .chain(self.turned_away_until)
+            .min()
     }
 
     /// Enforces deadlines. Returns the expired identities, whose subscriptions must end.
     pub fn handle_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
+        if self.turned_away_until.take_if(|at| *at <= cx.now).is_some() && !self.is_authenticated() {
+            self.close(CLOSE_AUTH, "the tenant has too many connections", cx);
+        }
         if !self.is_authenticated() && cx.now >= self.opened + cx.limits.auth_timeout && !self.closing {
             cx.counters.add(Counter::AuthTimeouts, 1);
             self.close(CLOSE_AUTH, "authentication timeout", cx);
