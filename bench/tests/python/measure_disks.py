@@ -15,16 +15,16 @@ import threading
 import time
 from collections.abc import Callable
 
-from measure_tiering import fill, load, p99_us, plain_gets, started, timed
-from object_stores import Bucket, Directory, SeaweedFS
+from measure_tiering import load, p99_us, plain_gets, started, timed
+from object_stores import Bucket, Directory, LimitedS3, SeaweedFS
 from processes import ControlPlane
 from tenants import POOLS, Shared
 from tiered import MIB, Stream
 from waiting import until
 
-ROUNDS = 5
+ROUNDS = 3
 DELAY_S, REQUEST_BYTES_PER_S = 0.03, 10e6
-HISTORY_MIB = 4_000
+BACKLOG_MIB, SHARD_MIB = 4_000, 1_536
 
 
 def report(label: str, pairs: list[tuple[float, float]]) -> None:
@@ -61,43 +61,65 @@ def throttled(endpoint: str) -> str:
     return f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
-def offload(root: pathlib.Path) -> None:
-    """The rate at which one shard's backlog is uploaded, and that of one request after the other."""
-    server = SeaweedFS(root)
-    store = Bucket(server, "slow")
+def upload(folder: pathlib.Path, label: str, store: Bucket | LimitedS3) -> None:
+    """The rate of one request after the other, and that of a shard's backlog after its first quarter."""
     store.definition["endpoint"] = throttled(store.definition["endpoint"])
-    with started(root / "broker", store) as broker:
+    with started(folder, store) as broker:
         proc, pairs = pathlib.Path(f"/proc/{broker.process.pid}"), []
+
+        def uploaded(stream: Stream, part: float) -> tuple[float, float]:
+            """The time and the bytes of the first commit at which the store has this part."""
+            while True:
+                (shard,) = stream.stats()
+                remote, lag = shard.get("remote_bytes", 0), shard.get("upload_lag_bytes", 1)
+                if remote >= part * (remote + lag):
+                    return time.monotonic(), remote
+                time.sleep(0.2)
+
         for name in ["a", "b", "c"]:
-            stream = fill(broker, name, "", HISTORY_MIB)
+            stream = Stream.create(broker, name, "")
+            assert load(broker, name, 32, 64_000, BACKLOG_MIB / 250).wait() == 0
             (proc / "clear_refs").write_text("5")
-            before, began = broker.resident_bytes(), time.monotonic()
             broker.run(f"stream set {name} --tier archive")
-            until("the upload has begun", lambda s=stream: s.stats()[0].get("remote_bytes"), 600)
-            until("the backlog is uploaded", lambda: time.sleep(0.2) or broker.metric("tier_lag_bytes") == 0, 600)
-            rate = stream.stats()[0]["remote_bytes"] / 1e6 / (time.monotonic() - began)
+            (began, first), (ended, last) = uploaded(stream, 0.25), uploaded(stream, 1)
             peak = int((proc / "status").read_text().split("VmHWM:")[1].split()[0]) * 1024
-            objects = dict(list(stream.objects().items())[:10])
-            pairs.append((sum(objects.values()) / 1e6 / timed(lambda o=objects: plain_gets(store, o)), rate))
-            print(f"peak memory grows by {(peak - before) // MIB} MiB, to {peak // MIB}", flush=True)
+            objects = dict(list(stream.objects().items())[:4])
+            single = sum(objects.values()) / 1e6 / timed(lambda o=objects: plain_gets(store, o))
+            pairs.append((single, (last - first) / 1e6 / (ended - began)))
+            print(f"the broker's memory peaks at {peak // MIB} MiB", flush=True)
             broker.run(f"stream rm {name} --yes")
-            until("the history is deleted", lambda s=stream: not s.objects(), 600)
-        report("MB/s of one request and of offloading", pairs)
+        report(f"MB/s of one request and of offloading to {label}", pairs)
+
+
+def seaweedfs(root: pathlib.Path) -> None:
+    server = SeaweedFS(root)
+    upload(root / "broker", "SeaweedFS", Bucket(server, "slow"))
     server.kill()
 
 
+def memory(root: pathlib.Path) -> None:
+    """A server that hashes and stores nothing on disk, and so leaves the CPUs to the broker."""
+    LimitedS3.request_queue_size = 256
+    server = LimitedS3()
+    server.fences, server.definition["bulk_delete"] = True, False
+    upload(root / "broker", "a server in memory", server)
+
+
 def moves(root: pathlib.Path) -> None:
-    """The publish p99 of a shard of 256 MiB, in runs that cover a whole move and runs without one."""
-    volumes = [root / "a", root / "b"]
+    """The publish p99 of a shard, in runs that cover a whole move and in runs without one."""
+    volumes, seconds = [root / "a", root / "b"], SHARD_MIB // 64 + 2
     with started(root / "broker", Directory(root / "store"), storage_dir=",".join(map(str, volumes))) as broker:
-        fill(broker, "probe", "--retention-bytes 256MiB", 256)
+        Stream.create(broker, "probe", f"--retention-bytes {SHARD_MIB}MiB")
+        assert load(broker, "probe", 32, 64_000, SHARD_MIB / 250).wait() == 0
 
         def p99(move: bool) -> float:
-            publisher = load(broker, "probe", 1, 1_000, 6)
+            publisher = load(broker, "probe", 1, 1_000, seconds)
             if move:
                 empty = min(broker.json("volume ls"), key=lambda volume: volume["replicas"])
                 broker.run(f"volume move probe 0 --node node-1 --to {empty['path']} --wait")
-            return json.loads(publisher.communicate()[0])["ack_latency"]["p99_us"]
+            latency = json.loads(publisher.communicate()[0])["ack_latency"]
+            print(f"{'with' if move else 'without'} a move, the longest wait is {latency['max_us'] / 1e3:.0f} ms")
+            return latency["p99_us"]
 
         report("p99 in us without and with a move", [(p99(False), p99(True)) for _ in range(ROUNDS)])
 
@@ -113,20 +135,22 @@ def pools(root: pathlib.Path) -> None:
         Stream.create(broker, "probe", "--retention-bytes 2MiB")
 
         def greed() -> None:
-            while not stop.wait(0.001):
+            while not stop.wait(0.25 if pool == "connections" else 0.001):
                 broker.greedy.fill(pool)
 
+        thread = threading.Thread(target=greed)
         try:
-            alone, thread = p99_us(broker), threading.Thread(target=greed)
+            alone = p99_us(broker)
             thread.start()
             crowded = p99_us(broker)
             until("the pool is full", broker.full_pools, 120)
             broker.small.take(pool)
             crowded = max(crowded, p99_us(broker))
-            stop.set()
-            thread.join()
             return alone, crowded
         finally:
+            stop.set()
+            thread.join()
+            broker.greedy.held.clear()
             broker.discard()
             plane.discard()
             subprocess.run(["rm", "-rf", folder], check=True)
@@ -135,7 +159,7 @@ def pools(root: pathlib.Path) -> None:
         report(f"p99 in us alone and with full {pool}", [measure(root / "broker", pool) for _ in range(ROUNDS)])
 
 
-PARTS: dict[str, Callable[[pathlib.Path], None]] = {"offload": offload, "moves": moves, "pools": pools}
+PARTS: dict[str, Callable[[pathlib.Path], None]] = {part.__name__: part for part in [seaweedfs, memory, moves, pools]}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:
