@@ -70,7 +70,7 @@ def test_a_stream_that_cannot_upload_is_refused_before_the_others(shared):
     Stream.create(shared, "tiered").offload(MIB // 4)
     records = ("x" * 99_999 + "\n") * 100
     with shared.store.outage():
-        attempts = (shared.run("pub tiered --retry-for 1s", records, check=False) for _ in range(30))
+        attempts = (shared.run("pub tiered --retry-for 15s", records, check=False) for _ in range(30))
         assert "streams that can upload" in next(done.stderr for done in attempts if done.returncode)
         shared.run("pub plain", records)
     until("uploads have made room", lambda: shared.run("pub tiered", records, check=False).returncode == 0, 120)

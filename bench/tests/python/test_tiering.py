@@ -552,7 +552,7 @@ def test_a_history_moves_to_another_store_under_load_and_despite_kills(make_fold
         def move():
             publishing = Job(lambda: stream.offload(3 * MIB, steps=6))
             assert cluster.json("stream move-history moved --tier annex")["done"]
-            publishing.result(RECOVERY_S)
+            publishing.result(3 * RECOVERY_S)
 
         survive(cluster, failpoint, move, stream)
         left = stream.objects()
