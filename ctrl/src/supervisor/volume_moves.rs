@@ -46,7 +46,7 @@ struct Planned {
     shard: ShardRef,
     size_bytes: u64,
     from: usize,
-    /// The destination, or why there is none.
+    /// The destination, or the reason that the shard cannot move.
     to: Result<usize, &'static str>,
     reason: Reason,
 }

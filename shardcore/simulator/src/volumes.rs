@@ -36,7 +36,7 @@ pub enum VolumeEvent {
     Drain,
     /// The next process has one more volume.
     Add,
-    /// The shards are divided among the volumes anew, by this seed.
+    /// The shards move to volumes that this seed chooses.
     Shuffle(u64),
     /// The process ends `delay` after it has started `operations` more of a move.
     Trap {

@@ -29,7 +29,7 @@ type Generations = BTreeMap<ShardRef, u64>;
 /// The latest known voters of this broker's shards, and how much of that is on disk.
 #[derive(Default)]
 pub struct Memberships {
-    /// The file on each volume, locked while it is being written.
+    /// The file on each volume. A write that hangs keeps its lock, so later writes skip that volume. No core uses it.
     files: Vec<Arc<Mutex<PathBuf>>>,
     latest: BTreeMap<ShardRef, Quorum>,
     durable: Generations,
