@@ -23,10 +23,10 @@ fn until(broker: &Broker, condition: impl Fn(&Broker) -> bool) {
 /// Replaces the control plane with an empty one at the same address, and gives the broker a token for it.
 fn swap_plane(world: World) -> World {
     let World { plane, broker, folder, .. } = world;
-    let address = plane.url.trim_start_matches("http://").to_owned();
+    let port = plane.port.clone();
     plane.end();
     let _ = std::fs::remove_file(folder.path().join("plane.json"));
-    let plane = Plane::start_at(folder.path(), &address);
+    let plane = Plane::start_at(folder.path(), port);
     let token = plane.tenant(TENANT, NAMESPACE);
     std::fs::write(folder.path().join("node.token"), plane.node_token(NODE)).unwrap();
     World { plane, broker, token, folder }

@@ -136,13 +136,14 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it() {
-    let mut world = World::start(&[]);
+    let port = crate::support::port::Port::udp(0).unwrap();
+    let bind = format!("--quic-bind={}", port.address());
+    let mut world = World::start(&[&bind]);
     let client = world.client_of("s").await;
     let mut line = client.authed(TENANT, &world.token).await;
     assert_eq!(line.publish(name("s"), 1, &[b"x"]).await.code, None);
     world.broker.signal("-KILL");
     world.broker.ended();
-    let bind = format!("--quic-bind={}", world.broker.addr);
     let again = Broker::start(&world.folder, &world.plane.url, &world.plane.node_token(NODE), &[&bind]);
     assert_eq!(again.addr, world.broker.addr);
     world.broker = again;

@@ -3,26 +3,14 @@
 import contextlib
 import json
 import os
-import random
 import shutil
-import socket
 import ssl
 import subprocess
 import urllib.error
 import urllib.request
 
+from ports import free_block
 from processes import ReadyFile, end, program, start
-
-
-def free_block(size=3):
-    """The first of `size` consecutive free ports. They are below those of `test_manual` and those given for port 0."""
-    while True:
-        first = random.SystemRandom().randrange(10_000, 20_000 - size)
-        with contextlib.suppress(OSError), contextlib.ExitStack() as held:
-            for port in range(first, first + size):
-                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                    held.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
-            return first
 
 
 class Server:

@@ -14,7 +14,8 @@ import tempfile
 import threading
 
 from certificates import write_authority_and_leaf
-from deployment import Deployment, free_block
+from deployment import Deployment
+from ports import free_block
 from processes import program, start, stream_definition
 from waiting import Job, until
 

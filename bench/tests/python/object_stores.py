@@ -14,7 +14,7 @@ import urllib.parse
 import urllib.request
 
 from certificates import write_authority_and_leaf
-from deployment import free_block
+from ports import free_block
 from processes import ROOT, start
 from waiting import until
 

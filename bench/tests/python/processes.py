@@ -16,6 +16,7 @@ import urllib.error
 import urllib.request
 
 from certificates import write_authority_and_leaf
+from ports import fixed
 from waiting import until
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
@@ -209,8 +210,8 @@ class Broker:
         self._env = dict(env)
         self._commands = []
         settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", "node_id": "node-1", **dict(settings)}
-        self._bind = settings.pop("quic_bind", "127.0.0.1:0")
-        self.kafka_addr = settings.pop("kafka_listen", None)
+        self._bind = fixed(settings.pop("quic_bind", "127.0.0.1:0"))
+        self.kafka_addr = fixed(settings.pop("kafka_listen", ""))
         self._settings = [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
         self._data = [f"--data-dir={self.folder / 'data'}"] if stored else []
         self._shards = self._cache_shards = 0

@@ -6,9 +6,10 @@ import pathlib
 import uuid
 from typing import Any
 
-from deployment import Server, free_block
+from deployment import Server
 from instances import WAIT_S, Instances
 from kafka_dev import Clients
+from ports import free_block
 from waiting import until
 
 NAMES = ["broker-1", "broker-2", "broker-3"]

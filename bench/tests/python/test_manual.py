@@ -11,12 +11,12 @@ import re
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 
 import pytest
 
+from ports import free_block
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
@@ -85,16 +85,9 @@ def commands(page, *headings):
 
 
 def free_ports(documented):
-    """Maps each port to one that is free for TCP and UDP. They are below the range that other tests get for port 0."""
-    found = []
-    for port in range(20_000 + os.getpid() % 1_000 * 10, 32_000):
-        with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-            found.append(port)
-        if len(found) == len(documented):
-            break
-    return dict(zip(documented, found, strict=True))
+    """Maps each port to a free one."""
+    first = free_block(len(documented))
+    return {port: first + at for at, port in enumerate(documented)}
 
 
 @pytest.fixture

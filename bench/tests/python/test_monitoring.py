@@ -18,8 +18,8 @@ import pytest
 import yaml
 from playwright.sync_api import expect
 
-from deployment import free_block
 from instances import Instances
+from ports import free_block
 from processes import ROOT, end, http, program, start
 from secured import granting
 from tuned import Tuned

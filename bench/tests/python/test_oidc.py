@@ -11,7 +11,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
-from deployment import free_block
+from ports import free_block
 from processes import end, start
 from secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
 from waiting import in_time, until

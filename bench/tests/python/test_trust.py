@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from deployment import free_block
+from ports import free_block
 from processes import program
 from secured import PUBLISH, Secured
 from waiting import until

@@ -5,8 +5,8 @@ import socket
 
 from cluster import Cluster
 from conftest import Brokers
-from deployment import free_block
 from instances import Instances, url_of
+from ports import free_block
 from processes import TENANT
 from waiting import suspend, until
 

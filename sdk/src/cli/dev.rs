@@ -10,6 +10,7 @@ mod demo;
 mod folder;
 mod node;
 mod plan;
+mod port;
 mod restarts;
 mod seed;
 mod server;

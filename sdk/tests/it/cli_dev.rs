@@ -196,12 +196,19 @@ fn a_server_that_is_killed_is_back_on_the_same_ports_and_the_file_says_so() {
     let place = Place::new();
     let dev = place.start(&[]);
     let before = dev.file();
+    let members = ["broker_addr", "controlplane_url", "metrics_url", "bootstrap_url"];
+    // Any other socket could take an ephemeral port while its server is down.
+    let ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
+    let first: u16 = ephemeral.split_whitespace().next().unwrap().parse().unwrap();
+    for address in members.map(|member| before[member].as_str().unwrap().trim_end_matches('/')) {
+        assert!(address.rsplit(':').next().unwrap().parse::<u16>().unwrap() < first, "{address}");
+    }
     for server in ["broker", "ctrl"] {
         let killed = dev.pid(server);
         cli::signal(killed, "KILL");
         wait_for("a new process in the ready file", || (dev.pid(server) != killed).then_some(()));
         let after = dev.file();
-        for member in ["broker_addr", "controlplane_url", "metrics_url", "bootstrap_url"] {
+        for member in members {
             assert_eq!(after[member], before[member], "{member} after {server}");
         }
         place.run_with_input(&["pub", "events"], b"again\n").ok();

@@ -20,6 +20,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tempfile::TempDir;
 
 use crate::support::plane::{Plane, call, stream_row};
+use crate::support::port::Port;
 use crate::support::world::{NAMESPACE, NODE, TENANT, broker_command};
 
 /// Whatever is waited for takes less than this on a busy machine.
@@ -49,7 +50,7 @@ pub struct Stage {
     pub descriptor_limit: Option<u32>,
     folder: TempDir,
     args: Vec<String>,
-    port: u16,
+    port: Port,
 }
 
 impl Stage {
@@ -65,7 +66,7 @@ impl Stage {
         for (flag, name) in [("--tls-cert", "leaf.pem"), ("--tls-key", "leaf.key")] {
             args.push(format!("{flag}={}", folder.path().join(name).display()));
         }
-        Stage { plane, descriptor_limit: None, folder, args, port: 0 }
+        Stage { plane, descriptor_limit: None, folder, args, port: Port::udp(0).unwrap() }
     }
 
     /// Starts the broker and waits until it serves. `failpoint` is its `FELIX_FAILPOINT`. The kernel may hold a killed
@@ -88,7 +89,7 @@ impl Stage {
     fn start_once(&mut self, failpoint: Option<&str>) -> Result<Running, ExitStatus> {
         let ready = self.path("broker.json");
         let _ = std::fs::remove_file(&ready);
-        let bind = format!("--quic-bind=127.0.0.1:{}", self.port);
+        let bind = format!("--quic-bind={}", self.port.address());
         let args: Vec<&str> = self.args.iter().map(String::as_str).chain([bind.as_str()]).collect();
         let mut command = broker_command(&self.folder, &self.plane.url, &self.plane.node_token(NODE), &args);
         if let Some(limit) = self.descriptor_limit {
@@ -108,8 +109,6 @@ impl Stage {
             }
             if let Ok(text) = std::fs::read(&ready) {
                 let said: serde_json::Value = serde_json::from_slice(&text).unwrap();
-                let addr: std::net::SocketAddr = said["broker_addr"].as_str().unwrap().parse().unwrap();
-                self.port = addr.port();
                 running.metrics_url = said["metrics_url"].as_str().unwrap().to_owned();
                 return Ok(running);
             }
@@ -160,7 +159,7 @@ impl Stage {
         let end = Instant::now() + DEADLINE;
         loop {
             let connected = Client::builder()
-                .broker(format!("127.0.0.1:{}", self.port))
+                .broker(self.port.address().to_string())
                 .ca_file(self.path("leaf.pem"))
                 .token(token.clone())
                 .tenant(TENANT)

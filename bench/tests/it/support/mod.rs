@@ -1,11 +1,13 @@
 //! Fixtures for the whole-system tests: a control plane and a broker as processes, and clients that speak raw frames.
 //! Scope: one `World` per test. Owns: the processes it started; they end with it.
-//! Invariants: everything listens on loopback, port 0; a broker that died or panicked fails the test that ran it.
+//! Invariants: everything listens on loopback; a broker that died or panicked fails the test that ran it.
 //! Not here: what is asserted.
 
 pub mod good;
 pub mod issuer;
 pub mod plane;
+#[path = "../../../../sdk/src/cli/dev/port.rs"]
+pub mod port;
 pub mod raw;
 pub mod world;
 

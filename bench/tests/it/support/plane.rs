@@ -2,12 +2,14 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use felix_bench::cluster::{Process, binary};
 use felix_wire::control::{Consistency, Delivery, Retention, StreamCreate, StreamKind};
 use serde_json::{Value, json};
 
 use super::DEADLINE;
+use super::port::Port;
 
 const SECRET: &str = "a-secret-of-the-tests";
 /// The tenant that owns the operator's token.
@@ -16,6 +18,7 @@ pub const OPERATOR: &str = "operator";
 /// A running `felix-ctrl`.
 pub struct Plane {
     process: Process,
+    pub port: Arc<Port>,
     pub url: String,
     bootstrap: String,
     pub operator_token: String,
@@ -24,11 +27,11 @@ pub struct Plane {
 impl Plane {
     /// Starts a control plane with an in-memory store, and creates the operator's tenant.
     pub fn start(folder: &Path) -> Plane {
-        Plane::start_at(folder, "127.0.0.1:0")
+        Plane::start_at(folder, Arc::new(Port::tcp(0).unwrap()))
     }
 
-    /// The same, with the API at `address`.
-    pub fn start_at(folder: &Path, address: &str) -> Plane {
+    /// The same, with the API at `port`.
+    pub fn start_at(folder: &Path, port: Arc<Port>) -> Plane {
         let ready = folder.join("plane.json");
         let mut command = Command::new(binary("felix-ctrl").unwrap());
         command.env_clear().env("FELIX_BOOTSTRAP_TOKEN", SECRET);
@@ -42,7 +45,7 @@ impl Plane {
             "--bootstrap-enabled",
             "--bootstrap-dev-tokens",
         ]);
-        command.args(["--bind", address]);
+        command.args(["--bind", &port.address().to_string()]);
         for bind in ["--metrics-bind", "--bootstrap-bind"] {
             command.args([bind, "127.0.0.1:0"]);
         }
@@ -52,6 +55,7 @@ impl Plane {
         let text = |name: &str| said[name].as_str().unwrap().to_owned();
         let mut plane = Plane {
             process,
+            port,
             url: text("controlplane_url"),
             bootstrap: text("bootstrap_url"),
             operator_token: String::new(),

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +19,7 @@ use super::certificates::Certificates;
 use super::folder::Folder;
 use super::node::Node;
 use super::plan::{ADOPT_SETTING, Plan};
+use super::port::Port;
 use super::seed::Seed;
 use super::server::{Launch, check_broker_settings, find_program};
 use super::supervisor::{Change, Supervisor, next_change};
@@ -50,7 +51,6 @@ const OWN_FILE: &str = "dev";
 #[derive(Clone, Debug, Deserialize)]
 struct CtrlReady {
     controlplane_url: String,
-    metrics_url: String,
     bootstrap_url: String,
 }
 
@@ -62,11 +62,8 @@ struct BrokerReady {
     metrics_url: String,
 }
 
-/// What a broker needs to accept links from other brokers.
-struct PeerListener {
-    port: u16,
-    certificates: Certificates,
-}
+/// The ports of one server, by the setting that takes each.
+type Ports = BTreeMap<&'static str, Port>;
 
 struct Kill {
     broker: usize,
@@ -99,8 +96,10 @@ pub struct Cluster {
     tokens: Tokens,
     ctrl: Supervisor<CtrlReady>,
     brokers: Vec<Supervisor<BrokerReady>>,
+    ctrl_ports: Ports,
+    broker_ports: Vec<Ports>,
     /// One per broker, or none for a single broker.
-    peers: Vec<PeerListener>,
+    peers: Vec<Certificates>,
     /// The ready files, in the order they are written.
     ready_files: Vec<PathBuf>,
     /// The context, which another cluster may take over.
@@ -135,11 +134,17 @@ impl Cluster {
             1 => "felix-broker".to_owned(),
             _ => format!("felix-broker {}", node.id()),
         };
+        let no_port = |error| Failure::other(format!("cannot find a free port: {error}"));
+        let broker_ports: io::Result<_> =
+            Node::all(plan.nodes).map(|node| broker_ports(&plan, node)).collect();
+        let peers = Node::all(plan.nodes).filter(|_| plan.nodes > 1);
         Ok(Cluster {
             tokens: Tokens::new(&folder, plan.token_ttl, plan.nodes),
             ctrl: Supervisor::new("felix-ctrl".to_owned()),
             brokers: Node::all(plan.nodes).map(label).map(Supervisor::new).collect(),
-            peers: peer_listeners(&plan, &folder)?,
+            ctrl_ports: ctrl_ports(&plan).map_err(no_port)?,
+            broker_ports: broker_ports.map_err(no_port)?,
+            peers: peers.map(|node| Certificates::prepare_peer(&folder, node)).collect::<Outcome<_>>()?,
             plan,
             folder,
             certificates,
@@ -262,7 +267,7 @@ impl Cluster {
         }
         if self.leaf_due <= SystemTime::now() {
             self.certificates.renew_leaf()?;
-            self.peers.iter().try_for_each(|peer| peer.certificates.renew_leaf())?;
+            self.peers.iter().try_for_each(Certificates::renew_leaf)?;
             self.leaf_due = SystemTime::now() + Certificates::renew_after();
         }
         Ok(())
@@ -329,10 +334,9 @@ impl Cluster {
         let mut flag = |name: &str, value: OsString| arguments.extend([OsString::from(name), value]);
         flag("--data-dir", self.folder.data_folder("ctrl").into());
         flag("--ready-file", ready_file.clone().into());
-        let before = self.ctrl.ready().ok();
-        flag("--bind", bind_address(before.map(|ready| &*ready.controlplane_url), self.plan.port));
-        flag("--metrics-bind", bind_address(before.map(|ready| &*ready.metrics_url), 0));
-        flag("--bootstrap-bind", bind_address(before.map(|ready| &*ready.bootstrap_url), 0));
+        for (name, port) in &self.ctrl_ports {
+            flag(name, port.address().to_string().into());
+        }
         Ok(Launch {
             name: "ctrl",
             program: find_program("felix-ctrl")?,
@@ -354,18 +358,11 @@ impl Cluster {
         let mut settings: BTreeMap<String, OsString> =
             self.plan.broker_settings.iter().map(|(key, value)| (key.clone(), value.into())).collect();
         let mut set = |key: &str, value: OsString| settings.insert(key.to_owned(), value);
-        let before = self.brokers[index].ready().ok();
-        set("quic_bind", bind_address(before.map(|ready| &*ready.broker_addr), self.plan.client_port(node)));
-        set(
-            "metrics_bind",
-            bind_address(before.map(|ready| &*ready.metrics_url), self.plan.second_port(node)),
-        );
-        if let Some(port) = self.plan.kafka_port(node) {
-            set("kafka_listen", bind_address(before.and_then(|ready| ready.kafka_addr.as_deref()), port));
+        for (key, port) in &self.broker_ports[index] {
+            set(key, port.address().to_string().into());
         }
         set("cores", self.plan.cores[index].clone().into());
-        if let Some(PeerListener { port, certificates }) = self.peers.get(index) {
-            set("peer_bind", bind_address(None, *port));
+        if let Some(certificates) = self.peers.get(index) {
             set("peer_cert", certificates.leaf_file.clone().into());
             set("peer_key", certificates.leaf_key_file.clone().into());
             set("peer_ca", certificates.ca_file.clone().into());
@@ -492,27 +489,23 @@ impl Cluster {
     }
 }
 
-fn peer_listeners(plan: &Plan, folder: &Folder) -> Outcome<Vec<PeerListener>> {
-    let no_port = |error| Failure::other(format!("cannot bind a peer port: {error}"));
-    let mut listeners = Vec::new();
-    // The sockets stay open until the end, so that no two brokers get the same free port.
-    let mut sockets = Vec::new();
-    for node in Node::all(plan.nodes).filter(|_| plan.nodes > 1) {
-        let socket = bind_peer_port(plan.second_port(node)).map_err(no_port)?;
-        let port = socket.local_addr().map_err(no_port)?.port();
-        sockets.push(socket);
-        listeners.push(PeerListener { port, certificates: Certificates::prepare_peer(folder, node)? });
-    }
-    Ok(listeners)
+fn ctrl_ports(plan: &Plan) -> io::Result<Ports> {
+    let wanted = [("--bind", plan.port), ("--metrics-bind", 0), ("--bootstrap-bind", 0)];
+    wanted.into_iter().map(|(flag, number)| Ok((flag, Port::tcp(number)?))).collect()
 }
 
-/// Port 0 picks one below the kernel's ephemeral range. An ephemeral port could be given to any other socket, such as a
-/// broker's client port, before its broker starts or while it restarts.
-fn bind_peer_port(port: u16) -> std::io::Result<UdpSocket> {
-    let bind = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
-    let random = || 10_000 + (crate::backoff::jitter_seed() % 10_000) as u16;
-    let tries = if port == 0 { 100 } else { 0 };
-    (0..tries).find_map(|_| bind(random()).ok()).map_or_else(|| bind(port), Ok)
+fn broker_ports(plan: &Plan, node: Node) -> io::Result<Ports> {
+    let mut ports = Ports::from([
+        ("quic_bind", Port::udp(plan.client_port(node))?),
+        ("metrics_bind", Port::tcp(plan.second_port(node))?),
+    ]);
+    if plan.nodes > 1 {
+        ports.insert("peer_bind", Port::udp(plan.second_port(node))?);
+    }
+    if let Some(number) = plan.kafka_port(node) {
+        ports.insert("kafka_listen", Port::tcp(number)?);
+    }
+    Ok(ports)
 }
 
 fn write(file: &DevFile, path: &Path) -> Outcome {
@@ -538,12 +531,4 @@ pub async fn connect(file: &DevFile, broker: &str) -> Outcome<Client> {
         .namespace(&file.namespace)
         .token_file(&file.token_file);
     Ok(builder.connect().await?)
-}
-
-/// The address that a server had `before`, as `ip:port` or `http://ip:port`, or else `port` on loopback.
-fn bind_address(before: Option<&str>, port: u16) -> OsString {
-    match before {
-        Some(text) => text.trim_start_matches("http://").trim_end_matches('/').into(),
-        None => SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string().into(),
-    }
 }
