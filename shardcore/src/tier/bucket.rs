@@ -169,7 +169,7 @@ impl Bucket {
         let (began, len) = (Instant::now(), bytes.len());
         let result = self.write_and_compare(path, bytes, || slot.free_buffer()).await;
         match result {
-            Ok(()) => self.uploads.completed(len, began.elapsed()),
+            Ok(()) => self.uploads.completed(&slot, len, began.elapsed()),
             Err(_) => self.uploads.failed(),
         }
         result

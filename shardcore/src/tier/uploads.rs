@@ -1,5 +1,5 @@
 //! How many uploads one store gets at once, and their memory. Scope: one per store, on the tier thread.
-//! Invariants: the limit rises only while uploads wait and the store is not slowing down; waiting uploads start in order.
+//! Invariants: the limit rises only when it has been reached and the store is not slowing down; waiting uploads start in order.
 //! Not here: the requests (`bucket`).
 
 use std::cell::{Cell, RefCell};
@@ -44,13 +44,13 @@ struct Window {
 
 impl Window {
     /// One step for each upload, so the limit doubles in a round of them.
-    fn completed(&mut self, took: Duration, others_wait: bool) {
+    fn completed(&mut self, took: Duration, saturated: bool) {
         // At the minimum, a slow upload means a slow store rather than congestion.
         let known = self.baseline.filter(|_| self.limit > CONCURRENCY_MIN);
         let baseline = *self.baseline.insert(known.map_or(took, |known| known.min(took)));
         if took > 4 * baseline {
             self.limit = CONCURRENCY_MIN.max(self.limit - 1);
-        } else if took < 2 * baseline && others_wait {
+        } else if took < 2 * baseline && saturated {
             self.limit = CONCURRENCY_MAX.min(self.limit + 1);
         }
     }
@@ -64,6 +64,8 @@ impl Window {
 pub struct Slot {
     _request: OwnedSemaphorePermit,
     buffer: Option<OwnedSemaphorePermit>,
+    /// [`Uploads::saturations`] before this slot was taken.
+    saturations: u64,
 }
 
 impl Slot {
@@ -81,6 +83,8 @@ pub struct Uploads {
     /// The permits of `requests`. It exceeds the limit until enough of them have been returned.
     permits: Cell<usize>,
     buffers: Arc<Semaphore>,
+    /// How often the last free slot was taken. Uploads end in bursts, so few of them end while all slots are in use.
+    saturations: Cell<u64>,
 }
 
 impl Uploads {
@@ -92,6 +96,7 @@ impl Uploads {
             requests: Arc::new(Semaphore::new(CONCURRENCY_MIN)),
             permits: Cell::new(CONCURRENCY_MIN),
             buffers: Arc::new(Semaphore::new(buffers)),
+            saturations: Cell::new(0),
         }
     }
 
@@ -109,20 +114,19 @@ impl Uploads {
         loop {
             let request = Arc::clone(&self.requests).acquire_owned().await.expect("it is never closed");
             if self.permits.get() <= self.limit() {
-                return Slot {
-                    _request: request,
-                    buffer: Arc::clone(&self.buffers).acquire_owned().await.ok(),
-                };
+                let saturations = self.saturations.get();
+                self.saturations.set(saturations + u64::from(self.requests.available_permits() == 0));
+                let buffer = Arc::clone(&self.buffers).acquire_owned().await.ok();
+                return Slot { _request: request, buffer, saturations };
             }
             self.permits.update(|permits| permits - 1);
             request.forget();
         }
     }
 
-    /// Call it before the upload's slot is dropped.
-    pub fn completed(&self, bytes: usize, took: Duration) {
+    pub fn completed(&self, slot: &Slot, bytes: usize, took: Duration) {
         if bytes >= self.settings.object_bytes {
-            self.window.borrow_mut().completed(took, self.requests.available_permits() == 0);
+            self.window.borrow_mut().completed(took, self.saturations.get() > slot.saturations);
         }
         let missing = self.limit().saturating_sub(self.permits.get());
         self.permits.update(|permits| permits + missing);
@@ -165,6 +169,18 @@ mod tests {
         let mut window = Window { limit: CONCURRENCY_MIN, baseline: None };
         (0..100).for_each(|_| window.completed(TOOK, false));
         assert_eq!(window.limit, CONCURRENCY_MIN);
+    }
+
+    #[test]
+    fn the_limit_doubles_when_a_round_of_uploads_ends_at_once() {
+        let uploads = Uploads::new(UploadSettings::default());
+        for limit in [8, 16, 32] {
+            let slots: Vec<Slot> = std::iter::from_fn(|| uploads.slot().now_or_never()).collect();
+            slots.into_iter().for_each(|slot| uploads.completed(&slot, OBJECT_BYTES, TOOK));
+            assert_eq!(uploads.limit(), limit);
+        }
+        uploads.completed(&uploads.slot().now_or_never().unwrap(), OBJECT_BYTES, TOOK);
+        assert_eq!(uploads.limit(), 32);
     }
 
     #[test]
