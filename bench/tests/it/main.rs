@@ -9,6 +9,7 @@ mod evidence;
 mod examples;
 mod group_leases;
 mod group_safety;
+mod group_shares;
 mod hostile_bytes;
 mod hostile_tokens;
 mod identity;

@@ -63,13 +63,7 @@ impl Holdings {
     /// The largest holder, if it may take no more.
     pub fn exhausted(&self, pool: Pool, capacity: Capacity) -> Option<PoolUse> {
         let (tenant, held) = self.tenants.iter().max_by_key(|(_, held)| **held)?;
-        let limit = capacity.max;
-        (!self.admits(tenant, capacity)).then(|| PoolUse {
-            pool,
-            tenant: tenant.to_string(),
-            held: *held,
-            limit,
-        })
+        (!self.admits(tenant, capacity)).then(|| PoolUse { pool, tenant: tenant.to_string(), held: *held })
     }
 }
 

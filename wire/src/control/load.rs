@@ -83,7 +83,6 @@ pub struct PoolUse {
     pub tenant: String,
     /// In bytes, or a count for readers and connections.
     pub held: u64,
-    pub limit: u64,
 }
 
 /// One broker's part in a shard during the last second.

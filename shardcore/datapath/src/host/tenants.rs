@@ -166,18 +166,19 @@ impl Hosts {
     /// The pools that refuse their largest holder.
     pub(super) fn exhausted_pools(&self, env: &Env) -> Vec<PoolUse> {
         let Tenancy { keys, groups, stored, stored_max, .. } = &self.tenancy;
+        let members = self.member_holdings(env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX));
         let pools = [
             keys.exhausted(Pool::Keys, env.capacity(env.limits.keys_bytes_max)),
             groups.exhausted(Pool::Groups, env.capacity(env.limits.groups_bytes_max)),
-            self.member_holdings(env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX)),
+            // The weights overstate small groups, and bind only when tenants share the pool.
+            members.filter(|_| env.routes.tenant_count() > 1 || self.members.is_at_limit()),
         ];
-        let over = stored_max.iter().map(|(tenant, limit)| PoolUse {
+        let over = stored_max.iter().filter(|(tenant, max)| stored.of(tenant) >= (**max).max(1));
+        let over = over.map(|(tenant, _)| PoolUse {
             pool: Pool::StorageQuota,
             tenant: tenant.clone(),
             held: stored.of(tenant),
-            limit: *limit,
         });
-        let over = over.filter(|own| own.held >= own.limit.max(1));
         pools.into_iter().flatten().chain(over).chain(self.exhausted_volume()).collect()
     }
 
@@ -192,7 +193,7 @@ impl Hosts {
                 .log(at)?
                 .disk_bytes()
                 .max(self.tenancy.on_volume.get(key).map_or(0, |own| own.tenant_bytes));
-            Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held, limit: held })
+            Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held })
         };
         let stopped = leaders.chain(replicas).filter_map(|(key, route)| held(key, &route.name.tenant));
         stopped.max_by_key(|own| own.held)

@@ -233,6 +233,11 @@ impl Leases {
         self.rosters.iter().map(|(_, kept)| (kept.key.0, kept.bytes.max(BYTES_MAX / ROSTERS_MAX)))
     }
 
+    /// Whether there is no room for another group.
+    pub fn is_at_limit(&self) -> bool {
+        self.rosters.len() >= ROSTERS_MAX || self.bytes + BYTES_MAX / ROSTERS_MAX > BYTES_MAX
+    }
+
     /// An upper bound on the sum of the weights.
     pub fn weight(&self) -> usize {
         self.bytes + self.rosters.len() * (BYTES_MAX / ROSTERS_MAX)

@@ -1,0 +1,56 @@
+//! How tenants share a core's group members.
+
+use felix_wire::control::StreamCreate;
+use serde_json::json;
+
+use crate::support::plane::{call, stream_row};
+use crate::support::raw::Line;
+use crate::support::until;
+use crate::support::world::{NAMESPACE, TENANT, World};
+
+/// The groups with members that a core allows.
+const GROUPS_MAX: usize = 1_024;
+
+async fn join(line: &mut Line, tenant: &str, group: usize) -> bool {
+    let request = json!({
+        "type": "group_join", "tenant_id": tenant, "namespace": NAMESPACE, "stream": "jobs", "group": format!("g{group}"),
+        "member": "m", "instance": 1, "term_ms": 300_000, "request_id": 1,
+    });
+    line.send(&request).await;
+    line.json().await["type"] == "group_leases"
+}
+
+#[tokio::test]
+async fn a_tenant_leaves_room_for_the_members_of_another_and_alone_gets_all() {
+    let world = World::start(&["--cores=0", "--commit-slot-bytes=1MiB", "--disk-low=64MiB"]);
+    let jobs = StreamCreate { durable: true, ..stream_row("jobs", 1) };
+    let token = world.plane.tenant("small", NAMESPACE);
+    let client = world.client().await;
+    for (tenant, token) in [(TENANT, &world.token), ("small", &token)] {
+        world.plane.try_stream_of(tenant, NAMESPACE, &jobs);
+        client.until_served(tenant, token, NAMESPACE, "jobs").await;
+    }
+    let (mut greedy, mut small) =
+        (client.authed(TENANT, &world.token).await, client.authed("small", &token).await);
+    let is_reported = async || {
+        let url = format!("{}/v1/cluster/health", world.plane.url);
+        let health = call("GET", &url, Some(&world.plane.operator_token), None).1.to_string();
+        health.contains("gets no more memory for group members")
+    };
+
+    let mut groups = 0;
+    while join(&mut greedy, TENANT, groups).await {
+        groups += 1;
+    }
+    assert!((GROUPS_MAX * 3 / 4..GROUPS_MAX * 15 / 16).contains(&groups), "{groups}");
+    until("a finding", async || is_reported().await.then_some(())).await;
+    assert!(join(&mut small, "small", 0).await);
+
+    world.plane.delete_stream("small", NAMESPACE, "jobs");
+    until("no finding", async || (!is_reported().await).then_some(())).await;
+    while join(&mut greedy, TENANT, groups).await {
+        groups += 1;
+    }
+    assert!(groups >= GROUPS_MAX - 1, "{groups}");
+    until("a finding", async || is_reported().await.then_some(())).await;
+}
