@@ -1,4 +1,4 @@
-"""Measures offloading to a slow store, moves between volumes and tenant isolation: `measure_disks.py [PART...]`.
+"""Measures offloading to a slow store, moves, handovers and tenant isolation: `measure_disks.py [PART...]`.
 
 It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
@@ -19,12 +19,14 @@ from measure_tiering import load, p99_us, plain_gets, started, timed
 from object_stores import Bucket, Directory, LimitedS3, SeaweedFS
 from processes import ControlPlane
 from tenants import POOLS, Shared
+from test_volumes import Drives
 from tiered import MIB, Stream
 from waiting import until
 
 ROUNDS = 3
 DELAY_S, REQUEST_BYTES_PER_S = 0.03, 10e6
 BACKLOG_MIB, SHARD_MIB = 4_000, 1_536
+POOL_RUN_S = 5
 
 
 def report(label: str, pairs: list[tuple[float, float]]) -> None:
@@ -124,6 +126,23 @@ def moves(root: pathlib.Path) -> None:
         report("p99 in us without and with a move", [(p99(False), p99(True)) for _ in range(ROUNDS)])
 
 
+def handovers(root: pathlib.Path) -> None:
+    """The longest wait for a publish to 12 shards, after a fault of a volume that leads some. Needs root."""
+    for fault in ["full", "stalled", "failed"]:
+        pauses = []
+        for number in range(ROUNDS):
+            (folder := root / f"{fault}{number}").mkdir()
+            with Drives(folder) as cluster:
+                cluster.start_on("ext4").run("stream", "create", "orders", "--durable", "--shards=12")
+                cluster.publish("orders")
+                with getattr(cluster, fault)("broker-1", cluster.busiest("broker-1")):
+                    end, waits = time.monotonic() + 7, []
+                    while time.monotonic() < end:
+                        waits.append(timed(lambda c=cluster: c.publish("orders")))
+                pauses.append(max(waits))
+        print(f"the longest wait with a {fault} volume: {', '.join(f'{pause:.1f} s' for pause in pauses)}", flush=True)
+
+
 def pools(root: pathlib.Path) -> None:
     """A small tenant's publish p99 while another fills a pool and keeps trying. Each round has a new broker."""
 
@@ -140,12 +159,13 @@ def pools(root: pathlib.Path) -> None:
 
         thread = threading.Thread(target=greed)
         try:
-            alone = p99_us(broker)
+            # Each side is the worse of two runs. With the other tenant, the pool fills in one and is full in the other.
+            alone = max(p99_us(broker, POOL_RUN_S) for _ in range(2))
             thread.start()
-            crowded = p99_us(broker)
+            crowded = p99_us(broker, POOL_RUN_S)
             until("the pool is full", broker.full_pools, 120)
             broker.small.take(pool)
-            crowded = max(crowded, p99_us(broker))
+            crowded = max(crowded, p99_us(broker, POOL_RUN_S))
             return alone, crowded
         finally:
             stop.set()
@@ -159,7 +179,9 @@ def pools(root: pathlib.Path) -> None:
         report(f"p99 in us alone and with full {pool}", [measure(root / "broker", pool) for _ in range(ROUNDS)])
 
 
-PARTS: dict[str, Callable[[pathlib.Path], None]] = {part.__name__: part for part in [seaweedfs, memory, moves, pools]}
+PARTS: dict[str, Callable[[pathlib.Path], None]] = {
+    part.__name__: part for part in [seaweedfs, memory, moves, handovers, pools]
+}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

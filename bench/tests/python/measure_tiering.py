@@ -47,8 +47,8 @@ def load(broker, stream, batch, rate, seconds):
     return subprocess.Popen([program("felix-bench"), *command.split()], stdout=subprocess.PIPE)
 
 
-def p99_us(broker):
-    return json.loads(load(broker, "probe", 1, 1_000, 2).communicate()[0])["ack_latency"]["p99_us"]
+def p99_us(broker, seconds=2):
+    return json.loads(load(broker, "probe", 1, 1_000, seconds).communicate()[0])["ack_latency"]["p99_us"]
 
 
 def fill(broker, name, flags, mib):

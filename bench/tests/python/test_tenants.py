@@ -1,18 +1,29 @@
 """One tenant fills each pool of a broker, and another is not refused."""
 
+import socket
+import ssl
+import struct
+
+import felix
 import pytest
 
 from conftest import Brokers
 from tenants import POOLS, Shared
+from test_kafka import call, frame
 from tiered import MIB, Stream
 from waiting import until
 
 
 @pytest.fixture
-def shared(make_folder):
+def brokers(make_folder):
     brokers = Brokers(make_folder, Shared)
-    yield brokers()
+    yield brokers
     brokers.end()
+
+
+@pytest.fixture
+def shared(brokers):
+    return brokers()
 
 
 def as_operator(shared, command):
@@ -33,6 +44,36 @@ def test_a_small_tenant_keeps_its_share_of_a_pool_that_another_has_filled(shared
     for _ in range(20 if pool == "disk" else 1):
         shared.small.take(pool)
     assert shared.small.held != [0], "the group got no records"
+
+
+def test_a_small_tenant_can_watch_when_another_has_filled_the_memory_for_watched_keys(brokers):
+    def watch(tenant, client, number):
+        key = felix.CacheWatchFilter.key(f"{number}".ljust(60_000, "k"))
+        tenant.held.append(client.watch_cache(*tenant.scope, "keys", key))
+
+    shared = brokers(max_subscriptions_total=5_000)
+    with pytest.raises(felix.FelixError):
+        # Each connection has a limit of its own.
+        for client in (shared.greedy.connect() for _ in range(20)):
+            for number in range(60):
+                watch(shared.greedy, client, number)
+    until_named(shared, "memory for watched keys")
+    watch(shared.small, shared.small.client, 0)
+
+
+def test_a_small_tenant_can_log_in_to_kafka_when_another_holds_its_share_of_the_connections(brokers):
+    def log_in(tenant):
+        context = ssl.create_default_context(cafile=shared.ca_file)
+        host, port = shared.kafka_addr.split(":")
+        tenant.held.append(context.wrap_socket(socket.create_connection((host, int(port))), server_hostname=host))
+        plain = f"\0{tenant.name}/default\0{tenant.env['FELIX_AUTH_TOKEN']}".encode()
+        call(tenant.held[-1], frame(17, 1, b"\0\5PLAIN"))
+        return call(tenant.held[-1], frame(36, 0, struct.pack(">i", len(plain)) + plain))[:2] == b"\0\0"
+
+    shared = brokers(kafka_max_connections=45)
+    assert [log_in(shared.greedy) for _ in range(42)] == [True] * 40 + [False] * 2
+    until_named(shared, "Kafka connections")
+    assert log_in(shared.small)
 
 
 def test_refused_connections_give_up_their_slots(shared):

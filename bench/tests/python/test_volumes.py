@@ -1,10 +1,12 @@
 """Brokers with several volumes, each on a file system of its own, of which one fills or freezes."""
 
 import contextlib
+import fcntl
 import itertools
 import os
 import re
 import subprocess
+import sys
 import urllib.request
 
 import pytest
@@ -62,6 +64,19 @@ class Drives(Production):
         finally:
             subprocess.run(["fsfreeze", "--unfreeze", self.mounted(node, volume)], check=True)
 
+    @contextlib.contextmanager
+    def failed(self, node, volume):
+        """`EXT4_IOC_SHUTDOWN` without a flush. Every later operation fails with `EIO`."""
+        root = os.open(self.mounted(node, volume), os.O_RDONLY)
+        fcntl.ioctl(root, 0x8004587D, (2).to_bytes(4, sys.byteorder))
+        os.close(root)
+        yield
+
+    def busiest(self, node):
+        """The volume that leads most shards, once all of the 12 have leaders."""
+        until("the leaders are known", lambda: sum(own["leaders"] for own in self.volumes().values()) == 12, WAIT_S)
+        return max(VOLUMES, key=lambda volume: self.volumes()[f"{node}-{volume}"]["leaders"])
+
     def publish(self, stream):
         self.run("pub", stream, "--key-column=1", "--retry-for=60s", stdin=KEYED)
 
@@ -96,8 +111,7 @@ def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, faul
     with Drives(tmp_path) as cluster:
         cluster.start_on(file_system).run("stream", "create", "orders", "--durable", "--shards=12")
         cluster.publish("orders")
-        until("the leaders are known", lambda: sum(own["leaders"] for own in cluster.volumes().values()) == 12, WAIT_S)
-        volume = max(VOLUMES, key=lambda volume: cluster.volumes()[f"broker-1-{volume}"]["leaders"])
+        volume = cluster.busiest("broker-1")
 
         with getattr(cluster, fault)("broker-1", volume):
             cluster.publish("orders")
@@ -105,6 +119,23 @@ def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, faul
             cluster.publish("orders")
             assert f"disk_{fault}" in cluster.findings()
         cluster.until_findings()
+        assert sorted(cluster.replay("orders").split()) == sorted(KEYED.split() * 3)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="this user may not mount a loop device")
+def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("ext4").run("stream", "create", "orders", "--durable", "--shards=12")
+        cluster.publish("orders")
+        volume = cluster.busiest("broker-1")
+        (other,) = set(VOLUMES) - {volume}
+        with cluster.stalled("broker-1", volume):
+            cluster.publish("orders")
+            until("the rebuild", lambda: cluster.volumes()[f"broker-1-{other}"]["replicas"] == 12, 3 * WAIT_S)
+            cluster.until_findings("disk_stalled")
+            cluster.nodes["broker-2"].kill()
+            cluster.publish("orders")
         assert sorted(cluster.replay("orders").split()) == sorted(KEYED.split() * 3)
 
 

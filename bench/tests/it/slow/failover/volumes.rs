@@ -161,6 +161,11 @@ mod privileged_mount {
         };
         cluster.health().until("only the failed volume", rebuilt).await;
         load.advance("the rebuild").await;
+        let before = cluster.node(2).pid;
+        cluster.signal(2, Signal::KILL);
+        until("a start with the failed drive", async || cluster.node(2).pid != before).await;
+        load.advance("that start").await;
+        cluster.health().until("only the failed volume", rebuilt).await;
         for (node, gone) in [(2, failed), (0, drained)] {
             let kept: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != gone).collect();
             drives.configure(node, &kept);
