@@ -1,5 +1,6 @@
 # Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.1 .
 FROM rust:1.95-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends python3
 WORKDIR /src
 COPY . .
 RUN make deb

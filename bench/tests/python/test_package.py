@@ -50,7 +50,8 @@ def scratch():
 def package():
     need("dpkg-shlibdeps")
     with tempfile.TemporaryDirectory() as directory:
-        fast = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "none"}
+        # The default, xz, is slow, and lintian rejects an uncompressed package.
+        fast = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
         sh("make", "-C", ROOT, "deb", f"BIN={BIN_DIR.resolve()}", f"DEB_DIR={directory}", env=fast)
         yield next(pathlib.Path(directory).glob("felix_*.deb"))
 
@@ -93,6 +94,33 @@ def test_the_package_has_binaries_units_man_pages_and_completions(package, scrat
         (scratch / unit).write_text(text.replace("=/usr/bin/", f"={scratch}/usr/bin/"))
     verified = sh("sh", "-c", f"systemd-analyze verify --man=no {scratch}/*.service 2>&1")
     assert "felix" not in verified, verified
+
+
+def test_the_package_passes_lintian(package):
+    need("lintian")
+    lintian = subprocess.run(["lintian", "--no-override", "--fail-on=error", package], capture_output=True, text=True)
+    print(lintian.stdout, lintian.stderr)
+    assert lintian.returncode == 0
+
+
+def test_the_package_has_the_licences_of_its_dependencies(package, scratch):
+    sh("dpkg-deb", "--extract", package, scratch)
+    path = "usr/share/felix/third-party-licenses.txt"
+    assert path in (scratch / "usr/share/doc/felix/copyright").read_text()
+    index, *sections = (scratch / path).read_text().split("\n" + "#" * 100 + "\n")
+    for source, words in [
+        (r"tokio \S+: LICENSE", "Tokio Contributors"),
+        (r"ratatui \S+: LICENSE", "Permission is hereby granted"),
+        (r"aws-lc-sys \S+: aws-lc/LICENSE", "OpenSSL"),
+        (r"libmimalloc-sys \S+: c_src/mimalloc/\S*LICENSE", "Microsoft Corporation"),
+    ]:
+        assert any(re.search(f"^{source}$", text, re.M) and words in text for text in sections), source
+    texts = [section.partition("\n\n")[2].strip() for section in sections]
+    assert len(texts) == len(set(texts))
+    crates = {line.partition(" ")[0] for line in index.splitlines()}
+    assert "flatbuffers" in crates
+    # Our own crate, a dev-dependency, a build dependency and the dependency of a disabled feature.
+    assert not crates & {"felix-wire", "proptest", "cc", "async-nats"}
 
 
 def test_the_servers_report_readiness_and_shutdown_to_systemd(tmp_path, monkeypatch):
