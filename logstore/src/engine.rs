@@ -75,6 +75,8 @@ struct Shard {
     limit: SpaceLimit,
     /// The size of the segment that did not fit in the headroom.
     held_back: Option<u64>,
+    /// Since when copies have lacked space, while the leader may need them.
+    short_since: Option<Tick>,
     /// The next segment may use the disk reserve, because its records will free older segments.
     frees: bool,
     /// A copy of another replica's batch waits for room, and may use this part of the reserve.
@@ -284,6 +286,7 @@ impl Engine {
             copy_waits: None,
             limit: SpaceLimit::default(),
             held_back: None,
+            short_since: None,
             sync_to: None,
             need_bytes: 0,
             memory_need: 0,

@@ -81,6 +81,17 @@ class Drives(Production):
         self.run("pub", stream, "--key-column=1", "--retry-for=60s", stdin=KEYED)
 
 
+def add_tenant(cluster, *flags):
+    """Creates a tenant with the stream `other`, and returns the flags that log in to it."""
+    cluster.run("tenant", "create", "small")
+    key = cluster.run("key", "create", "boss", "--tenant=small", "--permission=tenant.manage:tenant:small").stdout
+    (cluster.directory / "boss.key").write_text(key)
+    login = ["--tenant=small", "--credential-file=boss.key"]
+    cluster.run("namespace", "create", "default", *login)
+    cluster.run("stream", "create", "other", *flags, *login)
+    return login
+
+
 def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")
@@ -144,11 +155,7 @@ def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_
 def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_can_be_trimmed(tmp_path, crowded):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
-        cluster.run("tenant", "create", "small")
-        key = cluster.run("key", "create", "boss", "--tenant=small", "--permission=tenant.manage:tenant:small").stdout
-        (tmp_path / "boss.key").write_text(key)
-        for command in ["namespace create default", "stream create other --shards=1"]:
-            cluster.run(*command.split(), "--tenant=small", "--credential-file=boss.key")
+        add_tenant(cluster, "--shards=1")
         cluster.publish("greedy")
         followers = cluster.json("shard", "ls", "--name=greedy")[0]["replicas"]
         for node, volume in itertools.product(followers[:crowded], VOLUMES):
@@ -166,6 +173,26 @@ def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_ca
         assert "pool_full" in cluster.findings()
         assert all(volume["state"] != "full" for volume in cluster.volumes().values())
         assert len(cluster.run("sub", "greedy", "--from=earliest", "--count=5").stdout.splitlines()) == 5
+        cluster.run("stream", "trim", "greedy", "--keep=1", "--yes")
+        cluster.until_findings()
+        cluster.publish("greedy")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tenants", [1, 2])
+def test_followers_that_fill_at_full_speed_leave_their_shard_readable_and_room_for_another_tenant(tmp_path, tenants):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
+        small = add_tenant(cluster, "--durable", "--shards=6") if tenants == 2 else None
+        cluster.publish("greedy")
+        before = cluster.json("shard", "ls", "--name=greedy")[0]
+        for node, volume in itertools.product(before["replicas"], VOLUMES):
+            subprocess.run(["fallocate", "--length=100M", f"{cluster.mounted(node, volume)}/filler"], check=True)
+        refusal = cluster.run("pub", "greedy", "--retry-for=8s", stdin=("x" * 9_999 + "\n") * 16_000, check=False)
+        assert refusal.returncode
+        assert len(cluster.run("sub", "greedy", "--from=earliest", "--count=5").stdout.splitlines()) == 5
+        if small:
+            cluster.run("pub", "other", "--key-column=1", *small, stdin=KEYED)
         cluster.run("stream", "trim", "greedy", "--keep=1", "--yes")
         cluster.until_findings()
         cluster.publish("greedy")

@@ -50,8 +50,8 @@ impl Engine {
         let count = NonZeroU32::new(head.count).expect("no batch is empty");
         let payload_bytes = batch.record_refs().map(|record| record.payload.len()).sum();
         self.logs.get_mut(&log).ok_or(ClaimError::Unknown)?.copy_waits = Some(match head.kind {
-            BatchKind::Data | BatchKind::Commit => Reserve::Quarter,
-            BatchKind::Skip | BatchKind::GenerationStart => Reserve::Half,
+            BatchKind::Data | BatchKind::Commit => Reserve::Copy,
+            BatchKind::Skip | BatchKind::GenerationStart => Reserve::Term,
         });
         let claim = self.claim_if(true, log, head.kind, (count, payload_bytes));
         if let Some(shard) = self.logs.get_mut(&log) {

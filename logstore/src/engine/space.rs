@@ -16,6 +16,9 @@ use crate::segment::size_class;
 
 /// How long the engine reports itself unwritable after it failed to create a file. Longer than the pause between retries.
 const UNWRITABLE_FOR: Duration = Duration::from_secs(5);
+/// How long a copy waits before it takes the space that is kept for others. The control plane has had the leader refuse
+/// new writes by then, and the leader has not yet resigned for lack of a majority.
+const COPY_WAIT: Duration = Duration::from_secs(3);
 
 /// What the engine knows about the volume's free space.
 #[derive(Debug)]
@@ -47,7 +50,8 @@ enum Free {
 pub struct SpaceLimit {
     /// Claims fail with `NoSpace` if a new segment would not leave this much free above the low mark.
     pub headroom: u64,
-    /// Copies wait for the headroom too. Otherwise they go on, because the leader may need them for a majority.
+    /// Copies wait for the headroom too. Otherwise the leader may need them for a majority, so they take half of it at
+    /// once, and the rest after a wait.
     pub lags: bool,
     /// Claims fail with `NoSpace`, whatever is free.
     pub refuses: bool,
@@ -64,13 +68,28 @@ pub(super) enum SegmentSpace {
     Nothing,
 }
 
-/// How much of the space below the low mark a segment may use.
-#[derive(Debug, Clone, Copy)]
+/// Why a segment may use space below the low mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reserve {
     /// For records that a leader has accepted. Its followers' volumes fill at about the same time as its own.
-    Quarter,
-    /// For compaction, and for the start of a term, without which a shard cannot be read.
-    Half,
+    Copy,
+    Compaction,
+    /// For a leader's last records. Until a majority has them, the shard can be neither read nor trimmed.
+    OverdueCopy,
+    /// For the start of a term, without which a shard cannot be read.
+    Term,
+}
+
+impl Reserve {
+    /// The eighths of the reserve that it must leave.
+    fn eighths_kept(self) -> u64 {
+        match self {
+            Reserve::Copy => 6,
+            Reserve::Compaction => 4,
+            Reserve::OverdueCopy => 2,
+            Reserve::Term => 1,
+        }
+    }
 }
 
 impl Space {
@@ -240,16 +259,35 @@ impl Engine {
     ) -> SegmentSpace {
         let Some(shard) = self.logs.get(&log) else { return SegmentSpace::Nothing };
         let (max, SpaceLimit { headroom, lags, .. }) = (shard.log.config().segment_bytes_max, shard.limit);
+        let is_overdue = !lags && shard.short_since.is_some_and(|since| self.now >= since + COPY_WAIT);
+        let reserve =
+            reserve.map(|own| if own == Reserve::Copy && is_overdue { Reserve::OverdueCopy } else { own });
         let least = size_class(0, need as u64, max);
         let size = [wanted, least].into_iter().find(|size| headroom == 0 || self.leaves(headroom, *size));
         if size.is_none() && self.empty_pool() {
             self.space.waiting = true;
             return SegmentSpace::Wait;
         }
-        self.logs.entry(log).and_modify(|shard| shard.held_back = size.is_none().then_some(least));
-        let exempt = reserve.is_some_and(|reserve| !lags || matches!(reserve, Reserve::Half));
-        size.or(exempt.then_some(least))
-            .map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve))
+        let exempt =
+            reserve.is_some_and(|own| own != Reserve::Copy || !lags && self.leaves(headroom / 2, least));
+        let space = size
+            .or(exempt.then_some(least))
+            .map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve));
+        let (now, is_short) = (self.now, size.is_none() || !self.space_ok);
+        self.logs.entry(log).and_modify(|shard| {
+            shard.held_back = size.is_none().then_some(least);
+            let waits = space == SegmentSpace::Nothing && reserve == Some(Reserve::Copy);
+            shard.short_since = shard.short_since.or(waits.then_some(now)).filter(|_| is_short && !lags);
+        });
+        space
+    }
+
+    /// Whether a copy is waiting for space.
+    #[must_use]
+    pub fn is_copy_blocked(&self, log: LogId) -> bool {
+        self.logs
+            .get(&log)
+            .is_some_and(|shard| shard.copy_waits.is_some() && (shard.held_back.is_some() || !self.space_ok))
     }
 
     /// Reserves space for a segment of `wanted` bytes, or else for the smallest that holds `need`. If neither leaves
@@ -276,10 +314,7 @@ impl Engine {
             return SegmentSpace::Wait;
         }
         self.set_space(false);
-        let kept = reserve.map(|reserve| match reserve {
-            Reserve::Quarter => kept - kept / 4,
-            Reserve::Half => kept / 2,
-        });
+        let kept = reserve.map(|reserve| kept / 8 * reserve.eighths_kept());
         if kept.is_some_and(|kept| self.space.try_take(least, kept)) {
             return SegmentSpace::Taken(least);
         }

@@ -93,7 +93,7 @@ impl Engine {
         }
         let Some(shard) = self.logs.get_mut(&log) else { return };
         let need = shard.need_bytes;
-        let reserve = std::mem::take(&mut shard.frees).then_some(Reserve::Half).or(shard.copy_waits);
+        let reserve = std::mem::take(&mut shard.frees).then_some(Reserve::Compaction).or(shard.copy_waits);
         let spare = shard.log.drop_spare(need);
         let wanted = shard.log.wants_segment(need);
         if let Some(spare) = spare {

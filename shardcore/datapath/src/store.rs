@@ -402,6 +402,12 @@ impl Store {
         self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_held_back(at.log))
     }
 
+    /// Whether a follower's log has records that wait for space.
+    pub fn is_copy_blocked(&self, key: ShardKey) -> bool {
+        let blocked = |at: LogAt| Some(self.engines.get(usize::from(at.volume))?.is_copy_blocked(at.log));
+        self.find(key).and_then(blocked) == Some(true)
+    }
+
     /// Whether the log refuses writes only because its other replicas lack space.
     pub fn has_full_replicas(&self, at: LogAt) -> bool {
         self.engines
