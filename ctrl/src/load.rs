@@ -77,7 +77,14 @@ impl Loads {
     pub fn storage(&self, node_id: &str) -> Option<Storage> {
         let Reported { process, at, volumes, shards, moves, .. } = self.brokers.get(node_id)?;
         let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
-        let logs = |own: &ShardSample| Some(Logs { volume: own.volume?, size_bytes: own.size_bytes });
+        let logs = |own: &ShardSample| {
+            Some(Logs {
+                volume: own.volume?,
+                size_bytes: own.size_bytes,
+                start: own.start,
+                blocked: own.blocked,
+            })
+        };
         let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
         let moves = moves.iter().map(|own| (own.shard, own.clone())).collect();
         Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs, moves })

@@ -199,10 +199,9 @@ fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
 fn select(supervisor: &Supervisor, wanted: Option<&str>) -> Result<Vec<String>, ApiError> {
     let ids = supervisor.nodes().map(|node| &node.node_id).filter(|id| wanted.is_none_or(|own| own == *id));
     let ids: Vec<String> = ids.cloned().collect();
-    if wanted.is_some() && ids.is_empty() {
-        Err(ApiError::not_found("the node does not exist; see `felix node ls`"))
-    } else {
-        Ok(ids)
+    match wanted.filter(|_| ids.is_empty()) {
+        Some(id) => Err(ApiError::not_found(format!("there is no node `{id:.64}`; see `felix node ls`"))),
+        None => Ok(ids),
     }
 }
 

@@ -35,7 +35,7 @@ const STALLED: Kind = Kind {
 const FULL: Kind = Kind {
     severity: CRITICAL,
     code: "disk_full",
-    problem: "cannot write to {places}, because the volume is full",
+    problem: "cannot write to {places}, because the volume is full, or the rest is kept for others",
     action: "free twice disk_low on {places}: enlarge the volume, lower a retention limit or delete a stream",
 };
 const UNWRITABLE: Kind = Kind {

@@ -54,7 +54,7 @@ const UNAVAILABLE: Kind = Kind {
 };
 const MOVE_STUCK: Kind = Kind {
     action: "the history is being moved; restore access to both stores on {nodes}, or cancel \
-             with `felix stream move-history {stream} --tier OLD`",
+             with `felix stream move-history {stream} --tier {store}`",
     ..UNAVAILABLE
 };
 const REFUSED: Kind = Kind {
@@ -95,12 +95,12 @@ pub fn check_tiers(
         Definition::Cache(_) => None,
     });
     let mut used = BTreeMap::<&str, BTreeSet<Option<&str>>>::new();
-    let (mut restoring, mut moving) = (BTreeSet::new(), BTreeSet::new());
+    let (mut restoring, mut moving) = (BTreeSet::new(), BTreeMap::new());
     for stream in streams {
         restoring.extend(stream.is_restoring().then_some(stream.incarnation));
         let tier = stream.tier.as_ref().filter(|tier| !tier.stopped);
         let next = tier.and_then(|tier| tier.moving.as_ref()).map(|to| &to.store);
-        moving.extend(next.map(|_| stream.incarnation));
+        moving.extend(next.and(tier).map(|tier| (stream.incarnation, tier.store.clone())));
         for store in tier.map(|tier| &tier.store).into_iter().chain(next) {
             used.entry(store).or_default().insert(stream.region.as_deref());
         }
@@ -127,15 +127,17 @@ pub fn check_tiers(
     super::conclude(health);
 }
 
-/// Adds what the brokers report about streams, and returns their totals. The sets have incarnations.
+/// Adds what the brokers report about streams, and returns their totals. `restoring` has incarnations, and
+/// `moving` the store that each one leaves.
 fn check_streams(
     tiers: &Tiers,
     restoring: &BTreeSet<u64>,
-    moving: &BTreeSet<u64>,
+    moving: &BTreeMap<u64, String>,
     now: Duration,
     health: &mut ClusterHealth,
 ) -> TierTotals {
     let (mut totals, mut problems) = (TierTotals::default(), BTreeMap::new());
+    let mut old_stores = BTreeMap::new();
     for (node_id, Reported { report, refused, .. }) in tiers.current(now) {
         totals.add(report.totals);
         if report.totals.lag_seconds > LAG_SECONDS_MAX {
@@ -151,17 +153,21 @@ fn check_streams(
                 StoreFailureKind::Lost => LOST,
                 StoreFailureKind::LogDamaged => LOG_DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
-                StoreFailureKind::Unavailable if moving.contains(&problem.incarnation) => MOVE_STUCK,
+                StoreFailureKind::Unavailable if moving.contains_key(&problem.incarnation) => MOVE_STUCK,
                 StoreFailureKind::Unavailable => UNAVAILABLE,
             };
             problems.insert((&problem.key, kind), (&problem.error.message, node_id));
+            old_stores.extend(moving.get(&problem.incarnation).map(|store| (&problem.key, store.as_str())));
         }
         problems.extend(refused.iter().map(|(key, why)| ((key, REFUSED), (why, node_id))));
     }
-    for ((StreamKey { tenant_id, namespace, stream }, kind), (message, node_id)) in problems {
+    for ((key @ StreamKey { tenant_id, namespace, stream }, kind), (message, node_id)) in problems {
         let mut finding = kind.finding(&format!("stream:{tenant_id}/{namespace}/{stream}"), message, node_id);
         let arguments = format!("{stream} --tenant {tenant_id} --namespace {namespace}");
-        finding.action = finding.action.replace("{stream}", &arguments);
+        finding.action = finding
+            .action
+            .replace("{stream}", &arguments)
+            .replace("{store}", old_stores.get(key).unwrap_or(&""));
         health.findings.push(finding);
     }
     totals

@@ -39,6 +39,8 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         groups: Vec::new(),
         fault: None,
         volume: None,
+        start: 0,
+        blocked: false,
     };
     LoadReport {
         process: RandomId(1),

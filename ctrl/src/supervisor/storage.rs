@@ -30,11 +30,14 @@ pub struct Storage {
 }
 
 /// One broker's logs of a shard.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Logs {
     /// An index into `volumes`.
     pub volume: u16,
     pub size_bytes: u64,
+    /// As in `ShardSample`.
+    pub start: u64,
+    pub blocked: bool,
 }
 
 /// What is wrong with one replica's logs.
@@ -125,9 +128,11 @@ impl Supervisor {
     /// Whether a follower has no space, and is full of records that its leader has removed since. It cannot remove them
     /// itself, because the trim waits behind its appends.
     pub(super) fn is_stuck_behind_trim(&self, row: &Assignment, node_id: &str) -> bool {
-        let size = |node_id: &str| Some(self.storage(node_id)?.logs.get(&row.shard_ref())?.size_bytes);
-        self.write_fault(row.shard_ref(), node_id) == Some(StorageFault::Full)
-            && size(&row.leader).zip(size(node_id)).is_some_and(|(leader, own)| leader < own / 2)
+        let logs = |node_id: &str| self.storage(node_id)?.logs.get(&row.shard_ref());
+        // Sizes alone prove nothing, because each replica preallocates its own files.
+        logs(&row.leader).zip(logs(node_id)).is_some_and(|(leader, own)| {
+            own.blocked && own.start < leader.start && leader.size_bytes < own.size_bytes / 2
+        })
     }
 
     /// Whether a member's replica is on a drive that has failed, and its broker has room for it on another. A single

@@ -154,7 +154,7 @@ impl Supervisor {
             _ => {
                 let paths: Vec<&str> = volumes.iter().map(|own| &*own.path).collect();
                 let message = format!(
-                    "`{}` is not exactly one of the volumes of {node_id}: {}",
+                    "`{}` must match exactly one of the volumes of {node_id}; give one of these paths: {}",
                     felix_wire::input::excerpt(path),
                     paths.join(", ")
                 );

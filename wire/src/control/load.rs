@@ -106,13 +106,31 @@ pub struct ShardSample {
     /// An index into the report's `volumes`, if it has a log.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volume: Option<u16>,
+    /// The oldest offset in the first log of a replicated shard.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub start: u64,
+    /// A follower has records that wait for space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub blocked: bool,
 }
 
 impl ShardSample {
     /// An empty shard that serves nobody.
     pub fn idle(shard: ShardRef, core: u16) -> ShardSample {
-        let (per_second, groups, fault, volume) = Default::default();
-        ShardSample { shard, core, leader: false, per_second, size_bytes: 0, items: 0, groups, fault, volume }
+        let (per_second, size_bytes, items, groups, fault, volume, start, blocked) = Default::default();
+        ShardSample {
+            shard,
+            core,
+            leader: false,
+            per_second,
+            size_bytes,
+            items,
+            groups,
+            fault,
+            volume,
+            start,
+            blocked,
+        }
     }
 }
 

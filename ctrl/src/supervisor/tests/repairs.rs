@@ -273,6 +273,22 @@ fn a_volume_is_reported_before_it_fills_and_with_its_shards_when_it_has() {
 }
 
 #[test]
+fn a_full_follower_is_rebuilt_only_if_a_trim_waits_behind_its_appends() {
+    for (start, blocked, is_stuck) in
+        [(7, false, false), (7, true, false), (0, false, false), (0, true, true)]
+    {
+        let mut world = World::serving(3, 1);
+        for (node, size_bytes, start, blocked) in [(0, 1, 7, false), (1, 100, start, blocked)] {
+            world.report_fault(node, (node == 1).then_some(StorageFault::Full), 9);
+            let broker = world.supervisor.brokers.get_mut(&node.to_string()).unwrap();
+            let logs = crate::supervisor::storage::Logs { volume: 0, size_bytes, start, blocked };
+            broker.storage.as_mut().unwrap().logs.insert(FIRST, logs);
+        }
+        assert_eq!(world.supervisor.is_stuck_behind_trim(world.first(), "1"), is_stuck, "{start} {blocked}");
+    }
+}
+
+#[test]
 fn a_broker_with_a_stuck_core_is_reported_although_its_peers_hear_it() {
     let mut world = World::serving(3, 1);
     world.report_fault(1, None, 99);

@@ -29,7 +29,7 @@ impl World {
             let fault =
                 volumes[usize::from(volume)].fault.map(|kind| ShardFault { kind, volume: Some(volume) });
             storage.faults.extend(fault.map(|fault| (shard, fault)));
-            storage.logs.insert(shard, Logs { volume, size_bytes: 10 });
+            storage.logs.insert(shard, Logs { volume, size_bytes: 10, ..Logs::default() });
         }
         self.supervisor.report_storage(&node.to_string(), storage);
     }
@@ -135,7 +135,9 @@ fn named(volumes: &[VolumeSample]) -> Vec<VolumeSample> {
 fn planned(volumes: &[VolumeSample], used: u32, queue: &VolumeQueue) -> Vec<String> {
     let mut world = World::serving(3, 6);
     let process = RandomId(world.brokers[0].process);
-    let logs = |shard: ShardRef| (shard, Logs { volume: (shard.index % used) as u16, size_bytes: 10 * GIB });
+    let logs = |shard: ShardRef| {
+        (shard, Logs { volume: (shard.index % used) as u16, size_bytes: 10 * GIB, ..Logs::default() })
+    };
     let logs = world.supervisor.rows().map(Assignment::shard_ref).map(logs).collect();
     let storage = Storage { process, at: world.now, volumes: named(volumes), logs, ..Storage::default() };
     world.supervisor.report_storage("0", storage);

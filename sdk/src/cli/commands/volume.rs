@@ -142,7 +142,7 @@ impl Verb {
             }
             Verb::Undrain { volume: Volume { node_id, path }, .. } => {
                 let left = order(api, &request(VolumeAction::Undrain, Some(node_id), Some(path)))?;
-                show_rest(format, "the volume takes shards again", &left)
+                show_rest(format, "the volume is not draining", &left)
             }
             Verb::Cancel(Brokers { node, .. }) => {
                 let left = order(api, &request(VolumeAction::Cancel, node, None))?;

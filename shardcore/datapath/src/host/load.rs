@@ -45,6 +45,8 @@ impl Hosts {
         let faults = Faults { shared: &self.shared, reads: &self.disk_faults, volumes: &volumes };
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
+        let start_of =
+            |key| store.and_then(|store| store.log(store.find(key)?)).map_or(0, |log| log.start().0);
         for host in self.all.values_mut() {
             let fault = faults.of_host(host);
             if matches!(host.machine, Machine::Closed) && (host.replicated || fault.is_none()) {
@@ -56,7 +58,12 @@ impl Hosts {
             let sample =
                 host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
             let volume = host.logs.first().and_then(|key| faults.volume(*key));
-            shards.push(ShardWork { id: host.id, served, sample: ShardSample { fault, volume, ..sample } });
+            let start = host.logs.first().filter(|_| host.replicated).map_or(0, |key| start_of(*key));
+            shards.push(ShardWork {
+                id: host.id,
+                served,
+                sample: ShardSample { fault, volume, start, ..sample },
+            });
         }
         for (_, replica) in &mut self.replicas.all {
             let work = per_second(std::mem::take(&mut replica.tracked.work), elapsed);
@@ -64,7 +71,9 @@ impl Hosts {
                 let sample = new_sample(replica.id, &replica.stream, work, env);
                 let (fault, volume) =
                     (faults.of_logs(&replica.route.logs), faults.volume(replica.route.logs[0]));
-                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, fault, volume, ..sample };
+                let (size_bytes, start) = (replica.tracked.log_bytes, start_of(replica.route.logs[0]));
+                let blocked = store.is_some_and(|store| store.is_copy_blocked(replica.route.logs[0]));
+                let sample = ShardSample { size_bytes, fault, volume, start, blocked, ..sample };
                 shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
             }
         }
