@@ -162,6 +162,17 @@ impl Supervisor {
         if quorum.frozen {
             return self.promote_frozen(shard, now);
         }
+        // The leader notices a dead follower before that follower's last report has lapsed.
+        let replicas = self.condition(row.shard_ref(), now).map(|own| own.replicas).unwrap_or_default();
+        if replicas
+            .iter()
+            .any(|own| own.state == ReplicaState::Down && self.working(shard, own.node_id, now).is_some())
+        {
+            return refuse(
+                "not_stranded",
+                "a replica has only just become unreachable; retry in a few seconds",
+            );
+        }
         let Some(chosen) = self.best_survivors(shard, now) else {
             return refuse(
                 "unplaceable",

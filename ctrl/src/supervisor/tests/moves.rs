@@ -348,6 +348,16 @@ fn only_a_shard_without_a_majority_can_be_promoted_by_force() {
 }
 
 #[test]
+fn a_forced_promotion_never_chooses_a_follower_that_has_just_died() {
+    let mut world = World::uniform(3, 1);
+    (world.brokers[1].running, world.brokers[2].running) = (false, false);
+    while world.order(|supervisor, now| supervisor.promote(FIRST, now)).is_err() {
+        world.step();
+    }
+    assert_eq!(world.first().leader, "0");
+}
+
+#[test]
 fn a_forced_promotion_prefers_the_voter_to_a_copy_of_it() {
     let mut world = World::uniform(3, 1);
     for (n, broker) in world.brokers.iter_mut().enumerate() {
