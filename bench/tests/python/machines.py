@@ -1,15 +1,28 @@
-"""Debian machines for the package tests: copies of a debootstrap root on a private network. Needs root."""
+"""Debian machines for the package tests: copies of a debootstrap root on a private network. Needs root.
+
+FELIX_DEBIAN_ROOT names a root to reuse.
+"""
 
 import contextlib
 import os
 import pathlib
+import shutil
 import signal
 import subprocess
 
-from processes import start
+import pytest
+
+from processes import BIN_DIR, ROOT, start
 from waiting import until
 
 ENV = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+
+def need(*tools):
+    for tool in tools:
+        if not shutil.which(tool):
+            pytest.skip(f"needs {tool}")
 
 
 def sh(*command, **options):
@@ -17,6 +30,23 @@ def sh(*command, **options):
     done = subprocess.run([*map(str, command)], text=True, capture_output=True, **{"timeout": 600, **options})
     assert done.returncode == 0, f"{command}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
     return done.stdout
+
+
+def build_package(directory):
+    need("dpkg-shlibdeps")
+    # The default, xz, is slow, and lintian rejects an uncompressed package.
+    fast = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+    sh("make", "-C", ROOT, "deb", f"BIN={BIN_DIR.resolve()}", f"DEB_DIR={directory}", env=fast)
+    return next(pathlib.Path(directory).glob("felix_*.deb"))
+
+
+def debian_root(directory):
+    """A clean Debian 12 root, which tests copy. It has Prometheus, because the machines cannot reach a mirror."""
+    need("debootstrap")
+    root = os.environ.get("FELIX_DEBIAN_ROOT") or f"{directory}/root"
+    if not os.path.exists(root):
+        sh("debootstrap", "--variant=minbase", "--include=systemd,dbus,prometheus", "bookworm", root)
+    return root
 
 
 @contextlib.contextmanager
@@ -58,11 +88,12 @@ class Machine(contextlib.ExitStack):
         super().__init__()
         self.root, self.namespace = root, namespace
 
-    def boot(self):
+    def boot(self, *options):
         name = os.path.basename(self.namespace)
         enter = self.enter_context(own_cgroups(name))
         command = ["systemd-nspawn", "--boot", "--register=no", "--keep-unit", "--link-journal=no", "--console=pipe"]
         command += [f"--directory={self.root}", f"--machine={name}", f"--network-namespace-path={self.namespace}"]
+        command += options
         log = self.root.with_suffix(".log")
         nspawn = start(["sh", "-ec", f'{enter}; exec "$@"', "-", *command], log, env={"SYSTEMD_NSPAWN_LOCK": "0"})
         self.callback(nspawn.wait, 120)
@@ -77,8 +108,8 @@ class Machine(contextlib.ExitStack):
         until("systemd listens", lambda: os.path.exists(f"/proc/{self.init}/root/run/dbus/system_bus_socket"), 60)
         self.run("systemctl is-system-running --wait || true")
 
-    def run(self, script):
+    def run(self, script, **options):
         """Runs a script as root in /root, and returns its output."""
         script = f"trap 'journalctl -n 30 -u \"felix-*\" >&2' ERR; cd /root\n{script}"
         shell = ["nsenter", f"--target={self.init}", "--all", "--root", "bash", "-euxo", "pipefail", "-c", script]
-        return sh(*shell, env=ENV, timeout=180)
+        return sh(*shell, env=ENV, timeout=180, **options)

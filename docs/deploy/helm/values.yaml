@@ -6,6 +6,8 @@ clusterDomain: cluster.local
 storageClass: ""
 
 ctrl:
+  # Members of the Raft group: 1, 3, 5 or 7.
+  replicas: 3
   storage: 1Gi
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -16,7 +18,11 @@ ctrl:
 
 broker:
   replicas: 3
+  # The number of volumes of each broker, and the size of each.
+  volumes: 1
   storage: 20Gi
+  # Also serve Kafka clients, on port 9092.
+  kafka: false
   # The broker derives its number of cores and its memory budget from the limits.
   resources:
     limits: {cpu: 2, memory: 4Gi}

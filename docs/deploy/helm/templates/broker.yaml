@@ -1,4 +1,13 @@
 {{- $this := dict "root" . "role" "broker" -}}
+{{- $settings := deepCopy (.Values.broker.settings | default dict) -}}
+{{- $moreVolumes := untilStep 1 (int .Values.broker.volumes) 1 -}}
+{{- range $moreVolumes -}}
+{{- $before := $settings.storage_dir | default "/var/lib/felix/broker/log" | join "," -}}
+{{- $_ := set $settings "storage_dir" (printf "%s,/mnt/data-%d/log" $before .) -}}
+{{- end -}}
+{{- if .Values.broker.kafka -}}
+{{- $_ := set $settings "kafka_listen" "0.0.0.0:9092" -}}
+{{- end -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,16 +21,9 @@ spec:
   ports:
     - {name: clients, port: 5000, protocol: UDP}
     - {name: metrics, port: 5002}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}-broker
-  labels: {{- include "felix.labels" $this | nindent 4 }}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {{- include "felix.labels" $this | nindent 6 }}
+    {{- if .Values.broker.kafka }}
+    - {name: kafka, port: 9092}
+    {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -30,7 +32,7 @@ metadata:
   labels: {{- include "felix.labels" $this | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}-broker
-  replicas: {{ .Values.broker.replicas }}
+  replicas: {{ include "felix.replicas" $this }}
   podManagementPolicy: Parallel
   # Gives a restarted broker time to catch up before the next one stops.
   minReadySeconds: 30
@@ -41,37 +43,47 @@ spec:
       labels: {{- include "felix.labels" $this | nindent 8 }}
     spec:
       {{- include "felix.pod" $this | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{- include "felix.labels" $this | nindent 20 }}
+      initContainers:
+        - name: init
+          {{- include "felix.container" $this | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              # A broker that joined with a token from `felix node invite` has no configuration file.
+              if [ -e /var/lib/felix/broker/identity ]; then
+                mkdir -p /var/lib/felix/cluster
+                touch /var/lib/felix/cluster/broker.toml
+              fi
+              {{- include "felix.join" $this | nindent 14 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/felix}
+            - {name: join, mountPath: /etc/felix, readOnly: true}
       containers:
         - name: broker
           {{- include "felix.container" $this | nindent 10 }}
           {{- include "felix.probes" $this | nindent 10 }}
-          env:
-            - name: POD
-              valueFrom:
-                fieldRef: {fieldPath: metadata.name}
           command:
             - felix-broker
-            - --join-token-file=/etc/felix/$(POD)
+            - --config=/var/lib/felix/cluster/broker.toml
             - --data-dir=/var/lib/felix/broker
             - --client-advertise-addr=$(POD).{{ include "felix.host" $this }}:5000
             - --metrics-bind=0.0.0.0:5002
-            {{- include "felix.flags" $this | trim | nindent 12 }}
+            {{- include "felix.flags" $settings | trim | nindent 12 }}
           ports:
             - {name: clients, containerPort: 5000, protocol: UDP}
             - {name: peers, containerPort: 5001, protocol: UDP}
             - {name: metrics, containerPort: 5002}
+            {{- if .Values.broker.kafka }}
+            - {name: kafka, containerPort: 9092}
+            {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/felix}
-            - {name: tokens, mountPath: /etc/felix, readOnly: true}
-      volumes:
-        - name: tokens
-          secret: {secretName: {{ .Release.Name }}-join, defaultMode: 0440}
-  volumeClaimTemplates: {{- include "felix.volume" $this | nindent 4 }}
+            {{- range $moreVolumes }}
+            - {name: data-{{ . }}, mountPath: /mnt/data-{{ . }}}
+            {{- end }}
+  volumeClaimTemplates:
+    {{- include "felix.volume" (merge (dict "name" "data") $this) | nindent 4 }}
+    {{- range $moreVolumes }}
+    {{- include "felix.volume" (merge (dict "name" (printf "data-%d" .)) $this) | nindent 4 }}
+    {{- end }}

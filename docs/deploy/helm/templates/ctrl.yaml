@@ -1,9 +1,9 @@
 {{- $this := dict "root" . "role" "ctrl" -}}
-{{- /* A broker's certificate has its pod's name, not the service's. Clients discover any further brokers. */ -}}
-{{- $brokers := list -}}
-{{- range until (min 3 .Values.broker.replicas | int) -}}
-{{- $brokers = append $brokers (printf "%s-broker-%d.%s" $.Release.Name . (include "felix.host" (dict "root" $ "role" "broker"))) -}}
-{{- end -}}
+{{- $host := include "felix.host" $this -}}
+{{- $pod := print "$(POD)." $host -}}
+{{- $settings := merge (deepCopy (.Values.ctrl.settings | default dict)) (dict "advertise_host" $pod) -}}
+{{- /* Applications dial the service, and joining pods dial an instance's pod. */ -}}
+{{- $_ := set $settings "tls_names" (list $host $pod (join "," $settings.tls_names) | compact) -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,7 +25,10 @@ metadata:
   labels: {{- include "felix.labels" $this | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}-ctrl
-  replicas: 1
+  replicas: {{ include "felix.replicas" $this }}
+  # No instance is ready without a majority, so they must start together.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
   selector:
     matchLabels: {{- include "felix.labels" $this | nindent 6 }}
   template:
@@ -40,11 +43,17 @@ spec:
             - sh
             - -ec
             - |
-              [ -e /var/lib/felix/cluster/ctrl.toml ] ||
-                felix init /var/lib/felix/cluster --host {{ include "felix.host" $this }}
-              felix context add main --brokers {{ join "," $brokers }}
+              # Once the ConfigMap has a CA, a cluster exists, and an empty volume must join it.
+              if [ "$POD" = {{ .Release.Name }}-ctrl-0 ] && [ ! -e /var/lib/felix/cluster/ctrl.toml ] &&
+                [ ! -s /etc/felix/controlplane-ca.pem ]; then
+                felix init /var/lib/felix/cluster --raft --host "$POD.{{ $host }}"
+              fi
+              {{- include "felix.join" $this | nindent 14 }}
+              # A broker's certificate has its pod's name, not the service's. Clients discover any further brokers.
+              felix context add main --brokers {{ include "felix.seeds" (dict "root" . "role" "broker" "format" "%s") }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/felix}
+            - {name: join, mountPath: /etc/felix, readOnly: true}
       containers:
         - name: ctrl
           {{- include "felix.container" $this | nindent 10 }}
@@ -53,11 +62,12 @@ spec:
             - felix-ctrl
             - --config=/var/lib/felix/cluster/ctrl.toml
             - --metrics-bind=0.0.0.0:8445
-            {{- include "felix.flags" $this | trim | nindent 12 }}
+            - --kubernetes-release={{ .Release.Name }}
+            {{- include "felix.flags" $settings | trim | nindent 12 }}
           ports:
             - {name: api, containerPort: 8443}
             - {name: peers, containerPort: 8444}
             - {name: metrics, containerPort: 8445}
           volumeMounts:
             - {name: data, mountPath: /var/lib/felix}
-  volumeClaimTemplates: {{- include "felix.volume" $this | nindent 4 }}
+  volumeClaimTemplates: {{- include "felix.volume" (merge (dict "name" "data") $this) | nindent 4 }}
