@@ -29,6 +29,18 @@ pub struct Args {
 
 impl Args {
     pub fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Args, clap::Error> {
+        let mut words = Vec::from_iter(words.into_iter().map(Into::into));
+        // `felix` spells `--json` in these ways.
+        while let Some(at) = words
+            .windows(2)
+            .position(|pair: &[OsString]| (pair[0] == "-o" || pair[0] == "--output") && pair[1] == "json")
+        {
+            words.splice(at..at + 2, ["--json".into()]);
+        }
+        for word in words.iter_mut().filter(|word| ["-ojson", "--output=json"].iter().any(|own| *word == own))
+        {
+            *word = "--json".into();
+        }
         Args::from_arg_matches(
             &felix_wire::input::command::lenient(Args::command()).try_get_matches_from(words)?,
         )
@@ -183,10 +195,10 @@ pub struct LoadArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub dev: Option<PathBuf>,
     /// Address of a running broker; needs --ca and --token-file.
-    #[arg(long, value_name = "HOST:PORT", requires_all = ["ca", "token_file"], value_parser = felix_wire::input::socket_addr)]
+    #[arg(long, visible_alias = "brokers", value_name = "HOST:PORT", requires_all = ["ca", "token_file"], value_parser = felix_wire::input::socket_addr)]
     addr: Option<SocketAddr>,
     /// Certificates to trust (PEM).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, visible_alias = "ca-file", value_name = "FILE")]
     ca: Option<PathBuf>,
     /// File with the token.
     #[arg(long, value_name = "FILE")]
@@ -214,7 +226,7 @@ pub struct LoadArgs {
     /// Run in a new session with the highest scheduling weight.
     #[arg(long)]
     pub setsid: bool,
-    /// Print one line of JSON.
+    /// Print one line of JSON; also `-o json`.
     #[arg(long)]
     pub json: bool,
 }
@@ -324,6 +336,15 @@ mod tests {
         let parses = |flags: &str| Args::read(format!("felix-bench load {flags}").split(' ')).is_ok();
         assert!(parses("--cache get --keys 1000") && parses("--counter add --keys 1000"));
         assert!(!parses("--cache get --counter add") && !parses("--counter add --group"));
+    }
+
+    #[test]
+    fn the_spellings_of_felix_work_too() {
+        let line = "felix-bench load --brokers 127.0.0.1:1 --ca-file ca.pem --token-file token -o json";
+        let Some(Command::Load(load)) = Args::read(line.split(' ')).unwrap().command else {
+            panic!("not a load")
+        };
+        assert!(load.json && load.addr.is_some() && load.ca.is_some());
     }
 
     #[test]

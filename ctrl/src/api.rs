@@ -12,6 +12,7 @@ mod caches;
 mod cluster;
 mod console;
 mod credentials;
+mod definitions;
 pub(crate) mod error;
 mod feeds;
 mod fleet;
@@ -19,6 +20,7 @@ mod histories;
 mod join;
 mod kafka;
 mod load;
+mod machines;
 mod members;
 mod mint;
 mod namespaces;
@@ -33,6 +35,7 @@ mod recovery;
 pub(crate) mod request;
 mod resources;
 mod retention;
+mod snapshots;
 mod stream_backups;
 mod streams;
 mod system;
@@ -68,10 +71,12 @@ fn routes() -> Routes {
         assignments::routes,
         cluster::routes,
         credentials::routes,
+        definitions::routes,
         feeds::routes,
         join::routes,
         kafka::routes,
         load::routes,
+        machines::routes,
         members::routes,
         nodes::routes,
         orphans::routes,
@@ -79,6 +84,7 @@ fn routes() -> Routes {
         quotas::routes,
         rbac::routes,
         recovery::routes,
+        snapshots::routes,
         stream_backups::routes,
         tiers::routes,
         tokens::routes,

@@ -22,6 +22,11 @@ pub struct TenantDeletion {
 }
 
 impl TenantDeletion {
+    /// When a tenant of this name was last deleted.
+    pub fn last_of(tx: &mut Tx<'_>, tenant: &str) -> Result<Option<u64>, StoreError> {
+        Ok(tx.get::<TenantDeletion>(&row::tenant_deletion(tenant))?.map(|own| own.at_millis))
+    }
+
     /// Whether a backup or offloaded history is certainly not from the deleted tenant, or an earlier one.
     pub fn precedes(&self, backup: &Backup) -> bool {
         match self.incarnation_end.filter(|_| !backup.foreign) {

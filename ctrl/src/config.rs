@@ -101,6 +101,10 @@ pub struct Config {
     pub oidc_allowed_algorithms: String,
     pub oidc_allow_private_addresses: bool,
     pub oidc_ca: Option<PathBuf>,
+    pub oidc_proxy: Option<String>,
+    pub kubernetes_release: Option<String>,
+    pub kubernetes_url: String,
+    pub kubernetes_account_dir: PathBuf,
 }
 
 /// Names the configuration file when `--config` is absent.
@@ -157,9 +161,13 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("oidc_allowed_algorithms", "FELIX_CONTROLPLANE_OIDC_ALLOWED_ALGORITHMS", Kind::List),
     ("oidc_allow_private_addresses", "FELIX_CONTROLPLANE_OIDC_ALLOW_PRIVATE_ADDRESSES", Kind::Switch),
     ("oidc_ca", "FELIX_CONTROLPLANE_OIDC_CA", Kind::Path),
+    ("oidc_proxy", "FELIX_CONTROLPLANE_OIDC_PROXY", Kind::Text),
+    ("kubernetes_release", "FELIX_CONTROLPLANE_KUBERNETES_RELEASE", Kind::Text),
+    ("kubernetes_url", "FELIX_CONTROLPLANE_KUBERNETES_URL", Kind::Text),
+    ("kubernetes_account_dir", "FELIX_CONTROLPLANE_KUBERNETES_ACCOUNT_DIR", Kind::Path),
 ];
 /// Keys whose values are never printed.
-const SECRETS: [&str; 3] = ["bootstrap_token", "bootstrap_token_previous", "postgres_url"];
+const SECRETS: [&str; 4] = ["bootstrap_token", "bootstrap_token_previous", "postgres_url", "oidc_proxy"];
 
 impl Default for Config {
     fn default() -> Config {
@@ -210,6 +218,10 @@ impl Default for Config {
             oidc_allowed_algorithms: "ES256,RS256".to_owned(),
             oidc_allow_private_addresses: false,
             oidc_ca: None,
+            oidc_proxy: None,
+            kubernetes_release: None,
+            kubernetes_url: "https://kubernetes.default.svc".to_owned(),
+            kubernetes_account_dir: "/var/run/secrets/kubernetes.io/serviceaccount".into(),
         }
     }
 }

@@ -106,6 +106,10 @@ impl Credential {
         Ok(found.filter(|own| !own.is_expired(now)))
     }
 
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
     pub fn is_expired(&self, now: u64) -> bool {
         self.expires_at.is_some_and(|end| end <= now)
     }
@@ -299,7 +303,12 @@ pub fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreEr
     Ok(())
 }
 
-fn of_principal(tx: &Tx<'_>, tenant: &str, principal: &str) -> Result<Vec<(Key, Credential)>, StoreError> {
+/// The refresh chains and service keys of a principal.
+pub fn of_principal(
+    tx: &Tx<'_>,
+    tenant: &str,
+    principal: &str,
+) -> Result<Vec<(Key, Credential)>, StoreError> {
     let mut all =
         tx.range::<Credential>(Want::under(&row::credential(tenant, &id_prefix(principal)), usize::MAX))?;
     all.retain(|(_, own)| own.principal == principal);

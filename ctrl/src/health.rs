@@ -3,12 +3,14 @@
 
 mod pools;
 mod recovery;
+mod risks;
 mod shards;
 mod storage;
 mod tiers;
 
 pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
+pub(crate) use risks::{check_backups, check_risks};
 pub(crate) use tiers::check_tiers;
 
 use std::collections::BTreeSet;

@@ -28,6 +28,8 @@ const KEYS_FRESH: Duration = Duration::from_secs(300);
 const KEYS_USABLE: Duration = Duration::from_secs(24 * 3_600);
 const PROVIDERS_MAX: usize = 4_096;
 const GROUPS_MAX: usize = 256;
+/// Some firewalls reject requests without one.
+const USER_AGENT: &str = concat!("felix-ctrl/", env!("CARGO_PKG_VERSION"));
 
 /// The operator's limits on providers.
 #[derive(Clone, Debug)]
@@ -35,6 +37,7 @@ pub struct IdpSettings {
     pub algorithms: Vec<Algorithm>,
     pub allow_private_addresses: bool,
     pub ca_file: Option<PathBuf>,
+    pub proxy: Option<String>,
 }
 
 impl Default for IdpSettings {
@@ -43,6 +46,7 @@ impl Default for IdpSettings {
             algorithms: vec![Algorithm::ES256, Algorithm::RS256],
             allow_private_addresses: false,
             ca_file: None,
+            proxy: None,
         }
     }
 }
@@ -54,6 +58,8 @@ pub enum IdpError {
     Invalid(String),
     #[error("cannot get the identity provider's keys; see the felix-ctrl log")]
     Unreachable,
+    #[error("cannot check the token with Kubernetes; see the felix-ctrl log")]
+    Kubernetes,
 }
 
 /// Who a provider vouches for.
@@ -61,6 +67,8 @@ pub struct Identity {
     pub principal: String,
     pub groups: Vec<String>,
     pub issued_at: u64,
+    /// Why `groups` may lack some.
+    pub missing_groups: Option<String>,
 }
 
 /// The key sets of all providers.
@@ -118,19 +126,7 @@ impl Providers {
         let claims = jsonwebtoken::decode::<Value>(token, &key, &validation)
             .map_err(|e| invalid(&e.to_string()))?
             .claims;
-        let subject =
-            claims[&idp.claim_mappings.subject_claim].as_str().filter(|subject| !subject.is_empty());
-        let subject = subject.ok_or_else(|| invalid("the subject claim is missing"))?;
-        let groups = match idp.claim_mappings.groups_claim.as_ref().map(|name| &claims[name]) {
-            Some(Value::Array(all)) => &all[..],
-            one => one.map_or(&[][..], std::slice::from_ref),
-        };
-        let groups = groups.iter().filter_map(Value::as_str).take(GROUPS_MAX);
-        Ok(Identity {
-            principal: fingerprint(format!("{}|{subject}", idp.issuer)),
-            groups: groups.map(|group| format!("group:{}#{group}", idp.issuer)).collect(),
-            issued_at: claims["iat"].as_u64().unwrap_or(0),
-        })
+        identity(idp, &claims)
     }
 
     fn provider(&self, idp: &IdpIssuer) -> Arc<Provider> {
@@ -175,6 +171,41 @@ impl Provider {
     }
 }
 
+fn identity(idp: &IdpIssuer, claims: &Value) -> Result<Identity, IdpError> {
+    let subject =
+        claim(claims, &idp.claim_mappings.subject_claim).as_str().filter(|subject| !subject.is_empty());
+    let subject = subject.ok_or_else(|| IdpError::Invalid("the subject claim is missing".to_owned()))?;
+    let name = idp.claim_mappings.groups_claim.as_deref();
+    let groups = match name.map(|name| claim(claims, name)) {
+        Some(Value::Array(all)) => &all[..],
+        one => one.map_or(&[][..], std::slice::from_ref),
+    };
+    let missing_groups = name.and_then(|name| match groups {
+        [Value::Null] if !claims["_claim_names"][name].is_null() || claims["hasgroups"] == true => Some(
+            "the provider left the groups out, because there are too many; have it send only those for Felix"
+                .to_owned(),
+        ),
+        [Value::Null] => Some(format!("the token has no claim `{}`", excerpt(name))),
+        all if all.len() > GROUPS_MAX => {
+            Some(format!("only the first {GROUPS_MAX} of its {} groups count", all.len()))
+        }
+        _ => None,
+    });
+    let groups = groups.iter().filter_map(Value::as_str).take(GROUPS_MAX);
+    Ok(Identity {
+        principal: fingerprint(format!("{}|{subject}", idp.issuer)),
+        groups: groups.map(|group| format!("group:{}#{group}", idp.issuer)).collect(),
+        issued_at: claims["iat"].as_u64().unwrap_or(0),
+        missing_groups,
+    })
+}
+
+/// The claim of this name, or else the one at this path, such as `realm_access.roles`. Names may contain dots too.
+fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    let nested = |(at, _): (usize, &str)| Some(claim(claims.get(&name[..at])?, &name[at + 1..]));
+    claims.get(name).or_else(|| name.match_indices('.').find_map(nested)).unwrap_or(&Value::Null)
+}
+
 /// Checks what can be checked of a provider's URL without resolving it.
 pub fn check_url(settings: &IdpSettings, text: &str) -> Result<Url, &'static str> {
     let url = Url::parse(text).map_err(|_| "expected an https:// URL")?;
@@ -212,16 +243,24 @@ async fn fetch(settings: &IdpSettings, url: &str) -> Result<Value, String> {
     let url = check_url(settings, url)?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let resolved = tokio::net::lookup_host((host.as_str(), url.port_or_known_default().unwrap_or(443))).await;
-    let addresses: Vec<SocketAddr> = resolved.map_err(|error| error.to_string())?.collect();
+    let addresses: Vec<SocketAddr> = match resolved {
+        // Behind a proxy, outside names often do not resolve.
+        Err(_) if settings.proxy.is_some() => Vec::new(),
+        resolved => resolved.map_err(|error| error.to_string())?.collect(),
+    };
     if !settings.allow_private_addresses && addresses.iter().any(|address| is_private(address.ip())) {
         return Err(PRIVATE.to_owned());
     }
-    // The client must use the addresses that were checked, not resolve the name again.
-    let mut client = reqwest::Client::builder()
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .resolve_to_addrs(&host, &addresses);
     let failed = |error: reqwest::Error| crate::root_cause(&error);
+    let client = reqwest::Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .user_agent(USER_AGENT)
+        .no_proxy();
+    let mut client = match &settings.proxy {
+        Some(proxy) => client.proxy(reqwest::Proxy::all(proxy).map_err(failed)?),
+        // The client must use the addresses that were checked, not resolve the name again.
+        None => client.resolve_to_addrs(&host, &addresses),
+    };
     if let Some(path) = &settings.ca_file {
         let pem = felix_wire::input::read_pem(path).map_err(|error| format!("oidc_ca: {error}"))?;
         client = client.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&pem).map_err(failed)?);
@@ -255,6 +294,30 @@ fn is_private(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn groups_are_found_at_a_path_and_missing_ones_are_explained() {
+        let read = |name: &str, mut claims: Value| {
+            let mappings = serde_json::json!({"groups_claim": name});
+            let idp = serde_json::from_value(serde_json::json!({"issuer": "i", "claim_mappings": mappings}))
+                .unwrap();
+            claims["sub"] = "me".into();
+            identity(&idp, &claims)
+                .map(|own| (own.groups.len(), own.missing_groups.unwrap_or_default()))
+                .unwrap()
+        };
+        for name in ["realm_access.roles", "a.example/roles", "a.example.roles"] {
+            let claims = serde_json::json!({
+                "realm_access": {"roles": ["x"]}, "a.example/roles": "x", "a.example": {"roles": ["x"]},
+            });
+            assert_eq!(read(name, claims), (1, String::new()), "{name}");
+        }
+        assert!(
+            read("groups", serde_json::json!({"_claim_names": {"groups": "src1"}})).1.contains("too many")
+        );
+        assert!(read("groups", serde_json::json!({})).1.contains("no claim `groups`"));
+        assert!(read("groups", serde_json::json!({"groups": vec!["g"; 301]})).1.contains("256 of its 301"));
+    }
 
     #[test]
     fn private_addresses_need_the_setting_and_plain_http_needs_loopback() {

@@ -2,22 +2,46 @@
 //! Invariants: a join token admits one key or one instance; an evicted name stays unusable until its certificates expire.
 //! Not here: the certificates themselves (`ca`).
 
-use felix_wire::control::{Instance, JoinToken, Node};
+use felix_wire::control::{ADDRESSES_MAX, Addresses, Instance, JoinToken, Lifecycle, Node};
 use serde::{Deserialize, Serialize};
 
 use crate::ca::Authority;
 use crate::ledger::Tx;
 use crate::registry::{self, RegistryError};
-use crate::store::StoreError;
+use crate::store::{Key, StoreError};
 use crate::vault::{fingerprint, new_secret};
-use crate::{events, row};
+use crate::{events, recovery, row};
 
-#[derive(Serialize, Deserialize)]
-struct Invitation {
-    node_id: Option<String>,
-    expires_at: u64,
+/// Long enough to finish setting up a machine.
+const START_WITHIN_S: u64 = 24 * 3_600;
+/// An expired invitation of a machine is kept for this long, so that it can be told from a wrong one.
+const EXPIRED_KEPT_S: u64 = 7 * 86_400;
+
+/// What a join token admits.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Invitation {
+    /// `None` for an instance.
+    pub node_id: Option<String>,
+    pub expires_at: u64,
     /// Who used it, and may use it again if the response was lost.
-    used_by: Option<String>,
+    pub used_by: Option<String>,
+    /// The inviter's tenant, if it admits a whole machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// The machine for whose instance it reserves a place in the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seat_for: Option<String>,
+}
+
+impl Invitation {
+    /// For a server whose configuration has just been written.
+    pub fn for_start(node_id: Option<String>, now: u64) -> Invitation {
+        Invitation { node_id, expires_at: now + START_WITHIN_S, ..Invitation::default() }
+    }
+
+    pub fn find(tx: &mut Tx<'_>, secret: &str) -> Result<Option<Invitation>, StoreError> {
+        tx.get(&row::invitation(&fingerprint(secret)))
+    }
 }
 
 /// The key that a broker joined with.
@@ -29,20 +53,13 @@ pub struct Enrolled {
     pub ca_version: u64,
 }
 
-/// Creates a join token for a broker, or without `node_id` for an instance.
-pub fn invite(
-    tx: &mut Tx<'_>,
-    authority: &Authority,
-    node_id: Option<String>,
-    expires_at: u64,
-) -> Result<String, StoreError> {
+/// Stores an invitation, and returns its token.
+pub fn invite(tx: &mut Tx<'_>, authority: &Authority, invitation: Invitation) -> Result<String, StoreError> {
     let secret = new_secret();
-    tx.put(
-        row::invitation(&fingerprint(&secret)),
-        &Invitation { node_id: node_id.clone(), expires_at, used_by: None },
-    );
+    tx.put(row::invitation(&fingerprint(&secret)), &invitation);
     let peer_urls = instances(tx)?.into_iter().map(|instance| instance.peer_url).collect();
-    Ok(JoinToken { node_id, secret, peer_urls, ca: authority.public().controlplane }.encode())
+    Ok(JoinToken { node_id: invitation.node_id, secret, peer_urls, ca: authority.public().controlplane }
+        .encode())
 }
 
 /// Spends a join token. Returns false if it is unknown, expired, for another name, or was used by another caller.
@@ -62,6 +79,24 @@ pub fn redeem(
     let Some(invitation) = tx.get::<Invitation>(&key)?.filter(usable) else { return Ok(false) };
     tx.put(key, &Invitation { used_by: Some(user.to_owned()), ..invitation });
     Ok(true)
+}
+
+/// The places that are reserved for instances which have not started yet, with their rows.
+pub fn reserved_seats(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
+    let all = tx.list::<Invitation>(&row::invitations())?.into_iter();
+    let open = all.filter(|(_, own)| own.used_by.is_none() && now < own.expires_at);
+    Ok(open.filter_map(|(key, own)| Some((key, own.seat_for?))).collect())
+}
+
+/// Where clients reach the cluster. Live brokers come first.
+pub fn addresses(tx: &mut Tx<'_>) -> Result<Addresses, StoreError> {
+    let mut nodes = Vec::from_iter(tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node));
+    nodes.retain(|node| node.status.lifecycle != Lifecycle::Left && recovery::has_registered(node));
+    nodes.sort_by_key(|node| !node.is_serving());
+    Ok(Addresses {
+        instances: instances(tx)?.into_iter().map(|instance| instance.url).take(ADDRESSES_MAX).collect(),
+        brokers: nodes.into_iter().filter_map(|node| node.spec.client_addr).take(ADDRESSES_MAX).collect(),
+    })
 }
 
 /// The instances that brokers can reach.
@@ -96,8 +131,9 @@ pub fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(),
 
 /// Deletes expired join tokens and evictions.
 pub fn expire(tx: &mut Tx<'_>, now: u64) -> Result<(), StoreError> {
+    let end = |own: Invitation| own.expires_at + own.tenant.map_or(0, |_| EXPIRED_KEPT_S);
     let invitations =
-        tx.list::<Invitation>(&row::invitations())?.into_iter().map(|(key, own)| (key, own.expires_at));
+        tx.list::<Invitation>(&row::invitations())?.into_iter().map(|(key, own)| (key, end(own)));
     for (key, _) in invitations.chain(tx.list::<u64>(&row::evictions())?).filter(|(_, end)| *end <= now) {
         tx.delete(key);
     }

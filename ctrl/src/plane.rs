@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use crate::auth_feed::Confirmed;
 use crate::failover::Tracker;
 use crate::idp::{IdpSettings, Providers};
+use crate::kubernetes::Kubernetes;
 use crate::lease::{LeaseRules, Leases};
 use crate::ledger::{Ledger, WriteError};
 use crate::load::Loads;
@@ -57,6 +58,12 @@ pub struct Settings {
     pub delegate_unbound_tokens: bool,
     pub kafka_admin: bool,
     pub idp: IdpSettings,
+    pub dev: bool,
+    /// Whether the instance is a Raft member, or can become one.
+    pub takes_members: bool,
+    /// What a new instance must be configured with.
+    pub shared: BTreeMap<String, serde_json::Value>,
+    pub kubernetes: Option<Kubernetes>,
 }
 
 /// Settings of the bootstrap listener.
@@ -98,6 +105,10 @@ impl Default for Settings {
             delegate_unbound_tokens: false,
             kafka_admin: false,
             idp: IdpSettings::default(),
+            dev: false,
+            takes_members: false,
+            shared: BTreeMap::new(),
+            kubernetes: None,
         }
     }
 }
@@ -111,6 +122,8 @@ pub struct Plane {
     pub(crate) epoch: RandomId,
     /// Signals a report that may call for a new leader.
     pub(crate) reported: Notify,
+    /// Signals that another instance wants to join this standalone one.
+    pub(crate) wants_raft: Notify,
     /// The other instances, if the store is shared.
     pub(crate) group: OnceLock<Group>,
     /// Where this instance listens.
@@ -149,6 +162,7 @@ impl Plane {
             metrics: Metrics::new(),
             epoch: RandomId(rand::random()),
             reported: Notify::new(),
+            wants_raft: Notify::new(),
             group: OnceLock::new(),
             address: OnceLock::new(),
             providers: Providers::default(),

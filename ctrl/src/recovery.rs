@@ -244,7 +244,8 @@ pub fn isolate(tx: &mut Tx<'_>, cluster_id: &str) -> Result<(), StoreError> {
         // The first start encrypts them.
         tx.put(key, &SigningKeys::generate().map_err(|error| StoreError::Open(error.0))?);
     }
-    for family in [row::assignments(), row::all_tier_deletions(), row::all_enrolled()] {
+    for family in [row::assignments(), row::all_tier_deletions(), row::all_enrolled(), row::all_backup_runs()]
+    {
         tx.delete_under(&family)?;
     }
     for key in tx.keys(Want::under(&row::nodes(), usize::MAX))? {

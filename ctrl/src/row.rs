@@ -116,6 +116,20 @@ pub fn store_id(store: &str) -> Key {
     key(&["store-id", store])
 }
 
+pub fn all_backup_runs() -> Key {
+    prefix(&["backup-runs"])
+}
+
+/// The schedule and the current run of the cluster's backups in a store.
+pub fn backup_runs(store: &str) -> Key {
+    key(&["backup-runs", store])
+}
+
+/// The progress of `felix cluster restore`.
+pub fn cluster_restore() -> Key {
+    key(&["cluster", "restore"])
+}
+
 pub fn all_tier_deletions() -> Key {
     prefix(&["tier-deletion"])
 }

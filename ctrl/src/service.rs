@@ -12,7 +12,7 @@ mod tls;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use felix_wire::input::{systemd, write_private};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -92,13 +92,19 @@ pub async fn run(config: &Config) -> Result<(), ServiceError> {
     failure.map_or(Ok(()), Err)
 }
 
-/// Like `/ready`, reports readiness only once this instance or another is active.
+/// Reports readiness once this instance or another is active, or after a while without.
 async fn report_to_systemd(mut serving: watch::Receiver<Serving>) {
     systemd::starting("waiting for an active instance");
-    if serving.wait_for(|serving| !matches!(serving, Serving::Nobody)).await.is_ok() {
-        systemd::ready();
-        systemd::feed_watchdog(tokio::time::sleep).await;
-    }
+    let active = async {
+        if serving.wait_for(|serving| !matches!(serving, Serving::Nobody)).await.is_ok() {
+            systemd::ready();
+        }
+    };
+    tokio::join!(
+        active,
+        systemd::limit_start(tokio::time::sleep),
+        systemd::feed_watchdog(tokio::time::sleep)
+    );
 }
 
 /// Listeners and loops that run.
@@ -142,7 +148,7 @@ impl Drop for PeerRuntime {
 /// Binds every listener of a standalone instance, then starts serving and the loops.
 pub async fn start(config: &Config, plane: Arc<Plane>) -> Result<Running, ServiceError> {
     let settings = plane.settings.clone();
-    launch(config, Backend::Standalone(plane), settings).await
+    launch(config, Backend::Standalone(plane, None), settings).await
 }
 
 async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result<Running, ServiceError> {
@@ -151,13 +157,7 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
     let (api, operations) = (Bound::to(config.bind)?, Bound::to(config.metrics_bind)?);
     let bootstrap = config.bootstrap_listener().map(Bound::to).transpose()?;
     let peers = config.peer_bind.map(Bound::to).transpose()?;
-    for (name, bound) in
-        [("API", &api), ("metrics", &operations)].into_iter().skip(config.serves_tls().into())
-    {
-        if !bound.addr.ip().is_loopback() {
-            tracing::warn!(addr = %bound.addr, "the {name} listener serves plain HTTP on a non-loopback address");
-        }
-    }
+    warn_of_plain_http(config, &api, &operations);
     let address = config.instance(api.addr, peers.as_ref().map(|peers| peers.addr));
     let ready = Ready {
         controlplane_url: address.url.clone(),
@@ -166,12 +166,18 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
         peer_url: peers.as_ref().map(|_| address.peer_url.clone()),
         pid: std::process::id(),
     };
-    let plane = if let Backend::Standalone(plane) = &backend { Some(Arc::clone(plane)) } else { None };
+    let (plane, embedded) = match &backend {
+        Backend::Standalone(plane, store) => (Some(Arc::clone(plane)), store.clone()),
+        _ => (None, None),
+    };
     let runtime = PeerRuntime::new(peers.is_some() || plane.is_none()).map_err(failed)?;
     let front = Arc::new(Front {
         serving: watch::Sender::default(),
         draining: watch::Sender::default(),
-        group: backend.start(config, &address, &tls, &runtime.handle()).await?,
+        group: backend
+            .start(config, &address, &tls, &runtime.handle())
+            .await?
+            .map_or_else(OnceLock::new, OnceLock::from),
         tls,
         main: Handle::current(),
         large_bodies: Semaphore::new(LARGE_BODIES_MAX),
@@ -183,8 +189,16 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
         loops = duties::start_loops(&plane);
         front.serving.send_replace(Serving::Here(Active::new(plane, None)));
     }
-    if let Some(group) = front.group.clone() {
+    if let Some(group) = front.group.get().cloned() {
         duties.spawn(duties::follow_role(Arc::clone(&front), group, settings.clone(), address));
+    } else if let Some(store) = embedded {
+        duties.spawn(duties::become_member(
+            Arc::clone(&front),
+            store,
+            config.clone(),
+            address,
+            runtime.handle(),
+        ));
     }
     let begin = |bound: Bound, door| Listening::begin(bound.listener, door, &front).map_err(failed);
     let mut listeners = vec![begin(api, Door::Api)?];
@@ -205,6 +219,15 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
     Ok(Running { ready, front, listeners, operations, loops, duties, _peers: runtime })
 }
 
+fn warn_of_plain_http(config: &Config, api: &Bound, operations: &Bound) {
+    for (name, bound) in [("API", api), ("metrics", operations)].into_iter().skip(config.serves_tls().into())
+    {
+        if !bound.addr.ip().is_loopback() {
+            tracing::warn!(addr = %bound.addr, "the {name} listener serves plain HTTP on a non-loopback address");
+        }
+    }
+}
+
 async fn first_failure(duties: &mut JoinSet<ServiceError>) -> ServiceError {
     match duties.join_next().await {
         Some(ended) => ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())),
@@ -221,7 +244,7 @@ pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
 /// Shuts down in order: hands over, reports not ready, pauses, stops accepting requests, waits for those in flight,
 /// stops the loops, and closes probes and metrics last.
 async fn shut_down(config: &Config, running: Running) {
-    if let Some(group) = &running.front.group {
+    if let Some(group) = running.front.group.get() {
         group.resign().await;
     }
     running.front.draining.send_replace(true);

@@ -10,14 +10,12 @@ use felix_wire::control::{
 use crate::ca::Authority;
 use crate::catalog::{self, CatalogError};
 use crate::credentials::{Credential, Source};
+use crate::join::Invitation;
 use crate::ledger::{Ledger, Tx, WriteError};
 use crate::plane::Settings;
 use crate::store::{MemoryStore, StoreError};
 use crate::tokens::{SigningError, SigningKeys};
 use crate::{audit, clock, join, rbac, row};
-
-/// Long enough to finish setting up the first machine.
-const FIRST_INVITATION_S: u64 = 24 * 3_600;
 
 /// What a new cluster starts with.
 pub struct First {
@@ -79,7 +77,11 @@ pub fn initialize(
         Ok::<_, CatalogError>(Initialized {
             cluster_id: ledger.cluster_id().to_owned(),
             admin_key: Credential::create(tx, tenant, "admin", source, None, now)?.1,
-            join_token: join::invite(tx, &authority, Some(first.node_id.clone()), now + FIRST_INVITATION_S)?,
+            join_token: join::invite(
+                tx,
+                &authority,
+                Invitation::for_start(Some(first.node_id.clone()), now),
+            )?,
             authorities: authority.public(),
         })
     })?;
@@ -87,7 +89,7 @@ pub fn initialize(
 }
 
 /// Everything in the tenant, and the cluster.
-fn admin_permissions(tenant: &str) -> Vec<String> {
+pub fn admin_permissions(tenant: &str) -> Vec<String> {
     let both = ["tenant.manage", "rbac.view", "rbac.policy.manage", "rbac.assignment.manage"];
     let own = both.iter().chain(&["token.delegate"]).map(|action| format!("{action}:tenant:{tenant}"));
     let cluster =

@@ -12,6 +12,7 @@ mod memory;
 mod postgres;
 mod raft;
 mod sled;
+mod standalone;
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ pub use self::memory::MemoryStore;
 pub use self::postgres::{PostgresSettings, PostgresStore};
 pub use self::raft::{RaftFiles, RaftStore};
 pub use self::sled::SledStore;
+pub use self::standalone::StandaloneStore;
 
 /// A key: a family and its parts, joined so that byte order is the order of listings.
 pub type Key = Vec<u8>;

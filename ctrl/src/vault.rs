@@ -1,6 +1,7 @@
 //! Encrypts the private keys in the catalog with `store_key_file`. Without that file they are stored as they are.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -22,7 +23,7 @@ pub enum VaultError {
 
 /// The store key, if there is one.
 #[derive(Clone, Default)]
-pub struct Vault(Option<[u8; 32]>);
+pub struct Vault(Option<Arc<str>>);
 
 impl Vault {
     /// Reads the store key.
@@ -34,7 +35,12 @@ impl Vault {
         if text.len() < KEY_CHARACTERS_MIN {
             return Err(invalid(format!("expected at least {KEY_CHARACTERS_MIN} random characters")));
         }
-        Ok(Vault(digest(&SHA256, text.as_bytes()).as_ref().try_into().ok()))
+        Ok(Vault(Some(text.into())))
+    }
+
+    /// The text of the key file, for a new instance.
+    pub fn export(&self) -> Option<String> {
+        self.0.as_deref().map(str::to_owned)
     }
 
     /// Encrypts a secret unless it is encrypted already, which checks the key instead. Returns whether it changed.
@@ -63,7 +69,9 @@ impl Vault {
     }
 
     fn key(&self) -> Option<LessSafeKey> {
-        UnboundKey::new(&AES_256_GCM, self.0.as_ref()?).ok().map(LessSafeKey::new)
+        UnboundKey::new(&AES_256_GCM, digest(&SHA256, self.0.as_ref()?.as_bytes()).as_ref())
+            .ok()
+            .map(LessSafeKey::new)
     }
 }
 

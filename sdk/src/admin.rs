@@ -182,13 +182,13 @@ impl Admin {
         let environment =
             Environment::read(&crate::client::env::variable, "FELIX_CONTROLPLANE_URL").map_err(config)?;
         let place = environment.credential(PathBuf::new()).map_err(config)?;
-        let credential = |file: String| Token::Credential(Credential { file: file.into(), ..place.clone() });
+        let credential = |file: String| environment.credential(file.into()).map(Token::Credential).ok();
         let token = (environment.variable)("FELIX_CONTROLPLANE_TOKEN").map(Token::Fixed);
-        let token = token.or((environment.variable)("FELIX_CREDENTIAL_FILE").map(credential));
+        let token = token.or((environment.variable)("FELIX_CREDENTIAL_FILE").and_then(credential));
         let token = token.or(environment
             .get("FELIX_CONTROLPLANE_TOKEN_FILE", "controlplane_token_file")
             .map(|path| Token::File(path.into())));
-        let token = token.or(environment.saved("controlplane_credential_file").map(credential));
+        let token = token.or(environment.saved("controlplane_credential_file").and_then(credential));
         let token = token.ok_or_else(|| {
             AdminError::Config("set FELIX_CREDENTIAL_FILE or FELIX_CONTROLPLANE_TOKEN".to_owned())
         })?;
@@ -245,8 +245,9 @@ impl Admin {
     }
 
     fn over(place: &Credential, token: Token) -> Result<Admin, AdminError> {
-        let http =
-            Http::new(&place.controlplane_url, place.ca_file.as_deref()).map_err(AdminError::Config)?;
+        let http = if let Token::Credential(own) = &token { own } else { place }
+            .http()
+            .map_err(AdminError::Config)?;
         Ok(Admin { http, tenant: place.tenant.clone(), namespace: "default".to_owned(), token })
     }
 

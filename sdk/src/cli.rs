@@ -19,7 +19,9 @@ mod front;
 mod init;
 mod inspect;
 mod interrupt;
+mod join;
 mod keys;
+mod machine;
 mod moment;
 mod named;
 mod output;
@@ -70,6 +72,10 @@ enum Command {
     Dev(dev::DevArgs),
     /// Set up a production cluster: configuration, CAs, a tenant and an admin context
     Init(init::InitArgs),
+    /// Print a token with which another machine joins the cluster
+    Invite(join::InviteMachineArgs),
+    /// Set up this machine as part of a cluster. The first three also run the control plane
+    Join(join::JoinArgs),
     /// Check that this host can run a broker, and show how to fix it
     Doctor(doctor::DoctorArgs),
     /// Save and select connection settings
@@ -124,7 +130,7 @@ enum Command {
     /// Show, drain and balance the brokers' storage volumes
     #[command(subcommand)]
     Volume(volume::Verb),
-    /// Check health, manage the control plane, and back up or recover the catalog
+    /// Check health, manage the control plane, and back up or restore the cluster
     #[command(subcommand)]
     Cluster(cluster::Verb),
     /// Create, exchange, inspect and revoke tokens
@@ -184,6 +190,8 @@ impl Command {
         match self {
             Command::Dev(args) => args.run(&variable),
             Command::Init(args) => args.run(&target),
+            Command::Invite(args) => args.run(&api::Api::of(&settings()?)?),
+            Command::Join(args) => args.run(&target),
             Command::Doctor(args) => args.run(target),
             Command::Context(verb) => verb.run(target),
             Command::Tied(args) => args.run(),
@@ -244,6 +252,8 @@ impl Command {
             Command::Cluster(verb) => verb.output().output,
             Command::Doctor(args) => args.output.output,
             Command::Init(args) => args.output.output,
+            Command::Invite(invite) => invite.args.output.output,
+            Command::Join(args) => args.output.output,
             Command::Token(verb) => verb.output().output,
             Command::Context(verb) => verb.output().output,
             Command::Key(verb) => verb.output().output,

@@ -10,12 +10,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_wire::control::{Audience, Claims, IssuedToken, RefreshRequest};
+use felix_wire::control::{Audience, Claims, ExchangeRequest, IssuedToken, RefreshRequest, TOKEN_ISSUER};
 use felix_wire::input::{read_text, read_token, write_private};
 use ureq::http::Method;
 
 use crate::client::ClientBuilder;
 use crate::http::{Call, Http, Outcome, RETRY_GAP, TAKEOVER_WAIT, path};
+use crate::learned::Learned;
 
 /// A refresh whose response was lost can be repeated for ten seconds.
 const ATTEMPTS: u32 = 3;
@@ -31,12 +32,14 @@ pub(crate) const UNREACHABLE: &str = "cannot renew the token";
 /// A file with a service key (`felix key create`) or a refresh token (`felix token exchange`), and where to use it.
 ///
 /// A refresh token is replaced at each use, so its directory must be writable. A service key may be read-only and shared.
+/// The file may also hold a token of an identity provider that something else renews, such as a Kubernetes service account's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     pub(crate) controlplane_url: String,
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) tenant: String,
     pub(crate) file: PathBuf,
+    pub(crate) learned: Learned,
 }
 
 /// Why a credential gave no token.
@@ -67,18 +70,16 @@ impl Stored {
 }
 
 impl Credential {
-    /// `controlplane_url` may list several instances, separated by commas.
+    /// `controlplane_url` may list several instances, separated by commas. With [`Credential::ca_file`] one is enough:
+    /// each renewal learns the other instances and the brokers, and saves them next to `file` if it can.
     pub fn new(
         controlplane_url: impl Into<String>,
         tenant: impl Into<String>,
         file: impl Into<PathBuf>,
     ) -> Credential {
-        Credential {
-            controlplane_url: controlplane_url.into(),
-            ca_file: None,
-            tenant: tenant.into(),
-            file: file.into(),
-        }
+        let (controlplane_url, file) = (controlplane_url.into(), file.into());
+        let learned = Learned::of(&file, &controlplane_url);
+        Credential { controlplane_url, ca_file: None, tenant: tenant.into(), file, learned }
     }
 
     /// Trusts the PEM certificates in this file for the control plane, instead of the system's.
@@ -86,6 +87,10 @@ impl Credential {
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Credential {
         self.ca_file = Some(path.into());
         self
+    }
+
+    pub(crate) fn http(&self) -> Result<Http, String> {
+        Http::learning(&self.controlplane_url, self.ca_file.as_deref(), Some(&self.learned))
     }
 
     /// A token other than `spent`. Blocking.
@@ -104,8 +109,15 @@ impl Credential {
 
     fn read(&self, audience: Audience, spent: Option<&str>) -> Result<Stored, CredentialError> {
         let secret = read_token(&self.file).map_err(|error| self.unusable(&error))?;
-        let Some((id, _)) = secret.split_once('.').filter(|(_, rest)| !rest.contains('.')) else {
-            return Err(self.unusable(&"expected a service key from `felix key create`, or a refresh token"));
+        let id = match secret.rsplit_once('.') {
+            // Its signature tells it from the token of another principal.
+            Some((_, signature)) if is_identity_token(&secret) => signature,
+            Some((id, _)) if !id.contains('.') => id,
+            _ => {
+                return Err(
+                    self.unusable(&"expected a service key from `felix key create`, or a refresh token")
+                );
+            }
         };
         let owner = format!("{id} {} ", self.tenant);
         let cached = read_text(self.sibling(audience.as_str())).ok();
@@ -121,8 +133,7 @@ impl Credential {
         spent: Option<&str>,
         waits: bool,
     ) -> Result<String, CredentialError> {
-        let http =
-            Http::new(&self.controlplane_url, self.ca_file.as_deref()).map_err(CredentialError::Unusable)?;
+        let http = self.http().map_err(CredentialError::Unusable)?;
         let (began, mut attempts) = (Instant::now(), 1..=ATTEMPTS);
         let left = |wait: Duration| if waits { wait.saturating_sub(began.elapsed()) } else { Duration::ZERO };
         loop {
@@ -173,19 +184,29 @@ impl Credential {
         if let Some(token) = stored.token_with(0.5) {
             return Ok(Ok(token));
         }
-        let request = RefreshRequest { refresh_token: stored.secret, audience: Some(audience) };
+        let bearer = is_identity_token(&stored.secret).then(|| format!("Bearer {}", stored.secret));
+        let (verb, body) = match bearer {
+            Some(_) => {
+                ("exchange", serde_json::to_vec(&ExchangeRequest { audience, ..ExchangeRequest::default() }))
+            }
+            None => {
+                let request =
+                    RefreshRequest { refresh_token: stored.secret.clone(), audience: Some(audience) };
+                ("refresh", serde_json::to_vec(&request))
+            }
+        };
         let outcome = http.send_once(Call {
             method: &Method::POST,
-            target: &path(&["v1", "tenants", &self.tenant, "token", "refresh"]),
-            header: None,
-            body: Some(&serde_json::to_vec(&request).map_err(|error| self.unusable(&error))?),
+            target: &path(&["v1", "tenants", &self.tenant, "token", verb]),
+            header: bearer.as_deref().map(|bearer| ("Authorization", bearer)),
+            body: Some(&body.map_err(|error| self.unusable(&error))?),
             failover_timeout: Some(ATTEMPT_TIMEOUT),
         });
         let success = outcome.as_ref().ok().filter(|response| response.is_success());
         let Some(issued) = success.and_then(|ok| serde_json::from_slice::<IssuedToken>(&ok.body).ok()) else {
             return Ok(Err(outcome));
         };
-        if issued.refresh_token != request.refresh_token {
+        if bearer.is_none() && issued.refresh_token != stored.secret {
             write_private(&self.file, issued.refresh_token.as_bytes())
                 .map_err(|error| self.unusable(&error))?;
         }
@@ -203,6 +224,13 @@ impl Credential {
     }
 }
 
+/// Whether this is a JWT that Felix has not issued.
+fn is_identity_token(text: &str) -> bool {
+    let payload = text.split('.').nth(1).and_then(|payload| URL_SAFE_NO_PAD.decode(payload).ok());
+    let claims = payload.and_then(|json| serde_json::from_slice::<serde_json::Value>(&json).ok());
+    claims.is_some_and(|claims| claims["iss"].as_str().is_some_and(|issuer| issuer != TOKEN_ISSUER))
+}
+
 /// The remaining fraction of a token's lifetime.
 fn lifetime_left(token: &str) -> Option<f64> {
     let claims: Claims =
@@ -212,10 +240,11 @@ fn lifetime_left(token: &str) -> Option<f64> {
 }
 
 impl ClientBuilder {
-    /// Gets tokens from the control plane and renews them before they expire. This also sets the tenant.
+    /// Gets tokens from the control plane and renews them before they expire. This also sets the tenant, and adds the
+    /// brokers that the credential has learned.
     pub fn credential(self, credential: Credential) -> Self {
         let last = Arc::new(Mutex::new(None::<String>));
-        self.tenant(&credential.tenant).token_provider(move || {
+        self.learning(Some(credential.learned.clone())).tenant(&credential.tenant).token_provider(move || {
             let (credential, last) = (credential.clone(), Arc::clone(&last));
             let fetch = move || {
                 let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);

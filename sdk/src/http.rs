@@ -6,13 +6,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_wire::control::percent_encode;
+use felix_wire::control::{ADDRESSES_HEADER, Addresses, percent_encode};
 use felix_wire::input::{excerpt, host_port, read_pem};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use ureq::http::{Method, Request};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, AsSendBody, Timeout};
+
+use crate::learned::{Learned, merge};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The connect timeout if there is another instance to try, and the timeout of a readiness probe.
@@ -35,6 +37,7 @@ pub(crate) struct Http {
     agent: Agent,
     urls: Vec<String>,
     current: Arc<Mutex<Current>>,
+    learned: Option<Learned>,
 }
 
 /// The instance in use.
@@ -73,7 +76,19 @@ pub(crate) struct NoResponse {
 
 impl Http {
     /// `urls` are separated by commas. `ca_file` replaces the system's CAs.
+    #[cfg(feature = "cli")]
     pub(crate) fn new(urls: &str, ca_file: Option<&Path>) -> Result<Http, String> {
+        Http::learning(urls, ca_file, None)
+    }
+
+    /// Also uses and updates the instances that were learned from `urls`. Requests carry secrets, so that needs a CA
+    /// file: anybody can get a certificate from the system's CAs.
+    pub(crate) fn learning(
+        urls: &str,
+        ca_file: Option<&Path>,
+        learned: Option<&Learned>,
+    ) -> Result<Http, String> {
+        let learned = learned.filter(|learned| learned.is_from(urls) && ca_file.is_some()).cloned();
         let complete = |url: &str| match url.trim().trim_end_matches('/') {
             url if url.starts_with("http://") || url.starts_with("https://") => Ok(url.to_owned()),
             url if host_port(url, None).is_ok() => {
@@ -84,8 +99,24 @@ impl Http {
                 excerpt(url)
             )),
         };
-        let urls: Vec<String> = urls.split(',').map(complete).collect::<Result<_, _>>()?;
-        let roots = ca_file.map_or(Ok(RootCerts::PlatformVerifier), roots)?;
+        let mut urls: Vec<String> = urls.split(',').map(complete).collect::<Result<_, _>>()?;
+        let known = learned.iter().flat_map(|learned| learned.read().instances);
+        let known = Vec::from_iter(known.filter(|url| url.starts_with("https://")));
+        merge(&mut urls, known.clone());
+        // The instance that served the last request comes first, so that a dead machine delays only one command.
+        let index = urls.iter().position(|url| Some(url) == known.first()).unwrap_or(0);
+        let http = Http::over(urls, ca_file.map_or(Ok(RootCerts::PlatformVerifier), roots)?);
+        http.current().index = index;
+        Ok(Http { learned, ..http })
+    }
+
+    /// A client for instances under the CA in a join token.
+    #[cfg(feature = "cli")]
+    pub(crate) fn trusting(urls: Vec<String>, ca_pem: &str) -> Option<Http> {
+        roots_in(ca_pem.as_bytes()).filter(|_| !urls.is_empty()).map(|roots| Http::over(urls, roots))
+    }
+
+    fn over(urls: Vec<String>, roots: RootCerts) -> Http {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let agent = Agent::config_builder()
             .http_status_as_error(false)
@@ -99,7 +130,7 @@ impl Http {
             .timeout_global(Some(REQUEST_TIMEOUT))
             .build()
             .new_agent();
-        Ok(Http { agent, urls, current: Arc::default() })
+        Http { agent, urls, current: Arc::default(), learned: None }
     }
 
     /// The instance in use.
@@ -210,12 +241,21 @@ impl Http {
         let request = Request::builder().method(call.method).uri(format!("{url}{}", call.target));
         let request =
             call.header.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = self.learned.iter().fold(request, |request, _| request.header(ADDRESSES_HEADER, "1"));
         let mut response = match call.body {
             Some(body) => {
                 self.run(request.header("Content-Type", "application/json").body(body)?, timeout)?
             }
             None => self.run(request.body(())?, timeout)?,
         };
+        if let Some((learned, header)) = self.learned.as_ref().zip(response.headers().get(ADDRESSES_HEADER))
+            && let Ok(Addresses { instances, brokers }) = serde_json::from_slice(header.as_bytes())
+        {
+            learned.update(|own| {
+                *own = Addresses { instances: vec![url.to_owned()], brokers };
+                merge(&mut own.instances, instances);
+            });
+        }
         let location =
             response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
@@ -321,11 +361,12 @@ pub(crate) fn path(segments: &[&str]) -> String {
 
 fn roots(path: &Path) -> Result<RootCerts, String> {
     let pem = read_pem(path).map_err(|error| format!("CA file {}: {error}", path.display()))?;
+    roots_in(&pem).ok_or_else(|| format!("CA file {}: it has no certificate", path.display()))
+}
+
+fn roots_in(pem: &[u8]) -> Option<RootCerts> {
     let all = Vec::from_iter(
-        CertificateDer::pem_slice_iter(&pem).flatten().map(|der| Certificate::from_der(&der).to_owned()),
+        CertificateDer::pem_slice_iter(pem).flatten().map(|der| Certificate::from_der(&der).to_owned()),
     );
-    match all.is_empty() {
-        true => Err(format!("CA file {}: it has no certificate", path.display())),
-        false => Ok(RootCerts::new_with_certs(&all)),
-    }
+    (!all.is_empty()).then(|| RootCerts::new_with_certs(&all))
 }

@@ -59,6 +59,7 @@ mod group;
 #[cfg(feature = "refresh")]
 mod http;
 mod leaders;
+mod learned;
 pub mod limits;
 mod log;
 mod name;

@@ -17,6 +17,7 @@ mod join;
 mod kafka;
 mod kafka_groups;
 mod load;
+mod machine;
 mod moves;
 mod name;
 mod node;
@@ -28,6 +29,7 @@ mod recovery;
 mod region;
 mod replication;
 mod retention;
+mod snapshot;
 mod tier;
 mod token;
 
@@ -65,6 +67,10 @@ pub use load::{
     LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, Pool, PoolUse, ShardLoad,
     ShardSample, StreamLoad, Traffic,
 };
+pub use machine::{
+    ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,
+    MachineCheck, MachineRequest,
+};
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
 pub use node::{
@@ -88,12 +94,16 @@ pub use replication::{
     ReplicaPhase, ReplicaStatus, ReportAck, ShardRef, Suspect,
 };
 pub use retention::StreamView;
+pub use snapshot::{
+    BackupRunRequest, BackupRunStatus, BackupRunStep, ClusterRestore, Definitions, SNAPSHOT_OBJECT_BYTES_MAX,
+    SnapshotAction, StoredObject, TenantDefinition,
+};
 pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
-    CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreProgress,
-    RestoreSource, StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask,
-    StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders,
-    TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
+    CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreHistory,
+    RestoreProgress, RestoreSource, StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome,
+    StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove,
+    TierOrders, TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -78,7 +78,9 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     let mut facts = plane.ledger.view(health::Facts::read)?;
     facts.orphans = super::orphans::unresolved(&plane, |_| true)?;
     let reading = Arc::clone(&plane);
-    let mut health = plane
+    let members = super::members::all(&plane).await?;
+    let voters = members.iter().filter(|member| member.role != "learner").count();
+    let (mut health, risks) = plane
         .with_loads(move |loads, supervisor, now| {
             let mut health = health::check(supervisor, &facts, now);
             health.findings.extend(health::check_cores(supervisor, loads, now));
@@ -90,14 +92,17 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
                 (now, clock::wall_millis()),
                 &mut health,
             );
-            health
+            let risks = health::check_risks(&facts, &health, voters);
+            (health, risks)
         })
         .await?;
     health::check_recovery(&super::recovery::view(&plane)?, &mut health);
-    let lost = super::members::findings(&plane).await?;
-    health.healthy &= lost.is_empty();
+    let mut warnings = super::members::findings(&members);
+    warnings.extend(plane.ledger.view(|tx| health::check_backups(tx, clock::wall().as_secs()))?);
+    health.healthy &= warnings.is_empty();
+    warnings.extend(risks.into_iter().filter(|_| !plane.settings.dev));
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");
-    health.findings.splice(after_critical..after_critical, lost);
+    health.findings.splice(after_critical..after_critical, warnings);
     Ok(Json(health))
 }
 

@@ -6,6 +6,7 @@ use felix_wire::control::{StoreFailure, StoreFailureKind};
 
 use crate::assignment::ApplyError;
 use crate::catalog::CatalogError;
+use crate::idp::IdpError;
 use crate::ledger::WriteError;
 use crate::registry::RegistryError;
 use crate::store::{MemberError, StoreError};
@@ -215,6 +216,17 @@ impl From<ApplyError> for ApiError {
             ApplyError::Write(error) => error.into(),
             ApplyError::Fenced => ApiError::not_ready("another instance has taken over"),
         }
+    }
+}
+
+impl From<IdpError> for ApiError {
+    fn from(error: IdpError) -> ApiError {
+        let kind = if matches!(error, IdpError::Invalid(_)) {
+            ApiError::unauthorized()
+        } else {
+            ApiError::not_ready("")
+        };
+        ApiError { message: error.to_string(), ..kind }
     }
 }
 

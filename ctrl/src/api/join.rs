@@ -19,12 +19,11 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
 use crate::ca::{Authority, Leaf, Purpose};
-use crate::join::{self, Enrolled};
+use crate::join::{self, Enrolled, Invitation};
 use crate::ledger::Tx;
 use crate::limits::{RULES_MAX, TOKEN_TTL_MAX};
 use crate::plane::Plane;
 use crate::registry::RegistryError;
-use crate::store::Group;
 use crate::tokens::SigningError;
 use crate::vault::fingerprint;
 use crate::{auth_feed, clock, events, feed, row};
@@ -35,7 +34,11 @@ const NAMES_MAX: usize = 16;
 const ROTATION_GAP_S: u64 = 3;
 
 pub fn routes(routes: &mut Routes) {
-    routes.add("POST /v1/cluster/invites", "Create a join token for a broker or a Raft member", invite);
+    routes.add(
+        "POST /v1/cluster/invites",
+        "Create a join token for a machine, a broker or a Raft member",
+        invite,
+    );
     routes.add("POST /v1/join", "Get or renew a broker's certificates", enroll);
     routes.add("POST /v1/nodes/{node_id}/evict", "Reject a broker's credentials", evict);
     routes.add("GET /v1/auth/snapshot?since&wait_ms&node_id", "Get keys, revocations and quotas", snapshot);
@@ -50,16 +53,19 @@ async fn invite(
 ) -> Result<Json<Invite>, ApiError> {
     match &body.node_id {
         Some(node_id) => {
-            caller.require(Action::NodeManage, Object::Cluster)?;
+            match body.machine {
+                true => caller.require_root()?,
+                false => caller.require(Action::NodeManage, Object::Cluster)?,
+            }
             check_node_id(node_id).map_err(|error| ApiError::invalid(format!("node_id: {error}")))?;
             DnsName::try_from(node_id.as_str())
                 .map_err(|_| ApiError::invalid("node_id: it must be a DNS name, such as broker-2"))?;
         }
         None => {
             caller.require_root()?;
-            if !matches!(plane.group.get(), Some(Group::Raft(_))) {
+            if !plane.settings.takes_members {
                 return Err(ApiError::not_enabled(
-                    "only a Raft group takes invitations; restart felix-ctrl with --storage-backend raft",
+                    "only a Raft group takes invitations; it needs data_dir, peer_bind and a loopback bootstrap_bind",
                 ));
             }
         }
@@ -70,6 +76,7 @@ async fn invite(
     }
     let author =
         caller.author.about(format!("+join token for {}", body.node_id.as_deref().unwrap_or("an instance")));
+    let tenant = caller.tenant.filter(|_| body.machine && body.node_id.is_some());
     let written = author.write(&plane, move |tx| {
         let (authority, now) = (authority(tx)?, clock::wall().as_secs());
         body.node_id.iter().try_for_each(|node_id| join::check_not_evicted(tx, node_id, now))?;
@@ -78,12 +85,21 @@ async fn invite(
                 "brokers join through the peer listener; start felix-ctrl with --peer-bind",
             ));
         }
-        if tx.is_full(&row::invitations(), RULES_MAX)? {
-            return Err(ApiError::conflict("too many join tokens have not expired yet"));
-        }
-        Ok(join::invite(tx, &authority, body.node_id.clone(), now + expires_in)?)
+        check_room(tx)?;
+        let (node_id, tenant) = (body.node_id.clone(), tenant.clone());
+        let invitation =
+            Invitation { node_id, expires_at: now + expires_in, tenant, ..Invitation::default() };
+        Ok(join::invite(tx, &authority, invitation)?)
     });
     Ok(Json(Invite { join_token: written.await?, expires_in }))
+}
+
+/// Refuses another join token if there are too many.
+pub fn check_room(tx: &mut Tx<'_>) -> Result<(), ApiError> {
+    match tx.is_full(&row::invitations(), RULES_MAX)? {
+        true => Err(ApiError::conflict("too many join tokens have not expired yet")),
+        false => Ok(()),
+    }
 }
 
 async fn enroll(

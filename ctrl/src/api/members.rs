@@ -12,6 +12,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
 use crate::ca::Authority;
+use crate::join::Invitation;
 use crate::plane::Plane;
 use crate::store::{Group, MemberError, NewMember};
 use crate::{clock, join};
@@ -38,7 +39,7 @@ pub async fn all(plane: &Plane) -> Result<Vec<MemberView>, ApiError> {
 }
 
 /// A health finding for each instance that is down.
-pub async fn findings(plane: &Plane) -> Result<Vec<Finding>, ApiError> {
+pub fn findings(members: &[MemberView]) -> Vec<Finding> {
     let finding = |member: MemberView| Finding {
         severity: "warning".to_owned(),
         code: "member_lost".to_owned(),
@@ -49,7 +50,7 @@ pub async fn findings(plane: &Plane) -> Result<Vec<Finding>, ApiError> {
         ),
         subject: member.id,
     };
-    Ok(all(plane).await?.into_iter().filter(|member| !member.reachable).map(finding).collect())
+    members.iter().filter(|member| !member.reachable).cloned().map(finding).collect()
 }
 
 async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<MemberView>>, ApiError> {
@@ -65,7 +66,15 @@ async fn add(
     let refused = || {
         ApiError::denied("the join token is unknown, expired or used; create one with `felix cluster invite`")
     };
-    let Some(Group::Raft(raft)) = plane.group.get() else { return Err(refused()) };
+    let invitation = plane.ledger.view(|tx| Invitation::find(tx, &secret))?;
+    let invitation =
+        invitation.filter(|own| own.node_id.is_none() && clock::wall().as_secs() < own.expires_at);
+    let takes_over =
+        invitation.filter(|_| plane.settings.takes_members).ok_or_else(refused)?.seat_for.is_some();
+    let Some(group @ Group::Raft(raft)) = plane.group.get() else {
+        plane.wants_raft.notify_one();
+        return Err(ApiError::not_ready("the catalog is moving into a Raft group; retry"));
+    };
     super::mint::check_name("url", &instance.url)?;
     super::mint::check_name("peer_url", &instance.peer_url)?;
     let name = String::from(id);
@@ -78,6 +87,16 @@ async fn add(
         }
     });
     let authority = redeemed.await?;
+    // A machine that has lost its disk comes back at the same address.
+    let is_lost = |own: &MemberView| {
+        takes_over && own.instance.peer_url == instance.peer_url && own.id != String::from(id)
+    };
+    for lost in group.members().await?.into_iter().filter(is_lost) {
+        if lost.reachable {
+            return Err(ApiError::not_ready("the member at this address still counts as running; retry"));
+        }
+        group.remove(group.plan_removal(&lost.id, None).await?).await?;
+    }
     raft.add_learner(id.0, instance).await?;
     Ok(Json(authority))
 }

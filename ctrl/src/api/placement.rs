@@ -187,7 +187,7 @@ fn key_of(
 pub(super) fn find(plane: &Plane, key: &AssignmentKey) -> Result<Assignment, ApiError> {
     plane.ledger.get(row::assignment(key))?.ok_or_else(|| {
         let message = format!(
-            "{:.300} does not exist or is not assigned yet; see `felix shard ls`, and pass --cache for a cache",
+            "{:.300} does not exist or is not assigned yet; see `felix shard ls`. --cache selects caches instead of streams",
             key.to_string()
         );
         Refusal { code: "unknown_shard", message }.into()

@@ -11,7 +11,7 @@ use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use felix_wire::control::{CLUSTER_HEADER, ErrorBody};
+use felix_wire::control::{ADDRESSES_HEADER, CLUSTER_HEADER, ErrorBody};
 use felix_wire::input::excerpt;
 use felix_wire::trace::{self, Span};
 use serde::de::DeserializeOwned;
@@ -48,6 +48,10 @@ pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next:
         parent: request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()),
     });
     let token = auth::bearer(request.headers()).filter(|_| request.method().is_safe()).map(str::to_owned);
+    // The other routes succeed only for a caller with a credential.
+    let path = request.uri().path();
+    let is_public = !path.starts_with("/v1/") || path.starts_with("/v1/system/") || path.ends_with(".json");
+    let wants_addresses = !is_public && request.headers().contains_key(ADDRESSES_HEADER);
     let (inflight, began) = (Inflight::begin(&plane), Instant::now());
     let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, warnings::report(request, next)).await {
         Ok(response) => response,
@@ -77,6 +81,13 @@ pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next:
     }
     if let Ok(value) = HeaderValue::from_str(plane.ledger.cluster_id()) {
         response.headers_mut().insert(CLUSTER_HEADER, value);
+    }
+    if wants_addresses
+        && status.is_success()
+        && let Ok(addresses) = plane.ledger.view(crate::join::addresses)
+        && let Ok(value) = HeaderValue::from_str(&serde_json::json!(addresses).to_string())
+    {
+        response.headers_mut().insert(ADDRESSES_HEADER, value);
     }
     plane.metrics.requests.get_or_create(&StatusLabel { status: status.as_u16() }).inc();
     response

@@ -221,10 +221,17 @@ pub async fn require_own(
     source: &RestoreSource,
 ) -> Result<(), ApiError> {
     require_confirmed(plane, caller)?;
+    source.history.iter().try_for_each(|_| require_current_brokers(plane))?;
     if caller.horizon(plane, tenant)?.is_none() {
         return Ok(());
     }
     let key = authorize(caller, [tenant.to_owned(), source.namespace.clone(), source.stream.clone()], None)?;
+    if let Some(history) = &source.history {
+        Target::read(plane, caller, key.clone(), Some(&history.store))
+            .await?
+            .require_own(plane, &history.name)
+            .await?;
+    }
     Target::read(plane, caller, key, Some(&source.store)).await?.require_own(plane, &source.backup).await
 }
 

@@ -6,8 +6,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use felix_wire::control::{
-    Action, Audience, DelegateRequest, DelegatedToken, ExchangeRequest, IdpIssuer, IssuedToken, Object,
-    ObjectPattern, Permission, RefreshRequest, TOKEN_EXCHANGE_GRANT,
+    Action, Audience, DelegateRequest, DelegatedToken, ExchangeRequest, IdpIssuer, IssuedToken,
+    KUBERNETES_ISSUER, Object, ObjectPattern, Permission, RefreshRequest, TOKEN_EXCHANGE_GRANT,
 };
 
 use super::auth::{self, Anonymous, TenantCaller};
@@ -16,7 +16,7 @@ use super::mint::{self, Mint};
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
 use crate::credentials::{self, Credential, Exchange, Source};
-use crate::idp::IdpError;
+use crate::idp::Identity;
 use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::rbac::scope::Filter;
@@ -39,14 +39,10 @@ async fn exchange(
     body: Deferred<ExchangeRequest>,
 ) -> Result<Json<IssuedToken>, ApiError> {
     let token = auth::bearer(&headers).ok_or_else(ApiError::unauthorized)?;
-    let issuer = tokens::unverified_claim(token, "iss").map_err(|_| ApiError::unauthorized())?;
-    let idp: Option<IdpIssuer> = plane.ledger.get(row::issuer(&tenant, &issuer))?;
-    let idp = idp.ok_or_else(|| ApiError::denied("the tenant does not trust this token's issuer"))?;
-    let identity =
-        plane.providers.verify(&plane.settings.idp, &idp, token).await.map_err(|error| match error {
-            IdpError::Invalid(_) => ApiError { message: error.to_string(), ..ApiError::unauthorized() },
-            IdpError::Unreachable => ApiError { message: error.to_string(), ..ApiError::not_ready("") },
-        })?;
+    let (issuer, identity) = identify(&plane, &tenant, token).await?;
+    // A pod always has a current token, and its access should end with it.
+    let lifetime =
+        if issuer == KUBERNETES_ISSUER { plane.settings.token_ttl } else { plane.settings.refresh_ttl };
     let body = body.read_or_default().await?;
     let actor = |token: &String| {
         auth::verify(&plane, token, &tenant, Audience::ControlPlane).map(|claims| claims.sub)
@@ -69,13 +65,28 @@ async fn exchange(
                 ..ApiError::unauthorized()
             });
         }
-        let (source, lifetime_s) =
-            (Source::Exchange(Box::new(chain.clone())), shared.settings.refresh_ttl.as_secs());
+        let (source, lifetime_s) = (Source::Exchange(Box::new(chain.clone())), lifetime.as_secs());
         let (new, secret) =
             Credential::create(tx, &tenant, &principal, source, Some(lifetime_s), clock::wall().as_secs())?;
         issue(&shared, tx, &tenant, &new, chain.audience, secret)
     });
-    issued.await.map(Json)
+    issued.await.map(Json).map_err(|error| match identity.missing_groups {
+        Some(why) if error.code == "forbidden" => ApiError::denied(format!("{}; {why}", error.message)),
+        _ => error,
+    })
+}
+
+/// The name under which the tenant trusts the token's issuer, and who the token belongs to.
+async fn identify(plane: &Plane, tenant: &str, token: &str) -> Result<(String, Identity), ApiError> {
+    let issuer = tokens::unverified_claim(token, "iss").map_err(|_| ApiError::unauthorized())?;
+    let trusted = |issuer: &str| plane.ledger.get::<IdpIssuer>(row::issuer(tenant, issuer));
+    if let Some(idp) = trusted(&issuer)?.filter(|_| issuer != KUBERNETES_ISSUER) {
+        return Ok((issuer, plane.providers.verify(&plane.settings.idp, &idp, token).await?));
+    }
+    match plane.settings.kubernetes.as_ref().zip(trusted(KUBERNETES_ISSUER)?) {
+        Some((kubernetes, idp)) => Ok((idp.issuer, kubernetes.identify(token, &idp.audiences).await?)),
+        None => Err(ApiError::denied("the tenant does not trust this token's issuer")),
+    }
 }
 
 fn filter(body: ExchangeRequest) -> Result<Filter, ApiError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, IdpIssuer, Jwks, Object, Page, SigningKeyIds};
+use felix_wire::control::{Action, IdpIssuer, Jwks, KUBERNETES_ISSUER, Object, Page, SigningKeyIds};
 
 use super::auth::Caller;
 use super::error::ApiError;
@@ -88,6 +88,10 @@ fn check_issuer(plane: &Plane, idp: &IdpIssuer) -> Result<(), ApiError> {
         .iter()
         .chain([&claims.subject_claim])
         .try_for_each(|name| check_name("claim_mappings", name))?;
+    if idp.issuer == KUBERNETES_ISSUER {
+        let why = "issuer: `kubernetes` needs a control plane that runs with kubernetes_release";
+        return plane.settings.kubernetes.as_ref().map(drop).ok_or_else(|| ApiError::invalid(why));
+    }
     let issuer = Some(&idp.issuer).filter(|_| idp.jwks_url.is_none() && idp.discovery_url.is_none());
     for (field, url) in [
         ("issuer", issuer),

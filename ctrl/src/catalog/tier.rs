@@ -5,12 +5,13 @@
 //! Not here: which stores exist (`tiers`).
 
 use felix_wire::control::{
-    CatalogOp, DEFAULT_STORE, NameKind, RESTORE_GAPS_MAX, RestoreSource, Stream, StreamKey, Tier, TierMove,
-    TierRef, check_name,
+    CatalogOp, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreSource, Stream,
+    StreamKey, Tier, TierMove, TierRef, check_name,
 };
 
 use super::CatalogError;
 use super::stream::{announce, check_retention};
+use crate::audit::TenantDeletion;
 use crate::ledger::Tx;
 use crate::recovery::Hold;
 use crate::row;
@@ -36,6 +37,7 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
         return Ok(None);
     }
     (tier.id, tier.next_id) = (Some(id.clone()), None);
+    tier.tenant_since_millis = TenantDeletion::last_of(tx, &key.tenant_id)?;
     Ok(Some(stream))
 }
 
@@ -144,13 +146,23 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
     }
     check_name(NameKind::Store, store)?;
     check_retention(*retention)?;
-    let Some(RestoreSource { store, namespace, stream: source, backup, ends, gaps }) = restore else {
+    let Some(RestoreSource { store, namespace, stream: source, backup, ends, gaps, history }) = restore
+    else {
         return Ok(());
     };
     check_name(NameKind::Store, store)?;
     check_name(NameKind::Namespace, namespace)?;
     check_name(NameKind::Stream, source)?;
     check_name(NameKind::Backup, backup)?;
+    if let Some(history) = history {
+        check_name(NameKind::Store, &history.store)?;
+        check_name(NameKind::Backup, &history.name)?;
+        if !history.name.starts_with(OFFLOAD_BACKUP_PREFIX) || history.from.len() != ends.len() {
+            return Err(CatalogError::Invalid(
+                "tier.restore.history must name an offloaded history, and an offset for each shard",
+            ));
+        }
+    }
     if gaps.len() > RESTORE_GAPS_MAX
         || gaps.iter().any(|gap| gap.shard >= stream.shards || gap.start >= gap.end)
     {

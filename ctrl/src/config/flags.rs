@@ -162,4 +162,16 @@ pub struct Flags {
     /// Another CA to trust for identity providers (PEM)
     #[arg(long, global = true, value_name = "FILE")]
     pub oidc_ca: Option<PathBuf>,
+    /// HTTP proxy through which to reach identity providers
+    #[arg(long, global = true, value_name = "URL")]
+    pub oidc_proxy: Option<String>,
+    /// Name of the Helm release. Its pods may join, and tenants may trust service accounts
+    #[arg(long, global = true, value_name = "NAME")]
+    pub kubernetes_release: Option<String>,
+    /// Address of the Kubernetes API server
+    #[arg(long, global = true, value_name = "URL")]
+    pub kubernetes_url: Option<String>,
+    /// Directory with this pod's service account: token, ca.crt and namespace
+    #[arg(long, global = true, value_name = "DIR")]
+    pub kubernetes_account_dir: Option<PathBuf>,
 }

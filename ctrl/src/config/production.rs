@@ -1,11 +1,13 @@
 //! The settings for stores, TLS and several instances: which go together, and what follows from them.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use felix_wire::control::Instance;
 use felix_wire::input::excerpt;
 use jsonwebtoken::Algorithm;
 use rustls_pki_types::ServerName;
+use serde_json::{Value, json};
 
 use super::{Config, StorageBackend};
 use crate::plane::Settings;
@@ -15,10 +17,33 @@ use crate::vault::Vault;
 /// Half of the lifetime must leave time to renew and reload.
 const CERTIFICATE_TTL_S: std::ops::RangeInclusive<u64> = 10..=365 * 86_400;
 
+/// The settings that must not change when another instance takes over, and that name no file and no secret.
+const SHARED: [&str; 16] = [
+    "region_id",
+    "region_bridges",
+    "token_ttl_seconds",
+    "refresh_token_ttl_seconds",
+    "certificate_ttl_seconds",
+    "heartbeat_interval_ms",
+    "expiry_timeout_ms",
+    "regrant_margin_ms",
+    "shard_restore_after_ms",
+    "shard_restore_stall_ms",
+    "token_requests_per_second",
+    "delegate_unbound_tokens",
+    "kafka_admin",
+    "oidc_allowed_algorithms",
+    "oidc_allow_private_addresses",
+    "tls_names",
+];
+
 pub(super) fn check(config: &Config) -> Result<(), String> {
     use StorageBackend::{Memory, Postgres, Raft, Sled};
     let (backend, has_directory) = (config.backend(), config.data_dir.is_some());
     let is_wildcard = |addr: SocketAddr| addr.ip().is_unspecified() && config.advertise_host.is_none();
+    let is_url = |text: &str, schemes: &[&str]| {
+        reqwest::Url::parse(text).is_ok_and(|url| schemes.contains(&url.scheme()))
+    };
     let problems = [
         (backend == Sled && !has_directory, "set data_dir, or set storage_backend = \"memory\""),
         (
@@ -50,6 +75,11 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             "certificate_ttl_seconds must be 10 seconds to 365 days",
         ),
         (
+            config.oidc_proxy.as_ref().is_some_and(|url| !is_url(url, &["http", "https"])),
+            "oidc_proxy must be an http:// or https:// URL",
+        ),
+        (!is_url(&config.kubernetes_url, &["https"]), "kubernetes_url must be an https:// URL"),
+        (
             config.oidc_algorithms().is_none(),
             "oidc_allowed_algorithms: choose from ES256, ES384, RS256, RS384, RS512, PS256, PS384 and PS512",
         ),
@@ -74,6 +104,22 @@ impl Config {
             (_, Some(_)) => StorageBackend::Raft,
             _ => StorageBackend::Sled,
         })
+    }
+
+    /// Whether the settings suit a Raft member.
+    pub(super) fn takes_members(&self) -> bool {
+        self.store_folder().is_some()
+            && self.peer_bind.is_some()
+            && self.bootstrap_listener().is_none_or(|addr| addr.ip().is_loopback())
+    }
+
+    pub(super) fn shared_settings(&self) -> BTreeMap<String, Value> {
+        let (own, defaults) = (json!(self), json!(Config::default()));
+        SHARED
+            .iter()
+            .filter(|key| own[key] != defaults[key])
+            .map(|key| ((*key).to_owned(), own[key].clone()))
+            .collect()
     }
 
     pub fn postgres(&self) -> Option<PostgresSettings> {

@@ -154,6 +154,8 @@ fn every_setting_has_one_key_and_one_variable() {
         postgres_url: Some("x".into()),
         postgres_ca: Some("x".into()),
         oidc_ca: Some("x".into()),
+        oidc_proxy: Some("x".into()),
+        kubernetes_release: Some("x".into()),
         ..Config::default()
     };
     let toml::Value::Table(table) = toml::Value::try_from(&all).unwrap() else { panic!("not a table") };

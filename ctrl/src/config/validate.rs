@@ -10,6 +10,7 @@ use felix_wire::input::excerpt;
 
 use super::{Config, StorageBackend};
 use crate::idp::IdpSettings;
+use crate::kubernetes::Kubernetes;
 use crate::lease::LeaseRules;
 use crate::plane::{BootstrapSettings, Settings};
 use crate::supervisor::Policy;
@@ -184,7 +185,16 @@ impl Config {
                 algorithms: self.oidc_algorithms().unwrap_or_default(),
                 allow_private_addresses: self.oidc_allow_private_addresses,
                 ca_file: self.oidc_ca.clone(),
+                proxy: self.oidc_proxy.clone(),
             },
+            dev: self.dev,
+            takes_members: self.takes_members(),
+            shared: self.shared_settings(),
+            kubernetes: self.kubernetes_release.clone().map(|release| Kubernetes {
+                release,
+                url: self.kubernetes_url.trim_end_matches('/').to_owned(),
+                account_dir: self.kubernetes_account_dir.clone(),
+            }),
         }
     }
 }

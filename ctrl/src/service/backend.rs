@@ -1,7 +1,7 @@
 //! Opens the configured store, and joins a Raft group if this instance is new to it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_wire::control::{ErrorBody, Instance, JoinToken, RandomId};
 use tokio::runtime::Handle;
@@ -11,13 +11,18 @@ use super::tls::{self, Tls};
 use crate::ca::Authority;
 use crate::config::{Config, StorageBackend};
 use crate::plane::{Plane, Settings};
-use crate::store::{Group, MemoryStore, NewMember, PostgresStore, RaftFiles, RaftStore, SledStore};
+use crate::store::{
+    Group, MemoryStore, NewMember, PostgresStore, RaftFiles, RaftStore, SledStore, StandaloneStore,
+};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// A group that is not ready for a new member is asked again after this long.
+const JOIN_RETRY: Duration = Duration::from_millis(250);
 
 /// A store that is open, or can be once the instance knows its address.
 pub enum Backend {
-    Standalone(Arc<Plane>),
+    /// With its embedded store, if it has one.
+    Standalone(Arc<Plane>, Option<Arc<StandaloneStore>>),
     Raft(Box<SledStore>),
     Postgres,
 }
@@ -33,14 +38,18 @@ impl Backend {
             return Ok(Backend::Postgres);
         }
         let Some(directory) = config.store_folder() else {
-            return Ok(Backend::Standalone(Plane::open(Arc::new(MemoryStore::default()), settings.clone())?));
+            return Ok(Backend::Standalone(
+                Plane::open(Arc::new(MemoryStore::default()), settings.clone())?,
+                None,
+            ));
         };
         if config.require_catalog && config.join_token_file.is_none() && !SledStore::exists(&directory)? {
             return Err(no_catalog(directory.display()));
         }
         let sled = SledStore::open(&directory)?;
         if !RaftFiles::exist(&sled)? && config.backend() != StorageBackend::Raft {
-            return Ok(Backend::Standalone(Plane::open(Arc::new(sled), settings.clone())?));
+            let store = Arc::new(StandaloneStore::new(sled));
+            return Ok(Backend::Standalone(Plane::open(store.clone(), settings.clone())?, Some(store)));
         }
         match config.peer_bind {
             Some(_) => Ok(Backend::Raft(Box::new(sled))),
@@ -114,21 +123,36 @@ async fn join(config: &Config, member: u64, address: &Instance) -> Result<Author
     let http = tls::client(&ca)
         .and_then(|client| client.timeout(JOIN_TIMEOUT).build())
         .map_err(|error| failed(crate::root_cause(&error)))?;
-    let (request, mut errors) =
-        (NewMember { secret, id: RandomId(member), instance: address.clone() }, Vec::new());
-    for url in peer_urls {
-        let outcome = async {
-            let response = http.post(format!("{url}/v1/cluster/members")).json(&request).send().await?;
-            match response.status().is_success() {
-                true => response.json().await.map(Ok),
-                false => response.json::<ErrorBody>().await.map(Err),
+    let (request, began) =
+        (NewMember { secret, id: RandomId(member), instance: address.clone() }, Instant::now());
+    loop {
+        let (mut errors, mut may_pass) = (Vec::new(), false);
+        for url in peer_urls.iter().filter(|url| **url != address.peer_url) {
+            let outcome = async {
+                let response = http.post(format!("{url}/v1/cluster/members")).json(&request).send().await?;
+                match response.status().is_success() {
+                    true => response.json().await.map(Ok),
+                    false => response.json::<ErrorBody>().await.map(Err),
+                }
+            };
+            match outcome.await {
+                Ok(Ok(authority)) => return Ok(authority),
+                Ok(Err(refusal)) if !matches!(&*refusal.code, "unavailable" | "busy") => {
+                    return Err(failed(refusal.message));
+                }
+                Ok(Err(refusal)) => {
+                    may_pass = true;
+                    errors.push(format!("{url}: {}", refusal.message));
+                }
+                Err(error) => errors.push(format!("{url}: {}", crate::root_cause(&error))),
             }
-        };
-        match outcome.await {
-            Ok(Ok(authority)) => return Ok(authority),
-            Ok(Err(refusal)) => return Err(failed(refusal.message)),
-            Err(error) => errors.push(format!("{url}: {}", crate::root_cause(&error))),
         }
+        if errors.is_empty() {
+            errors.push("the token names no instance but one at this address; check peer_bind".to_owned());
+        }
+        if !may_pass || began.elapsed() > JOIN_TIMEOUT {
+            return Err(failed(errors.join("; ")));
+        }
+        tokio::time::sleep(JOIN_RETRY).await;
     }
-    Err(failed(errors.join("; ")))
 }

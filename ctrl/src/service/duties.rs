@@ -4,21 +4,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::control::Instance;
+use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::ServiceError;
+use super::backend::Backend;
 use super::front::{Active, Front, Serving};
 use super::tls::Certificates;
+use crate::ca::Authority;
+use crate::config::Config;
 use crate::ledger::WriteError;
 use crate::plane::{Plane, Settings};
-use crate::store::{Confirmer, Group, Role, StoreError};
+use crate::store::{Confirmer, Group, Role, StandaloneStore, StoreError};
 use crate::{clock, credentials, join, reconcile, row};
 
 const ACTIVATE_RETRY: Duration = Duration::from_millis(100);
 /// How often the active instance checks its role and its group.
 const GROUP_CHECK: Duration = Duration::from_millis(500);
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(1);
+const REPUBLISH_AFTER: Duration = Duration::from_secs(15);
+/// How long requests in flight may keep a standalone instance from becoming a Raft member.
+const HANDOVER_WAIT: Duration = Duration::from_secs(2);
+const HANDOVER_POLL: Duration = Duration::from_millis(5);
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 
 /// Starts the loops of an active instance. They end when its plane drains.
@@ -27,6 +35,7 @@ pub fn start_loops(plane: &Arc<Plane>) -> Vec<JoinHandle<()>> {
         tokio::spawn(reconcile::place_shards(Arc::clone(plane))),
         tokio::spawn(reconcile::sweep_leases(Arc::clone(plane))),
         tokio::spawn(delete_expired(Arc::clone(plane))),
+        tokio::spawn(publish_authorities(Arc::clone(plane))),
     ]
 }
 
@@ -60,6 +69,41 @@ pub async fn follow_role(
                 _ = roles.changed().await;
             }
         }
+    }
+}
+
+/// Moves the catalog of a standalone instance into a Raft group when another instance asks to join. Requests wait
+/// meanwhile, as they do during a takeover. Returns only if the instance must exit.
+pub async fn become_member(
+    front: Arc<Front>,
+    store: Arc<StandaloneStore>,
+    config: Config,
+    address: Instance,
+    runtime: Handle,
+) -> ServiceError {
+    let Serving::Here(active) = front.serving.borrow().clone() else {
+        unreachable!("a standalone instance serves")
+    };
+    active.plane.wants_raft.notified().await;
+    tracing::info!("moving the catalog into a Raft group");
+    front.serving.send_replace(Serving::Nobody);
+    active.plane.begin_drain();
+    // Each request in flight holds a reference.
+    let began = Instant::now();
+    while Arc::strong_count(&active) > 1 && began.elapsed() < HANDOVER_WAIT {
+        sleep(HANDOVER_POLL).await;
+    }
+    let settings = active.plane.settings.clone();
+    drop(active);
+    let started = async {
+        Backend::Raft(Box::new(store.hand_over()?)).start(&config, &address, &front.tls, &runtime).await
+    };
+    match started.await {
+        Ok(group) => {
+            let group = front.group.get_or_init(|| group.expect("a Raft member has a group")).clone();
+            follow_role(front, group, settings, address).await
+        }
+        Err(error) => error,
     }
 }
 
@@ -140,6 +184,26 @@ async fn delete_expired(plane: Arc<Plane>) {
     }
 }
 
+/// Keeps the CA certificates in the ConfigMap that pods mount, even if a deployment tool empties it.
+async fn publish_authorities(plane: Arc<Plane>) {
+    let Some(kubernetes) = &plane.settings.kubernetes else { return };
+    let (mut drain, mut published, mut warned) = (plane.drain_signal(), 0, false);
+    let mut published_at = Instant::now();
+    while tokio::time::timeout(CERTIFICATE_CHECK, drain.wait_for(|draining| *draining)).await.is_err() {
+        let Ok(Some(authority)) = plane.ledger.get::<Authority>(row::authority()) else { continue };
+        if authority.version == published && published_at.elapsed() < REPUBLISH_AFTER {
+            continue;
+        }
+        match kubernetes.publish(&authority.public()).await {
+            Ok(()) => (published, published_at, warned) = (authority.version, Instant::now(), false),
+            Err(error) if !std::mem::replace(&mut warned, true) => {
+                tracing::warn!(%error, "cannot publish the CA certificates, which new pods wait for; retrying");
+            }
+            Err(_) => {}
+        }
+    }
+}
+
 fn note(plane: &Plane, outcome: Result<(), WriteError>) {
     if let Err(WriteError::Store(error)) = outcome {
         plane.note_store_failure(&error);
@@ -157,7 +221,7 @@ pub async fn keep_certificates(
             tracing::warn!(error, "keeping the old certificate");
         }
         let serving = front.serving.borrow().clone();
-        let authority = match (&front.group, serving) {
+        let authority = match (front.group.get(), serving) {
             _ if !settings.needs_authority => Ok(None),
             (Some(group), _) => group.authority().await,
             (None, Serving::Here(active)) => active.plane.ledger.get(row::authority()),

@@ -2,7 +2,7 @@
 //! Invariants: the routes see a request only after the instance has confirmed that it is active; a request is forwarded at
 //! most one hop, and repeated only if it cannot have had an effect; only another instance may speak for a client.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -85,7 +85,8 @@ impl Active {
 pub struct Front {
     pub serving: watch::Sender<Serving>,
     pub draining: watch::Sender<bool>,
-    pub group: Option<Group>,
+    /// A standalone instance gets one when a second instance joins it.
+    pub group: OnceLock<Group>,
     pub tls: Tls,
     /// The runtime of the routes. The peer listener has its own, so that a slow request cannot cause an election.
     pub main: Handle,
@@ -108,8 +109,9 @@ impl Front {
         let (mut parts, body) = request.into_parts();
         let (path, serving) = (parts.uri.path(), self.serving.borrow().clone());
         let is_probe = door == Door::Operations || matches!(path, "/v1/system/live" | "/v1/system/ready");
-        let joins = parts.method == Method::POST && matches!(path, "/v1/join" | "/v1/cluster/members");
-        match (&origin.peer, &self.group) {
+        let joins = parts.method == Method::POST
+            && matches!(path, "/v1/join" | "/v1/join/check" | "/v1/join/machine" | "/v1/cluster/members");
+        match (&origin.peer, self.group.get()) {
             // Brokers time this probe, so it must not wait for the routes' runtime.
             _ if door == Door::Peers && path == "/v1/system/live" => return Ok(api::status_ok()),
             (Peer::Unknown, _) if door == Door::Peers && !joins => {

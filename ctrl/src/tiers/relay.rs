@@ -51,7 +51,7 @@ struct Change {
 impl Change {
     fn of(StoreTask { store, key, action, .. }: &StoreTask) -> Option<Change> {
         let (backup, doing) = match action {
-            StoreAction::List | StoreAction::Verify { .. } => return None,
+            StoreAction::List | StoreAction::Verify { .. } | StoreAction::Snapshot(_) => return None,
             StoreAction::Copy { backup, .. } => (backup, "writing"),
             StoreAction::Finish { backup } => (&backup.name, "writing"),
             StoreAction::Repair { backup, .. } => (backup, "repairing"),
@@ -99,7 +99,7 @@ impl Relay {
         // Random, so that a late result for another instance cannot complete it.
         let id = rand::random::<u64>() >> 11;
         let (reply, mut outcome) = oneshot::channel();
-        let tenant = key.tenant_id.clone();
+        let (tenant, broker) = (key.tenant_id.clone(), node_id.clone());
         let task = StoreTask { id, store: store.to_owned(), key, action };
         let (change, unsent) = (Change::of(&task), Some(task));
         let pending =
@@ -120,7 +120,8 @@ impl Relay {
                     break format!("timed out waiting for the store `{store}`; it is safe to retry");
                 }
                 Err(_) if until == silent_at() => {
-                    break format!("the broker for this request is down or lacks the store `{store}`");
+                    let broker = broker.as_deref().unwrap_or("the broker for this request");
+                    break format!("{broker} is down or lacks the store `{store}`");
                 }
                 Err(_) => {}
             }

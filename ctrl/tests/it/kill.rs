@@ -171,7 +171,12 @@ fn kills_during_writes_lose_nothing_acknowledged() {
     let mut generations = BTreeMap::new();
     let in_doubt = AtomicU64::new(0);
     let kills: u32 = if std::env::var_os("FELIX_TEST_LONG").is_some() { 200 } else { 40 };
-    for life in 0..kills {
+    // A busy machine writes less in each life, and so gets more of them.
+    for life in 0..kills * 10 {
+        if life >= kills && models.iter().map(|model| model.acknowledged).sum::<u64>() > u64::from(kills) * 5
+        {
+            break;
+        }
         let running = Arc::new(program);
         let stop = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = (0..WRITERS)

@@ -58,7 +58,7 @@ impl World {
             }
             let health = self.get("/v1/cluster/health").await.json();
             let found = health["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]);
-            found.eq(codes).then_some(health)
+            found.filter(|code| *code != "single_control_plane").eq(codes).then_some(health)
         })
         .await
     }

@@ -120,6 +120,7 @@ fn tenant_routes() -> Vec<Route> {
     ]
     .into_iter()
     .chain(backup_routes())
+    .chain(cluster_backup_routes())
     .collect()
 }
 
@@ -271,12 +272,37 @@ fn credential_routes() -> Vec<Route> {
     ]
 }
 
+fn cluster_backup_routes() -> Vec<Route> {
+    let tenant = json!({"tenant": {"tenant_id": "x"}, "namespaces": [], "policies": [], "groupings": [], "issuers": [],
+        "service_keys": [], "revocations": {}});
+    let (object, run) =
+        ("/v1/stores/s/clusters/c/chunks/x", json!({"run": "0000000000000001", "step": "renew"}));
+    let root = |method, path, body| route(method, path, body, ROOT, NO_ROOT);
+    vec![
+        root("GET", "/v1/cluster/definitions", None),
+        root("POST", "/v1/cluster/definitions", Some(tenant)),
+        root("GET", "/v1/cluster/restore", None),
+        root("PUT", "/v1/cluster/restore", Some(json!({"cluster": "c", "snapshot": "1", "done": {}}))),
+        root("POST", "/v1/stores/s/backup-runs", Some(run)),
+        root("GET", "/v1/stores/s/histories", None),
+        root("GET", "/v1/stores/s/clusters", None),
+        root("GET", "/v1/stores/s/clusters/c/chunks", None),
+        root("GET", object, None),
+        root("PUT", object, Some(json!({"base64": ""}))),
+        root("DELETE", object, None),
+    ]
+}
+
 /// Routes with a credential of their own kind, here an unknown one.
 fn exchange_routes() -> Vec<Route> {
     let key = rcgen::KeyPair::generate().unwrap();
     let csr = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
     let member = json!({"secret": "x", "id": "0000000000000001", "instance": {"url": "x", "peer_url": "x"}});
+    let machine = json!({"secret": "x", "attempt": "0000000000000001", "instance": member["instance"],
+        "broker_peer_addr": "127.0.0.1:1"});
     vec![
+        route("POST", "/v1/join/check", Some(machine.clone()), &[], &[]),
+        route("POST", "/v1/join/machine", Some(machine), &[], &[]),
         route("POST", "/v1/tenants/t/token/exchange", None, &[], &[]),
         route("POST", "/v1/tenants/t/token/refresh", Some(json!({"refresh_token": "a.b"})), &[], &[]),
         route("POST", "/v1/join", Some(json!({"node_id": "b", "secret": "x", "csr": csr})), &[], &[]),

@@ -82,7 +82,8 @@ impl Api {
     }
 
     fn with(settings: &Settings, credential: Credential) -> Outcome<Api> {
-        let http = Http::new(settings.controlplane_url()?, settings.controlplane_ca_file());
+        let http =
+            Http::learning(settings.controlplane_url()?, settings.controlplane_ca_file(), settings.learned());
         Ok(Api { http: http.map_err(Failure::usage)?, credential })
     }
 
@@ -202,6 +203,20 @@ impl Api {
         )
     }
 
+    /// [`Api::change`] with a query string, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn change_with(
+        &self,
+        method: &Method,
+        segments: &[&str],
+        query: &str,
+        body: &impl Serialize,
+    ) -> Outcome {
+        no_content(self.exchange(method, &format!("{}?{query}", path(segments)), Some(json(body)?))?)
+    }
+
     fn exchange(&self, method: &Method, target: &str, body: Option<Vec<u8>>) -> Outcome<(u16, Vec<u8>)> {
         let send = |header: Option<(&str, &str)>| {
             self.http
@@ -272,7 +287,7 @@ fn unanswered(method: &Method, failure: &NoResponse) -> Failure {
     }
 }
 
-fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]) -> Failure {
+pub fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]) -> Failure {
     let code = error.as_ref().map(|error| error.code.as_str()).unwrap_or_default();
     let kind = match (status, code) {
         (404, _) => Kind::NotFound,

@@ -11,6 +11,7 @@ use super::retries;
 use super::settings::{Secret, Settings};
 use crate::client::{Client, ClientBuilder};
 use crate::error::Error;
+use crate::learned::Learned;
 use crate::token::expiry_refusal;
 
 /// How long a port must stay closed before its broker counts as absent. A restart takes less.
@@ -34,7 +35,7 @@ pub async fn connect(settings: &Settings) -> Outcome<Client> {
 pub async fn connect_with(builder: ClientBuilder, settings: &Settings) -> Outcome<Client> {
     // Report a missing tenant first.
     settings.tenant()?;
-    dial(builder, settings, settings.brokers()?).await
+    dial(builder, settings, &settings.brokers()?, settings.learned_brokers()).await
 }
 
 /// Like `connect`, but to these brokers.
@@ -42,10 +43,15 @@ pub async fn connect_with(builder: ClientBuilder, settings: &Settings) -> Outcom
 /// # Errors
 /// As `connect`.
 pub async fn connect_to(settings: &Settings, brokers: &[String]) -> Outcome<Client> {
-    dial(Client::builder(), settings, brokers).await
+    dial(Client::builder(), settings, brokers, None).await
 }
 
-async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -> Outcome<Client> {
+async fn dial(
+    builder: ClientBuilder,
+    settings: &Settings,
+    brokers: &[String],
+    learned: Option<&Learned>,
+) -> Outcome<Client> {
     let mut builder = builder.tenant(settings.tenant()?).namespace(settings.namespace());
     for broker in brokers {
         builder = builder.broker(broker);
@@ -70,7 +76,7 @@ async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -
         builder = builder.server_name(name);
     }
     let connected = tokio::select! {
-        connected = builder.on_retry(retries::printer()).connect() => connected,
+        connected = builder.learning(learned.cloned()).on_retry(retries::printer()).connect() => connected,
         () = nobody_listens(brokers) => {
             let all = brokers.join(",");
             return Err(Failure::new(Kind::Unreachable, silent(&all, &format!("nothing listens at {all}"))));

@@ -16,6 +16,7 @@ use super::output::{OutputArgs, remark};
 use super::settings::{Secret, Settings, TargetArgs, broker_list};
 use super::{private_file, variable};
 use crate::client::env::{DEFAULT_CONTEXT, context_path, current_context, current_context_path};
+use crate::learned::Learned;
 
 /// The file of a context.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -56,6 +57,14 @@ impl Saved {
         let mut json = json!(self);
         json.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
         private_file::save(path, format!("{json:#}\n"))
+    }
+
+    pub(crate) fn learned(&self, path: &Path) -> Learned {
+        Learned::of_context(
+            path,
+            self.controlplane_url.as_deref(),
+            self.brokers.as_deref().unwrap_or_default(),
+        )
     }
 
     /// Takes every setting that the flags name.
@@ -145,6 +154,7 @@ impl Verb {
                 if current_context(&variable) == name {
                     make_current(DEFAULT_CONTEXT)?;
                 }
+                Learned::of(&path, "").forget();
                 std::fs::remove_file(&path)
                     .map(|()| remark(&format!("removed context {name}")))
                     .map_err(|error| Failure::other(format!("{}: {error}", path.display())))
@@ -161,6 +171,13 @@ pub fn path_for(name: &str) -> Outcome<PathBuf> {
         ));
     }
     Ok(directory()?.join(format!("{name}.json")))
+}
+
+/// The refusal to replace a context.
+pub fn exists(name: &str) -> Failure {
+    Failure::usage(format!(
+        "the context `{name}` exists; pass --context NAME, or run `felix context rm {name}`"
+    ))
 }
 
 pub fn make_current(name: &str) -> Outcome {
@@ -205,8 +222,10 @@ fn add(name: &str, flags: TargetArgs, id_token_file: Option<&Path>) -> Outcome {
         return Err(Failure::usage("a context needs --brokers or --controlplane-url"));
     }
     if let Some(file) = id_token_file {
-        let (settings, id_token) =
-            (Settings::from_saved(saved.clone()), Secret::Text(super::commands::token::read(Some(file))?));
+        let (settings, id_token) = (
+            Settings::from_saved(saved.clone(), &path),
+            Secret::Text(super::commands::token::read(Some(file))?),
+        );
         let sign_in = |audience: Audience| {
             let issued =
                 exchange(&settings, &id_token, &ExchangeRequest { audience, ..ExchangeRequest::default() })?;

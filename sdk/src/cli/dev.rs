@@ -27,7 +27,7 @@ use self::cluster::{BrokerKiller, Cluster};
 pub use self::plan::DevArgs;
 use self::plan::Plan;
 use self::seed::Seed;
-pub use self::server::{find_program, forget_settings};
+pub use self::server::{check_broker_settings, find_program, forget_settings};
 use super::dev_file::{DEFAULT_CONTEXT, DevFile, DevNode, context_path, find_context, running_path};
 use super::failure::{Failure, Outcome};
 use super::interrupt::Signals;

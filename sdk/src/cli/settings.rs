@@ -17,6 +17,7 @@ use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
 use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
 use crate::client::env::current_context;
 use crate::credential::{Credential, CredentialError};
+use crate::learned::Learned;
 use crate::token::one_token;
 
 /// Namespace when none is named.
@@ -159,6 +160,10 @@ pub struct Settings {
     bootstrap_token: Option<Secret>,
     /// The data directory of a named or last-saved `felix dev` that is no longer running. Its addresses are stale.
     ended: Option<PathBuf>,
+    /// What a context or a credential knows about the cluster.
+    learned: Option<Learned>,
+    /// A flag or a variable names the brokers, so that no others are tried.
+    names_brokers: bool,
 }
 
 impl Settings {
@@ -203,6 +208,7 @@ impl Settings {
     fn from_flags(flags: TargetArgs) -> Settings {
         let credential = flags.credential_file.as_ref();
         Settings {
+            names_brokers: flags.brokers.is_some(),
             brokers: flags.brokers.map(|list| broker_list(&list.join(","))),
             controlplane_url: flags.controlplane_url,
             tenant: flags.tenant,
@@ -242,8 +248,9 @@ impl Settings {
     }
 
     /// A context's credentials go only to its own control plane, whatever the flags say.
-    pub fn from_saved(saved: Saved) -> Settings {
+    pub fn from_saved(saved: Saved, path: &Path) -> Settings {
         let settings = Settings {
+            learned: Some(saved.learned(path)),
             brokers: saved.brokers,
             controlplane_url: saved.controlplane_url,
             tenant: saved.tenant,
@@ -269,6 +276,9 @@ impl Settings {
                 if credential.controlplane_url.is_empty() {
                     credential.controlplane_url = self.controlplane_url.clone().unwrap_or_default();
                     credential.ca_file.clone_from(&self.controlplane_ca_file);
+                    self.learned.take_if(|learned| !learned.is_from(&credential.controlplane_url));
+                    let own = || Learned::of(&credential.file, &credential.controlplane_url);
+                    credential.learned = self.learned.get_or_insert_with(own).clone();
                 }
                 if credential.tenant.is_empty() {
                     credential.tenant = self.tenant.clone().unwrap_or_default();
@@ -283,7 +293,7 @@ impl Settings {
             .ok_or_else(|| Failure::usage("no directory for contexts; set FELIX_CONTEXT_DIR or HOME"))?;
         if name != DEFAULT_CONTEXT {
             if let Some(saved) = Saved::read(&path)? {
-                return Ok(Settings::from_saved(saved));
+                return Ok(Settings::from_saved(saved, &path));
             } else if !path.exists() {
                 return Err(Failure::new(
                     Kind::Unreachable,
@@ -330,6 +340,10 @@ impl Settings {
         let is_elsewhere = is_somebody
             && self.controlplane_url.as_ref().is_some_and(|url| below.controlplane_url.as_ref() != Some(url));
         Settings {
+            learned: self
+                .learned
+                .or(below.learned.filter(|_| !self.has_context && self.bootstrap_token.is_none())),
+            names_brokers: self.names_brokers || below.names_brokers && self.brokers.is_none(),
             controlplane_ca_file: self.controlplane_ca_file.or(below.controlplane_ca_file),
             client_key_file: self
                 .client_key_file
@@ -354,11 +368,40 @@ impl Settings {
     ///
     /// # Errors `Usage` if no broker is set. Here and in the getters below, `Unreachable` if nothing at all is set,
     /// since no cluster is running.
-    pub fn brokers(&self) -> Outcome<&[String]> {
-        match self.brokers.as_deref() {
-            Some(brokers) if !brokers.is_empty() => Ok(brokers),
-            _ => Err(self.missing("broker", "--brokers")),
+    pub fn brokers(&self) -> Outcome<Vec<String>> {
+        let mut brokers = self.brokers.clone().unwrap_or_default();
+        if let Some(learned) = self.learned_brokers() {
+            // The control plane names the brokers along with a token.
+            if let Some(credential @ Secret::Credential(..)) =
+                self.token.as_ref().filter(|_| brokers.is_empty())
+            {
+                let token = credential.read()?;
+                if learned.read().brokers.is_empty() {
+                    credential.replace(Some(&token))?;
+                }
+            }
+            learned.add_brokers_to(&mut brokers);
         }
+        if brokers.is_empty() { Err(self.missing("broker", "--brokers")) } else { Ok(brokers) }
+    }
+
+    pub(crate) fn learned(&self) -> Option<&Learned> {
+        self.learned.as_ref()
+    }
+
+    /// The same, unless the brokers were named.
+    pub(crate) fn learned_brokers(&self) -> Option<&Learned> {
+        self.learned().filter(|_| !self.names_brokers)
+    }
+
+    /// The same cluster as another tenant, with its tokens.
+    pub fn as_tenant(&self, tenant: &str, token: String, controlplane_token: String) -> Settings {
+        let [token, controlplane_token] = [token, controlplane_token].map(|text| Some(Secret::Text(text)));
+        Settings { tenant: Some(tenant.to_owned()), token, controlplane_token, ..self.clone() }
+    }
+
+    pub fn in_namespace(self, namespace: &str) -> Settings {
+        Settings { namespace: Some(namespace.to_owned()), ..self }
     }
 
     /// # Errors

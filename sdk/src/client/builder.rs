@@ -12,6 +12,7 @@ use crate::client::{Client, Shared, keep_identity_fresh};
 use crate::connection::{Deadlines, Identity};
 use crate::debug::debug_fields;
 use crate::error::Error;
+use crate::learned::{Learned, merge};
 use crate::retry::{OnRetry, Retry};
 use crate::tls::{ClientCertificate, Transport, Trust};
 use crate::token::{TokenResult, TokenSource, Tokens};
@@ -30,6 +31,7 @@ pub struct ClientBuilder {
     deadlines: Deadlines,
     congestion_control: CongestionControl,
     on_retry: Option<OnRetry>,
+    learned: Option<Learned>,
 }
 
 debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
@@ -122,22 +124,41 @@ impl ClientBuilder {
         self
     }
 
+    /// Also tries these brokers, and adds those that it discovers.
+    pub(crate) fn learning(mut self, learned: Option<Learned>) -> Self {
+        self.learned = learned;
+        self
+    }
+
     /// Connects to the first broker that answers and accepts the identity. Needs a tokio runtime with I/O and time.
     ///
     /// # Errors
     /// [`Error::Config`] for invalid settings, or the error from the last broker or the token source.
-    pub async fn connect(self) -> Result<Client, Error> {
+    pub async fn connect(mut self) -> Result<Client, Error> {
         let missing = |setting: &str, variable: &str| {
             Error::config(format!(
                 "no {setting} is configured; call `{setting}`, or set {variable} for `from_env`"
             ))
         };
+        let tokens = self.token.map(Tokens::new);
+        if let Some(learned) = self.learned.clone() {
+            // The control plane names the brokers along with the first token.
+            if let Some(tokens) = tokens.as_ref().filter(|_| self.brokers.is_empty()) {
+                tokens.current().await?;
+            }
+            let mut brokers = self.brokers;
+            let read = tokio::task::spawn_blocking(move || {
+                learned.add_brokers_to(&mut brokers);
+                brokers
+            });
+            self.brokers = read.await.map_err(|e| Error::config(e.to_string()))?;
+        }
         if self.brokers.is_empty() {
             return Err(missing("broker", "FELIX_BROKERS"));
         }
         let seeds = self.brokers.iter().map(|text| HostPort::parse(text)).collect::<Result<Vec<_>, _>>()?;
         let tenant = self.tenant.ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
-        let token = self.token.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
+        let tokens = tokens.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
         let trust = self.trust.unwrap_or(Trust::System);
         let (name_is_configured, congestion) = (self.server_name.is_some(), self.congestion_control);
         let transport = tokio::task::spawn_blocking(move || {
@@ -147,7 +168,7 @@ impl ClientBuilder {
         .map_err(|e| Error::config(e.to_string()))??;
         let identity = Identity {
             tenant: tenant.into(),
-            tokens: Tokens::new(token),
+            tokens,
             transport,
             deadlines: self.deadlines,
             on_retry: self.on_retry,
@@ -157,7 +178,18 @@ impl ClientBuilder {
         let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds);
         let link = shared.entry().await?;
         // After a failure, the first route that names another broker triggers a new attempt.
-        drop(shared.discover(&link).await);
+        if let (Ok(mut found), Some(learned)) = (shared.discover(&link).await, self.learned) {
+            // Those that are down stay, unless the list gets too long.
+            let add = move || {
+                learned.update(|own| {
+                    if found.iter().any(|broker| !own.brokers.contains(broker)) {
+                        merge(&mut found, std::mem::take(&mut own.brokers));
+                        own.brokers = found;
+                    }
+                })
+            };
+            drop(tokio::task::spawn_blocking(add).await);
+        }
         tokio::spawn(keep_identity_fresh(Arc::downgrade(&shared)));
         Ok(Client { shared })
     }

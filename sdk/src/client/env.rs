@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::client::{Client, ClientBuilder};
 use crate::error::Error;
+use crate::learned::Learned;
 
 /// The variable that names the directory of saved contexts.
 pub(crate) const CONTEXT_DIR_ENV: &str = "FELIX_CONTEXT_DIR";
@@ -58,13 +59,20 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 pub(crate) struct Environment<'a> {
     pub variable: Variables<'a>,
     saved: Value,
+    /// Of a context other than that of `felix dev`.
+    learned: Option<Learned>,
 }
 
 impl<'a> Environment<'a> {
     /// The default context does not apply if the variable `server` names a server.
     pub(crate) fn read(variable: Variables<'a>, server: &str) -> Result<Environment<'a>, Error> {
-        let saved = saved_path(variable, server)?.as_deref().map(read_saved).transpose()?.unwrap_or_default();
-        Ok(Environment { variable, saved })
+        let path = saved_path(variable, server)?;
+        let saved = path.as_deref().map(read_saved).transpose()?.unwrap_or_default();
+        let brokers: Vec<String> = serde_json::from_value(saved["brokers"].clone()).unwrap_or_default();
+        let path = path.filter(|_| saved.get("pids").is_none());
+        let learned =
+            path.map(|path| Learned::of_context(&path, saved["controlplane_url"].as_str(), &brokers));
+        Ok(Environment { variable, saved, learned })
     }
 
     pub(crate) fn get(&self, name: &str, field: &str) -> Option<String> {
@@ -83,12 +91,11 @@ impl<'a> Environment<'a> {
     pub(crate) fn credential(&self, file: PathBuf) -> Result<crate::Credential, Error> {
         let required =
             |name, field| self.get(name, field).ok_or_else(|| Error::config(format!("{name} is not set")));
-        Ok(crate::Credential {
-            controlplane_url: required("FELIX_CONTROLPLANE_URL", "controlplane_url")?,
-            ca_file: self.get("FELIX_CONTROLPLANE_CA", "controlplane_ca_file").map(PathBuf::from),
-            tenant: required("FELIX_AUTH_TENANT", "tenant")?,
-            file,
-        })
+        let url = required("FELIX_CONTROLPLANE_URL", "controlplane_url")?;
+        let learned = self.learned.clone().filter(|learned| learned.is_from(&url));
+        let own = crate::Credential::new(url, required("FELIX_AUTH_TENANT", "tenant")?, file);
+        let ca_file = self.get("FELIX_CONTROLPLANE_CA", "controlplane_ca_file").map(PathBuf::from);
+        Ok(crate::Credential { ca_file, learned: learned.unwrap_or(own.learned), ..own })
     }
 
     fn brokers(&self) -> Vec<String> {
@@ -120,7 +127,9 @@ impl<'a> Environment<'a> {
 
 fn from_variables(variable: Variables<'_>) -> Result<ClientBuilder, Error> {
     let environment = Environment::read(variable, "FELIX_BROKERS")?;
-    let mut builder = environment.with_token(Client::builder().namespace(environment.namespace()))?;
+    let learned = environment.learned.clone().filter(|_| variable("FELIX_BROKERS").is_none());
+    let mut builder =
+        environment.with_token(Client::builder().learning(learned).namespace(environment.namespace()))?;
     builder = environment.brokers().into_iter().fold(builder, ClientBuilder::broker);
     if let Some(tenant) = environment.get("FELIX_AUTH_TENANT", "tenant") {
         builder = builder.tenant(tenant);

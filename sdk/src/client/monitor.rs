@@ -100,7 +100,7 @@ impl Monitor {
 
 impl Shared {
     /// Asks for the other brokers, and starts the monitor if there are any.
-    pub(super) async fn discover(self: &Arc<Self>, link: &Link) -> Result<(), Error> {
+    pub(super) async fn discover(self: &Arc<Self>, link: &Link) -> Result<Vec<String>, Error> {
         let found = fetch_brokers(link).await?;
         for address in found.iter().filter_map(|broker| HostPort::parse(&broker.addr).ok()) {
             drop(self.broker_at(&address).await);
@@ -108,7 +108,7 @@ impl Shared {
         if !found.is_empty() {
             self.start_monitor();
         }
-        Ok(())
+        Ok(found.into_iter().map(|broker| broker.addr).collect())
     }
 
     fn start_monitor(self: &Arc<Self>) {

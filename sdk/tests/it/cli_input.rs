@@ -141,8 +141,11 @@ fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
         "--set retention_seconds=1s --set retention_check_ms=100 --set shutdown_drain_timeout_ms=5s";
     let _dev = place.start(&words(settings));
     let run = |line: &str| place.run(&words(line));
-    let row =
-        || words(run("stream list").ok().lines().find(|line| line.starts_with("s ")).unwrap()).join(" ");
+    // The last column has the size.
+    let row = || {
+        let listed = run("stream list").ok();
+        words(listed.lines().find(|line| line.starts_with("s ")).unwrap())[..7].join(" ")
+    };
     run("stream create s --durable --replication-factor 3 --retention-bytes 10GB --delivery at_least_once")
         .ok();
     assert_eq!(row(), "s 1 1/3 Leader AtLeastOnce true 1s(default),10GB");

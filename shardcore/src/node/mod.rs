@@ -172,6 +172,7 @@ async fn enroll_and_serve(config: &Config) -> Result<(), NodeError> {
     let settings = &config.settings;
     let mut signals = EndSignals::install().map_err(NodeError::io("signals"))?;
     tokio::spawn(systemd::feed_watchdog(tokio::time::sleep));
+    tokio::spawn(systemd::limit_start(tokio::time::sleep));
     systemd::starting("recovering logs, or waiting for the control plane");
     let Some(directory) = enrollment::directory(settings) else {
         return serve(settings, control_plane(settings)?, signals).await;

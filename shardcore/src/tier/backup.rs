@@ -2,9 +2,10 @@
 //! Invariants: a backup only grows, and has one stream's records without a gap; its descriptor is written last and
 //! deleted first; only the cluster that created it extends it, and another deletes it only on an order that names that
 //! cluster.
-//! Not here: listings (`backup::list`).
+//! Not here: listings (`backup::list`), backups of a whole cluster (`backup::snapshots`).
 
 mod list;
+mod snapshots;
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -44,6 +45,7 @@ pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
                 error => error,
             })
         }
+        StoreAction::Snapshot(action) => snapshots::run(&bucket, action).await,
         StoreAction::Finish { backup } => {
             finish(tier, &bucket, key, &backup).await.map(|()| StoreOutcome::Done)
         }

@@ -6,6 +6,7 @@ use object_store::path::Path;
 
 use super::error::{Error, Result};
 
+pub const HISTORIES_DIR: &str = "streams";
 /// The stream's catalog entry, in a history's directory.
 pub const STREAM_FILE: &str = "stream.json";
 /// The descriptor, in the directory of a complete backup.
@@ -13,7 +14,7 @@ pub const BACKUP_FILE: &str = "backup.json";
 
 /// The parent of the offloaded histories of every stream that has had this name.
 pub fn histories(key: &StreamKey) -> Result<Path> {
-    join(Path::from("streams"), [&key.tenant_id, &key.namespace, &key.stream])
+    join(Path::from(HISTORIES_DIR), [&key.tenant_id, &key.namespace, &key.stream])
 }
 
 pub fn backups(key: &StreamKey) -> Result<Path> {
@@ -31,6 +32,11 @@ pub fn backup(key: &StreamKey, name: &str) -> Result<Path> {
 /// The backup or history that is listed as `name`.
 pub fn restore_source(key: &StreamKey, name: &str) -> Result<Path> {
     name.strip_prefix(OFFLOAD_BACKUP_PREFIX).map_or_else(|| backup(key, name), |id| history(key, id))
+}
+
+/// A place among the backups of whole clusters.
+pub fn snapshots(names: &[String]) -> Result<Path> {
+    names.iter().try_fold(Path::from("clusters"), |dir, name| join(dir, [name]))
 }
 
 pub fn shard(dir: &Path, shard: u32) -> Path {

@@ -165,17 +165,43 @@ impl Setup {
     }
 
     async fn restore(&self, from: &RestoreSource, shard: u32, target: &Archive, tier: &Tier) -> Result<()> {
-        let RestoreSource { store, namespace, stream, backup, ends, gaps } = from.clone();
+        let RestoreSource { store, namespace, stream, backup, ends, gaps, history } = from.clone();
         let key = StreamKey { tenant_id: self.route.stream.tenant_id.clone(), namespace, stream };
-        let dir = layout::shard(&layout::restore_source(&key, &backup)?, shard);
-        let end = ends.get(shard as usize).copied().unwrap_or_default();
-        let found = Salvaged::open(&tier.checked_bucket(&store).await?, &tier.cache, dir, end).await?;
-        let absent = || Error::NotFound(format!("store `{store}` lacks shard {shard} of backup `{backup}`"));
-        let source = found.ok_or_else(absent)?.archive;
+        let of_shard = |offsets: &[u64]| offsets.get(shard as usize).copied().unwrap_or_default();
+        let open = async |store: &str, name: &str, end| {
+            let dir = layout::shard(&layout::restore_source(&key, name)?, shard);
+            let found = Salvaged::open(&tier.checked_bucket(store).await?, &tier.cache, dir, end).await?;
+            let absent =
+                || Error::NotFound(format!("store `{store}` lacks shard {shard} of backup `{name}`"));
+            found.map(|found| found.archive).ok_or_else(absent)
+        };
+        let end = of_shard(&ends);
+        let backup_end = history.as_ref().map_or(end, |history| of_shard(&history.from).min(end));
+        let source = open(&store, &backup, backup_end).await?;
+        let newer = match history.filter(|_| backup_end < end) {
+            Some(history) => Some(open(&history.store, &history.name, end).await?),
+            None => None,
+        };
         if target.manifest().version == 0 {
-            target.trim(source.manifest().start.min(end)).await?;
+            target.trim(source.manifest().start.min(backup_end)).await?;
         }
         let read = async |offsets: Range<u64>| {
+            let (source, offsets) = match newer.as_ref().filter(|_| offsets.start >= backup_end) {
+                // Retention removed these after the backup.
+                Some(newer) if offsets.start < newer.manifest().start => {
+                    // The first batch may begin before the start, and a gap must not overlap it.
+                    let kept = newer.manifest().start.min(offsets.end)..offsets.end;
+                    let page = if kept.is_empty() {
+                        Vec::new()
+                    } else {
+                        newer.read(kept.clone(), 1, Filter::All).await?
+                    };
+                    let base = page.first().map_or(kept.start, |batch| batch.head().base.0);
+                    return Ok(if offsets.start < base { vec![gap(offsets.start..base)] } else { page });
+                }
+                Some(newer) => (newer, offsets),
+                None => (&source, offsets.start..offsets.end.min(backup_end)),
+            };
             let page = source.read(offsets.clone(), OBJECT_BYTES / 16, Filter::All).await;
             let Err(Error::Damaged { offsets: lost, .. }) = &page else { return page };
             let lost = offsets.start..lost.end.min(offsets.end);

@@ -76,6 +76,9 @@ pub struct InviteRequest {
     /// One hour by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u64>,
+    /// The token is for `felix join`, and also admits a Raft member while the control plane has fewer than three.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub machine: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

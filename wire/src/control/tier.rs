@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KafkaStreamOffsets, Retention, Stream, StreamKey};
+use super::{KafkaStreamOffsets, Retention, SnapshotAction, StoredObject, Stream, StreamKey};
 
 /// The fleet feature that lets brokers delete local records that only an object store still has.
 pub const TIERING_FEATURE: &str = "tiering";
@@ -51,6 +51,9 @@ pub struct Tier {
     /// The stream has no history and offloads nothing, not even to the default store. Requests cannot set it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// When the previous tenant of this name was deleted, which tells their histories apart. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant_since_millis: Option<u64>,
 }
 
 /// The directory that a history is moving to.
@@ -67,9 +70,11 @@ impl Tier {
         self.id.clone().or(self.next_id.clone()).unwrap_or_else(|| format!("{cluster_id}-{incarnation}"))
     }
 
-    /// Its own store, then the store that it is restored from.
+    /// Its own store, then the stores that it is restored from.
     pub fn stores(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(self.store.as_str()).chain(self.restore.as_ref().map(|source| source.store.as_str()))
+        let history = self.restore.iter().flat_map(|source| &source.history).map(|history| &history.store);
+        let sources = self.restore.iter().map(|source| &source.store).chain(history);
+        std::iter::once(&self.store).chain(sources).map(String::as_str)
     }
 }
 
@@ -86,6 +91,20 @@ pub struct RestoreSource {
     /// The restore leaves out damaged records within these offsets. They can change until it has finished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<RestoreGap>,
+    /// Has the records that are newer than the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<RestoreHistory>,
+}
+
+/// An offloaded history of the stream that was backed up.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestoreHistory {
+    pub store: String,
+    /// As it is listed: `offload-<id>`.
+    pub name: String,
+    /// Where each shard of the backup ends.
+    pub from: Vec<u64>,
 }
 
 /// Offsets of one shard, from `start` up to but not including `end`.
@@ -149,6 +168,9 @@ pub struct BackupGroup {
     pub group: String,
     pub shard: u32,
     pub position: u64,
+    /// The offsets of its dead letters, lowest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dead_letters: Vec<u64>,
 }
 
 /// A Kafka consumer group's committed offsets in the stream.
@@ -207,7 +229,8 @@ pub struct TierRef {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct TierReport {
-    /// From 1 on, the broker can verify and repair backups, and follows a tier's `read_only` and `next_id`.
+    /// From 1 on, the broker can verify and repair backups, takes snapshot tasks, and follows a tier's `read_only`,
+    /// `next_id` and `restore.history`.
     pub revision: u32,
     pub stores: Vec<StoreInfo>,
     /// The ids that the broker has found in stores, by name. The cluster keeps the first one reported.
@@ -344,6 +367,8 @@ pub enum StoreAction {
     Verify { backup: String, shard: u32, from: u64, until: u64 },
     /// For the shard's leader: verifies a backup, and copies the damaged records again.
     Repair { backup: String, incarnation: u64, shard: u32, from: u64, until: u64 },
+    /// Concerns no stream, so the task's `key` is empty.
+    Snapshot(SnapshotAction),
 }
 
 /// Body of `POST /v1/nodes/{node_id}/tiers/results`.
@@ -362,6 +387,8 @@ pub enum StoreOutcome {
     Listed(Vec<Backup>),
     Copied(CopyProgress),
     Verified(VerifyProgress),
+    Names(Vec<String>),
+    Object(StoredObject),
     Done,
     Failed(StoreFailure),
 }

@@ -13,6 +13,13 @@ pub fn ready() {
     _ = notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
 }
 
+/// Completes `systemctl start` after a while even if the server still waits for other machines, because units that are
+/// ordered after `multi-user.target` would wait as long. The status keeps its text.
+pub async fn limit_start<F: Future>(sleep: impl FnOnce(std::time::Duration) -> F) {
+    sleep(std::time::Duration::from_secs(10)).await;
+    _ = notify(&[NotifyState::Ready]);
+}
+
 /// Reports that a graceful shutdown has begun.
 pub fn stopping() {
     _ = notify(&[NotifyState::Stopping, NotifyState::Status("draining")]);

@@ -1,17 +1,14 @@
 //! `felix cluster`: operations on the cluster as a whole.
 
+mod backup;
 pub mod members;
 pub mod orphans;
 mod recovery;
 mod status;
 
-use std::path::{Path, PathBuf};
-
 use clap::{Subcommand, ValueEnum};
-use serde_json::{Value, json};
 
-use super::{Api, Context, Failure, Outcome, OutputArgs, remark};
-use crate::cli::private_file;
+use super::{Api, Context, Outcome, OutputArgs};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -44,13 +41,16 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Save the catalog and signing keys (not the records) for `felix-ctrl restore`
-    Backup {
-        /// File to create or replace
-        file: PathBuf,
-        #[command(flatten)]
-        output: OutputArgs,
-    },
+    /// Back up the catalog, streams, caches, counters, group positions and dead letters to a store
+    ///
+    /// The cluster stays in use, and each backup adds only what has changed. With FILE, it saves the catalog alone.
+    Backup(backup::BackupArgs),
+    /// List the backups of all clusters in a store
+    Backups(backup::ListArgs),
+    /// Bring another cluster's backup into this one, with the records that it offloaded later
+    ///
+    /// It replaces nothing, and reports what it cannot bring back. If it is interrupted, run it again.
+    Restore(backup::restore::RestoreArgs),
     /// Review or confirm a catalog that was restored or rolled back; until then it deletes nothing
     Recovery(recovery::RecoveryArgs),
     /// List logs that brokers keep although their stream or cache is not in the catalog
@@ -87,8 +87,7 @@ pub enum UpgradeStep {
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
-            Verb::Backup { output, .. }
-            | Verb::Orphans(output)
+            Verb::Orphans(output)
             | Verb::Health(output)
             | Verb::Audit(output)
             | Verb::Members(output)
@@ -96,6 +95,9 @@ impl Verb {
             | Verb::Upgrade { output, .. }
             | Verb::Adopt { output, .. }
             | Verb::Discard { output, .. } => *output,
+            Verb::Backup(args) => args.output,
+            Verb::Backups(args) => args.output,
+            Verb::Restore(args) => args.output,
             Verb::Invite(args) => args.output,
             Verb::Ca(verb) => verb.output(),
             Verb::Recovery(args) => args.output(),
@@ -116,7 +118,9 @@ impl Verb {
             Verb::Member(verb) => verb.run(&api),
             Verb::Ca(verb) => verb.run(&api, context.settings.controlplane_ca_file()),
             Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
-            Verb::Backup { file, .. } => backup(context, &api, &file),
+            Verb::Backup(args) => args.run(context, &api),
+            Verb::Backups(args) => args.run(context.format, &api),
+            Verb::Restore(args) => args.run(context, &api),
             Verb::Recovery(args) => args.run(context.format, &api),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),
             Verb::Adopt { ids, accept_loss, .. } => {
@@ -127,19 +131,4 @@ impl Verb {
             }
         }
     }
-}
-
-fn backup(context: &Context, api: &Api, file: &Path) -> Outcome {
-    if file.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(Failure::usage(format!("{} is not a regular file", file.display())));
-    }
-    let backup: Value = api.get(&["v1", "cluster", "backup"])?;
-    let Some(rows) = backup["rows"].as_array().filter(|_| backup["sha256"].is_string()) else {
-        return Err(Failure::other("the response is not a catalog backup; check --controlplane-url"));
-    };
-    private_file::save(file, format!("{backup}\n"))?;
-    remark("the backup contains signing keys; keep it secret");
-    context
-        .format
-        .one(&json!({"file": file.to_string_lossy(), "rows": rows.len(), "commit": backup["commit"]}))
 }

@@ -33,8 +33,8 @@ pub enum Verb {
     /// Counts are summed over shards. LAG: unsettled records. IN FLIGHT: currently claimed. OWED: waiting for
     /// redelivery. DEAD: dead letters.
     Ls {
-        /// Stream name
-        stream: String,
+        /// Stream name [default: every durable stream of the namespace]
+        stream: Option<String>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -236,7 +236,7 @@ impl Verb {
     /// # Errors The brokers' error.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
-            Verb::Ls { stream, .. } => list::run(context, &stream),
+            Verb::Ls { stream, .. } => list::run(context, stream),
             Verb::Create { group, at, .. } => {
                 let positions = group.with(context, async |group| match at {
                     Destination::Position(at) => Ok(group.create(at).await?),

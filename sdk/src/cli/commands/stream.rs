@@ -1,21 +1,22 @@
 //! `felix stream`: the streams of the namespace in use.
 
 mod abandon;
-mod backup;
+pub(super) mod backup;
 pub(super) mod positions;
 mod relocate;
-mod restore;
+pub(super) mod restore;
 mod retention;
 mod stats;
 mod trim;
-mod verify;
+pub(super) mod verify;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_wire::control::{
-    Consistency, DEFAULT_STORE, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind,
-    StreamPatch, StreamView, Tier,
+    ClusterLoad, Consistency, DEFAULT_STORE, Delivery, KeyRouting, ResourceKind, Retention, Stream,
+    StreamCreate, StreamKind, StreamPatch, StreamView, Tier,
 };
 use felix_wire::input::{self, TimeUnit};
 use futures::StreamExt;
@@ -24,18 +25,26 @@ use serde_json::{Value, json};
 use super::redundancy::Requested;
 use super::served::wait_until_served;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
-use crate::cli::api::Answer;
+use crate::cli::api::{Answer, encode};
 use crate::cli::connect::connect;
 use crate::cli::named::{Named, absent, absent_in};
 use crate::cli::on_runtime;
+use crate::cli::output::show_bytes;
 use crate::log::Log;
 
 /// Shards that have a request in flight at once.
 const SHARDS_AT_ONCE: usize = 256;
+/// The most streams that a listing gets sizes for.
+const LISTED_MAX: u32 = 100_000;
+/// What `stream create` prints for people; `stream info` has the rest.
+const CREATED_FIELDS: [&str; 8] =
+    ["stream", "shards", "durable", "copies", "consistency", "effective_retention", "region", "tier"];
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
     /// List streams
+    ///
+    /// SPACE: the files of one replica, as under ON DISK in `stream stats`, or the memory of an in-memory stream.
     Ls(#[command(flatten)] OutputArgs),
     /// Show one stream
     #[command(visible_alias = "show")]
@@ -326,7 +335,7 @@ impl Verb {
             move |failure: Failure| failure.if_not_found(absent)
         };
         match self {
-            Verb::Ls(_) => list(context.format, &api.list(&all, "").map_err(no_namespace)?),
+            Verb::Ls(_) => list(context, &api, &api.list(&all, "").map_err(no_namespace)?),
             Verb::Info { stream, .. } => {
                 let path = [&all[..], &[&stream]].concat();
                 context.format.one(&details(context.format, &api.get(&path).map_err(no_stream(&stream))?))
@@ -346,7 +355,10 @@ impl Verb {
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
                 }
-                let document = details(context.format, &response.document);
+                let mut document = details(context.format, &response.document);
+                if let Some(fields) = document.as_object_mut().filter(|_| context.format == Format::Table) {
+                    fields.retain(|name, _| CREATED_FIELDS.contains(&name.as_str()));
+                }
                 show_created(context.format, &Answer { created: response.created, document })
             }
             Verb::Set(args) => {
@@ -397,11 +409,23 @@ async fn each_shard<T>(shards: Range<u32>, request: impl AsyncFn(u32) -> T) -> V
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-fn list(format: Format, streams: &[StreamView]) -> Outcome {
+/// What the brokers last reported about the namespace. An older control plane has no such report.
+fn load(context: &Context, api: &Api) -> Outcome<ClusterLoad> {
+    let [tenant, namespace] = [context.settings.tenant()?, context.settings.namespace()].map(encode);
+    api.query(&["v1", "cluster", "load"], &format!("top={LISTED_MAX}&tenant={tenant}&namespace={namespace}"))
+}
+
+fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
+    let format = context.format;
+    let loads = (format == Format::Table).then(|| load(context, api).ok()).flatten().map(|own| own.streams);
+    let loads = loads.into_iter().flatten().filter(|own| own.kind == ResourceKind::Stream);
+    let sizes = BTreeMap::from_iter(loads.filter_map(|own| Some((own.stream, own.size_bytes?))));
     let mut headers = vec!["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
     if streams.iter().any(|view| view.stream.tier.is_some()) {
         headers.extend(["TIER", "TIER RETENTION"]);
     }
+    // Last, so that the other columns keep their places.
+    headers.push("SPACE");
     format.rows(streams, &headers, |view| {
         let stream = &view.stream;
         let mut cells = vec![
@@ -421,7 +445,8 @@ fn list(format: Format, streams: &[StreamView]) -> Outcome {
             };
             cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
         }
-        cells.resize(headers.len(), "-".to_owned());
+        cells.resize(headers.len() - 1, "-".to_owned());
+        cells.push(sizes.get(&stream.stream).map_or_else(|| "-".to_owned(), |size| show_bytes(*size)));
         cells
     })
 }

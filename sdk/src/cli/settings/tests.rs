@@ -95,7 +95,7 @@ fn a_cluster_that_has_ended_is_not_looked_for() {
     let lock = std::fs::File::create(folder.path().join("lock")).unwrap();
     let brokers = || {
         let flags = TargetArgs { dev: Some(path.clone()), ..TargetArgs::default() };
-        Settings::resolve(flags, &|_| None).unwrap().brokers().map(<[String]>::to_vec)
+        Settings::resolve(flags, &|_| None).unwrap().brokers()
     };
     lock.lock().unwrap();
     assert_eq!(brokers().unwrap(), ["127.0.0.1:5000"]);

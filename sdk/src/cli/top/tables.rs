@@ -143,7 +143,7 @@ fn volume(volume: &VolumeView) -> Row {
     Row { cells, level }
 }
 
-const SHARD: &[&str] = &["SHARD", "CORE", "BUSY", "REPLICA_LAG", "RECORDS/S", "IN/S", "OUT/S", "SIZE"];
+const SHARD: &[&str] = &["SHARD", "CORE", "BUSY", "REPLICA_LAG", "RECORDS/S", "IN/S", "OUT/S", "SPACE"];
 
 fn shard(shard: &ShardLoad) -> Row {
     let key = &shard.key;
@@ -158,7 +158,7 @@ fn shard(shard: &ShardLoad) -> Row {
     Row { cells, level: critical_if(shard.core.is_none()) }
 }
 
-const STREAM: &[&str] = &["STREAM", "SHARDS", "SIZE", "RECORDS/S", "IN/S", "OUT/S"];
+const STREAM: &[&str] = &["STREAM", "SHARDS", "SPACE", "RECORDS/S", "IN/S", "OUT/S"];
 
 fn stream(stream: &StreamLoad) -> Row {
     let shards = match stream.unreachable_shards {

@@ -199,6 +199,9 @@ fn streams_newer_than_a_restored_backup_can_be_adopted_or_discarded() {
         assert_eq!(read(&place, "new"), "new\n");
         place.run(&[&remedy(&conflict, "felix stream rm")[1..], &["--yes"]].concat()).ok();
         place.run(&["cluster", "adopt"]).ok();
+        wait_for("the broker's catalog", || {
+            (place.run(&["stream", "stats", "recreated"]).status == 0).then_some(())
+        });
         place.run_with_input(&["pub", "recreated"], b"more\n").ok();
         assert_eq!(read(&place, "recreated"), "recreated\nmore\n");
         orphans(&place, 0);

@@ -366,7 +366,7 @@ impl Settings {
             }
         };
         match &self.node_id {
-            None => refuse(!self.joins(), "node_id is required, for example --node-id broker-0".to_owned()),
+            None => refuse(!self.joins(), "node_id is required, for example --node-id broker-0; or run `felix join`, and pass the --config that it writes".to_owned()),
             Some(id) => {
                 if let Err(error) = check_node_id(id) {
                     refuse(true, format!("node_id: {error}"));

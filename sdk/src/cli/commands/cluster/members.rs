@@ -26,12 +26,15 @@ impl InviteArgs {
     /// Invites a broker, or a control-plane instance if there is no `node_id`.
     pub fn run(&self, api: &Api, node_id: Option<String>) -> Outcome {
         let program = if node_id.is_some() { "felix-broker" } else { "felix-ctrl" };
-        let request = InviteRequest { node_id, ttl_seconds: Some(self.ttl.as_secs()) };
+        let usage = format!("pass it to {program} with --join-token-file");
+        self.send(api, InviteRequest { node_id, ..InviteRequest::default() }, &usage)
+    }
+
+    /// Prints the token, and what to do with it.
+    pub fn send(&self, api: &Api, request: InviteRequest, usage: &str) -> Outcome {
+        let request = InviteRequest { ttl_seconds: Some(self.ttl.as_secs()), ..request };
         let invite: Invite = api.post(&["v1", "cluster", "invites"], &request)?.document;
-        let hint = format!(
-            "works once, within {}; pass it to {program} with --join-token-file",
-            show_seconds(invite.expires_in)
-        );
+        let hint = format!("works once, within {}; {usage}", show_seconds(invite.expires_in));
         self.output.output.secret(&invite, &invite.join_token, &hint)
     }
 }

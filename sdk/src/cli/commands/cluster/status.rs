@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use felix_wire::control::{AuditEntry, ClusterEvent, ClusterHealth, FleetFeatures};
 use felix_wire::input::escape;
-use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use crate::cli::api::Api;
 use crate::cli::commands::joined;
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::output::{Format, print_line, remark};
+use crate::cli::output::{Format, print_line, remark, show_bytes};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,7 +26,7 @@ pub(super) fn health(format: Format, api: &Api) -> Outcome {
         health.max_lag
     );
     if let Some(tier) = health.tier {
-        let [local, remote, lag] = [tier.local_bytes, tier.remote_bytes, tier.lag_bytes].map(HumanBytes);
+        let [local, remote, lag] = [tier.local_bytes, tier.remote_bytes, tier.lag_bytes].map(show_bytes);
         summary += &format!("; tiered: {local} local, {remote} remote, {lag} not uploaded");
         if tier.lag_seconds > 0 {
             summary += &format!(" (due for {} s)", tier.lag_seconds);

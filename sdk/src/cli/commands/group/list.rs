@@ -1,17 +1,16 @@
 //! `felix group ls`: the native and Kafka groups of a stream, a row each.
 
-use felix_wire::control::BackupKafkaGroup;
+use felix_wire::control::{BackupKafkaGroup, Stream};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use serde::Serialize;
 
 use super::losses::{self, Lost};
+use crate::cli::api::Api;
 use crate::cli::commands::Context;
-use crate::cli::commands::stream::positions::kafka_offsets;
-use crate::cli::connect::connect;
+use crate::cli::commands::stream::positions::{kafka_offsets, with_client};
 use crate::cli::failure::Outcome;
 use crate::cli::named::Named;
-use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::client::Client;
 use crate::group::GroupInfo;
@@ -23,6 +22,9 @@ const KAFKA: &str = "kafka";
 /// Totals over the shards that know the group.
 #[derive(Default, Serialize)]
 struct Row {
+    /// Only in a listing of all streams.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<String>,
     group: String,
     /// `native` or `kafka`. A Kafka group has only shards and lag.
     kind: &'static str,
@@ -40,6 +42,7 @@ impl From<GroupSummary> for Row {
     fn from(GroupSummary { name, lag, shards }: GroupSummary) -> Row {
         let sum = |of: fn(&GroupInfo) -> u64| shards.iter().map(of).sum();
         Row {
+            stream: None,
             group: name,
             kind: "native",
             lag,
@@ -53,15 +56,28 @@ impl From<GroupSummary> for Row {
 }
 
 /// # Errors The brokers' error.
-pub fn run(context: &Context, stream: &str) -> Outcome {
-    let rows = on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let named = Named::stream(stream, &context.settings);
-        let outcome = named.run_request(&client, all(&client, stream)).await;
-        client.close().await;
-        outcome
+pub fn run(context: &Context, stream: Option<String>) -> Outcome {
+    let settings = &context.settings;
+    let streams = match stream.clone() {
+        Some(stream) => vec![stream],
+        None => {
+            let path = ["v1", "tenants", settings.tenant()?, "namespaces", settings.namespace(), "streams"];
+            let streams = Api::of(settings)?.list::<Stream>(&path, "")?.into_iter();
+            streams.filter(|own| own.durable && !own.is_restoring()).map(|own| own.stream).collect()
+        }
+    };
+    let rows = with_client(settings, async |client| {
+        let mut rows = Vec::new();
+        for name in streams {
+            let own = Named::stream(&name, settings).run_request(client, all(client, &name)).await?;
+            rows.extend(
+                own.into_iter().map(|row| Row { stream: stream.is_none().then(|| name.clone()), ..row }),
+            );
+        }
+        Ok(rows)
     })?;
-    let mut headers = vec!["GROUP", "SHARDS", "LAG", "IN FLIGHT", "OWED", "DEAD"];
+    let mut headers = Vec::from_iter(stream.is_none().then_some("STREAM"));
+    headers.extend(["GROUP", "SHARDS", "LAG", "IN FLIGHT", "OWED", "DEAD"]);
     let any_lost = rows.iter().any(|row| row.lost.is_some());
     if any_lost {
         headers.extend(Lost::HEADERS);
@@ -70,7 +86,8 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
     headers.extend(any_kafka.then_some("KIND"));
     context.format.rows(&rows, &headers, |row| {
         let numbers = [row.lag, row.in_flight, row.owed, row.dead_letters];
-        let mut cells = vec![row.group.clone(), ranges(&row.shards)];
+        let mut cells = Vec::from_iter(row.stream.clone());
+        cells.extend([row.group.clone(), ranges(&row.shards)]);
         cells.extend(numbers.map(|number| number.to_string()));
         if any_lost {
             cells.extend(row.lost.unwrap_or_default().cells());
@@ -101,12 +118,7 @@ async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
 
 /// Adds a hint if a Kafka group has the name that a command for native groups was given. Failures only cost the hint.
 pub fn point_out_kafka_group(context: &Context, stream: &str, group: &str) {
-    let rows = on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let rows = kafka_groups(&client, stream).await;
-        client.close().await;
-        Ok(rows?)
-    });
+    let rows = with_client(&context.settings, async |client| Ok(kafka_groups(client, stream).await?));
     if rows.is_ok_and(|rows| rows.iter().any(|row| row.group == group)) {
         remark(
             "this command does not apply to the Kafka group of the same name; use a Kafka admin client for it",

@@ -12,7 +12,7 @@ use felix_wire::control::{
     StoreFailure, StoreFailureKind, Stream, check_name,
 };
 use felix_wire::input;
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
@@ -22,15 +22,18 @@ use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
-use crate::cli::output::print_line;
+use crate::cli::output::{print_line, show_bytes};
 
 /// The name of a backup that is given none.
 pub const DEFAULT_NAME: &str = "latest";
+/// Starts the names of those that `felix cluster backup` makes.
+pub const CLUSTER_PREFIX: &str = "cluster-";
 /// Shards that are copied at once.
 const SHARDS_AT_ONCE: u32 = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The units of the progress bar for each shard.
 const STEPS_PER_SHARD: u64 = 1_000;
+pub const COPY_BAR: &str = "{prefix}{wide_bar} {percent}% {msg} {eta}";
 
 #[derive(Clone, Debug, Args)]
 pub struct ListArgs {
@@ -243,7 +246,7 @@ impl ListArgs {
                     millis => date::show(millis / 1_000, date::now_s()),
                 },
                 backup.shards.len().to_string(),
-                HumanBytes(total_bytes(backup)).to_string(),
+                show_bytes(total_bytes(backup)),
                 group_count(&backups.summary(backup)).to_string(),
                 match &backup.cluster {
                     Some(id) => format!("{id}({})", if backup.foreign { "other" } else { "this" }),
@@ -301,45 +304,70 @@ impl BackupArgs {
         }
         let captured = match self.no_groups {
             true => positions::Captured::default(),
-            false => positions::capture(&context.settings, &source)?,
+            false => positions::capture(&context.settings, &source).map_err(|failure| {
+                failure.while_doing("cannot read the group positions (--no-groups skips them)")
+            })?,
         };
-        captured.warning.iter().for_each(|warning| remark(&format!("warning: {warning}")));
-        let bar =
-            progress_bar(u64::from(source.shards) * STEPS_PER_SHARD, "{wide_bar} {percent}% {msg} {eta}");
+        let warnings = captured.warnings.clone();
+        warnings.iter().for_each(|warning| remark(&format!("warning: {warning}")));
+        let bar = progress_bar(0, COPY_BAR);
         bar.println(
             "if you interrupt this command, run it again to resume, or with --delete to remove the copy",
         );
-        let shards = self.copy_all(&backups, source.shards, &bar)?;
-        let request = BackupRequest { shards, groups: captured.groups, kafka_groups: captured.kafka_groups };
-        let backup: Backup = self.patience.retry(&bar, || api.put_with(&path, &backups.query(), &request))?;
+        let backup =
+            Writer { backups: &backups, name, patience: self.patience }.write(&source, captured, &bar)?;
         bar.finish_and_clear();
         let mut summary = backups.summary(&backup);
         if context.format == Format::Json {
-            summary["warnings"] = json!(captured.warning.as_slice());
+            summary["warnings"] = json!(warnings);
             return Format::Json.one(&summary);
         }
         print_line(&format!(
             "backed up `{stream}` as `{name}` in the store `{store}`: {} shard(s), {}, {} group(s)",
             source.shards,
-            HumanBytes(total_bytes(&backup)),
+            show_bytes(total_bytes(&backup)),
             group_count(&summary)
         ))
     }
+}
 
-    fn copy_all(&self, backups: &Backups<'_>, shards: u32, bar: &ProgressBar) -> Outcome<Vec<BackupShard>> {
+/// Writes one backup.
+pub struct Writer<'a> {
+    pub backups: &'a Backups<'a>,
+    pub name: &'a str,
+    pub patience: Patience,
+}
+
+impl Writer<'_> {
+    /// Copies the records that the backup lacks, and completes it with positions that were captured before.
+    pub fn write(
+        &self,
+        source: &Stream,
+        captured: positions::Captured,
+        bar: &ProgressBar,
+    ) -> Outcome<Backup> {
+        bar.reset();
+        bar.set_length(u64::from(source.shards) * STEPS_PER_SHARD);
+        let (backups, shards) = (self.backups, self.copy_all(source.shards, bar)?);
+        let request = BackupRequest { shards, groups: captured.groups, kafka_groups: captured.kafka_groups };
+        self.patience
+            .retry(bar, || backups.api.put_with(&backups.path_of(&[self.name]), &backups.query(), &request))
+    }
+
+    fn copy_all(&self, shards: u32, bar: &ProgressBar) -> Outcome<Vec<BackupShard>> {
         let (next, bytes, failure) = (AtomicU32::new(0), AtomicU64::new(0), OnceLock::new());
         let held = vec![OnceLock::new(); shards as usize];
         let copy = |shard: u32| {
             let (mut last, mut shown_steps, mut shown_bytes) = (None, 0, 0);
             while failure.get().is_none() {
-                let progress = self.patience.retry(bar, || self.step(backups, shard, last))?;
+                let progress = self.patience.retry(bar, || self.step(shard, last))?;
                 let CopyProgress { held: BackupShard { start, end, bytes: size }, until } = progress;
                 let done = u128::from(end.min(until).saturating_sub(start)) * u128::from(STEPS_PER_SHARD);
                 let steps = done.checked_div(until.saturating_sub(start).into());
                 let steps = steps.and_then(|steps| u64::try_from(steps).ok()).unwrap_or(STEPS_PER_SHARD);
                 bar.inc(steps.saturating_sub(std::mem::replace(&mut shown_steps, steps)));
                 let added = size.saturating_sub(std::mem::replace(&mut shown_bytes, size));
-                bar.set_message(HumanBytes(bytes.fetch_add(added, Relaxed) + added).to_string());
+                bar.set_message(show_bytes(bytes.fetch_add(added, Relaxed) + added));
                 if end >= until {
                     _ = held[shard as usize].set(progress.held);
                     break;
@@ -364,10 +392,10 @@ impl BackupArgs {
     }
 
     /// One copy step. A step that copies nothing counts as a failure, so that the wait is bounded.
-    fn step(&self, backups: &Backups<'_>, shard: u32, last: Option<CopyProgress>) -> Outcome<CopyProgress> {
+    fn step(&self, shard: u32, last: Option<CopyProgress>) -> Outcome<CopyProgress> {
         let until = last.map(|last| format!("&until={}", last.until)).unwrap_or_default();
-        let shard = shard.to_string();
-        let path = backups.path_of(&[&self.name, "shards", &shard]);
+        let (backups, shard) = (self.backups, shard.to_string());
+        let path = backups.path_of(&[self.name, "shards", &shard]);
         let progress: CopyProgress = backups.api.write(&Method::POST, &path, &(backups.query() + &until))?;
         if last == Some(progress) {
             let message = format!("the copy is not advancing past offset {}", progress.held.end);

@@ -1,7 +1,8 @@
-//! The positions of native and Kafka groups in a stream's backup.
-//! Invariants: a restore sets only positions that do not exist, and none past the restored records.
+//! The positions and dead letters of native and Kafka groups in a stream's backup.
+//! Invariants: a restore sets only positions that do not exist or that it left unfinished, and none past the restored records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use felix_wire::client::ShardKind;
@@ -24,20 +25,25 @@ use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::cli::settings::Settings;
 use crate::client::Client;
-use crate::group::SeekTo;
+use crate::group::{Group, Poll, SeekTo};
 use crate::request::RequestError;
 
 /// As long as brokers keep an unused Kafka group.
 const KAFKA_GROUP_TTL: Duration = Duration::from_secs(7 * 86_400);
+/// Keeps a backup's descriptor within the control plane's limit.
+const DEAD_LETTERS_MAX: usize = 200_000;
+/// The most that a broker lists for one group and shard.
+const LISTED_MAX: usize = 65_536;
+const POLL_RECORDS_MAX: usize = 256;
 /// Attempts to change a Kafka group whose members commit at the same time.
 const PUT_ATTEMPTS_MAX: u32 = 20;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Captured {
     pub groups: Vec<BackupGroup>,
     pub kafka_groups: Vec<BackupKafkaGroup>,
     /// What had to be left out.
-    pub warning: Option<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Counts of positions, one for each group and shard.
@@ -45,29 +51,44 @@ pub struct Captured {
 pub struct Restored {
     pub set: usize,
     pub kept: usize,
+    pub dead_letters: usize,
+    /// Their records are not in the restored stream.
+    pub lost_dead_letters: usize,
 }
 
 /// Reads the positions of the stream's groups.
 pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
-    let captured = with_client(settings, async |client| {
+    with_client(settings, async |client| {
         let mut captured = Captured::default();
         let mut listing = client.groups(stream.stream.as_str())?;
+        let (mut room, mut left_out) = (DEAD_LETTERS_MAX, 0);
         while let Some(group) = listing.next().await? {
-            for (shard, position) in
-                group.shards.iter().filter_map(|info| Some((info.shard, info.committed?)))
-            {
-                captured.groups.push(BackupGroup {
-                    group: group.name.clone(),
-                    shard,
-                    position: position.get(),
-                });
+            for info in group.shards.iter().filter(|info| info.committed.is_some() || info.dead_letters > 0) {
+                let mut dead_letters = Vec::new();
+                if info.dead_letters > 0 {
+                    let listed =
+                        client.group(stream.stream.as_str(), &group.name)?.dead_letters(info.shard).await?;
+                    dead_letters.extend(listed.iter().map(|offset| offset.get()).take(room));
+                    room -= dead_letters.len();
+                    // One that was redriven meanwhile is not missing.
+                    if room == 0 || listed.len() >= LISTED_MAX {
+                        left_out += info.dead_letters.saturating_sub(dead_letters.len() as u64);
+                    }
+                }
+                let (group, position) = (group.name.clone(), info.committed.map_or(0, Offset::get));
+                captured.groups.push(BackupGroup { group, shard: info.shard, position, dead_letters });
             }
+        }
+        if left_out > 0 {
+            captured
+                .warnings
+                .push(format!("the backup lacks {left_out} dead letters; redrive or discard some"));
         }
         match kafka_offsets(client, &stream.stream).await {
             Ok(found) => captured.kafka_groups = found,
             Err(error) if error.is_not_found() => {}
             Err(error) if error.code() == Some(&felix_wire::error_code::ErrorCode::Forbidden) => {
-                captured.warning = Some(format!(
+                captured.warnings.push(format!(
                     "the backup will have no Kafka offsets, because the token lacks cache.read on {KAFKA_NAMESPACE}/{KAFKA_GROUPS_CACHE}"
                 ));
             }
@@ -75,9 +96,18 @@ pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
         }
         captured.kafka_groups.retain(|group| group.offsets.incarnation == stream.incarnation);
         Ok(captured)
-    });
-    captured
-        .map_err(|failure| failure.while_doing("cannot read the group positions (--no-groups skips them)"))
+    })
+}
+
+/// The oldest offset of each shard.
+pub fn starts(settings: &Settings, stream: &Stream) -> Outcome<Vec<u64>> {
+    with_client(settings, async |client| {
+        let log = client.log(stream.stream.as_str())?;
+        each_shard(0..stream.shards, async |shard| Ok(log.stats(shard).await?.start.get()))
+            .await
+            .into_iter()
+            .collect()
+    })
 }
 
 /// Every Kafka group's offsets under the stream's name, in any incarnation.
@@ -154,16 +184,55 @@ async fn restore_native(
             groups.insert(group, client.group(stream.stream.as_str(), group)?);
         }
     }
-    let seeks = backup.groups.iter().filter_map(|BackupGroup { group, shard, position }| {
-        let (stats, end) = stats.get(*shard as usize).zip(ends.get(*shard as usize))?;
-        let offset = Offset(*position.min(end)).min(stats.tail).max(stats.start);
-        Some(groups[group].seek_to(*shard, SeekTo::Offset(offset), true))
+    let seeks = backup.groups.iter().filter_map(|saved| {
+        let (stats, end) = stats.get(saved.shard as usize).zip(ends.get(saved.shard as usize))?;
+        let held = stats.start.get()..stats.tail.get().min(*end).max(stats.start.get());
+        Some(restore_group(&groups[&saved.group], saved, held))
     });
     let mut seeks = futures::stream::iter(seeks).buffer_unordered(SHARDS_AT_ONCE);
-    while let Some(position) = seeks.try_next().await? {
-        *if position.moved { &mut restored.set } else { &mut restored.kept } += 1;
+    while let Some(own) = seeks.try_next().await? {
+        restored.set += own.set;
+        restored.kept += own.kept;
+        restored.dead_letters += own.dead_letters;
+        restored.lost_dead_letters += own.lost_dead_letters;
     }
     Ok(())
+}
+
+/// Restores a group on one shard, which has the records in `held`. Only a claimed record can become a dead letter, so
+/// the group visits each run of them first.
+async fn restore_group(group: &Group, saved: &BackupGroup, held: Range<u64>) -> Outcome<Restored> {
+    let seek =
+        async |offset, if_new| group.seek_to(saved.shard, SeekTo::Offset(Offset(offset)), if_new).await;
+    let position = saved.position.clamp(held.start, held.end);
+    let mut missing =
+        BTreeSet::from_iter(saved.dead_letters.iter().copied().filter(|offset| held.contains(offset)));
+    let found = seek(missing.first().map_or(position, |first| position.min(*first)), true).await?;
+    // A position past every dead letter is a consumer's, or that of a finished restore.
+    let Some(last) = missing.last().filter(|last| found.offset.get() <= **last + 1).copied() else {
+        let lost_dead_letters = if found.moved { saved.dead_letters.len() } else { 0 };
+        let (set, kept) = (found.moved.into(), (!found.moved).into());
+        return Ok(Restored { set, kept, lost_dead_letters, ..Restored::default() });
+    };
+    let mut dead_letters = missing.len();
+    group.dead_letters(saved.shard).await?.iter().for_each(|offset| _ = missing.remove(&offset.get()));
+    while let Some(first) = missing.pop_first() {
+        let run = (first + 1..=last)
+            .take_while(|offset| missing.contains(offset))
+            .take(POLL_RECORDS_MAX - 1)
+            .count()
+            + 1;
+        seek(first, false).await?;
+        let poll = Poll { max_records: run as u32, ..Poll::default() };
+        let polled = Vec::from_iter(group.poll(saved.shard, poll).await?.iter().map(|own| own.claim.offset));
+        // The restore has left out a damaged record.
+        dead_letters -= usize::from(!polled.contains(&Offset(first)));
+        let wanted =
+            polled.into_iter().filter(|offset| offset.get() == first || missing.remove(&offset.get()));
+        futures::future::try_join_all(wanted.map(|offset| group.dead_letter(saved.shard, offset))).await?;
+    }
+    seek(position, false).await?;
+    Ok(Restored { set: 1, kept: 0, dead_letters, lost_dead_letters: saved.dead_letters.len() - dead_letters })
 }
 
 /// Returns how many offsets it has added to the group at `key`.
@@ -213,7 +282,7 @@ fn merge(own: &mut KafkaStreamOffsets, incarnation: u64, saved: &KafkaStreamOffs
     own.offsets.len() - before
 }
 
-fn with_client<T>(settings: &Settings, requests: impl AsyncFnOnce(&Client) -> Outcome<T>) -> Outcome<T> {
+pub fn with_client<T>(settings: &Settings, requests: impl AsyncFnOnce(&Client) -> Outcome<T>) -> Outcome<T> {
     on_runtime(async {
         let client = connect(settings).await?;
         let outcome = requests(&client).await;

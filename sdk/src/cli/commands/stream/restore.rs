@@ -5,14 +5,17 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    BACKUP_FORMAT, Backup, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreSource,
-    Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch, StreamView, Tier,
+    BACKUP_FORMAT, Backup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
+    RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch,
+    StreamView, Tier,
 };
 use felix_wire::input;
-use indicatif::{HumanBytes, ProgressBar};
+use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::backup::{Backups, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes};
+use super::backup::{
+    Backups, CLUSTER_PREFIX, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes,
+};
 use super::{ConsistencyArg, positions, verify};
 use crate::cli::api::Api;
 use crate::cli::commands::redundancy::Requested;
@@ -20,7 +23,8 @@ use crate::cli::commands::served::wait_until_served;
 use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent;
-use crate::cli::output::print_line;
+use crate::cli::output::{print_line, show_bytes};
+use crate::cli::settings::Settings;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// How long a restore may show neither progress nor a problem.
@@ -35,7 +39,7 @@ pub struct RestoreArgs {
     /// Store that holds the backup [default: that stream's tier, else `default`]
     #[arg(long)]
     store: Option<String>,
-    /// Backup name from `felix stream backups` [default: `latest`, or the only one]
+    /// Backup name from `felix stream backups` [default: `latest`, the newest cluster backup, or the only one]
     #[arg(long)]
     name: Option<String>,
     /// Namespace of the stream that was backed up [default: the current one]
@@ -59,33 +63,102 @@ pub struct RestoreArgs {
     /// Do not restore the positions of consumer groups
     #[arg(long)]
     no_groups: bool,
-    /// Verify the backup first, and leave out the damaged records that this reports
+    /// Also restore the records that the stream offloaded after the backup
     #[arg(long)]
-    accept_gaps: bool,
-    /// Apply the backed-up stream's retention to the restored records, which may delete old ones at once
-    #[arg(long)]
-    keep_retention: bool,
+    newest: bool,
     #[command(flatten)]
-    patience: Patience,
+    options: RestoreOptions,
     #[command(flatten)]
     pub output: OutputArgs,
 }
 
+/// The flags that `felix cluster restore` has too.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct RestoreOptions {
+    /// Verify the backup first, and leave out whatever is damaged
+    #[arg(long)]
+    pub accept_gaps: bool,
+    /// Apply the backed-up stream's retention to the restored records, which may delete old ones at once
+    #[arg(long)]
+    keep_retention: bool,
+    #[command(flatten)]
+    pub patience: Patience,
+}
+
+/// A backup or an offloaded history, and where it is.
+#[derive(Clone, Copy)]
+pub struct Origin<'a> {
+    pub backups: &'a Backups<'a>,
+    pub backup: &'a Backup,
+}
+
+/// What a restore has brought back.
+pub struct Report {
+    pub positions: positions::Restored,
+    /// The offsets that the stream has beyond the backup.
+    pub newer_offsets: u64,
+    gaps: Vec<RestoreGap>,
+    lifted: Option<Retention>,
+    /// What the stream lacks.
+    pub losses: Vec<String>,
+    /// How its settings differ from the original's.
+    pub notes: Vec<String>,
+}
+
+/// The offloaded history that has the most records beyond a backup of the same stream, if any has some.
+pub fn newer_history<'a>(
+    backup: &Backup,
+    listed: impl IntoIterator<Item = Origin<'a>>,
+) -> Option<Origin<'a>> {
+    let continues = |Origin { backup: own, .. }: &Origin<'_>| {
+        own.name.starts_with(OFFLOAD_BACKUP_PREFIX)
+            && (own.stream.incarnation, &own.cluster) == (backup.stream.incarnation, &backup.cluster)
+            && own.shards.len() == backup.shards.len()
+            && offsets_beyond(backup, own) > 0
+    };
+    listed.into_iter().filter(continues).max_by_key(|own| offsets_beyond(backup, own.backup))
+}
+
+fn offsets_beyond(backup: &Backup, history: &Backup) -> u64 {
+    backup.shards.iter().zip(&history.shards).map(|(old, new)| new.end.saturating_sub(old.end)).sum()
+}
+
 impl RestoreArgs {
+    /// Restores a stream under its own name and with its own settings, and offloads it to `tier`.
+    pub fn like(stream: &Stream, tier: &str, options: RestoreOptions) -> RestoreArgs {
+        let consistency = match stream.consistency {
+            Consistency::Leader => ConsistencyArg::Leader,
+            Consistency::Quorum => ConsistencyArg::Quorum,
+        };
+        RestoreArgs {
+            stream: stream.stream.clone(),
+            store: None,
+            name: None,
+            from_namespace: None,
+            new_name: None,
+            tier: Some(tier.to_owned()),
+            region: None,
+            replication_factor: Some(stream.replication_factor),
+            consistency: Some(consistency),
+            no_groups: false,
+            newest: true,
+            options,
+            output: OutputArgs::default(),
+        }
+    }
+
     /// # Errors
     /// `Conflict` if another stream has the name, or the error of the control plane, the brokers or the store.
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         let (tenant, namespace) = (context.settings.tenant()?, context.settings.namespace());
-        let name = self.new_name.as_deref().unwrap_or(&self.stream);
-        let from = self.from_namespace.as_deref().unwrap_or(namespace);
-        let path = ["v1", "tenants", tenant, "namespaces", namespace, "streams", name];
-        let existing = find(api, &path)?;
+        let (name, from) = (self.new_name(), self.from_namespace.as_deref().unwrap_or(namespace));
+        let existing = find(api, &["v1", "tenants", tenant, "namespaces", namespace, "streams", name])?;
         let begun = existing.as_ref().map(|stream| self.resumed_source(stream, from)).transpose()?;
         let store = begun.map(|source| &source.store).or(self.store.as_ref());
-        let backups = Backups::new(api, [tenant, from, &self.stream], store.map(String::as_str))?;
+        let backups = &Backups::new(api, [tenant, from, &self.stream], store.map(String::as_str))?;
         let wanted = begun.map(|source| &source.backup).or(self.name.as_ref()).map(String::as_str);
-        let choose = || self.choose(backups.list()?, wanted, &backups.store);
-        let backup = self.patience.retry(&ProgressBar::hidden(), choose)?;
+        let listed = self.options.patience.retry(&ProgressBar::hidden(), || backups.list())?;
+        let backup = &self.choose(listed.clone(), wanted, &backups.store)?;
         if let Some(cluster) = backup.cluster.as_ref().filter(|_| backup.foreign) {
             remark(&format!("warning: another cluster, {cluster}, made `{}`", backup.name));
         }
@@ -94,104 +167,165 @@ impl RestoreArgs {
                 "restoring an offloaded history, which ends at its last upload and has no group positions",
             );
         }
-        let ends = || backup.shards.iter().map(|shard| &shard.end);
+        let mut history = newer_history(backup, listed.iter().map(|backup| Origin { backups, backup }));
+        let uses_history = begun.map_or(self.newest, |source| source.history.is_some());
+        if let Some(left) = history.take_if(|_| !uses_history).filter(|_| begun.is_none()) {
+            let (count, history) = (offsets_beyond(backup, left.backup), &left.backup.name);
+            remark(&format!(
+                "warning: `{history}` has {count} newer offset(s), which only --newest restores"
+            ));
+        }
+        existing.iter().for_each(|_| remark(&format!("resuming the restore of `{name}`")));
+        let bar = progress_bar(
+            total_bytes(backup),
+            "{wide_bar} {decimal_bytes}/{decimal_total_bytes} {decimal_bytes_per_sec} {eta}",
+        );
+        bar.println(
+            "if you interrupt this command, the copy continues; run it again to restore the group positions",
+        );
+        let report =
+            self.restore(&context.settings, existing.clone(), Origin { backups, backup }, history, &bar)?;
+        bar.finish_and_clear();
+        report.notes.iter().chain(&report.losses).for_each(|note| remark(&format!("warning: {note}")));
+        let positions::Restored { set, kept, dead_letters, .. } = report.positions;
+        if context.format == Format::Json {
+            let mut summary = backups.summary(backup);
+            (summary["stream"], summary["source"]) = (json!(name), json!(format!("{from}/{}", self.stream)));
+            (summary["positions_set"], summary["positions_kept"]) = (json!(set), json!(kept));
+            (summary["gaps"], summary["lifted_retention"]) = (json!(report.gaps), json!(report.lifted));
+            (summary["dead_letters"], summary["newer_offsets"]) =
+                (json!(dead_letters), json!(report.newer_offsets));
+            return Format::Json.one(&summary);
+        }
+        if kept > 0 {
+            remark(&format!("{kept} group position(s) already existed and were kept"));
+        }
+        print_line(&format!(
+            "restored `{name}` from `{}` in the store `{}`: {} shard(s), {}, {set} group position(s)",
+            backup.name,
+            backups.store,
+            backup.shards.len(),
+            show_bytes(total_bytes(backup)),
+        ))
+    }
+
+    /// Creates the stream or resumes its restore, and waits for it. `bar` advances by the bytes that are copied.
+    pub fn restore(
+        &self,
+        settings: &Settings,
+        existing: Option<Stream>,
+        origin: Origin<'_>,
+        history: Option<Origin<'_>>,
+        bar: &ProgressBar,
+    ) -> Outcome<Report> {
+        let (api, namespace, name) = (origin.backups.api, settings.namespace(), self.new_name());
+        let from = self.from_namespace.as_deref().unwrap_or(namespace);
+        let path = ["v1", "tenants", settings.tenant()?, "namespaces", namespace, "streams", name];
+        let is_outdated = |stream: &Stream| {
+            let source = self.resumed_source(stream, from)?;
+            let ends = source.history.as_ref().map_or(&source.ends, |history| &history.from);
+            let has_grown =
+                !stream.is_restoring() && ends.iter().ne(origin.backup.shards.iter().map(|shard| &shard.end));
+            Ok::<_, Failure>(source.backup != origin.backup.name || has_grown)
+        };
         let stream = match existing.clone() {
-            Some(stream)
-                if !stream.is_restoring() && begun.is_some_and(|source| source.ends.iter().ne(ends())) =>
-            {
+            Some(stream) if is_outdated(&stream)? => {
                 let message = format!(
                     "the stream `{name}` was restored from an older state of this backup; restore under another name with --as"
                 );
                 return Err(Failure::new(Kind::Conflict, message));
             }
             Some(stream) => {
-                remark(&format!("resuming the restore of `{name}`"));
                 if let Some(mut tier) =
-                    stream.tier.clone().filter(|_| self.accept_gaps && stream.is_restoring())
+                    stream.tier.clone().filter(|_| self.options.accept_gaps && stream.is_restoring())
                 {
-                    let gaps = self.gaps(&backups, &backup)?;
+                    let gaps = self.gaps(origin, history)?;
                     tier.restore = tier.restore.map(|source| RestoreSource { gaps, ..source });
                     api.patch::<Stream>(&path, &StreamPatch { tier: Some(tier), ..StreamPatch::default() })?;
                 }
                 stream
             }
             None => self
-                .create(api, &path[..6], self.body(name, from, &backups, &backup)?)
+                .create(api, &path[..6], self.body(from, origin, history)?)
                 .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
         };
         let grace = if existing.is_some() { STALE_PROBLEM_MAX } else { Duration::ZERO };
-        let view =
-            self.wait(api, &path, stream.incarnation, total_bytes(&backup), grace).map_err(|failure| {
-                if find(api, &path).is_ok_and(|stream| stream.is_none()) {
-                    return Failure::new(Kind::NotFound, format!("`{name}` was deleted during the restore"));
-                }
-                let advice =
-                    format!("run the command again to resume, or abort with `felix stream rm {name}`");
-                Failure::new(failure.kind, format!("{failure}; {advice}"))
-            })?;
-        self.finish(context, &backups, &backup, &view, &path)
+        let view = self.wait(api, &path, stream.incarnation, bar, grace).map_err(|failure| {
+            if find(api, &path).is_ok_and(|stream| stream.is_none()) {
+                return Failure::new(Kind::NotFound, format!("`{name}` was deleted during the restore"));
+            }
+            let advice = format!("run the command again to resume, or abort with `felix stream rm {name}`");
+            Failure::new(failure.kind, format!("{failure}; {advice}"))
+        })?;
+        let mut report = self.finish(settings, origin, &view, &path)?;
+        for (shard, (old, new)) in
+            origin.backup.shards.iter().zip(history.iter().flat_map(|own| &own.backup.shards)).enumerate()
+        {
+            report.newer_offsets += new.end.saturating_sub(old.end);
+            if old.end < new.start {
+                let (start, end) = (old.end, new.start);
+                report.losses.push(format!(
+                    "shard {shard} may lack offsets {start} up to {end}, which were removed after the backup"
+                ));
+            }
+        }
+        Ok(report)
     }
 
-    /// Sets the positions and the retention of a stream that has its records, and prints the result.
+    fn new_name(&self) -> &str {
+        self.new_name.as_deref().unwrap_or(&self.stream)
+    }
+
+    /// Sets the positions and the retention of a stream that has its records.
     fn finish(
         &self,
-        context: &Context,
-        backups: &Backups<'_>,
-        backup: &Backup,
+        settings: &Settings,
+        origin: Origin<'_>,
         view: &StreamView,
         path: &[&str],
-    ) -> Outcome {
-        let (stream, name) = (&view.stream, &view.stream.stream);
-        wait_until_served(&context.settings, name, stream.shards);
-        let restored = match self.no_groups {
+    ) -> Outcome<Report> {
+        let (api, stream, name) = (origin.backups.api, &view.stream, &view.stream.stream);
+        wait_until_served(settings, name, stream.shards);
+        let positions = match self.no_groups {
             true => positions::Restored::default(),
-            false => positions::restore(&context.settings, backups.api, backup, stream)?,
+            false => positions::restore(settings, api, origin.backup, stream)?,
         };
-        let (tier, mut lifted) = (stream.tier.clone().unwrap_or_default(), lifted_retention(backup, view));
-        if let Some(retention) = lifted.take_if(|_| self.keep_retention) {
+        let (tier, mut lifted) =
+            (stream.tier.clone().unwrap_or_default(), lifted_retention(origin.backup, view));
+        if let Some(retention) = lifted.take_if(|_| self.options.keep_retention) {
             let tier = Some(Tier { store: tier.store, retention, ..Tier::default() });
-            backups.api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
+            api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
         }
-        if let Some(flags) = lifted.map(retention_flags) {
-            remark(&format!(
-                "warning: no record of `{name}` expires, not even a new one, because the restore has lifted the retention \
-                 limit; to apply it again, run `felix stream set {name}{flags}`"
-            ));
-        }
+        let notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
+            format!(
+                "no record of `{name}` expires, not even a new one, because the restore has lifted the retention limit; to \
+                 apply it again, run `felix stream set {name}{flags}`"
+            )
+        }));
         let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();
-        for RestoreGap { shard, start, end } in &gaps {
-            remark(&format!(
-                "warning: shard {shard} lacks the damaged records from offset {start} up to {end}"
+        let mut losses = Vec::from_iter(gaps.iter().map(|RestoreGap { shard, start, end }| {
+            format!("shard {shard} lacks the damaged records from offset {start} up to {end}")
+        }));
+        if positions.lost_dead_letters > 0 {
+            losses.push(format!(
+                "{} dead letter(s) are gone, because their records are",
+                positions.lost_dead_letters
             ));
         }
-        if context.format == Format::Json {
-            let mut summary = backups.summary(backup);
-            let from = self.from_namespace.as_deref().unwrap_or(&stream.namespace);
-            (summary["stream"], summary["source"]) = (json!(name), json!(format!("{from}/{}", self.stream)));
-            (summary["positions_set"], summary["positions_kept"]) =
-                (json!(restored.set), json!(restored.kept));
-            (summary["gaps"], summary["lifted_retention"]) = (json!(gaps), json!(lifted));
-            return Format::Json.one(&summary);
-        }
-        if restored.kept > 0 {
-            remark(&format!("{} group position(s) already existed and were kept", restored.kept));
-        }
-        print_line(&format!(
-            "restored `{name}` from `{}` in the store `{}`: {} shard(s), {}, {} group position(s)",
-            backup.name,
-            backups.store,
-            stream.shards,
-            HumanBytes(total_bytes(backup)),
-            restored.set
-        ))
+        Ok(Report { positions, newer_offsets: 0, gaps, lifted, losses, notes })
     }
 
     /// The damaged offsets that the restore may leave out.
-    fn gaps(&self, backups: &Backups<'_>, backup: &Backup) -> Outcome<Vec<RestoreGap>> {
-        if !self.accept_gaps {
+    fn gaps(&self, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<Vec<RestoreGap>> {
+        if !self.options.accept_gaps {
             return Ok(Vec::new());
         }
-        let gaps = verify::gaps(&verify::scan(backups, backup, false, self.patience)?);
+        let scan = |own: Origin<'_>| verify::scan(own.backups, own.backup, false, self.options.patience);
+        let mut gaps = verify::gaps(&scan(origin)?);
+        for gap in verify::gaps(&history.map_or(Ok(Vec::new()), scan)?) {
+            let start = gap.start.max(origin.backup.shards[gap.shard as usize].end);
+            gaps.extend((start < gap.end).then_some(RestoreGap { start, ..gap }));
+        }
         if gaps.len() > RESTORE_GAPS_MAX {
             let message = format!(
                 "the backup has {} gaps, but a restore accepts at most {RESTORE_GAPS_MAX}",
@@ -224,7 +358,9 @@ impl RestoreArgs {
         let names = Vec::from_iter(listed.iter().map(|backup| backup.name.as_str())).join(", ");
         let (has, stream) = (format!("the store `{store}` has"), &self.stream);
         let named = listed.iter().position(|backup| backup.name == wanted.unwrap_or(DEFAULT_NAME));
-        if let Some(at) = named.or((wanted.is_none() && listed.len() == 1).then_some(0)) {
+        let of_cluster =
+            listed.iter().rposition(|own| wanted.is_none() && own.name.starts_with(CLUSTER_PREFIX));
+        if let Some(at) = named.or(of_cluster).or((wanted.is_none() && listed.len() == 1).then_some(0)) {
             let is_restored =
                 |own: &Backup| own.stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some());
             let has_own = listed.iter().any(|own| own.cluster.is_some() && !own.foreign && !is_restored(own));
@@ -253,7 +389,9 @@ impl RestoreArgs {
     }
 
     /// The new stream, apart from its redundancy.
-    fn body(&self, name: &str, from: &str, backups: &Backups<'_>, backup: &Backup) -> Outcome<StreamCreate> {
+    fn body(&self, from: &str, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<StreamCreate> {
+        let (Origin { backups, backup }, name) = (origin, self.new_name());
+        let ends = |own: &Backup| Vec::from_iter(own.shards.iter().map(|shard| shard.end));
         let Stream { kind, shards, retention, consistency, delivery, routing, ref region, .. } =
             backup.stream;
         let restore = RestoreSource {
@@ -261,8 +399,17 @@ impl RestoreArgs {
             namespace: from.to_owned(),
             stream: self.stream.clone(),
             backup: backup.name.clone(),
-            ends: backup.shards.iter().map(|shard| shard.end).collect(),
-            gaps: self.gaps(backups, backup)?,
+            ends: ends(backup)
+                .into_iter()
+                .zip(ends(history.unwrap_or(origin).backup))
+                .map(|(a, b)| a.max(b))
+                .collect(),
+            gaps: self.gaps(origin, history)?,
+            history: history.map(|own| RestoreHistory {
+                store: own.backups.store.clone(),
+                name: own.backup.name.clone(),
+                from: ends(backup),
+            }),
         };
         let store = self.tier.as_deref().unwrap_or(&backups.store).to_owned();
         Ok(StreamCreate {
@@ -294,16 +441,12 @@ impl RestoreArgs {
         api: &Api,
         path: &[&str],
         incarnation: u64,
-        bytes: u64,
+        bar: &ProgressBar,
         grace: Duration,
     ) -> Outcome<StreamView> {
-        let bar = progress_bar(bytes, "{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
-        bar.println(
-            "if you interrupt this command, the copy continues; run it again to restore the group positions",
-        );
         let (mut copied, mut advanced_at, began) = (None, Instant::now(), Instant::now());
         loop {
-            let view = self.patience.retry(&bar, || {
+            let view = self.options.patience.retry(bar, || {
                 let view: StreamView = api.get(path)?;
                 match view.tier_problem.clone().filter(|_| view.stream.is_restoring()) {
                     // A restore that advances is past the problem.
@@ -312,7 +455,7 @@ impl RestoreArgs {
                     Some(problem) if problem.kind == StoreFailureKind::Damaged => Err(Failure::new(
                         Kind::Conflict,
                         format!(
-                            "{}; repair the backup with `felix stream backup SOURCE --repair`, or add --accept-gaps",
+                            "{}; repair the backup with `felix stream backup SOURCE --name BACKUP --repair`, or add --accept-gaps",
                             problem.message
                         ),
                     )),
@@ -327,9 +470,9 @@ impl RestoreArgs {
                 return Ok(view);
             }
             if view.restored_bytes != copied {
+                bar.inc(view.restored_bytes.unwrap_or(0).saturating_sub(copied.unwrap_or(0)));
                 (copied, advanced_at) = (view.restored_bytes, Instant::now());
-                bar.set_position(copied.unwrap_or(0));
-            } else if advanced_at.elapsed() > STALL_MAX.max(self.patience.retry_for) {
+            } else if advanced_at.elapsed() > STALL_MAX.max(self.options.patience.retry_for) {
                 return Err(Failure::new(
                     Kind::Unreachable,
                     "the restore is not advancing; see `felix cluster health`",

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_wire::control::{Retention, StreamPatch, StreamView};
 use felix_wire::input::show_seconds;
-use indicatif::HumanBytes;
 
 use super::each_shard;
 use super::stats::COUNTED_BYTES_MAX;
@@ -13,6 +12,7 @@ use crate::cli::commands::{Context, confirm, remark};
 use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::on_runtime;
+use crate::cli::output::show_bytes;
 use crate::log::Log;
 
 /// The change does not need brokers, so it does not wait long for their figures.
@@ -105,11 +105,7 @@ fn summary(stream: &str, limits: Retention, excess: Option<Excess>) -> String {
         format!("older than {} ({})", show_seconds(age), now(|own| format!("{} record(s)", own.records)))
     });
     let size = limits.max_size_bytes.map(|size| {
-        format!(
-            "beyond a shard size of {} ({})",
-            HumanBytes(size),
-            now(|own| HumanBytes(own.bytes).to_string())
-        )
+        format!("beyond a shard size of {} ({})", show_bytes(size), now(|own| show_bytes(own.bytes)))
     });
     let rules: Vec<String> = age.into_iter().chain(size).collect();
     format!("permanently remove the records of `{stream}` that are {}", rules.join(" or "))

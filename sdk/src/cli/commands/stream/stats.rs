@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use felix_wire::error_code::RetryClass;
-use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::json;
 
 use super::{each_shard, with_log};
 use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::output::show_bytes;
 use crate::log::{Log, ShardStats};
 
 /// A stream up to this size is counted without `--count`.
@@ -158,11 +158,10 @@ impl Size {
     }
 
     fn cells(self) -> Vec<String> {
-        let size =
-            |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), |bytes| HumanBytes(bytes).to_string());
+        let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), show_bytes);
         let mut cells = vec![
             format!("{}{}", if self.records_exact { "" } else { "~" }, self.records),
-            HumanBytes(self.bytes).to_string(),
+            show_bytes(self.bytes),
             size(self.disk_bytes),
         ];
         if self.is_tiered() {

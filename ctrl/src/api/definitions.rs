@@ -1,0 +1,166 @@
+//! The part of the catalog that moves to another cluster, and the progress of that move.
+//! Invariants: an export has no private key and no refresh token; an import replaces nothing.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use felix_wire::control::{
+    Cache, ClusterRestore, Definitions, NamespaceCreate, Stream, Tenant, TenantDefinition,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::page::Params;
+use super::request::Deferred;
+use crate::audit::TenantDeletion;
+use crate::catalog::{self, CatalogError};
+use crate::credentials::{Credential, Source};
+use crate::ledger::{Counter, Tx};
+use crate::limits::REPLICA_REPORT_BYTES_MAX;
+use crate::plane::Plane;
+use crate::store::{Key, StoreError};
+use crate::tokens::SigningKeys;
+use crate::{clock, row};
+
+pub fn routes(routes: &mut Routes) {
+    routes.add(
+        "GET /v1/cluster/definitions?store",
+        "Export tenants, access rules, streams and caches",
+        export,
+    );
+    routes.add("POST /v1/cluster/definitions", "Add an exported tenant, as far as it is missing", import);
+    routes.add("GET /v1/cluster/restore", "Get the progress of a cluster restore", progress);
+    routes.add("PUT /v1/cluster/restore", "Record the progress of a cluster restore", record);
+}
+
+async fn export(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<Definitions>, ApiError> {
+    caller.require_root()?;
+    let mut stores = plane.tiers().stores(clock::since_boot());
+    stores.retain(|store| Some(&*store.name) == params.get("store"));
+    // Reading a large catalog must not delay heartbeats.
+    let read = tokio::task::spawn_blocking(move || {
+        plane.ledger.view(|tx| {
+            // In this order, whatever is created meanwhile either counts as newer or has its namespace.
+            let next_incarnation = tx.counter(Counter::Incarnation)?;
+            let (streams, caches) =
+                (values::<Stream>(tx, &row::streams())?, values::<Cache>(tx, &row::caches())?);
+            let tenants = values(tx, &row::tenants())?.into_iter().map(|tenant| export_tenant(tx, tenant));
+            let bridges = &plane.settings.moves.bridges;
+            let is_barred =
+                |home: &String| stores.iter().any(|store| !bridges.allows(Some(home), &store.region));
+            Ok::<_, StoreError>(Definitions {
+                cluster: plane.ledger.cluster_id().to_owned(),
+                at_millis: clock::wall_millis(),
+                next_incarnation,
+                tenants: tenants.collect::<Result<_, _>>()?,
+                barred_regions: caches
+                    .iter()
+                    .filter_map(|cache| cache.region.clone())
+                    .filter(is_barred)
+                    .collect(),
+                streams,
+                caches,
+            })
+        })
+    });
+    Ok(Json(read.await.map_err(|_| ApiError::internal())??))
+}
+
+fn export_tenant(tx: &mut Tx<'_>, tenant: Tenant) -> Result<TenantDefinition, StoreError> {
+    let id = &tenant.tenant_id;
+    let credentials = values::<Credential>(tx, &row::credentials(id))?.into_iter();
+    let keys = credentials.filter(|own| matches!(own.source, Source::Key { .. }));
+    let revocations = tx.list(&row::revocations(id))?.into_iter().map(|(key, at)| (row::last_part(&key), at));
+    Ok(TenantDefinition {
+        since_millis: TenantDeletion::last_of(tx, id)?,
+        namespaces: values(tx, &row::namespaces_of(id))?,
+        quota: tx.get(&row::quota(id))?,
+        policies: values(tx, &row::policies(id))?,
+        groupings: values(tx, &row::groupings(id))?,
+        issuers: values(tx, &row::issuers(id))?,
+        service_keys: keys.map(|key| serde_json::json!(key)).collect(),
+        revocations: revocations.collect(),
+        tenant,
+    })
+}
+
+fn values<T: DeserializeOwned>(tx: &Tx<'_>, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
+    Ok(tx.list(prefix)?.into_iter().map(|(_, value)| value).collect())
+}
+
+async fn import(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<TenantDefinition>,
+) -> Result<StatusCode, ApiError> {
+    caller.require_root()?;
+    let own = body.read(REPLICA_REPORT_BYTES_MAX).await?;
+    let service_keys: Vec<Credential> = serde_json::from_value(own.service_keys.clone().into())
+        .map_err(|error| ApiError::invalid(format!("service_keys: {error}")))?;
+    let signing_keys = SigningKeys::sealed(&plane.settings.vault)?;
+    let author = caller.author.about(format!("+definitions of the tenant {:.128}", own.tenant.tenant_id));
+    let written = author.write(&plane, move |tx| {
+        let id = &own.tenant.tenant_id;
+        unless_it_exists(catalog::create_tenant(tx, &own.tenant, &signing_keys))?;
+        for namespace in &own.namespaces {
+            let (namespace, display_name) = (namespace.namespace.clone(), namespace.display_name.clone());
+            unless_it_exists(catalog::create_namespace(
+                tx,
+                id,
+                &NamespaceCreate { namespace, display_name },
+            ))?;
+        }
+        add(tx, own.quota.iter().map(|quota| (row::quota(id), quota)))?;
+        add(tx, own.policies.iter().map(|rule| (row::policy(id, rule), rule)))?;
+        add(tx, own.groupings.iter().map(|rule| (row::grouping(id, rule), rule)))?;
+        add(tx, own.issuers.iter().map(|idp| (row::issuer(id, &idp.issuer), idp)))?;
+        add(tx, service_keys.iter().map(|key| (row::credential(id, key.id()), key)))?;
+        add(tx, own.revocations.iter().map(|(principal, at)| (row::revocation(id, principal), at)))?;
+        Ok::<_, ApiError>(StatusCode::NO_CONTENT)
+    });
+    written.await
+}
+
+fn unless_it_exists<T>(created: Result<T, CatalogError>) -> Result<(), CatalogError> {
+    match created {
+        Ok(_) | Err(CatalogError::Exists(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn add(tx: &mut Tx<'_>, rows: impl Iterator<Item = (Key, impl Serialize)>) -> Result<(), StoreError> {
+    for (key, value) in rows {
+        if !tx.exists(&key)? {
+            tx.put(key, &value);
+        }
+    }
+    Ok(())
+}
+
+async fn progress(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterRestore>, ApiError> {
+    caller.require_root()?;
+    Ok(Json(plane.ledger.get(row::cluster_restore())?.unwrap_or_default()))
+}
+
+async fn record(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<ClusterRestore>,
+) -> Result<StatusCode, ApiError> {
+    caller.require_root()?;
+    let progress = body.read(REPLICA_REPORT_BYTES_MAX).await?;
+    let written = plane.ledger.write(move |tx| {
+        tx.put(row::cluster_restore(), &progress);
+        Ok(StatusCode::NO_CONTENT)
+    });
+    written.await
+}

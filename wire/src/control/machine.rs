@@ -1,0 +1,79 @@
+//! `felix join`: adding a machine with a broker and a control-plane instance, and the addresses that clients learn.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Authorities, Instance, RandomId};
+
+/// A request with this header gets [`Addresses`] in the same header of its response, if it is authenticated and succeeds.
+pub const ADDRESSES_HEADER: &str = "x-felix-addresses";
+/// Entries of each list in [`Addresses`].
+pub const ADDRESSES_MAX: usize = 16;
+/// The name under which a tenant trusts the service accounts of the control plane's Kubernetes cluster.
+pub const KUBERNETES_ISSUER: &str = "kubernetes";
+
+/// Where clients reach a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Addresses {
+    /// The URLs of the control plane's instances.
+    pub instances: Vec<String>,
+    pub brokers: Vec<String>,
+}
+
+/// Body of `POST /v1/join/check` and `POST /v1/join/machine`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MachineRequest {
+    /// The secret of an invitation, or the token of a Kubernetes service account.
+    pub secret: String,
+    /// A request with the same value may be repeated. The check sends it to `broker_peer_addr`, as text in a datagram.
+    pub attempt: RandomId,
+    /// Where the machine's instance would listen.
+    pub instance: Instance,
+    pub broker_peer_addr: SocketAddr,
+}
+
+/// What a machine would run. The check does not spend the invitation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MachineCheck {
+    pub name: String,
+    pub runs_broker: bool,
+    pub runs_instance: bool,
+    /// Why the control plane could not connect to the instance's peer port.
+    pub instance_unreachable: Option<String>,
+    /// The peer address of each live broker, by its id.
+    pub broker_peers: BTreeMap<String, String>,
+    pub now_millis: u64,
+}
+
+/// What a machine needs to start its servers.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MachineAdmission {
+    pub name: String,
+    pub cluster_id: String,
+    pub tenant: String,
+    /// The zone of its Kubernetes node.
+    pub zone: Option<String>,
+    pub authorities: Authorities,
+    pub addresses: Addresses,
+    pub broker_token: Option<String>,
+    pub instance: Option<InstanceAdmission>,
+}
+
+/// The secrets and settings of a new Raft member.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct InstanceAdmission {
+    pub join_token: String,
+    pub store_key: Option<String>,
+    /// The machine's own administrator key, so that the cluster can be managed after the loss of any other.
+    pub admin_key: String,
+    /// The settings that all instances must share, as far as they differ from the defaults.
+    pub settings: BTreeMap<String, serde_json::Value>,
+}
