@@ -6,6 +6,7 @@
 //   no-fallocate        fallocate is not supported
 //   large-sectors       direct writes of 4 KiB are rejected
 //   file-system         the magic number that fstatfs reports, in hexadecimal
+//   clock               seconds to add to the time of day
 //   calls               written by the shim: "created", "synced" or "nocow", and a path
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,6 +22,7 @@
 #include <sys/ioctl.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
+#include <time.h>
 #include <unistd.h>
 
 #define REAL(function) ((__typeof__(&function))dlsym(RTLD_NEXT, #function))
@@ -81,6 +83,18 @@ int fstatfs(int fd, struct statfs *stat) {
         fscanf(magic, "%lx", (unsigned long *)&stat->f_type);
         fclose(magic);
     }
+    return result;
+}
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = REAL(clock_gettime)(clock, time);
+    FILE *shift = clock == CLOCK_REALTIME && is_set("clock") ? fopen(control("clock"), "r") : NULL;
+    long seconds = 0;
+    if (shift) {
+        fscanf(shift, "%ld", &seconds);
+        fclose(shift);
+    }
+    time->tv_sec += seconds;
     return result;
 }
 

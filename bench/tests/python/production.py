@@ -80,8 +80,9 @@ class Production(Instances, Clients):
         return node.spawn()
 
     def findings(self) -> dict[str, dict[str, str]]:
-        """One finding of each code."""
-        return {finding["code"]: finding for finding in self.get("/v1/cluster/health")["findings"]}
+        """One finding of each code, apart from the risks that these clusters are set up with."""
+        findings = self.get("/v1/cluster/health")["findings"]
+        return {own["code"]: own for own in findings if own["code"] not in ("single_control_plane", "single_copy")}
 
     def until_findings(self, *codes: str) -> dict[str, dict[str, str]]:
         """Waits until health has exactly these codes."""

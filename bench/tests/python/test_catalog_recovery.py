@@ -375,7 +375,7 @@ def test_a_lower_retention_limit_says_what_it_removes(cluster):
     status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-age", "1")
     assert status == 1 and "older than 1s (up to 1000 record(s) now)" in shown
     status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-bytes", "100")
-    assert status == 1 and "beyond a shard size of 100 B" in shown
+    assert status == 1 and "beyond a shard size of 100B" in shown
     assert cluster.json("stream", "info", "audit")["retention"] == {"max_age_seconds": None, "max_size_bytes": None}
     assert answer(cluster, "y", "stream", "set", "audit", "--retention-age", "7d")[0] == 0
     assert cluster.run("stream", "set", "audit", "--retention-age", "8d").stderr == ""

@@ -24,7 +24,7 @@ DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clie
 # The sections of the manual setup that come before any broker.
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
 ONE_BROKER = [*CONTROL_PLANE, "Start one broker", "Connect"]
-PRODUCTION = ["Five commands", "Add a broker", "Connect an application"]
+PRODUCTION = ["One machine", "Add a broker", "Connect an application"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
 # Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
@@ -144,11 +144,11 @@ def test_five_commands_start_a_cluster_that_outlives_its_credentials(terminal):
 
 
 def test_the_security_guide_runs_on_that_cluster(terminal):
-    run_with_init([*commands("cluster", "Five commands"), *commands("security")], terminal)
+    run_with_init([*commands("cluster", "One machine"), *commands("security")], terminal)
 
 
 def test_the_monitoring_guide_runs_on_that_cluster(terminal):
-    run_with_init([*commands("cluster", "Five commands"), *commands("monitoring")], terminal)
+    run_with_init([*commands("cluster", "One machine"), *commands("monitoring")], terminal)
 
 
 def test_the_high_availability_guide_runs(terminal):
@@ -195,8 +195,8 @@ def test_the_tuning_guide_at_full_speed_leaves_the_cores_within_a_fifth(terminal
     assert min(loads) >= 0.8 * max(loads)
 
 
-def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):
-    blocks = [*commands("manual-setup", *CONTROL_PLANE, "Start three brokers"), *commands("runbooks")]
+def test_three_brokers_can_be_started_by_hand(terminal):
+    blocks = commands("manual-setup", *CONTROL_PLANE, "Start three brokers")
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
@@ -204,7 +204,7 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
     blocks = [
         *commands("manual-setup", *ONE_BROKER),
         *commands("monitoring", "Check health"),
-        *commands("runbooks", "Back up and restore"),
+        *commands("backups", "Back up the catalog alone"),
         *commands("benchmarking", "Run a load"),
         *commands("manual-setup", "Stop"),
         *commands("troubleshooting"),
@@ -241,12 +241,12 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 
 def test_every_page_with_commands_is_run():
-    # `test_package` runs the install guide.
-    others = ["kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
+    # `test_package` runs the install guide, and `test_machines` what needs several machines.
+    others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
-    assert commands("cluster") == commands("cluster", *PRODUCTION, "Try a failover on one machine")
+    assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")
     assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
     assert commands("benchmarking") == commands("benchmarking", "Run a load", "Campaigns")
 

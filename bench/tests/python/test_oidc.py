@@ -1,8 +1,10 @@
 """Signing in with a real OpenID Connect provider: exchange, RBAC, refresh and delegation."""
 
+import http.server
 import json
 import re
 import subprocess
+import threading
 import urllib.parse
 import urllib.request
 from pathlib import Path
@@ -219,3 +221,31 @@ def test_sign_in_survives_a_providers_outage_and_key_rotation(d):
     d.refused("unknown signing key", *EXCHANGE, stdin=old)
     d.run("idp", "rm", provider.issuer, "--yes")
     assert d.refresh(chain)[0] == 403
+
+
+def test_an_id_token_serves_as_a_credential_file(d, idp):
+    stream, file = d.stream(), d.directory / "id.token"
+    file.write_text(token := idp.sign_in("max+readers"))
+    assert d.out("sub", stream, "--from=earliest", "--count=1", f"--credential-file={file}") == "first"
+    assert file.read_text() == token
+
+
+def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp):
+    agents = []
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            assert self.path.startswith(idp.issuer)
+            agents.append(self.headers["user-agent"])
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(self.path).read())
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Proxy) as proxy, Secured(tmp_path) as own:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        own.ctrl("--oidc-allow-private-addresses", f"--oidc-proxy=http://127.0.0.1:{proxy.server_port}")
+        own.run("rbac", "policy", "add", "role:reader", "stream:main/default/*", "stream.subscribe")
+        trust(own, idp)
+        own.run(*EXCHANGE, stdin=idp.sign_in("ann+readers"))
+        proxy.shutdown()
+    assert [agent.partition("/")[0] for agent in agents] == ["felix-ctrl"] * 2

@@ -1,0 +1,278 @@
+"""`felix cluster backup` and `felix cluster restore`, between clusters of one machine that share a store."""
+
+import contextlib
+import json
+import random
+import shutil
+
+import pytest
+
+from deployment import Deployment
+from processes import ROOT
+from waiting import until
+
+pytestmark = pytest.mark.slow
+GOLDEN = ROOT / "shardcore/tests/golden/cluster"
+
+
+class Site(Deployment):
+    """Its store is not named `default`, which would give every stream a tier."""
+
+    def __init__(self, directory):
+        directory.mkdir()
+        self.store = directory.parent / "store"
+        self.store.mkdir(exist_ok=True)
+        stores = directory / "stores.toml"
+        stores.touch(0o600)
+        stores.write_text(f'[nas]\ndirectory = "{self.store}"\n')
+        super().__init__(directory, f"--set=offload_stores={stores}", "--set=offload_after_ms=100")
+        self.ctrl()
+        self.node = self.broker()
+        until("the store is known", lambda: self.json("store", "ls"))
+
+    def spawn(self, *arguments, **options):
+        uses_store = arguments[0] == "cluster" and arguments[1] != "health" and "--store" not in arguments
+        return super().spawn(*arguments, *["--store=nas"] * uses_store, **options)
+
+    def felix(self, line, **options):
+        return self.run(*line.split(), **options)
+
+    def out(self, line, **options):
+        return self.felix(line, **options).stdout
+
+    def replay(self, stream):
+        return self.out(f"sub {stream} --from earliest --until-end").split()
+
+    def chunks(self):
+        return set(self.store.glob("clusters/*/chunks/*"))
+
+    def fill_cache(self, count):
+        """Values of 200 kB, and a counter for each."""
+        self.felix("cache create blobs --shards 2")
+        values = {f"key{at}": random.Random(at).randbytes(100_000).hex() for at in range(count)}
+        for key, value in values.items():
+            self.felix(f"cache put blobs {key}", stdin=value)
+            self.felix(f"counter add blobs {key} 7")
+        return values
+
+    def values(self, keys):
+        return {key: self.out(f"cache get blobs {key}", check=False).strip() for key in keys}
+
+
+@pytest.fixture
+def site(tmp_path):
+    """Starts a cluster."""
+    with contextlib.ExitStack() as running:
+        yield lambda name: running.enter_context(Site(tmp_path / name))
+
+
+def test_backups_share_what_is_unchanged_and_keep_deletes_only_what_no_backup_needs(site):
+    old = site("old")
+    values = old.fill_cache(30)
+    old.felix("stream create log --durable")
+    old.felix("pub log", stdin="a\nb\nc\nd\n")
+    first, before = old.json("cluster", "backup"), old.chunks()
+    values["key3"] = "changed"
+    old.felix("cache put blobs key3 changed")
+    old.felix("pub log", stdin="e\n")
+    old.felix("stream trim log --keep 4 --yes")
+    second = old.json("cluster", "backup")
+    assert len(old.chunks() - before) <= 5 < len(before) - 3
+
+    earlier = site("earlier")
+    earlier.felix(f"cluster restore --backup {first['backup']}")
+    assert earlier.replay("log") == list("abcd") and earlier.values(["key3"]) != {"key3": "changed"}
+    # The trimmed record is still in the stream's backup, and must not come back.
+    later = site("later")
+    later.felix("cluster restore")
+    assert later.replay("log") == list("bcde") and later.values(values) == values
+
+    old.felix("stream trim log --keep 1 --yes")
+    old.felix("stream backup log --name mine --store nas")
+    third = old.json("cluster", "backup", "--keep=2")
+    assert [own["backup"] for own in old.json("cluster", "backups")] == [second["backup"], third["backup"]]
+    assert len(list(old.store.glob("backups/main/default/log/*/backup.json"))) == 3
+    old.felix("cache rm blobs --yes")
+    old.felix("cluster backup --keep 1")
+    assert len(old.chunks()) == 1 and len(list(old.store.glob("backups/main/default/log/*/backup.json"))) == 2
+    last = site("last")
+    last.felix("cluster restore")
+    assert last.replay("log") == ["e"]
+
+
+def test_a_restore_resumes_and_replaces_nothing(site):
+    old = site("old")
+    values = old.fill_cache(20)
+    for name in ["a", "b"]:
+        old.felix(f"stream create {name} --durable --retention-bytes 1GB")
+        old.felix(f"pub {name}", stdin="old\n")
+    old.felix("tenant quota main --stored-bytes 10GB")
+    old.felix("cluster backup")
+    assert "its own backup" in old.felix("cluster restore", check=False).stderr
+
+    new = site("new")
+    new.felix("stream create b --durable")
+    interrupted = new.spawn("cluster", "restore")
+    until("the restore has begun", lambda: "key" in new.out("cache ls blobs", check=False) or interrupted.poll(), 60)
+    interrupted.kill()
+    new.felix("cache put blobs key0 newer")
+    failed = new.felix("cluster restore", check=False)
+    assert failed.returncode == 1 and "not restored: stream main/default/b: this cluster has its own" in failed.stderr
+    new.felix("stream rm b --yes")
+    report = new.json("cluster", "restore")
+    assert report["failures"] == [] and any("stream main/default/a: no record" in own for own in report["warnings"])
+    assert new.replay("a") == new.replay("b") == ["old"] and new.values(values) == values | {"key0": "newer"}
+    assert {new.out(f"counter get blobs {key}") for key in values} == {"7\n"}
+    assert "10000000000" in new.out("tenant quota main -o json")
+
+
+def test_damage_is_reported_and_a_full_backup_repairs_it(site):
+    old = site("old")
+    values = old.fill_cache(10)
+    old.felix("cluster backup")
+    largest = max(old.chunks(), key=lambda path: path.stat().st_size)
+    largest.write_bytes(largest.read_bytes()[:-1])
+    assert "cache main/default/blobs: it is damaged" in old.felix("cluster backup --verify", check=False).stderr
+    new = site("new")
+    refused = new.felix("cluster restore", check=False)
+    assert refused.returncode == 1 and "wrong checksum" in refused.stderr and "--accept-gaps" in refused.stderr
+    assert "it lacks the keys in 1 of" in new.felix("cluster restore --accept-gaps").stderr
+    assert 0 < len(set(new.values(values).items()) & set(values.items())) < len(values)
+
+    repaired = old.json("cluster", "backup", "--full")
+    new.felix(f"cluster restore --backup {repaired['backup']}")
+    assert new.values(values) == values
+
+    old.felix("stream create log --durable")
+    old.felix("pub log", stdin="a\n")
+    old.felix("cluster backup")
+    next(old.store.glob("backups/**/*.batches")).unlink()
+    old.felix(old.felix("cluster backup --verify", check=False).stderr.split("`")[1].removeprefix("felix"))
+    old.felix("cluster backup --verify")
+    old.felix("stream restore log --store nas --as copy")
+
+    snapshot = max(old.store.glob("clusters/*/snapshots/*"))
+    snapshot.write_text("{")
+    assert "is damaged" in old.felix("cluster backups").stderr
+    kept = old.felix("cluster backup --keep 2", check=False)
+    assert "older ones were not deleted" in kept.stderr and len(list(snapshot.parent.iterdir())) == 4
+
+
+def test_a_stream_that_cannot_be_read_keeps_its_earlier_copy(site):
+    old = site("old")
+    old.felix("stream create here --durable")
+    other = old.broker(f"--offload-stores={old.directory / 'stores.toml'}", name="broker-2")
+    old.felix("stream create away --durable")
+    for name, node in [("here", "broker-1"), ("away", "broker-2")]:
+        old.felix(f"shard move {name} 0 --to {node}", check=False)
+        until(f"{name} has moved", lambda name=name, node=node: name in old.out(f"shard ls --leader {node}"), 60)
+        old.felix(f"pub {name}", stdin="1\n")
+    complete = old.json("cluster", "backup")
+    other.stop()
+    old.felix("pub here", stdin="2\n")
+    partial = old.felix("cluster backup --keep 1 --retry-for 1s", check=False)
+    assert partial.returncode == 1 and "stream main/default/away has only an earlier backup's data" in partial.stderr
+    assert old.json("cluster", "backups")[0] == complete
+    new = site("new")
+    assert "away has only an earlier" in new.felix("cluster restore").stderr
+    assert (new.replay("here"), new.replay("away")) == (["1", "2"], ["1"])
+
+
+def test_schedules_take_turns_and_health_notices_when_they_stop(site):
+    old = site("old")
+    mistakes = {"--every 5": "add a unit", "--every 1s --store typo": "typo", "f --keep 1": "cannot be used with"}
+    for flags, cause in mistakes.items():
+        assert cause in old.felix(f"cluster backup {flags}", check=False).stderr
+    (old.directory / "app.key").write_text(old.out("key create app --permission tenant.manage:tenant:main"))
+    for verb in ["backup", "backups", "restore"]:
+        assert old.felix(f"cluster {verb} --credential-file app.key", check=False).returncode == 4
+
+    def codes():
+        return [own["code"] for own in json.loads(old.out("cluster health -o json", check=False))["findings"]]
+
+    schedules = [old.spawn("cluster", "backup", "--every=2s") for _ in range(2)]
+    until("three backups exist", lambda: len(old.json("cluster", "backups")) >= 3, 60)
+    for schedule in schedules:
+        schedule.kill()
+    times = [own["created_at_millis"] for own in old.json("cluster", "backups")]
+    assert all(later - earlier >= 1_000 for earlier, later in zip(times, times[1:], strict=False))
+    until("health notices", lambda: codes() == ["backup_overdue"], 60)
+    old.felix("cluster backup --unschedule")
+    until("health has recovered", lambda: codes() == [])
+
+
+def test_the_sample_of_format_1_is_restored(site, tmp_path):
+    shutil.copytree(GOLDEN, tmp_path / "store")
+    new = site("new")
+    new.felix("cluster restore")
+    assert new.replay("jobs") == list("12345") and new.out("cache get kv key") == "value"
+    assert new.out("counter get kv sum") == "-5\n" and "0/1" in new.out("group dead ls jobs workers")
+    assert new.out("group poll jobs workers --ack --until-empty").split() == list("345")
+
+
+def test_a_stream_restore_adds_newer_offloaded_records_only_when_asked(site):
+    own = site("own")
+    own.felix("stream create log --durable --tier nas")
+    own.felix("pub log", stdin="a\nb\n")
+    own.felix("group poll log workers --ack --count 1 --max 1")
+    own.felix("stream backup log")
+    own.felix("pub log", stdin="c\n")
+
+    def ends():
+        return [backup["shards"][0]["end"] for backup in own.json("stream", "backups", "log") if backup["shards"]]
+
+    until("the last record is uploaded", lambda: 3 in ends(), 60)
+    assert "only --newest restores" in own.felix("stream restore log --as old").stderr
+    own.felix("stream restore log --as new --newest")
+    assert (own.replay("old"), own.replay("new")) == (["a", "b"], ["a", "b", "c"])
+    lags = {row["stream"]: row["lag"] for row in own.json("group", "ls")}
+    assert lags == {"log": 2, "old": 1, "new": 2}
+    until("the listing has sizes", lambda: own.out("stream ls").split()[-1].endswith("B"))
+
+
+def test_a_later_tenant_of_the_same_name_gives_its_predecessor_nothing(site):
+    old = site("old")
+
+    def create_tenant(key, streams):
+        old.felix("tenant create acme")
+        secret = old.out("key create boss --tenant acme --permission tenant.manage:tenant:acme")
+        (old.directory / key).write_text(secret)
+        login = f"--tenant acme --credential-file {old.directory / key}"
+        old.felix(f"namespace create default {login}")
+        for name in streams:
+            old.felix(f"stream create {name} --durable --tier nas {login}")
+            publish, stats = f"pub {name} {login}", f"stream stats {name} {login} -o json"
+            until("it is served", lambda publish=publish: old.felix(publish, stdin=key, check=False).returncode == 0)
+            until("it is uploaded", lambda stats=stats: json.loads(old.out(stats))["total"].get("remote_bytes"), 60)
+        return login
+
+    first = create_tenant("first", ["both"])
+    old.felix("cluster backup")
+    old.felix("tenant rm acme --yes")
+    create_tenant("second", ["both", "secret"])
+    new = site("new")
+    warnings = new.felix("cluster restore").stderr
+    assert "both: it was deleted and created again" in warnings and "secret: it is left out" in warnings
+    assert [own["stream"] for own in new.json("stream", "ls", *first.split())] == ["both"]
+    assert new.out(f"sub both --from earliest --until-end {first}") == "first\n"
+
+
+def test_records_that_were_trimmed_after_the_backup_are_a_reported_gap(site):
+    old = site("old")
+    old.felix("stream create log --durable --tier nas")
+    old.felix("pub log", stdin="0\n1\n")
+    old.felix("cluster backup")
+    old.felix("pub log", stdin="2\n")
+    old.felix("pub log", stdin="3\n4\n5\n")
+
+    def histories():
+        listed = old.json("stream", "backups", "log")
+        return [(shard["start"], shard["end"]) for own in listed if "offload" in own["name"] for shard in own["shards"]]
+
+    until("it is uploaded", lambda: histories() == [(0, 6)], 60)
+    old.felix("stream trim log --before 4 --yes")
+    until("the history is trimmed", lambda: histories() == [(4, 6)], 60)
+    new = site("new")
+    assert "may lack offsets 2 up to 4" in new.felix("cluster restore").stderr
+    # 3 comes back if it shares a batch with 4.
+    assert new.replay("log") in (list("0145"), list("01345"))
