@@ -14,4 +14,4 @@ scrape_configs:
   # List every instance: only the active one reports on the cluster.
   - job_name: felix-ctrl
     static_configs:
-      - targets: ["10.0.0.1:8445"]
+      - targets: ["10.0.0.1:8445", "10.0.0.2:8445", "10.0.0.3:8445"]
