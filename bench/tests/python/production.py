@@ -7,6 +7,7 @@ import uuid
 from typing import Any
 
 from deployment import Server
+from health_watch import RISKS
 from instances import WAIT_S, Instances
 from kafka_dev import Clients
 from ports import free_block
@@ -82,7 +83,7 @@ class Production(Instances, Clients):
     def findings(self) -> dict[str, dict[str, str]]:
         """One finding of each code, apart from the risks that these clusters are set up with."""
         findings = self.get("/v1/cluster/health")["findings"]
-        return {own["code"]: own for own in findings if own["code"] not in ("single_control_plane", "single_copy")}
+        return {own["code"]: own for own in findings if own["code"] not in RISKS}
 
     def until_findings(self, *codes: str) -> dict[str, dict[str, str]]:
         """Waits until health has exactly these codes."""

@@ -206,7 +206,8 @@ def test_the_sample_of_format_1_is_restored(site, tmp_path):
     new = site("new")
     new.felix("cluster restore")
     assert new.replay("jobs") == list("12345") and new.out("cache get kv key") == "value"
-    assert new.out("counter get kv sum") == "-5\n" and "0/1" in new.out("group dead ls jobs workers")
+    assert new.out("counter get kv sum") == "-5\n"
+    assert new.out("group dead ls jobs workers").split()[2:] == ["0", "1"]
     assert new.out("group poll jobs workers --ack --until-empty").split() == list("345")
 
 

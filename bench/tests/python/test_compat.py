@@ -18,6 +18,7 @@ import urllib.request
 
 import pytest
 
+from health_watch import RISKS
 from processes import end, http, program
 from test_dev import Dev
 from waiting import suspend, until
@@ -128,6 +129,9 @@ def differences(released, current, path=""):
     elif path.endswith(": cluster upgrade -o json") and len(current) > len(released):
         # A new fleet feature adds a row.
         yield from differences(released, current[: len(released)], path)
+    elif path.endswith("/findings") and any(found["code"] in RISKS for found in current):
+        # A new kind of finding adds a row.
+        yield from differences(released, [found for found in current if found["code"] not in RISKS], path)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
             yield from differences(old, new, f"{path}/{index}")

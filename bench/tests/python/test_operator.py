@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from health_watch import RISKS
 from processes import end, program, start
 from test_dev import Dev
 from waiting import suspend, until
@@ -36,7 +37,7 @@ class Operator(Dev):
 
         def look():
             health = self.felix("cluster health -o json", check=False).stdout
-            findings = json.loads(health)["findings"] if health else []
+            findings = [own for own in json.loads(health)["findings"] if own["code"] not in RISKS] if health else []
             return health and tuple(found["code"] for found in findings if found["subject"].endswith(subject)) == codes
 
         until(f"health shows {codes}", look, within=60)

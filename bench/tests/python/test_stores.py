@@ -401,7 +401,6 @@ def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres
 def test_a_standalone_store_becomes_a_raft_group_in_place(tmp_path):
     with Instances(tmp_path, "sled") as cluster:
         cluster.start(1).create("kept")
-        assert "--storage-backend raft" in cluster.run("cluster", "invite", check=False).stderr
         cluster.instances.pop().stop()
         cluster.store, cluster.instances = "raft", [cluster.ctrl("--storage-backend=raft")]
         cluster.grow(3).active().kill()

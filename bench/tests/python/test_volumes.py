@@ -111,7 +111,7 @@ def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
             assert re.search(r"broker-2:\S+-a +full", cluster.run("top", "--once").stdout)
             with urllib.request.urlopen(cluster.nodes["broker-2"].ready["metrics_url"] + "/metrics") as page:
                 assert f'felix_volume_writable{{volume="{cluster.files}/broker-2-a"}} 0\n' in page.read().decode()
-        assert "does not exist" in cluster.run("volume", "ls", "--node=broker-9", check=False).stderr
+        assert "no node `broker-9`" in cluster.run("volume", "ls", "--node=broker-9", check=False).stderr
 
 
 @pytest.mark.slow
@@ -163,7 +163,8 @@ def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_ca
         records = ("x" * 99_999 + "\n") * 20
 
         def publish():
-            return cluster.run("pub", "greedy", "--rate=50", "--retry-for=3s", stdin=records, check=False)
+            # Writes that are in flight when the followers reach half of their margin wait for 3 s.
+            return cluster.run("pub", "greedy", "--rate=50", "--retry-for=8s", stdin=records, check=False)
 
         refusal = next((done for done in (publish() for _ in range(65)) if done.returncode), None)
         if crowded == 2:

@@ -56,9 +56,10 @@ impl World {
                 let path = format!("/v1/nodes/{node}/replicas");
                 assert_eq!(self.send("POST", &path, Some(&token), Some(body)).await.status, 200);
             }
-            let health = self.get("/v1/cluster/health").await.json();
-            let found = health["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]);
-            found.filter(|code| *code != "single_control_plane").eq(codes).then_some(health)
+            let mut health = self.get("/v1/cluster/health").await.json();
+            let findings = health["findings"].as_array_mut().unwrap();
+            findings.retain(|finding| finding["code"] != "single_control_plane");
+            findings.iter().map(|finding| &finding["code"]).eq(codes).then_some(health)
         })
         .await
     }

@@ -120,7 +120,6 @@ fn tenant_routes() -> Vec<Route> {
     ]
     .into_iter()
     .chain(backup_routes())
-    .chain(cluster_backup_routes())
     .collect()
 }
 
@@ -270,6 +269,9 @@ fn credential_routes() -> Vec<Route> {
         route("GET", "/v1/tenants/t/quota", None, TENANT, NO_TENANT),
         route("PUT", "/v1/tenants/t/quota", Some(json!({})), CLUSTER_TENANTS, NO_CLUSTER),
     ]
+    .into_iter()
+    .chain(cluster_backup_routes())
+    .collect()
 }
 
 fn cluster_backup_routes() -> Vec<Route> {

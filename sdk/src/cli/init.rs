@@ -20,6 +20,7 @@ const NODE_ID: &str = "broker-1";
 
 #[derive(Clone, Debug, Args)]
 #[command(
+    mut_arg("host", |host| host.default_value("127.0.0.1")),
     after_help = "The tenant and the new context are named `main`, unless you pass --tenant or --context."
 )]
 pub struct InitArgs {
@@ -43,7 +44,7 @@ impl InitArgs {
         let [tenant, name] =
             [&flags.tenant, &flags.context].map(|flag| flag.as_deref().unwrap_or(DEFAULT_NAME));
         check_name(NameKind::Tenant, tenant).map_err(|error| Failure::usage(error.to_string()))?;
-        let host = Host::parse(self.machine.host.as_deref().unwrap_or("127.0.0.1"))?;
+        let host = Host::parse(self.machine.host.as_deref().unwrap_or_default())?;
         let (program, context_file) = (find_program("felix-ctrl")?, context::path_for(name)?);
         let machine = Machine::prepare(&self.machine, host)?;
         if context_file.exists() {

@@ -48,8 +48,7 @@ pub struct MachineArgs {
     /// package's /var/lib/felix if DIR is /etc/felix]
     #[arg(long, value_name = "PATH")]
     data_dir: Option<PathBuf>,
-    /// Name or address at which other machines reach this one [default: 127.0.0.1 for `init`; for `join`, this machine's
-    /// address on the route to the cluster]
+    /// Name or address at which other machines reach this one. `join` finds its address on the route to the cluster
     #[arg(long)]
     pub host: Option<String>,
     /// TCP port of the API; the next two are for brokers and for metrics
