@@ -11,6 +11,7 @@ mod assignment;
 pub mod binary;
 mod catalog;
 mod grants;
+mod growth;
 mod health;
 mod identity;
 mod join;
@@ -47,6 +48,7 @@ pub use catalog::{
     StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
 pub use grants::Grants;
+pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
 pub use health::{
     ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, PUBLISHER_PRINCIPAL_FEATURE,
     RECORD_METADATA_FEATURE, ReplicaView, ShardStatus, ShardView,
@@ -63,9 +65,9 @@ pub use kafka::{
 };
 pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
-    BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,
-    LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, Pool, PoolUse, ShardLoad,
-    ShardSample, StreamLoad, Traffic,
+    AutoBalance, BalanceRequest, BrokerLoad, BrokerMove, ClusterLoad, CoreForecast, CoreLoad, CoreMove,
+    CorePlan, GroupLoad, GroupSample, LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport,
+    PinRequest, Pool, PoolUse, ShardLoad, ShardSample, StreamLoad, Traffic,
 };
 pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,

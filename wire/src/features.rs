@@ -125,6 +125,8 @@ impl Features {
         LARGE_READS = (0, 0x0020_0000);
         /// Private: serves `shard_stats` and `stream_trim`.
         STREAM_EXTENT = (0, 0x0040_0000);
+        /// Private: `growth` in `stream_shards_view`. A client that offers it follows a stream that gains shards.
+        SHARD_GROWTH = (0, 0x0080_0000);
         /// Private: serves `count` on `group_ack`.
         GROUP_RANGES = (0, 0x4000_0000);
         /// Private: serves `group_list` and `key_list`.

@@ -53,6 +53,19 @@ pub fn shard_for(key: Option<&[u8]>, shards: u32, mapping: KeyMapping) -> ShardI
     }
 }
 
+/// A key that belongs to `shard`, for naming it in a binary publish. `None` unless it is below `shards`.
+#[must_use]
+pub fn key_for(shard: u32, shards: u32, mapping: KeyMapping) -> Option<[u8; 4]> {
+    let keys = (0..=u32::MAX).take_while(|_| shard < shards).map(u32::to_le_bytes);
+    keys.into_iter().find(|key| shard_for(Some(key), shards, mapping).get() == shard)
+}
+
+/// Where a stream's or cache's run of default cores starts: its shard `n` is on core `(seed + n) % cores`.
+#[must_use]
+pub fn core_seed(tenant: &str, namespace: &str, name: &str) -> u64 {
+    key_hash(format!("{tenant}/{namespace}/{name}").as_bytes())
+}
+
 /// Jump consistent hash of `h` over `shards` > 1 buckets, with the doubles the protocol prescribes.
 fn jump(mut h: u64, shards: u32) -> u32 {
     let width = i64::from(shards);

@@ -5,14 +5,19 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::{Extension, Message, json};
+use crate::control::Growth;
 use crate::id::{CoreId, Generation, RequestId, ShardIndex};
 use crate::routing::KeyMapping;
+
+/// The reason of a `stale_width` error from a shard whose stream has gained shards. For an idempotent publish, it also
+/// means that no earlier attempt was written.
+pub const SHARDS_ADDED: &str = "shards_added";
 
 /// The name of the [`watch_leaders`] extension.
 pub const WATCH_LEADERS: &str = "watch_leaders";
 
 /// A request for notices of failovers, and also each notice. The broker sends one at once, and one whenever a broker or
-/// a shard's leader changes, until the client finishes the stream. The stream should carry no other requests.
+/// a shard's leader changes or a stream gains shards, until the client finishes the stream. The stream should carry no other requests.
 pub fn watch_leaders() -> Message<'static> {
     Message::Extension(Extension { name: WATCH_LEADERS.into(), request_id: None, body: None })
 }
@@ -65,6 +70,9 @@ pub struct StreamShardsView {
     /// Private, `POSITIONS`: whether the stream is on disk. Left out when the stream is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub durable: Option<bool>,
+    /// Private, `SHARD_GROWTH`: how the stream came to have `shards` shards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growth: Vec<Growth>,
 }
 
 /// `cache_shards`.

@@ -92,10 +92,28 @@ pub struct Assignment {
     /// The core that an operator chose. A broker with fewer cores takes it modulo their number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_core: Option<u16>,
-    /// If only `pinned_core` has changed since an earlier generation, that generation. An unreplicated shard is still
-    /// served at it.
+    /// The core that the control plane chose. `pinned_core` overrides it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placed_core: Option<u16>,
+    /// For a stream that has gained shards, the count that publishes must be routed by when this row was written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_shards: Option<u32>,
+    /// If only its core or `routed_shards` has changed since an earlier generation, that generation. An unreplicated shard
+    /// is still served at it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owned_since: Option<u64>,
+}
+
+impl Assignment {
+    /// The generation at which its leader serves it.
+    pub fn ownership(&self) -> u64 {
+        self.quorum.as_ref().map_or(self.owned_since.unwrap_or(self.generation), |quorum| quorum.term)
+    }
+
+    /// The core that replaces the shard's default one.
+    pub fn core(&self) -> Option<u16> {
+        self.pinned_core.or(self.placed_core)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

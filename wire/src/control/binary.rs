@@ -134,6 +134,8 @@ fn put_assignment<'a>(b: &mut Fbb<'a>, a: &Assignment) -> WIPOffset<fb::Assignme
         quorum: a.quorum.as_ref().map(|quorum| put_quorum(b, quorum)),
         pinned_core: a.pinned_core,
         owned_since: a.owned_since,
+        placed_core: a.placed_core,
+        routed_shards: a.routed_shards,
     };
     fb::Assignment::create(b, &args)
 }
@@ -242,6 +244,8 @@ fn take_assignment(a: fb::Assignment<'_>) -> Result<Assignment, BinaryError> {
         quorum: a.quorum().map(take_quorum).transpose()?,
         pinned_core: a.pinned_core(),
         owned_since: a.owned_since(),
+        placed_core: a.placed_core(),
+        routed_shards: a.routed_shards(),
     })
 }
 

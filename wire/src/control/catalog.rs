@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Revision, Tier, is_default};
+use super::{Growth, Revision, Tier, is_default};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -98,6 +98,9 @@ pub struct Stream {
     pub routing: Option<KeyRouting>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    /// Each time that shards were added, oldest first. `shards` includes those that are still being added.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growth: Vec<Growth>,
     /// Life of this name; greater for every later one. 0 from a control plane without incarnations.
     #[serde(default)]
     pub incarnation: u64,
@@ -142,6 +145,9 @@ pub struct StreamCreate {
     pub routing: Option<KeyRouting>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    /// The `growth` of the stream that `tier.restore` copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growth: Vec<Growth>,
 }
 
 /// Body of `PATCH .../streams/{s}`; an absent member stays as it is.
@@ -160,6 +166,12 @@ pub struct StreamPatch {
     pub replication_factor: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    /// Starts adding shards up to this count. The stream's `growth` shows the progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shards: Option<u32>,
+    /// Add shards even if the stream has commits. An entity that moves to a new shard starts without state.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub accept_state_loss: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AssignmentKey, RandomId, ResourceKind, ShardRef, is_default};
+use super::{AssignmentKey, Boundary, RandomId, ResourceKind, ShardRef, is_default};
 use crate::storage::{MoveProgress, ShardFault, VolumeOrders, VolumeSample, VolumeView};
 
 /// The most shards and groups together in one [`LoadReport`].
@@ -86,7 +86,7 @@ pub struct PoolUse {
 }
 
 /// One broker's part in a shard during the last second.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardSample {
     pub shard: ShardRef,
@@ -112,6 +112,12 @@ pub struct ShardSample {
     /// A follower has records that wait for space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub blocked: bool,
+    /// Its leader accepts no records until it has read the object store.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub opening: bool,
+    /// Its leader has seen an atomic commit in the log.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub commits: bool,
 }
 
 impl ShardSample {
@@ -130,6 +136,8 @@ impl ShardSample {
             volume,
             start,
             blocked,
+            opening: false,
+            commits: false,
         }
     }
 }
@@ -160,6 +168,9 @@ pub struct LoadReport {
     /// The shards that are moving between volumes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub moves: Vec<MoveProgress>,
+    /// Every report repeats them until their streams have switched to the new shard count.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub boundaries: Vec<Boundary>,
 }
 
 /// Response to a [`LoadReport`].
@@ -304,4 +315,34 @@ pub struct CoreForecast {
     pub core: u16,
     pub before_percent: f64,
     pub after_percent: f64,
+}
+
+/// Body and response of `PUT /v1/placement/auto-balance`, and the response of `GET`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct AutoBalance {
+    /// The control plane moves shards between cores and brokers when their load stays uneven.
+    pub enabled: bool,
+}
+
+/// Body of `POST /v1/placement/balance`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalanceRequest {
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// A shard's move to another leader, because of its load.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BrokerMove {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    pub from: String,
+    pub to: String,
+    /// The destination has no replica yet, so the shard is copied there.
+    pub copies: bool,
+    /// Its estimated share of the leader's core over the last few seconds.
+    pub busy_percent: f64,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cache, ResourceKind, Stream};
+use super::{Cache, ResourceKind, Stream, UnlistedShard};
 
 /// Most orphans in one broker's report.
 pub const ORPHANS_MAX: usize = 10_000;
@@ -98,6 +98,9 @@ pub struct OrphanReport {
     /// The settings that the broker has stored, where the catalog has an older revision.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub newer: Vec<Definition>,
+    /// The shards of those streams that were added after the catalog's state, and whose logs the broker has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlisted: Vec<UnlistedShard>,
     /// How far the broker had read each feed that has since gone back, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub read_to: BTreeMap<String, u64>,

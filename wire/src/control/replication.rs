@@ -31,7 +31,7 @@ impl From<RandomId> for String {
 }
 
 /// A shard. No two streams or caches of a catalog share an incarnation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardRef {
     pub incarnation: u64,

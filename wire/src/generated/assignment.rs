@@ -1405,6 +1405,8 @@ impl<'a> Assignment<'a> {
   pub const VT_QUORUM: ::flatbuffers::VOffsetT = 26;
   pub const VT_PINNED_CORE: ::flatbuffers::VOffsetT = 28;
   pub const VT_OWNED_SINCE: ::flatbuffers::VOffsetT = 30;
+  pub const VT_PLACED_CORE: ::flatbuffers::VOffsetT = 32;
+  pub const VT_ROUTED_SHARDS: ::flatbuffers::VOffsetT = 34;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1420,12 +1422,14 @@ impl<'a> Assignment<'a> {
     if let Some(x) = args.move_started_at_millis { builder.add_move_started_at_millis(x); }
     builder.add_incarnation(args.incarnation);
     builder.add_generation(args.generation);
+    if let Some(x) = args.routed_shards { builder.add_routed_shards(x); }
     if let Some(x) = args.quorum { builder.add_quorum(x); }
     if let Some(x) = args.joining { builder.add_joining(x); }
     if let Some(x) = args.successor { builder.add_successor(x); }
     if let Some(x) = args.replicas { builder.add_replicas(x); }
     if let Some(x) = args.leader { builder.add_leader(x); }
     if let Some(x) = args.key { builder.add_key(x); }
+    if let Some(x) = args.placed_core { builder.add_placed_core(x); }
     if let Some(x) = args.pinned_core { builder.add_pinned_core(x); }
     builder.add_routing(args.routing);
     builder.add_move_reason(args.move_reason);
@@ -1532,6 +1536,20 @@ impl<'a> Assignment<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Assignment::VT_OWNED_SINCE, None)}
   }
+  #[inline]
+  pub fn placed_core(&self) -> Option<u16> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(Assignment::VT_PLACED_CORE, None)}
+  }
+  #[inline]
+  pub fn routed_shards(&self) -> Option<u32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Assignment::VT_ROUTED_SHARDS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Assignment<'_> {
@@ -1554,6 +1572,8 @@ impl ::flatbuffers::Verifiable for Assignment<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<Quorum>>("quorum", Self::VT_QUORUM, false)?
      .visit_field::<u16>("pinned_core", Self::VT_PINNED_CORE, false)?
      .visit_field::<u64>("owned_since", Self::VT_OWNED_SINCE, false)?
+     .visit_field::<u16>("placed_core", Self::VT_PLACED_CORE, false)?
+     .visit_field::<u32>("routed_shards", Self::VT_ROUTED_SHARDS, false)?
      .finish();
     Ok(())
   }
@@ -1573,6 +1593,8 @@ pub struct AssignmentArgs<'a> {
     pub quorum: Option<::flatbuffers::WIPOffset<Quorum<'a>>>,
     pub pinned_core: Option<u16>,
     pub owned_since: Option<u64>,
+    pub placed_core: Option<u16>,
+    pub routed_shards: Option<u32>,
 }
 impl<'a> Default for AssignmentArgs<'a> {
   #[inline]
@@ -1592,6 +1614,8 @@ impl<'a> Default for AssignmentArgs<'a> {
       quorum: None,
       pinned_core: None,
       owned_since: None,
+      placed_core: None,
+      routed_shards: None,
     }
   }
 }
@@ -1658,6 +1682,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AssignmentBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<u64>(Assignment::VT_OWNED_SINCE, owned_since);
   }
   #[inline]
+  pub fn add_placed_core(&mut self, placed_core: u16) {
+    self.fbb_.push_slot_always::<u16>(Assignment::VT_PLACED_CORE, placed_core);
+  }
+  #[inline]
+  pub fn add_routed_shards(&mut self, routed_shards: u32) {
+    self.fbb_.push_slot_always::<u32>(Assignment::VT_ROUTED_SHARDS, routed_shards);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AssignmentBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     AssignmentBuilder {
@@ -1691,6 +1723,8 @@ impl ::core::fmt::Debug for Assignment<'_> {
       ds.field("quorum", &self.quorum());
       ds.field("pinned_core", &self.pinned_core());
       ds.field("owned_since", &self.owned_since());
+      ds.field("placed_core", &self.placed_core());
+      ds.field("routed_shards", &self.routed_shards());
       ds.finish()
   }
 }

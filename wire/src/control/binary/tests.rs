@@ -92,6 +92,8 @@ fn assignment() -> impl Strategy<Value = Assignment> {
             |(key, leader, replicas, state, moving, (generation, incarnation), routing, quorum)| Assignment {
                 pinned_core: u16::try_from(incarnation % 100_000).ok(),
                 owned_since: generation.checked_sub(incarnation),
+                placed_core: u16::try_from(generation % 100_000).ok(),
+                routed_shards: u32::try_from(incarnation).ok(),
                 key,
                 leader,
                 replicas,
@@ -223,6 +225,8 @@ fn one_large_item_named_many_times_is_refused() {
         incarnation: 1,
         pinned_core: None,
         owned_since: None,
+        placed_core: None,
+        routed_shards: None,
     };
     let item = put_assignment(&mut b, &assignment);
     let items = Some(b.create_vector(&[item; 1_000]));

@@ -1,0 +1,85 @@
+//! Adding shards to a stream. `docs/internals/replication.md` describes the steps.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ShardRef, Stream};
+
+/// The fleet feature of brokers that can add shards to a stream, and that follow `Assignment::placed_core`.
+pub const SHARD_SCALING_FEATURE: &str = "shard_scaling";
+/// The most boundaries of one stream, over all its growth. Clients receive them with every route.
+pub const BOUNDARIES_MAX: usize = 65_536;
+
+/// One increase of a stream's shard count, to the `from` of the next one or else to the stream's count.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Growth {
+    /// The shard count before it.
+    pub from: u32,
+    pub state: GrowthState,
+    /// Once it is done, one offset for each older shard. The records of keys that moved are all below it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boundaries: Vec<u64>,
+}
+
+/// How far a [`Growth`] has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum GrowthState {
+    /// The new shards are starting, and clients do not see them yet.
+    Placing,
+    /// The older shards refuse publishes that were routed by the old count, and the new shards hold theirs back.
+    Switching,
+    Done,
+}
+
+/// A leader's report that its shard has committed every record that was routed by fewer than `shards` shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Boundary {
+    pub shard: ShardRef,
+    pub shards: u32,
+    /// As `Assignment::ownership`.
+    pub generation: u64,
+    /// One past the last of those records, or later.
+    pub offset: u64,
+}
+
+/// A shard whose logs a broker has, but that a restored catalog lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UnlistedShard {
+    pub shard: ShardRef,
+    pub replicated: bool,
+}
+
+impl Stream {
+    /// The growth in progress.
+    pub fn growing(&self) -> Option<&Growth> {
+        self.growth.last().filter(|growth| growth.state != GrowthState::Done)
+    }
+
+    /// The shard count that clients route by.
+    pub fn routed_shards(&self) -> u32 {
+        self.growing()
+            .filter(|growth| growth.state == GrowthState::Placing)
+            .map_or(self.shards, |own| own.from)
+    }
+
+    /// How many shards accept records.
+    pub fn open_shards(&self) -> u32 {
+        self.growing().map_or(self.shards, |growth| growth.from)
+    }
+
+    /// Whether `growth` is a history that ends at the stream's shard count.
+    pub fn has_valid_growth(&self) -> bool {
+        let counts = || self.growth.iter().map(|growth| growth.from).chain([self.shards]);
+        let is_whole = |growth: &Growth| match growth.state {
+            GrowthState::Done => growth.boundaries.len() == growth.from as usize,
+            _ => growth.boundaries.is_empty() && self.growth.last() == Some(growth),
+        };
+        counts().zip(counts().skip(1)).all(|(from, to)| 0 < from && from < to)
+            && self.growth.iter().all(is_whole)
+            && self.growth.iter().map(|growth| growth.from as usize).sum::<usize>() <= BOUNDARIES_MAX
+    }
+}
