@@ -16,6 +16,7 @@ mod definitions;
 pub(crate) mod error;
 mod feeds;
 mod fleet;
+mod growth;
 mod histories;
 mod join;
 mod kafka;

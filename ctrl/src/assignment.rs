@@ -69,6 +69,8 @@ pub fn apply(
 ) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
+    let places_cores =
+        seats.iter().any(|seat| seat.core.is_some()) && Feature::ShardScaling.enable_if_usable(tx)?;
     let mut applied = Applied::default();
     for seat in seats {
         let key = row::assignment(&seat.key);
@@ -97,6 +99,8 @@ pub fn apply(
             incarnation: seat.incarnation,
             pinned_core: None,
             owned_since: None,
+            placed_core: seat.core.filter(|_| places_cores),
+            routed_shards: None,
         };
         write(tx, assignment, floor)?;
         applied.written += 1;
@@ -123,18 +127,23 @@ pub(crate) fn write(tx: &mut Tx<'_>, row: Assignment, floor: u64) -> Result<(), 
     put(tx, op, advance(row, floor))
 }
 
-/// Sets or removes a shard's pin, without starting a new ownership. Returns false if the row has changed.
-pub(crate) fn pin(tx: &mut Tx<'_>, old: &Assignment, core: Option<u16>) -> Result<bool, StoreError> {
+/// Changes a row without starting a new ownership, so that its shard stays open. Returns false if the row has changed.
+pub(crate) fn amend(
+    tx: &mut Tx<'_>,
+    old: &Assignment,
+    change: impl FnOnce(&mut Assignment),
+) -> Result<bool, StoreError> {
     if tx.get::<Assignment>(&row::assignment(&old.key))?.as_ref() != Some(old) {
         return Ok(false);
     }
     let mut row = advance(old.clone(), tx.counter(Counter::GenerationFloor)?);
-    row.pinned_core = core;
-    row.owned_since = old.quorum.is_none().then(|| old.owned_since.unwrap_or(old.generation));
+    change(&mut row);
+    row.owned_since = old.quorum.is_none().then(|| old.ownership());
     put(tx, AssignmentOp::Updated, row).map(|()| true)
 }
 
-fn put(tx: &mut Tx<'_>, op: AssignmentOp, row: Assignment) -> Result<(), StoreError> {
+fn put(tx: &mut Tx<'_>, op: AssignmentOp, mut row: Assignment) -> Result<(), StoreError> {
+    row.routed_shards = tx.get(&row::routed_shards(row.incarnation))?;
     tx.put(row::assignment(&row.key), &row);
     tx.append(Feed::Assignments, |seq| AssignmentChange {
         seq,

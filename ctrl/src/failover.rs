@@ -16,7 +16,7 @@ use crate::plane::Plane;
 use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
-use crate::supervisor::{Cause, Decision, Policy, Supervisor};
+use crate::supervisor::{Cause, Decision, Growing, Policy, Supervisor};
 use crate::{clock, events, row};
 
 /// The resolution of the supervisor's timeouts. Reports and node changes wake it at once.
@@ -52,7 +52,8 @@ impl Tracker {
         policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
         policy.unconfirmed = ledger.view(Hold::read)?.is_some_and(|hold| !hold.is_drill());
-        self.load_specs(ledger)?;
+        policy.balanced_by_load = ledger.get(row::balanced_by_load())?.unwrap_or(false);
+        self.load_specs(ledger, now)?;
         if !self.apply_changes(ledger, now)? {
             let snapshot = feed::snapshot::<Assignment>(ledger, Feed::Assignments)?;
             let mut deleted: BTreeSet<ShardRef> = self.supervisor.rows().map(Assignment::shard_ref).collect();
@@ -66,7 +67,7 @@ impl Tracker {
         Ok(&mut self.supervisor)
     }
 
-    fn load_specs(&mut self, ledger: &Ledger) -> Result<(), StoreError> {
+    fn load_specs(&mut self, ledger: &Ledger, now: Duration) -> Result<(), StoreError> {
         let version = Some([Feed::Streams, Feed::Caches].map(|feed| *ledger.watch(feed).borrow()));
         if self.specs_version == version {
             return Ok(());
@@ -74,11 +75,17 @@ impl Tracker {
         let caches = ledger.list::<Cache>(&row::caches())?;
         let mut specs: BTreeMap<_, _> =
             caches.iter().map(|cache| (cache.incarnation, Redundancy::from(cache).spec())).collect();
+        let before = std::mem::take(&mut self.supervisor.growing);
         for stream in ledger.list::<Stream>(&row::streams())? {
             let mut spec = Redundancy::from(&stream).spec();
             spec.has_log =
                 spec.has_log || ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
             specs.insert(stream.incarnation, spec);
+            if stream.growing().is_some() {
+                let same = before.get(&stream.incarnation).filter(|old| old.stream.shards == stream.shards);
+                let since = same.map_or(now, |old| old.since);
+                self.supervisor.growing.insert(stream.incarnation, Growing { stream, since });
+            }
         }
         (self.supervisor.specs, self.specs_version) = (specs, version);
         Ok(())
@@ -211,14 +218,7 @@ pub(crate) fn apply(
         decisions.iter().any(|decision| decision.row.quorum.is_some()) && Feature::Replication.enable(tx)?;
     let mut written = Vec::new();
     for decision in decisions.iter().filter(|decision| replicated || decision.row.quorum.is_none()) {
-        let mut row = decision.row.clone();
-        let stored: Option<Stored> = tx.get(&row::assignment(&row.key))?;
-        if stored.is_some_and(|stored| stored.generation == row.generation) {
-            row.move_started_at_millis =
-                row.move_reason.map(|_| row.move_started_at_millis.unwrap_or(now_ms));
-            assignment::write(tx, row, floor)?;
-            written.push(decision.clone());
-        }
+        written.extend(put(tx, decision, floor, now_ms)?.then(|| decision.clone()));
     }
     for (Transfer { cause, from, to }, shards) in group(&written) {
         if let Some((kind, mut message)) = cause.event(&to, shards) {
@@ -229,4 +229,15 @@ pub(crate) fn apply(
         }
     }
     Ok(written)
+}
+
+/// Writes a decision without an event. Returns false if its row has changed.
+pub(crate) fn put(tx: &mut Tx<'_>, decision: &Decision, floor: u64, now_ms: u64) -> Result<bool, StoreError> {
+    let mut row = decision.row.clone();
+    let stored: Option<Stored> = tx.get(&row::assignment(&row.key))?;
+    if stored.is_none_or(|stored| stored.generation != row.generation) {
+        return Ok(false);
+    }
+    row.move_started_at_millis = row.move_reason.map(|_| row.move_started_at_millis.unwrap_or(now_ms));
+    assignment::write(tx, row, floor).map(|()| true)
 }

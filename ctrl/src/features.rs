@@ -4,7 +4,7 @@
 
 use felix_wire::control::{
     FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE,
-    REPLICATION_FEATURE, TIERING_FEATURE,
+    REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -26,6 +26,8 @@ pub enum Feature {
     StorageMoves,
     /// A new cluster enables it when its first broker registers.
     CounterDelete,
+    /// A new cluster enables it when a stream first gains shards, or the control plane first chooses a core.
+    ShardScaling,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -45,13 +47,14 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 6] = [
+    pub const ALL: [Feature; 7] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
         Feature::PublisherPrincipal,
         Feature::StorageMoves,
         Feature::CounterDelete,
+        Feature::ShardScaling,
     ];
 
     pub fn name(self) -> &'static str {
@@ -61,6 +64,7 @@ impl Feature {
             Feature::Tiering => TIERING_FEATURE,
             Feature::StorageMoves => STORAGE_MOVES_FEATURE,
             Feature::CounterDelete => COUNTER_DELETE_FEATURE,
+            Feature::ShardScaling => SHARD_SCALING_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -103,9 +107,16 @@ impl Feature {
         Ok(true)
     }
 
+    /// Enables the feature if that needs no operator. Returns whether it is enabled.
+    pub fn enable_if_usable(self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+        Ok(self.state(tx)?.is_usable() && self.enable(tx)?)
+    }
+
     fn automatic_row(self) -> Key {
         match self {
-            Feature::StorageMoves | Feature::CounterDelete => row::automatic_storage_features(),
+            Feature::StorageMoves | Feature::CounterDelete | Feature::ShardScaling => {
+                row::automatic_storage_features()
+            }
             _ => row::automatic_features(),
         }
     }

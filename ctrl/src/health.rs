@@ -25,7 +25,7 @@ use crate::ledger::Tx;
 use crate::load::Loads;
 use crate::row;
 use crate::store::StoreError;
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Growing, Supervisor};
 
 const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";
@@ -78,6 +78,14 @@ const PLACEMENT_PAUSED: Kind = Kind {
     problem: "drains and balancing are paused",
     action: "run `felix placement resume`",
 };
+const GROWTH_STALLED: Kind = Kind {
+    severity: WARNING,
+    code: "growth_stalled",
+    problem: "the stream has not finished adding shards, so {nodes}",
+    action: "it continues when all its shards serve; see the other findings, and `felix placement plan`",
+};
+/// Adding shards normally takes two or three seconds.
+const GROWTH_PATIENCE: Duration = Duration::from_secs(10);
 const NODE_DOWN: Kind = Kind {
     severity: WARNING,
     code: "node_down",
@@ -188,6 +196,15 @@ pub fn check_cores(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec
 fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
     let mut findings =
         Vec::from_iter(supervisor.policy.paused.then(|| PLACEMENT_PAUSED.finding("cluster", "", "")));
+    for Growing { stream, .. } in supervisor.growing.values().filter(|own| now >= own.since + GROWTH_PATIENCE)
+    {
+        let effect = match stream.routed_shards() < stream.shards {
+            true => "clients still use only the old ones",
+            false => "publishes to the new ones fail",
+        };
+        let subject = format!("stream:{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream);
+        findings.push(GROWTH_STALLED.finding(&subject, "", effect));
+    }
     for Node { node_id, status, .. } in supervisor.nodes().filter(|node| node.is_serving()) {
         let waits = |row: &Assignment| {
             row.leader == *node_id && row.quorum.is_none() && row.incarnation < status.storage.missing_below

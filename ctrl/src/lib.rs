@@ -13,6 +13,7 @@ mod audit;
 mod auth_feed;
 pub mod backup;
 mod backup_runs;
+mod balancer;
 pub mod ca;
 pub mod catalog;
 pub mod clock;

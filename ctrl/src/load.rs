@@ -1,8 +1,10 @@
 //! The latest load reports of the brokers. Sans-io. Scope: one per active instance; nothing is stored.
 //! Invariants: a broker that stops reporting has no figures, rather than old ones; memory is bounded by the assignments.
-//! Not here: what operators read (`view`), choosing cores (`balance`).
+//! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`).
 
+pub mod auto;
 pub mod balance;
+pub mod growth;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -10,7 +12,9 @@ pub mod view;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic};
+use felix_wire::control::{
+    Boundary, CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+};
 use felix_wire::storage::{MoveProgress, VolumeSample};
 
 use crate::supervisor::{Logs, Storage, Supervisor};
@@ -35,6 +39,7 @@ struct Reported {
     volumes: Vec<VolumeSample>,
     moves: Vec<MoveProgress>,
     shards: BTreeMap<ShardRef, Measured>,
+    boundaries: BTreeMap<ShardRef, Boundary>,
 }
 
 #[derive(Debug)]
@@ -64,6 +69,8 @@ impl Loads {
         }
         (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
         known.moves = report.moves;
+        let boundaries = report.boundaries.into_iter().filter(|own| supervisor.row(own.shard).is_some());
+        known.boundaries = boundaries.map(|own| (own.shard, own)).collect();
         report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
         for sample in report.shards.into_iter().filter(|sample| supervisor.row(sample.shard).is_some()) {
             let average_percent = known.shards.get(&sample.shard).map_or(0.0, |old| old.average_percent);

@@ -6,6 +6,7 @@
 //! A shard goes to the node that is furthest below its share of the stream, and then of the cluster. Shares follow cores.
 //! Rendezvous hashing breaks ties.
 
+pub mod cores;
 mod quorum;
 pub(crate) mod share;
 
@@ -95,6 +96,8 @@ pub struct PlannedPlacement {
     /// The generation that the plan saw; `None` for an unassigned shard.
     pub replaces: Option<u64>,
     pub quorum: Option<Quorum>,
+    /// Replaces the default core.
+    pub core: Option<u16>,
 }
 
 #[doc(hidden)]
@@ -316,6 +319,7 @@ impl<'a> Planner<'a> {
             routing: shard.routing,
             replaces: shard.seat.as_ref().map(|seat| seat.generation),
             quorum: replicated.then(Quorum::default),
+            core: None,
         })
     }
 

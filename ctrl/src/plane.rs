@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{Definition, Instance, OrphanView, RandomId};
+use felix_wire::control::{Definition, Instance, OrphanView, RandomId, UnlistedShard};
 use governor::{DefaultKeyedRateLimiter, RateLimiter};
 use tokio::sync::{Notify, watch};
 
@@ -139,6 +139,7 @@ pub struct Plane {
     leases: Mutex<Leases>,
     orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
     newer_settings: Mutex<BTreeMap<String, Vec<Definition>>>,
+    unlisted_shards: Mutex<BTreeMap<String, Vec<UnlistedShard>>>,
     to_place: Notify,
     drain: watch::Sender<bool>,
     store_failed: AtomicBool,
@@ -175,6 +176,7 @@ impl Plane {
             loads: Mutex::default(),
             orphan_reports: Mutex::default(),
             newer_settings: Mutex::default(),
+            unlisted_shards: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),
             store_failed: AtomicBool::new(false),
@@ -203,7 +205,7 @@ impl Plane {
     /// Like [`Plane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another thread.
     pub async fn with_loads<T: Send + 'static>(
         self: &Arc<Plane>,
-        act: impl FnOnce(&mut Loads, &Supervisor, Duration) -> T + Send + 'static,
+        act: impl FnOnce(&mut Loads, &mut Supervisor, Duration) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
         let plane = Arc::clone(self);
         let acted = tokio::task::spawn_blocking(move || {
@@ -224,10 +226,16 @@ impl Plane {
         self.newer_settings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The shards that each broker last reported as missing from the catalog, by node id.
+    pub(crate) fn unlisted_shards(&self) -> MutexGuard<'_, BTreeMap<String, Vec<UnlistedShard>>> {
+        self.unlisted_shards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Drops what a broker's previous process reported about its logs and stores.
     pub(crate) fn forget_reports(&self, node_id: &str) {
         self.orphan_reports().remove(node_id);
         self.newer_settings().remove(node_id);
+        self.unlisted_shards().remove(node_id);
         self.tiers().forget(node_id);
     }
 

@@ -13,14 +13,17 @@ use crate::features::Feature;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
-use crate::placement::{self, NodeFacts, Placement, Plan, ShardFacts, Standing, Unplaceable};
+use crate::placement::cores::{self, ShardCores};
+use crate::placement::{
+    self, NodeFacts, Placement, Plan, PlannedPlacement, ShardFacts, Standing, Unplaceable,
+};
 use crate::plane::Plane;
 use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};
 use crate::row;
 use crate::store::{StoreError, Want};
 use crate::supervisor::Supervisor;
-use crate::{clock, failover};
+use crate::{balancer, clock, failover};
 
 /// Shortest pause between two passes, so that a burst of creations is placed together.
 const PASS_PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -40,7 +43,7 @@ pub async fn place_shards(plane: Arc<Plane>) {
         }
     };
     plane.metrics.placement_lease_held.set(1);
-    tokio::join!(failover::run(&plane, token), run_passes(&plane, token));
+    tokio::join!(failover::run(&plane, token), balancer::run(&plane, token), run_passes(&plane, token));
 }
 
 /// Runs a pass at once when woken, and on a timer.
@@ -140,7 +143,26 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
             shard.seat = Some(Placement { leader, replicas, generation, quorum });
         }
     }
-    Ok(placement::plan(&facts, &shards))
+    let mut plan = placement::plan(&facts, &shards);
+    plane.supervise(|supervisor, _| choose_cores(&mut plan.seats, supervisor))?;
+    Ok(plan)
+}
+
+/// Spreads the leaders of new replicated shards over the cores, around those that their streams already have.
+fn choose_cores(seats: &mut [PlannedPlacement], supervisor: &Supervisor) {
+    for seats in seats.chunk_by_mut(|a, b| a.incarnation == b.incarnation) {
+        let shards = seats.iter().map(|seat| ShardCores {
+            key: &seat.key,
+            members: std::iter::once(&seat.leader).chain(&seat.replicas).map(String::as_str).collect(),
+            core: None,
+            movable: seat.quorum.is_some(),
+        });
+        let placed = supervisor.rows_of(seats[0].incarnation).filter(|row| row.quorum.is_some());
+        let mut shards = Vec::from_iter(shards.chain(placed.map(|row| ShardCores::of(row, false))));
+        cores::spread(&mut shards, |node_id| supervisor.cores(node_id));
+        let chosen = Vec::from_iter(shards.iter().map(|shard| shard.core));
+        seats.iter_mut().zip(chosen).for_each(|(seat, core)| seat.core = core);
+    }
 }
 
 fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration) -> NodeFacts {

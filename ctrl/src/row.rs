@@ -382,6 +382,16 @@ pub fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])
 }
 
+/// An operator's choice whether to balance by load. Without one, only a new cluster does.
+pub fn auto_balance() -> Key {
+    key(&["cluster", "auto-balance"])
+}
+
+/// Present while busy shards are where their load has put them, so that balancing by count leaves them alone.
+pub fn balanced_by_load() -> Key {
+    key(&["cluster", "balanced-by-load"])
+}
+
 /// Present until an operator confirms a catalog that was restored or rolled back.
 pub fn recovery() -> Key {
     key(&["cluster", "recovery"])
@@ -411,6 +421,16 @@ pub fn next_event() -> Key {
 /// Marks a stream that was changed from durable to in-memory: its leaders still hold logs.
 pub fn once_durable(incarnation: u64) -> Key {
     key(&["once-durable", &incarnation.to_string()])
+}
+
+/// The shard count that assignments of a stream carry, once it has gained shards.
+pub fn routed_shards(incarnation: u64) -> Key {
+    key(&["routed-shards", &incarnation.to_string()])
+}
+
+/// Marks a stream in which a broker has seen an atomic commit.
+pub fn has_commits(incarnation: u64) -> Key {
+    key(&["has-commits", &incarnation.to_string()])
 }
 
 pub fn counter(name: &str) -> Key {

@@ -20,12 +20,12 @@ mod tests;
 mod volume_moves;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{
     Assignment, BrokerReport, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase,
-    ReplicaStatus, Salted, ShardRef, Suspect, Voter,
+    ReplicaStatus, Salted, ShardRef, Stream, Suspect, Voter,
 };
 
 pub use self::change::Change;
@@ -50,10 +50,22 @@ pub struct Supervisor {
     pub policy: Policy,
     /// By incarnation.
     pub specs: BTreeMap<u64, Spec>,
+    /// The streams that are gaining shards, by incarnation.
+    pub growing: BTreeMap<u64, Growing>,
+    /// The shards that have enough load to matter.
+    pub busy: BTreeSet<ShardRef>,
     /// It cannot have heard from any broker before this.
     pub started_at: Duration,
     brokers: BTreeMap<String, Broker>,
     shards: BTreeMap<ShardRef, Shard>,
+}
+
+/// A stream that is gaining shards.
+#[derive(Debug)]
+pub struct Growing {
+    pub stream: Stream,
+    /// When this instance learned of it.
+    pub since: Duration,
 }
 
 /// The cluster's settings for moves.
@@ -71,6 +83,8 @@ pub struct Policy {
     /// The catalog was restored and is not confirmed. No replica is deleted, and no shard loses a replica to match its
     /// replication factor.
     pub unconfirmed: bool,
+    /// Busy shards were moved because of their load, and balancing by count must not undo that.
+    pub balanced_by_load: bool,
 }
 
 impl Default for Policy {
@@ -82,6 +96,7 @@ impl Default for Policy {
             paused: false,
             replication: false,
             unconfirmed: false,
+            balanced_by_load: false,
         }
     }
 }
@@ -224,6 +239,17 @@ impl Supervisor {
         self.shards.values().map(|shard| &shard.row)
     }
 
+    /// The assignment rows of one stream or cache.
+    pub fn rows_of(&self, incarnation: u64) -> impl Iterator<Item = &Assignment> {
+        let shards = ShardRef { incarnation, index: 0 }..=ShardRef { incarnation, index: u32::MAX };
+        self.shards.range(shards).map(|(_, shard)| &shard.row)
+    }
+
+    /// The number of a broker's cores, or 1 if it is unknown.
+    pub fn cores(&self, node_id: &str) -> u16 {
+        self.node(node_id).and_then(|node| node.status.process).map_or(1, |process| process.cores)
+    }
+
     /// One assignment row.
     pub fn row(&self, shard: ShardRef) -> Option<&Assignment> {
         self.shards.get(&shard).map(|shard| &shard.row)
@@ -288,6 +314,11 @@ impl Supervisor {
         let led = self.shards.values().filter(|shard| shard.row.leader == node_id);
         led.filter_map(|shard| self.serving(shard, now))
             .any(|serving| serving.shard.row.replicas.iter().any(|member| serving.can_succeed(member)))
+    }
+
+    /// Whether balancing by count must leave the shard where it is.
+    pub fn is_placed_by_load(&self, shard: ShardRef) -> bool {
+        self.policy.balanced_by_load && self.busy.contains(&shard)
     }
 
     /// Whether a broker has reported that one of its volumes has no space left.

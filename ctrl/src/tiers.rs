@@ -170,7 +170,7 @@ pub fn admit(
     if let Some(why) = stream.stores().find_map(|store| region_refusal(stream, store, stores, bridges)) {
         return Ok(Err(why));
     }
-    if Feature::Tiering.state(tx)?.is_usable() && Feature::Tiering.enable(tx)? {
+    if Feature::Tiering.enable_if_usable(tx)? {
         return Ok(Ok(()));
     }
     Ok(Err("tiering is not enabled; upgrade all brokers, then run `felix cluster upgrade finish`".to_owned()))

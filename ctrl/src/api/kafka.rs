@@ -158,6 +158,7 @@ fn create(
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
     };
     match catalog::create_stream(tx, &body.tenant_id, &body.namespace, &stream) {
         Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),

@@ -1,12 +1,13 @@
-//! Brokers' load reports, `/v1/cluster/load`, and moving shards between cores.
+//! Brokers' load reports, `/v1/cluster/load`, and moving shards because of their load.
 
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Assignment, AssignmentKey, ClusterLoad, CoreMove, CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck,
-    LoadReport, Object, ObjectKind, PinRequest, ResourceKind,
+    Action, Assignment, AssignmentKey, AutoBalance, BalanceRequest, BrokerMove, ClusterLoad, CoreMove,
+    CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, Object, ObjectKind, PinRequest, PlacementList,
+    ResourceKind,
 };
 
 use super::auth::Caller;
@@ -15,11 +16,14 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
+use crate::features::Feature;
 use crate::ledger::WriteError;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
+use crate::load::auto::Round;
+use crate::load::balance::{Destination, Move, Rules};
 use crate::load::view::Selection;
 use crate::plane::Plane;
-use crate::{assignment, clock, events};
+use crate::{assignment, balancer, clock, events, failover, row};
 
 const TOP_DEFAULT: u64 = 100;
 
@@ -35,6 +39,9 @@ pub fn routes(routes: &mut Routes) {
         view,
     );
     routes.add("GET /v1/placement/cores?node", "Plan pins that even out the load of the cores", plan);
+    routes.add("POST /v1/placement/balance", "Move leaders to the brokers with the least load", balance);
+    routes.add("GET /v1/placement/auto-balance", "Show whether shards are balanced by load", auto_balance);
+    routes.add("PUT /v1/placement/auto-balance", "Turn balancing by load on or off", set_auto_balance);
     routes.add("POST /v1/shard-pins", "Pin a shard to a core, or remove its pin", pin);
 }
 
@@ -55,14 +62,20 @@ async fn report(
     {
         return Err(ApiError::invalid("too many volumes, or a path that is too long"));
     }
+    super::growth::note_commits(&plane, &report).await?;
     let reporter = node_id.clone();
-    let (ack, storage) = plane
+    let (ack, storage, steps) = plane
         .with_loads(move |loads, supervisor, now| {
-            (loads.report(supervisor, &reporter, report, now), loads.storage(&reporter))
+            (
+                loads.report(supervisor, &reporter, report, now),
+                loads.storage(&reporter),
+                loads.growth_steps(supervisor, now),
+            )
         })
         .await?;
     let mut ack =
         ack.ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))?;
+    super::growth::advance(&plane, steps).await?;
     plane.supervise(|supervisor, now| {
         storage.into_iter().for_each(|storage| supervisor.report_storage(&node_id, storage));
         supervisor.order_holds(&node_id, now, &mut ack);
@@ -116,6 +129,71 @@ async fn plan(
     plan.await?.map(Json).ok_or_else(|| ApiError::not_found("the node does not exist"))
 }
 
+async fn balance(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<BalanceRequest>,
+) -> Result<Json<PlacementList<BrokerMove>>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let BalanceRequest { dry_run } = body.raw().await?.parse(&[])?;
+    let planned = plane.with_loads(|loads, supervisor, now| {
+        (
+            supervisor.policy.paused,
+            supervisor.is_settled(now).then(|| loads.plan(supervisor, Rules::BROKERS, &|_| true, now)),
+        )
+    });
+    let (paused, moves) = planned.await?;
+    let moves = moves.ok_or_else(|| {
+        ApiError::conflict(
+            "a broker is down, draining or has only just returned; see `felix cluster health` and retry",
+        )
+    })?;
+    let item = |Move { row, to, percent, .. }: &Move| {
+        let Destination::Broker(decision) = to else { return None };
+        let (from, to, copies) = (row.leader.clone(), decision.to.clone(), !row.has_member(&decision.to));
+        Some(BrokerMove { key: row.key.clone(), from, to, copies, busy_percent: *percent })
+    };
+    let mut items = Vec::from_iter(moves.iter().filter_map(item));
+    if !dry_run && !moves.is_empty() {
+        let (round, began) = (Round { moves, balanced_by_load: true }, clock::since_boot());
+        let written = caller.author.write(&plane, move |tx| balancer::write(tx, &round)).await?;
+        failover::announce(&plane, &written, began)?;
+        plane.reported.notify_one();
+        items.retain(|item| written.iter().any(|decision| decision.row.key == item.key));
+    }
+    Ok(Json(PlacementList { paused, items }))
+}
+
+async fn auto_balance(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+) -> Result<Json<AutoBalance>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    Ok(Json(AutoBalance { enabled: plane.ledger.view(balancer::is_enabled)? }))
+}
+
+async fn set_auto_balance(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<AutoBalance>,
+) -> Result<Json<AutoBalance>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let AutoBalance { enabled } = body.raw().await?.parse(&[])?;
+    let written = caller.author.write(&plane, move |tx| {
+        if enabled && !Feature::ShardScaling.enable_if_usable(tx)? {
+            return Err(ApiError::conflict("upgrade all brokers, then run `felix cluster upgrade finish`"));
+        }
+        if balancer::is_enabled(tx)? != enabled {
+            let message = format!("balancing by load was turned {}", if enabled { "on" } else { "off" });
+            events::record(tx, clock::wall_millis(), "auto_balance_set", "cluster", message)?;
+        }
+        tx.put(row::auto_balance(), &enabled);
+        Ok(())
+    });
+    written.await?;
+    Ok(Json(AutoBalance { enabled }))
+}
+
 async fn pin(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
@@ -136,7 +214,7 @@ async fn pin(
             return Ok(Json(planned));
         }
         let written = caller.author.write(&plane, move |tx| {
-            let written = assignment::pin(tx, &row, core)?;
+            let written = assignment::amend(tx, &row, |row| row.pinned_core = core)?;
             if written {
                 let place =
                     core.map_or("no longer pinned".to_owned(), |core| format!("pinned to core {core}"));

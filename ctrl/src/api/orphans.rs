@@ -38,7 +38,7 @@ async fn report(
 ) -> Result<Json<OrphanOrders>, ApiError> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
-    let OrphanReport { items, newer, read_to } = body.read(ORPHAN_REPORT_BYTES_MAX).await?;
+    let OrphanReport { items, newer, unlisted, read_to } = body.read(ORPHAN_REPORT_BYTES_MAX).await?;
     let inconsistent = |o: &Orphan| o.definition.as_ref().is_some_and(|d| d.incarnation() != o.incarnation);
     if items.len().max(newer.len()) > ORPHANS_MAX || items.iter().any(inconsistent) {
         return Err(ApiError::invalid("too many orphans, or an orphan with two different incarnations"));
@@ -46,6 +46,7 @@ async fn report(
     if plane.ledger.get::<Node>(row::node(&node_id))?.is_none() {
         return Err(ApiError::not_found("the node does not exist"));
     }
+    plane.unlisted_shards().insert(node_id.clone(), unlisted);
     super::recovery::check_evidence(&plane, &node_id, newer, read_to).await?;
     let mut orders = OrphanOrders::default();
     let mut views = Vec::new();

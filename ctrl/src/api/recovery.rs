@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use felix_wire::control::{
     Action, Definition, Lifecycle, Node, Object, RecoveryCause, RecoveryConfirmation, RecoveryView,
-    Retention, SettingsSource, TierRef,
+    Retention, SettingsSource, TierRef, UnlistedShard,
 };
 
 use super::auth::Caller;
@@ -70,24 +70,29 @@ async fn confirm(
 ) -> Result<Json<RecoveryView>, ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
     caller.require(Action::NodeManage, Object::Cluster)?;
-    let reported = reported(&plane);
-    caller.author.write(&plane, move |tx| confirm_in(tx, &reported, body.settings)).await?;
+    let complete = view(&plane)?.silent_brokers.is_empty();
+    let reports = Reports { newer: reported(&plane), unlisted: plane.unlisted_shards().clone(), complete };
+    caller.author.write(&plane, move |tx| confirm_in(tx, &reports, body.settings)).await?;
     plane.wake_placement();
     Ok(Json(view(&plane)?))
 }
 
-fn confirm_in(
-    tx: &mut Tx<'_>,
-    reported: &[Definition],
-    source: Option<SettingsSource>,
-) -> Result<(), ApiError> {
+/// What the brokers know that the catalog does not.
+struct Reports {
+    newer: Vec<Definition>,
+    unlisted: BTreeMap<String, Vec<UnlistedShard>>,
+    /// Every broker has reported.
+    complete: bool,
+}
+
+fn confirm_in(tx: &mut Tx<'_>, reports: &Reports, source: Option<SettingsSource>) -> Result<(), ApiError> {
     let Some(hold) = Hold::read(tx)? else { return Ok(()) };
     if hold.is_drill() {
         return Err(ApiError::conflict(
             "a drill cannot be confirmed; to replace the original cluster, restore the backup without --drill",
         ));
     }
-    let newer = newer::find(tx, reported)?;
+    let newer = newer::find(tx, &reports.newer)?;
     if source.is_none() && newer.iter().any(|own| !own.differences().is_empty()) {
         return Err(ApiError::conflict(
             "brokers have newer settings than the catalog; choose whose apply with `--settings brokers` or \
@@ -98,6 +103,9 @@ fn confirm_in(
         newer.iter().map(|own| own.resolve(source.unwrap_or(SettingsSource::Brokers))).collect();
     for definition in &revised {
         catalog::check_definition(definition)?;
+        if let Definition::Stream(stream) = definition {
+            catalog::adopt_shards(tx, stream, &reports.unlisted, reports.complete)?;
+        }
         if matches!(definition, Definition::Stream(stream) if stream.tier.is_some())
             && !Feature::Tiering.enable(tx)?
         {

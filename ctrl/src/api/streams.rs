@@ -96,6 +96,9 @@ pub async fn patch(
     Document(body): Document<StreamPatch>,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    if let Some(stream) = plane.ledger.get(row::stream(&tenant, &namespace, &name))? {
+        super::growth::check(&plane, stream, &body).await?;
+    }
     let warns = body.replication_factor.is_some() || body.consistency.is_some() || body.durable.is_some();
     let stores = Stores::read(&plane, body.tier.as_ref().map(|tier| tier.store.as_str()).as_slice()).await?;
     let written = caller.author.write(&plane, move |tx| {
@@ -107,6 +110,9 @@ pub async fn patch(
         Ok::<_, ApiError>(patched)
     });
     let patched = written.await?;
+    if patched.growing().is_some() {
+        plane.wake_placement();
+    }
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }

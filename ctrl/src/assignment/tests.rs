@@ -38,6 +38,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
     };
     ledger.write(move |tx| create_stream(tx, "t", "n", &body)).await.unwrap();
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation
@@ -45,6 +46,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
 
 fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlacement {
     PlannedPlacement {
+        core: None,
         key: AssignmentKey {
             tenant_id: "t".into(),
             namespace: "n".into(),

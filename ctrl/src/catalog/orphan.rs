@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use felix_wire::control::{
     Assignment, AssignmentKey, AssignmentState, Definition, KAFKA_NAMESPACE, Namespace, NamespaceCreate,
-    Orphan, OrphanView, Quorum, ResourceKind, Tenant, Tier,
+    Orphan, OrphanView, Quorum, ResourceKind, ShardRef, Stream, Tenant, Tier, UnlistedShard,
 };
 use serde::Deserialize;
 
@@ -95,6 +95,41 @@ pub fn adopt_orphan(
     tx.raise(Counter::Incarnation, next)?;
     for (shard, leader) in leaders {
         assign(tx, definition, shard, leader, frozen)?;
+    }
+    Ok(())
+}
+
+/// Assigns the shards that a stream gained after a restored catalog's state to the brokers that hold them. Any others are
+/// placed anew, but only if `all_reported`, because a broker that is down may have their records.
+pub fn adopt_shards(
+    tx: &mut Tx<'_>,
+    stream: &Stream,
+    holders: &BTreeMap<String, Vec<UnlistedShard>>,
+    all_reported: bool,
+) -> Result<(), CatalogError> {
+    let (definition, name) = (Definition::Stream(stream.clone()), &stream.stream);
+    let listed = tx.get::<Stream>(&row_of(&definition))?.map_or(stream.shards, |listed| listed.shards);
+    if listed < stream.shards && !Feature::ShardScaling.enable(tx)? {
+        return Err(CatalogError::Conflict(format!("`{name}` has gained shards; upgrade all brokers first")));
+    }
+    for index in listed..stream.shards {
+        let shard = ShardRef { incarnation: stream.incarnation, index };
+        let found = holders
+            .iter()
+            .filter_map(|(node, held)| Some((node, held.iter().find(|own| own.shard == shard)?)));
+        match found.max_by_key(|(_, own)| own.replicated) {
+            Some((node, own)) => {
+                let frozen = own.replicated && Feature::Replication.enable(tx)?;
+                assign(tx, &definition, index, node, frozen)?;
+            }
+            None if all_reported => {}
+            None => {
+                return Err(CatalogError::Conflict(format!(
+                    "no running broker holds shard {index} of `{name}`, which the restored catalog lacks; start the \
+                     brokers that `felix cluster recovery` lists, or give them up with `felix node deregister`"
+                )));
+            }
+        }
     }
     Ok(())
 }
@@ -203,6 +238,8 @@ fn assign(
         incarnation: definition.incarnation(),
         pinned_core: None,
         owned_since: None,
+        placed_core: None,
+        routed_shards: None,
     };
     let floor = tx.counter(Counter::GenerationFloor)?;
     crate::assignment::write(tx, assignment, floor)

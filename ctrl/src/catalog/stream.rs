@@ -6,9 +6,10 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_region, check_shape, check_text, next_incarnation, release_shards,
+    CatalogError, Creation, check_region, check_shape, check_text, growth, next_incarnation, release_shards,
     require_namespace, tier,
 };
+use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::{recovery, row, tombstones};
@@ -32,7 +33,9 @@ pub fn create_stream(
         let wanted = stream_of(tenant, namespace, body, routing, found.incarnation);
         tier::check(&wanted)?;
         let same_tier = tier::is_same(wanted.tier.as_ref(), found.tier.as_ref());
-        return match same_tier && (Stream { tier: found.tier.clone(), ..wanted }) == found {
+        return match same_tier
+            && (Stream { tier: found.tier.clone(), growth: found.growth.clone(), ..wanted }) == found
+        {
             true => Ok(Creation::Unchanged(found)),
             false => Err(CatalogError::Differs("the stream")),
         };
@@ -40,6 +43,12 @@ pub fn create_stream(
     let routing = stored_routing(body.routing.unwrap_or(KeyRouting::JumpHash));
     let stream = stream_of(tenant, namespace, body, routing, next_incarnation(tx)?);
     tier::check(&stream)?;
+    growth::check(&stream)?;
+    if !stream.growth.is_empty() && !Feature::ShardScaling.enable_if_usable(tx)? {
+        return Err(CatalogError::Conflict(
+            "the backup is of a stream that gained shards; upgrade all brokers, then run `felix cluster upgrade finish`".into(),
+        ));
+    }
     tx.put(key, &stream);
     announce(tx, CatalogOp::Created, &stream)?;
     Ok(Creation::Created(stream))
@@ -58,7 +67,7 @@ pub fn patch_stream(
     }
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
-    let patched = Stream {
+    let mut patched = Stream {
         retention: patch.retention.unwrap_or(found.retention),
         consistency: patch.consistency.unwrap_or(found.consistency),
         delivery: patch.delivery.unwrap_or(found.delivery),
@@ -67,6 +76,11 @@ pub fn patch_stream(
         tier: tier::patched(&found, patch.tier.as_ref())?,
         ..found.clone()
     };
+    if let Some(shards) = patch.shards
+        && growth::check_growth(tx, &found, patch)?
+    {
+        growth::begin(tx, &mut patched, shards)?;
+    }
     tier::check(&patched)?;
     check_shape(patched.shards, patched.replication_factor)?;
     if found.durable && !patched.durable {
@@ -89,7 +103,9 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);
-    tx.delete(row::once_durable(found.incarnation));
+    [row::once_durable, row::routed_shards, row::has_commits]
+        .into_iter()
+        .for_each(|key| tx.delete(key(found.incarnation)));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
     let id = incarnation_id(ResourceKind::Stream, [tenant, namespace, name], found.incarnation);
     tombstones::record(tx, found.incarnation, id)?;
@@ -100,6 +116,12 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
 /// Puts a lost stream back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     check(stream)?;
+    if !stream.growth.is_empty() && !Feature::ShardScaling.enable(tx)? {
+        return Err(CatalogError::Conflict(format!(
+            "`{}` has gained shards; upgrade all brokers first",
+            stream.stream
+        )));
+    }
     recovery::raise_revision(tx, stream.incarnation, stream.revision.number)?;
     let tier = stream.tier.clone().map(|tier| Tier { read_only: false, ..tier });
     let stream = &Stream { tier, revision: Revision::default(), ..stream.clone() };
@@ -112,6 +134,7 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
     check_shape(stream.shards, stream.replication_factor)?;
     check_retention(stream.retention)?;
     check_text(stream.region.as_deref().unwrap_or_default())?;
+    growth::check(stream)?;
     tier::check(stream)
 }
 
@@ -150,6 +173,7 @@ fn stream_of(
         incarnation,
         revision: Revision::default(),
         tier: body.tier.as_ref().map(tier::requested),
+        growth: growth::restored(body),
     }
 }
 

@@ -54,6 +54,7 @@ fn stream(name: &str) -> StreamCreate {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
     }
 }
 
@@ -190,6 +191,8 @@ async fn deleting_a_tenant_leaves_no_row_and_updates_every_feed() {
         incarnation: 1,
         pinned_core: None,
         owned_since: None,
+        placed_core: None,
+        routed_shards: None,
     };
     world
         .run(move |tx| {

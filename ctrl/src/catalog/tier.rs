@@ -170,7 +170,8 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
             "tier.restore.gaps must be at most 1024 non-empty ranges of the stream's shards",
         ));
     }
-    match ends.len() == stream.shards as usize {
+    // A stream may gain shards after its restore.
+    match ends.len() == stream.shards as usize || !stream.is_restoring() {
         true => Ok(()),
         false => Err(CatalogError::Invalid("tier.restore.ends must have one offset for each shard")),
     }

@@ -41,6 +41,8 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         volume: None,
         start: 0,
         blocked: false,
+        opening: false,
+        commits: false,
     };
     LoadReport {
         process: RandomId(1),

@@ -66,6 +66,7 @@ impl Planner<'_> {
             routing: shard.routing,
             replaces: Some(seat.generation),
             quorum: Some(Quorum::default()),
+            core: None,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Compares the catalog with the settings that brokers have stored. Scope: decisions over rows.
 //! Invariants: a broker's copy counts only for the same incarnation and a higher revision. Whichever side an operator
-//! chooses, a stream keeps its log and its history.
+//! chooses, a stream keeps its log, its shards and its history.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,11 @@ impl Newer {
                     own.tier.clone().filter(|tier| tier.id.is_some() || tier.next_id.is_some())
                 });
                 let tier = in_use.or_else(|| chosen.tier.clone());
+                // Shards cannot be taken away again, whichever side is chosen.
+                let grown = if brokers.shards < catalog.shards { catalog } else { brokers };
                 Definition::Stream(Stream {
+                    shards: grown.shards,
+                    growth: grown.growth.clone(),
                     retention: chosen.retention,
                     replication_factor: chosen.replication_factor,
                     consistency: chosen.consistency,
@@ -107,9 +111,10 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
     ];
     match definition {
         Definition::Cache(cache) => all.push(("display-name", cache.display_name.clone())),
-        Definition::Stream(Stream { retention, tier, durable, delivery, .. }) => {
+        Definition::Stream(Stream { retention, tier, durable, delivery, shards, .. }) => {
             let remote = tier.as_ref().map(|tier| tier.retention).unwrap_or_default();
             all.extend([
+                ("shards", shards.to_string()),
                 ("durable", durable.to_string()),
                 ("delivery", format!("{delivery:?}")),
                 ("retention-age", limit(retention.max_age_seconds, show_seconds, "default")),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use felix_wire::control::{Lifecycle, MoveReason, Node};
 
-use super::{Shard, Spec, Supervisor};
+use super::{Contact, Shard, Spec, Supervisor};
 use crate::placement::share::Load;
 
 /// Copies that one broker receives at a time, and how many of them may be large.
@@ -41,6 +41,13 @@ impl Obstacle {
             Obstacle::StillDeleting => "is still deleting an earlier replica of the shard",
             Obstacle::FailedRecently => "failed to take the shard a moment ago",
         }
+    }
+}
+
+impl Contact {
+    pub(super) fn has_settled(&self, now: Duration) -> bool {
+        now >= self.first_at + SETTLE_AFTER_START
+            && self.silent_at.is_none_or(|at| now >= at + SETTLE_AFTER_SILENCE)
     }
 }
 
@@ -85,10 +92,7 @@ impl<'a> Hosts<'a> {
             };
             let leaving = contact.is_some_and(|contact| contact.leaving);
             let live = supervisor.is_up(node_id, now) && !leaving && evicted != Some(MoveReason::Drain);
-            let settled = contact.is_some_and(|contact| {
-                now >= contact.first_at + SETTLE_AFTER_START
-                    && contact.silent_at.is_none_or(|at| now >= at + SETTLE_AFTER_SILENCE)
-            });
+            let settled = contact.is_some_and(|contact| contact.has_settled(now));
             let load = Load::new(node.status.process.map_or(1, |process| process.cores));
             all.push(Host {
                 node,

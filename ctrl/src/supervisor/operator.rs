@@ -12,7 +12,7 @@ use felix_wire::control::{
 use super::change::{Change, Edit, is_moving, restart_on};
 use super::hosts::{Hosts, Obstacle};
 use super::planner::{Blocked, Step};
-use super::{Cause, Decision, ReplicaCondition, ReplicaState, Shard, ShardState, Spec, Supervisor};
+use super::{Broker, Cause, Decision, ReplicaCondition, ReplicaState, Shard, ShardState, Spec, Supervisor};
 
 /// Shards listed in a [`DrainStatus`].
 const DRAIN_ITEMS_MAX: usize = 1_000;
@@ -63,6 +63,43 @@ impl Order {
 impl Supervisor {
     /// Makes `destination` the leader. If it has no replica, it takes the place of the leader's, or of the one in its zone.
     pub fn start_move(&self, shard: ShardRef, destination: &str, now: Duration) -> Result<Order, Refusal> {
+        self.move_for(MoveReason::Operator, shard, destination, now)
+    }
+
+    /// Like `start_move`, unless that would lose records, a zone or an operator's choice, or leave the home region.
+    pub fn move_for_load(&self, shard: ShardRef, destination: &str, now: Duration) -> Option<Decision> {
+        let (known, spec) = self.known(shard).ok()?;
+        let region = &self.node(destination)?.spec.region;
+        let is_free = known.row.quorum.as_ref().is_none_or(|quorum| !quorum.pinned)
+            && !known.avoids(destination, now)
+            && spec.region.as_ref().is_none_or(|home| home == region)
+            && (known.row.has_member(destination)
+                || self.spare_bytes(destination).is_none_or(|spare| spare > known.bytes().unwrap_or(0)));
+        let Order { decision, answer } =
+            is_free.then(|| self.move_for(MoveReason::Balance, shard, destination, now).ok()).flatten()?;
+        (answer.loss.is_none() && answer.zones_after >= answer.zones_before).then_some(decision)
+    }
+
+    /// Whether every broker that has not left is up, has been for a moment, and stays.
+    pub fn is_settled(&self, now: Duration) -> bool {
+        let has_settled = |broker: &Broker| {
+            broker.node.status.lifecycle == Lifecycle::Live
+                && self.is_up(&broker.node.node_id, now)
+                && (self.contact(&broker.node.node_id, now).is_some_and(|contact| contact.has_settled(now))
+                    || !broker.node.replicates())
+        };
+        self.brokers
+            .values()
+            .all(|broker| broker.node.status.lifecycle == Lifecycle::Left || has_settled(broker))
+    }
+
+    fn move_for(
+        &self,
+        reason: MoveReason,
+        shard: ShardRef,
+        destination: &str,
+        now: Duration,
+    ) -> Result<Order, Refusal> {
         let ((shard, spec), hosts) = (self.known(shard)?, Hosts::new(self, None, now));
         let row = &shard.row;
         let Some(to) = hosts.find(destination) else {
@@ -113,11 +150,8 @@ impl Supervisor {
             leader: Some(destination.to_owned()),
             rebuild: None,
         };
-        let mut order = self.order(
-            if joins { "stage" } else { "fence" },
-            row,
-            change.start(row, spec, MoveReason::Operator),
-        );
+        let mut order =
+            self.order(if joins { "stage" } else { "fence" }, row, change.start(row, spec, reason));
         if self.nodes().any(|node| node.spec.zone.is_some()) {
             order.answer.zones_before = Some(hosts.count_zones(before.iter().copied()));
             order.answer.zones_after = Some(hosts.count_zones(without(from.unwrap_or(to))));
@@ -292,6 +326,12 @@ impl Supervisor {
         condition.state == ShardState::Serving
             && !is_moving(&known.row)
             && condition.replicas.iter().all(steady)
+    }
+
+    /// Whether the shard is steady, and its row has not changed for a moment.
+    pub fn is_at_rest(&self, shard: ShardRef, now: Duration) -> bool {
+        let is_old = self.shards.get(&shard).is_some_and(|known| now >= known.written_at + super::REPORT_TTL);
+        is_old && self.is_steady(shard, now)
     }
 
     /// The moves in progress.

@@ -73,6 +73,7 @@ impl Supervisor {
                     true => {
                         !shard.row.replicas.is_empty()
                             && shard.row.quorum.as_ref().is_some_and(|own| !own.pinned)
+                            && !self.is_placed_by_load(shard.row.shard_ref())
                     }
                     false => self.needs_change(shard, spec, &hosts),
                 };

@@ -1,3 +1,4 @@
+mod balance;
 mod moves;
 mod repairs;
 mod volumes;
@@ -18,6 +19,7 @@ const STEP: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 struct Model {
     process: u64,
+    cores: u16,
     replica: u64,
     lifecycle: Lifecycle,
     running: bool,
@@ -47,6 +49,7 @@ impl Model {
     fn new(n: u64) -> Model {
         Model {
             process: n << 32,
+            cores: 1,
             replica: n << 48,
             lifecycle: Lifecycle::Live,
             running: true,
@@ -184,8 +187,7 @@ impl World {
     fn step(&mut self) -> Vec<Cause> {
         self.now += STEP;
         let node = |(n, broker): (usize, &Model)| {
-            let process =
-                json!({"id": RandomId(broker.process), "cores": 1, "peer_listener": true, "storage": true});
+            let process = json!({"id": RandomId(broker.process), "cores": broker.cores, "peer_listener": true, "storage": true});
             let status = json!({"lifecycle": broker.lifecycle, "last_heartbeat_at_millis": 0,
                 "registered_at_millis": 0, "incarnation": 1, "process": process});
             let spec = json!({"advertise_addr": "", "zone": broker.zone, "region": broker.region,

@@ -136,6 +136,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
         revision: Default::default(),
         incarnation: 1,
     };
@@ -160,6 +161,8 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         incarnation: 1,
         pinned_core: None,
         owned_since: None,
+        placed_core: None,
+        routed_shards: None,
     };
     Json(match kind.as_str() {
         "auth" => json!(felix_wire::control::AuthSnapshot::default()),

@@ -166,6 +166,7 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
     }
 }
 

@@ -1,0 +1,125 @@
+//! Automatic balancing of model brokers whose shards have a skewed and noisy load.
+
+use felix_wire::control::{CoreLoad, LoadReport, ShardSample, Traffic};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::load::Loads;
+use crate::load::auto::Balancer;
+use crate::load::balance::{Destination, Move};
+use crate::placement::cores::ShardCores;
+
+const CORES: u16 = 16;
+/// What a follower costs, as a share of its leader.
+const FOLLOWER_SHARE: f64 = 0.3;
+
+struct Loaded {
+    world: World,
+    loads: Loads,
+    balancer: Balancer,
+    /// The percentage of a core that each shard's leader needs.
+    demand: Vec<f64>,
+    rng: StdRng,
+    seconds: u64,
+}
+
+impl Loaded {
+    /// Placement has spread the shards by count. Then a fifth of them turn out five times as busy as the others.
+    fn new(seed: u64, shards: u32) -> Loaded {
+        let mut world = World::new(3, shards);
+        world.brokers.iter_mut().for_each(|broker| broker.cores = CORES);
+        world.plans = true;
+        world.run(200);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let unit = 800.0 / f64::from(shards);
+        let mut draw = |_| unit * rng.random_range(0.5..1.5) * if rng.random_bool(0.2) { 5.0 } else { 1.0 };
+        let demand = (0..shards).map(&mut draw).collect();
+        Loaded { world, loads: Loads::default(), balancer: Balancer::default(), demand, rng, seconds: 0 }
+    }
+
+    /// What a broker would report, with each shard's load off by up to `noise`.
+    fn report(&mut self, node: usize, noise: f64) -> LoadReport {
+        let mut cores = Vec::from_iter((0..CORES).map(|core| CoreLoad { core, ..CoreLoad::default() }));
+        let mut shards = Vec::new();
+        for row in self.world.supervisor.rows() {
+            let (core, leader) =
+                (ShardCores::of(row, false).position() % u64::from(CORES), row.leader == node.to_string());
+            let percent = self.demand[row.key.shard as usize] * (1.0 + self.rng.random_range(-noise..=noise));
+            let own = &mut cores[core as usize];
+            own.busy_percent += if leader { percent } else { percent * FOLLOWER_SHARE };
+            own.shards += 1;
+            let requests = if leader { percent * 1_000.0 } else { percent * 1_000.0 * FOLLOWER_SHARE };
+            let per_second = Traffic { requests: requests as u64, ..Traffic::default() };
+            shards.push(ShardSample {
+                shard: row.shard_ref(),
+                core: own.core,
+                leader,
+                per_second,
+                ..ShardSample::default()
+            });
+        }
+        let process = RandomId(self.world.brokers[node].process);
+        LoadReport { process, seq: self.seconds, cores, shards, ..LoadReport::default() }
+    }
+
+    /// The load of the busiest core, to that of the idlest.
+    fn spread(&mut self) -> f64 {
+        let cores = Vec::from_iter(
+            (0..3).flat_map(|node| self.report(node, 0.0).cores).map(|core| core.busy_percent),
+        );
+        cores.iter().copied().fold(0.0, f64::max) / cores.iter().copied().fold(f64::MAX, f64::min)
+    }
+
+    /// Returns how many shards were moved, by the balancer or the planner.
+    fn run(&mut self, seconds: u64, enabled: bool) -> usize {
+        let mut moved = 0;
+        for _ in 0..seconds {
+            moved += self.world.run(4).len();
+            for node in 0..3 {
+                let report = self.report(node, 0.1);
+                self.loads.report(&self.world.supervisor, &node.to_string(), report, self.world.now).unwrap();
+            }
+            self.seconds += 1;
+            let round = self.balancer.round(&self.loads, &mut self.world.supervisor, enabled, self.world.now);
+            self.world.supervisor.policy.balanced_by_load = round.balanced_by_load;
+            moved += round.moves.len();
+            for Move { row, to, .. } in round.moves {
+                match to {
+                    Destination::Broker(decision) => _ = self.world.write(&decision),
+                    Destination::Core(core) => {
+                        let row = advance(Assignment { placed_core: Some(core), ..row }, 0);
+                        self.world.supervisor.set_row(row, self.world.now);
+                    }
+                }
+            }
+        }
+        moved
+    }
+}
+
+#[test]
+fn a_skewed_load_on_48_cores_evens_out_in_two_minutes_and_then_stays() {
+    let (seeds, quiet_s) = if std::env::var_os("FELIX_TEST_LONG").is_some() { (10, 3_600) } else { (1, 600) };
+    for seed in 0..seeds {
+        let mut cluster = Loaded::new(seed, 288);
+        let before = cluster.spread();
+        let moves = cluster.run(120, true);
+        let after = cluster.spread();
+        println!("seed {seed}: from {before:.2} to {after:.2} with {moves} writes");
+        assert!(before > 1.5 && after <= 1.2, "seed {seed}: from {before} to {after}");
+        assert_eq!(cluster.run(quiet_s, true), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn nothing_moves_for_load_while_balancing_is_off_or_placement_is_paused() {
+    let mut cluster = Loaded::new(0, 96);
+    cluster.run(30, false);
+    assert_eq!(cluster.run(60, false), 0);
+    cluster.world.supervisor.policy.paused = true;
+    assert_eq!(cluster.run(60, true), 0);
+    cluster.world.supervisor.policy.paused = false;
+    assert_eq!(cluster.run(15, true), 0, "an imbalance must last");
+    assert!(cluster.run(15, true) > 0);
+}
