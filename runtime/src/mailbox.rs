@@ -2,19 +2,24 @@
 //! Scope: one [`Mailboxes`] per core; one end of a lane on each side.
 //! Owns: one ring per ordered pair of cores (also from a core to itself).
 //! Invariants: nothing waits and nothing is lost: a full ring hands the message back; messages of one pair arrive in
-//! order; receiving takes one message from each sender in turn; a batch costs the receiver one wake-up.
+//! order; receiving takes one message from each sender in turn; a batch costs the receiver one wake-up; a silent
+//! core costs the others nothing.
 //! Not here: what a message means; flow control (the sender counts credits with [`Credit`]).
 
+mod core_set;
 mod credit;
 mod lane;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam::queue::ArrayQueue;
+use crossbeam::utils::CachePadded;
 
 use crate::waker::CoreWaker;
+pub use core_set::{CORES_MAX, CoreSet};
 pub use credit::Credit;
 pub use lane::{AsyncReceiver, CoreReceiver, LaneError, LaneSender, lane_from_core, lane_to_core};
 
@@ -35,19 +40,24 @@ pub struct Mailboxes<T> {
     to: Vec<Arc<ArrayQueue<T>>>,
     from: Vec<Arc<ArrayQueue<T>>>,
     bells: Vec<CoreWaker>,
+    /// By receiver: the senders that have flushed since it last looked.
+    senders: Arc<[CachePadded<[AtomicU64; core_set::WORDS]>]>,
     /// Destinations that have new messages and have not been woken yet.
-    unrung: Vec<bool>,
-    any_unrung: bool,
-    turn_of: usize,
+    unrung: CoreSet,
+    /// Senders whose rings may hold messages: those still to be served in this round, and those for the next.
+    round: CoreSet,
+    next_round: CoreSet,
 }
 
 /// Creates a ring of `slots` for each ordered pair of cores. Entry `k` of the result belongs to core `k`, which waits
 /// on `wakers[k]`.
 ///
 /// # Panics
-/// With no slots, or more than 65,535 cores.
+/// With no slots, or more than [`CORES_MAX`] cores.
 pub fn mesh<T>(wakers: &[CoreWaker], slots: u32) -> Vec<Mailboxes<T>> {
-    let cores = u16::try_from(wakers.len()).expect("a core number has 16 bits");
+    assert!(wakers.len() <= CORES_MAX, "too many cores");
+    let cores = wakers.len() as u16;
+    let senders: Arc<[_]> = wakers.iter().map(|_| CachePadded::default()).collect();
     let ring = || Arc::new(ArrayQueue::new(slots as usize));
     // rings[a][b]: from a to b
     let rings: Vec<Vec<_>> = (0..cores).map(|_| (0..cores).map(|_| ring()).collect()).collect();
@@ -57,9 +67,10 @@ pub fn mesh<T>(wakers: &[CoreWaker], slots: u32) -> Vec<Mailboxes<T>> {
             to: rings[usize::from(core)].clone(),
             from: rings.iter().map(|row| row[usize::from(core)].clone()).collect(),
             bells: wakers.to_vec(),
-            unrung: vec![false; wakers.len()],
-            any_unrung: false,
-            turn_of: 0,
+            senders: Arc::clone(&senders),
+            unrung: CoreSet::default(),
+            round: CoreSet::default(),
+            next_round: CoreSet::default(),
         })
         .collect()
 }
@@ -75,7 +86,7 @@ impl<T> Mailboxes<T> {
         self.to.len() as u16
     }
 
-    /// Puts a message into the ring to core `to`. The receiver is woken by the next [`Mailboxes::flush`].
+    /// Puts a message into the ring to core `to`. The receiver learns of it at the next [`Mailboxes::flush`].
     ///
     /// # Errors
     /// The message comes back when the ring is full; the receiver has then been woken to empty it.
@@ -83,44 +94,48 @@ impl<T> Mailboxes<T> {
     /// # Panics
     /// When there is no such core.
     pub fn try_send(&mut self, to: u16, message: T) -> Result<(), Full<T>> {
-        let index = usize::from(to);
-        match self.to[index].push(message) {
-            Ok(()) => {
-                self.unrung[index] = true;
-                self.any_unrung = true;
-                Ok(())
-            }
-            Err(message) => {
-                self.bells[index].wake();
-                self.unrung[index] = false;
-                Err(Full(message))
-            }
-        }
+        let pushed = self.to[usize::from(to)].push(message);
+        self.unrung.insert(to);
+        pushed.map_err(|message| {
+            self.ring(to);
+            Full(message)
+        })
     }
 
     /// Wakes every core that got messages since the last flush, once each. Call it once per turn, before waiting.
     pub fn flush(&mut self) {
-        if !self.any_unrung {
-            return;
+        while let Some(to) = self.unrung.next() {
+            self.ring(to);
         }
-        self.any_unrung = false;
-        for (unrung, bell) in self.unrung.iter_mut().zip(&self.bells) {
-            if std::mem::take(unrung) {
-                bell.wake();
-            }
-        }
+    }
+
+    fn ring(&mut self, to: u16) {
+        self.unrung.remove(to);
+        let word = &self.senders[usize::from(to)][usize::from(self.core / 64)];
+        word.fetch_or(1 << (self.core % 64), Ordering::SeqCst);
+        self.bells[usize::from(to)].wake();
     }
 
     /// The next message and its sending core. Senders are served round-robin.
     pub fn recv(&mut self) -> Option<(u16, T)> {
-        for _ in 0..self.from.len() {
-            let sender = self.turn_of;
-            self.turn_of = if sender + 1 == self.from.len() { 0 } else { sender + 1 };
-            if let Some(message) = self.from[sender].pop() {
-                return Some((sender as u16, message));
+        loop {
+            let sender = self.round.next().or_else(|| self.start_round())?;
+            if let Some(message) = self.from[usize::from(sender)].pop() {
+                self.next_round.insert(sender);
+                return Some((sender, message));
             }
         }
-        None
+    }
+
+    /// Returns the first sender of the new round.
+    fn start_round(&mut self) -> Option<u16> {
+        self.round = std::mem::take(&mut self.next_round);
+        for (known, word) in self.round.0.iter_mut().zip(&*self.senders[usize::from(self.core)]) {
+            if word.load(Ordering::SeqCst) != 0 {
+                *known |= word.swap(0, Ordering::SeqCst);
+            }
+        }
+        self.round.next()
     }
 
     /// Messages in the ring to core `to` that it has not taken yet.

@@ -60,6 +60,12 @@ pub enum Defect {
     ForwardReordered,
     /// A log leaves a volume that has not recorded the move.
     MoveNotRecorded,
+    /// A new shard accepts records before the older ones have reported their boundaries.
+    NewShardOpensEarly,
+    /// A shard reports its boundary while older records are still uncommitted.
+    BoundaryBeforeCommit,
+    /// A shard refuses an outdated shard count without checking whether it has stored an earlier attempt.
+    RetryRefusedUnchecked,
 }
 
 impl Defect {
@@ -96,6 +102,10 @@ impl Defect {
         Defect::OpenBatchShipped,
         Defect::ForwardReordered,
     ];
+
+    /// The defects that show only while a stream gains shards.
+    pub const GROWTH: [Defect; 3] =
+        [Defect::NewShardOpensEarly, Defect::BoundaryBeforeCommit, Defect::RetryRefusedUnchecked];
 }
 
 #[cfg(any(test, feature = "sim"))]

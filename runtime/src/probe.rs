@@ -6,8 +6,10 @@
 
 mod cgroup;
 mod facts;
+pub mod offloads;
 #[cfg(test)]
 mod tests;
+pub mod topology;
 pub mod tuning;
 pub(crate) mod volume;
 

@@ -13,6 +13,7 @@ use super::CoreIo;
 use super::poller::{Interest, Poller, WatchKey};
 use crate::clock::Tick;
 use crate::file::ring::Answering;
+use crate::quic::Port;
 use crate::udp::UdpIo;
 
 /// What ended a wait. Only a hint: several sources may be ready, so check them all.
@@ -40,7 +41,8 @@ pub(super) struct Wait {
     /// Watched only while a send is blocked.
     writable: Option<WatchKey>,
     disks: Option<Disks>,
-    peer: Option<PeerSocket>,
+    /// Empty, or in the order of [`Port`].
+    peers: Vec<PeerSocket>,
     others: HashMap<WatchKey, Rc<dyn AsFd>>,
 }
 
@@ -66,7 +68,7 @@ impl Wait {
             event,
             writable: None,
             disks: None,
-            peer: None,
+            peers: Vec::new(),
             others: HashMap::default(),
         }
     }
@@ -90,18 +92,18 @@ impl CoreIo {
         self.look_around(until).unwrap_or_else(|| self.sleep(until))
     }
 
-    /// Adds, replaces or closes the socket for other brokers. Its datagrams end a wait too.
-    pub fn set_peer_udp(&mut self, udp: Option<UdpIo>) {
-        let Wait { poller, peer, .. } = &mut self.wait;
-        if let Some(old) = peer {
-            poller.remove(old.key);
-        }
-        *peer = udp.map(|udp| PeerSocket { key: poller.add(udp.as_fd().as_raw_fd(), Interest::Read), udp });
+    /// Adds, replaces or closes the sockets for other brokers, given in the order of [`Port`]. Their datagrams end a wait
+    /// too.
+    pub fn set_peer_udp(&mut self, sockets: Option<[UdpIo; 2]>) {
+        let Wait { poller, peers, .. } = &mut self.wait;
+        peers.drain(..).for_each(|old| poller.remove(old.key));
+        let watch = |udp: UdpIo| PeerSocket { key: poller.add(udp.as_fd().as_raw_fd(), Interest::Read), udp };
+        peers.extend(sockets.into_iter().flatten().map(watch));
     }
 
-    /// The socket for other brokers.
-    pub fn peer_udp(&mut self) -> Option<&mut UdpIo> {
-        self.wait.peer.as_mut().map(|peer| &mut peer.udp)
+    /// A socket for other brokers.
+    pub fn peer_udp(&mut self, port: Port) -> Option<&mut UdpIo> {
+        self.wait.peers.get_mut(port as usize).map(|peer| &mut peer.udp)
     }
 
     /// Ends every wait for as long as `source` is ready. `source` should be non-blocking, as readiness is only a hint.
@@ -142,7 +144,7 @@ impl CoreIo {
             if self.waker.take() {
                 return Some(Wake::Rung);
             }
-            if self.udp.is_readable() || self.peer_udp().is_some_and(|udp| udp.is_readable()) {
+            if self.udp.is_readable() || self.wait.peers.iter().any(|peer| peer.udp.is_readable()) {
                 return Some(Wake::Datagram);
             }
             if self.wait.disks_have_answers() {
@@ -177,13 +179,13 @@ impl CoreIo {
             if left == Some(Duration::ZERO) {
                 return Wake::Deadline;
             }
-            let Wait { poller, datagram, event, writable, others, peer, .. } = &mut self.wait;
+            let Wait { poller, datagram, event, writable, others, peers, .. } = &mut self.wait;
             let mut wake = None;
             self.waker.sleep(|| {
                 let ready = poller.poll(left);
                 wake = ready.iter().find_map(|key| match key {
                     _ if key == datagram => Some(Wake::Datagram),
-                    _ if peer.as_ref().is_some_and(|peer| peer.key == *key) => Some(Wake::Datagram),
+                    _ if peers.iter().any(|peer| peer.key == *key) => Some(Wake::Datagram),
                     _ if Some(*key) == *writable => Some(Wake::Writable),
                     _ if key == event => None,
                     _ if others.contains_key(key) => Some(Wake::Watched),

@@ -213,6 +213,15 @@ impl Quic {
         self.admission.refusing = refuse;
     }
 
+    pub fn max_connections(&self) -> usize {
+        self.settings.max_connections
+    }
+
+    /// Changes the limit for new connections.
+    pub fn set_max_connections(&mut self, max: usize) {
+        self.settings.max_connections = max;
+    }
+
     /// Connections that are `Connected` and not `Closed`.
     pub fn connection_count(&self) -> usize {
         self.admission.open

@@ -23,7 +23,7 @@ use super::cid::{self, CidSource};
 use super::event::{CloseReason, ConnKey, QuicEvent, RefusedCounts};
 use super::settings::QuicSettings;
 use super::timers::Timers;
-use super::transmit::{Transmits, segments_for};
+use super::transmit::{Port, Transmits, segments_for};
 use crate::clock::Tick;
 
 type Set<T> = std::collections::HashSet<T, RandomState>;
@@ -38,6 +38,7 @@ pub(super) struct Conn {
     pub(super) key: ConnKey,
     /// The address it counts against in the per-address limit.
     pub(super) ip: IpAddr,
+    port: Port,
     /// Whether it is queued for settling.
     touched: bool,
     /// Whether it is queued for sending.
@@ -135,6 +136,19 @@ impl Quic {
         cid::core_of_datagram(data, cores)
     }
 
+    /// Whether a datagram has a long header, as only those of a handshake do.
+    #[inline]
+    pub fn may_start_connection(data: &[u8]) -> bool {
+        data.first().is_some_and(|byte| byte & 0x80 != 0)
+    }
+
+    /// Chooses the socket of a connection that has just been started.
+    pub fn set_port(&mut self, key: ConnKey, port: Port) {
+        if let Some(conn) = self.conn_mut(key) {
+            conn.port = port;
+        }
+    }
+
     /// Takes one received datagram, already split from a GRO train. `ecn` are the two ECN bits. Never fails: invalid
     /// datagrams are dropped or answered as QUIC specifies.
     pub fn handle_datagram(
@@ -225,7 +239,7 @@ impl Quic {
             let Some(buffer) = batch.buffer() else { return batch.len() - before };
             std::mem::swap(buffer, answer);
             if let Some((meta, _)) = self.answers.pop_front() {
-                batch.commit(&meta);
+                batch.commit(&meta, Port::Shared);
             }
         }
         let at = self.instant(now);
@@ -237,7 +251,7 @@ impl Quic {
             let train = segments_for(conn.inner.current_mtu());
             match conn.inner.poll_transmit(at, train, buffer) {
                 Some(meta) => {
-                    batch.commit(&meta);
+                    batch.commit(&meta, conn.port);
                     self.dirty.push_back(slot);
                 }
                 None => self.nothing_to_send(slot),
@@ -378,6 +392,7 @@ impl Quic {
             inner,
             key,
             ip,
+            port: Port::Shared,
             touched: false,
             dirty: false,
             phase: Phase::Handshake,

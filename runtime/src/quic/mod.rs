@@ -26,7 +26,7 @@ pub use settings::{
     CORES_MAX, INITIAL_MTU_MAX, KEY_BYTES, MTU_MIN, QuicSettings, STREAMS_MAX, SettingsError, UDP_PAYLOAD_MAX,
 };
 pub use tls::{CLIENT_ALPN, client_tls, crypto_provider, harden_server, server_tls};
-pub use transmit::{SEGMENTS_MAX, TRAIN_BYTES_MAX, Transmit, Transmits};
+pub use transmit::{Port, SEGMENTS_MAX, TRAIN_BYTES_MAX, Transmit, Transmits};
 
 #[cfg(test)]
 mod tests;

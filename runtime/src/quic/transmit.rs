@@ -42,11 +42,22 @@ impl<'a> Transmit<'a> {
     }
 }
 
+/// The socket that a connection sends from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Port {
+    /// The one that all cores listen on.
+    #[default]
+    Shared,
+    /// The core's own, which makes its traffic a flow of its own.
+    Own,
+}
+
 struct Slot {
     remote: SocketAddr,
     local_ip: Option<IpAddr>,
     ecn: Option<u8>,
     segment_size: Option<usize>,
+    port: Port,
     buffer: Vec<u8>,
 }
 
@@ -67,6 +78,7 @@ impl Transmits {
             local_ip: None,
             ecn: None,
             segment_size: None,
+            port: Port::Shared,
             buffer: Vec::new(),
         };
         let slots = std::iter::repeat_with(empty).take(capacity.max(1)).collect();
@@ -82,6 +94,13 @@ impl Transmits {
             segment_size: slot.segment_size,
             contents: &slot.buffer,
         })
+    }
+
+    /// The port of the next transmit, and the transmits up to the first that has another port.
+    pub fn next_run(&self) -> (Port, impl Iterator<Item = Transmit<'_>>) {
+        let unsent = &self.slots[self.sent..self.filled];
+        let port = unsent.first().map(|slot| slot.port).unwrap_or_default();
+        (port, self.iter().take(unsent.iter().take_while(|slot| slot.port == port).count()))
     }
 
     /// The next transmit to send.
@@ -129,8 +148,9 @@ impl Transmits {
     }
 
     /// Adds the buffer to the batch as a transmit.
-    pub(super) fn commit(&mut self, meta: &quinn_proto::Transmit) {
+    pub(super) fn commit(&mut self, meta: &quinn_proto::Transmit, port: Port) {
         let slot = &mut self.slots[self.filled];
+        slot.port = port;
         debug_assert_eq!(slot.buffer.len(), meta.size, "a transmit is its whole buffer");
         slot.remote = meta.destination;
         slot.local_ip = meta.src_ip;
@@ -165,7 +185,7 @@ mod tests {
         let mut batch = Transmits::new(2);
         for byte in [1u8, 2] {
             batch.buffer().unwrap().extend_from_slice(&[byte; 3]);
-            batch.commit(&meta(3, None));
+            batch.commit(&meta(3, None), Port::Shared);
         }
         assert!(batch.is_full() && batch.buffer().is_none());
         batch.advance(1);
@@ -182,7 +202,7 @@ mod tests {
         for _ in 0..4 {
             assert!(!batch.is_full());
             batch.buffer().unwrap().resize(train, 7);
-            batch.commit(&meta(train, Some(train / 50)));
+            batch.commit(&meta(train, Some(train / 50)), Port::Shared);
         }
         assert!(batch.is_full() && batch.buffer().is_none());
         batch.advance(3);
@@ -195,7 +215,7 @@ mod tests {
     fn a_train_splits_into_its_datagrams() {
         let mut batch = Transmits::new(1);
         batch.buffer().unwrap().extend_from_slice(&[1, 1, 1, 2, 2, 2, 3]);
-        batch.commit(&meta(7, Some(3)));
+        batch.commit(&meta(7, Some(3)), Port::Shared);
         let datagrams: Vec<_> = batch.front().unwrap().datagrams().collect();
         assert_eq!(datagrams, [&[1u8, 1, 1][..], &[2, 2, 2], &[3]]);
     }
