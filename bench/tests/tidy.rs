@@ -31,7 +31,7 @@ const DATAPATH: &str = "shardcore/datapath/src/";
 const MODULE_ORDER: &[(&str, &str)] = &[
     (
         DATAPATH,
-        "projection logging id shares quota count store cluster snapshot admin env access route shard host session kafka peer turn fixtures lib",
+        "projection logging id shares budgets quota count store cluster growth snapshot admin env access route shard host session kafka peer turn fixtures lib",
     ),
     ("shardcore/src/", "tier node bin lib"),
 ];

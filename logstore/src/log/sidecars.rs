@@ -46,6 +46,12 @@ impl Log {
         sealed.chain(active).filter(|extent| extent.end > self.start)
     }
 
+    /// Whether it has a snapshot of a kind.
+    #[must_use]
+    pub fn has_snapshot(&self, kind: Kind) -> bool {
+        self.snapshot(kind).is_some()
+    }
+
     /// The newest snapshot of a kind.
     pub(crate) fn snapshot(&self, kind: Kind) -> Option<Sidecar> {
         self.sidecars.keys().rev().find(|sidecar| sidecar.kind == kind).copied()

@@ -85,7 +85,7 @@ pub struct ReplicaRoute {
     pub salt: u64,
     /// A hash of the stream's name plus the shard's index. It selects the core on every broker.
     pub spread: u64,
-    /// An operator's choice, which overrides `spread`.
+    /// An operator's or the control plane's choice, which overrides `spread`.
     pub pin: Option<u16>,
     /// It has no voters until every member has created its replica.
     pub assignment: Assignment,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use felix_runtime::clock::{Tick, Timeline};
 use felix_wire::id::CoreId;
 
+use crate::budgets::{Budget, Claim};
 use crate::count::counters::CoreCounters;
 use crate::shares::Capacity;
 use crate::snapshot::{CoreLimits, Routes};
@@ -29,6 +30,17 @@ pub struct Env {
 }
 
 impl Env {
+    /// Records how much of a budget this core uses, and returns the most that it may use now.
+    pub fn claim(&self, budget: Budget, used: usize) -> usize {
+        let claim = Claim {
+            budget,
+            share: self.limits.share(budget),
+            used,
+            keeps_room: self.routes.tenant_count() > 1,
+        };
+        self.limits.ledger.as_ref().map_or(claim.share, |ledger| ledger.claim(self.core.0, claim))
+    }
+
     /// A pool of this core that holds `max`.
     pub fn capacity(&self, max: usize) -> Capacity {
         Capacity { max: max as u64, tenants: self.routes.tenant_count() }

@@ -3,11 +3,13 @@
 
 pub mod access;
 pub mod admin;
+pub mod budgets;
 pub mod cluster;
 pub mod count;
 pub mod env;
 #[cfg(any(test, feature = "sim"))]
 pub mod fixtures;
+pub mod growth;
 pub mod host;
 pub mod id;
 pub mod kafka;

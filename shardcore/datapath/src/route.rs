@@ -1,12 +1,13 @@
 //! Where a granted request goes. Sans-io and stateless: everything is in the snapshot.
-//! Invariants: a keyed publish whose declared shard count or mapping differs from the stream's is refused before it has
-//! any effect.
+//! Invariants: a keyed publish is routed by the shard count that it declares. If the stream never had that count, or has
+//! another mapping, it is refused before it has any effect.
 //! Not here: whether the request is allowed (`access`), what the shard does (`shard`).
 
 use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use crate::cluster::Cluster;
+use crate::growth::ANY_COUNT;
 use crate::id::ShardId;
 use crate::snapshot::{Owner, StreamRoute};
 
@@ -32,6 +33,15 @@ pub struct Place {
     pub shard: ShardId,
     pub core: CoreId,
     pub generation: Generation,
+    /// The shard count that chose the shard, or [`ANY_COUNT`]. The shard refuses a write if it is outdated.
+    pub routed_by: u32,
+}
+
+impl Place {
+    /// A shard that was not chosen by key.
+    pub fn new(shard: ShardId, core: CoreId, generation: Generation) -> Place {
+        Place { shard, core, generation, routed_by: ANY_COUNT }
+    }
 }
 
 /// Why a request cannot go to a shard of this node.
@@ -75,17 +85,23 @@ fn locate<'r>(
     cluster: Option<&Cluster>,
 ) -> Result<Place, RouteError<'r>> {
     let shards = route.shards();
-    let index = match by {
-        Placing::Shard(index) if index.0 < shards => index,
+    let (index, routed_by) = match by {
+        Placing::Shard(index) if index.0 < shards => (index, ANY_COUNT),
         Placing::Shard(_) => return Err(RouteError::NoSuchShard { shards }),
-        Placing::Key { key: Some(_), declared: Some(declared) } if declared != (shards, route.mapping) => {
-            return Err(RouteError::StaleWidth);
+        Placing::Key { key: None, .. } => (ShardIndex(0), ANY_COUNT),
+        Placing::Key { key, declared } => {
+            let (count, mapping) = declared.unwrap_or((route.routed_shards(), route.mapping));
+            // Only the old shard knows whether a retry was stored there before the stream grew.
+            let known = count == shards || route.growth.as_ref().is_some_and(|growth| growth.had(count));
+            if !known || mapping != route.mapping {
+                return Err(RouteError::StaleWidth);
+            }
+            (shard_for(key, count, mapping), count)
         }
-        Placing::Key { key, .. } => shard_for(key, shards, route.mapping),
     };
     let shard = ShardId { stream: route.uid, shard: index };
     match route.owners.get(index.0 as usize) {
-        Some(Owner::Here { core, generation }) => Ok(Place { shard, core: *core, generation: *generation }),
+        Some(&Owner::Here { core, generation }) => Ok(Place { shard, core, generation, routed_by }),
         Some(Owner::Node { node, .. })
             if cluster.is_some_and(|cluster| cluster.is_barred(route.uid, node)) =>
         {
@@ -94,7 +110,7 @@ fn locate<'r>(
         Some(Owner::Node { node, generation, .. })
             if cluster.is_some_and(|cluster| can_forward(cluster, node)) =>
         {
-            Ok(Place { shard, core: ELSEWHERE, generation: *generation })
+            Ok(Place { shard, core: ELSEWHERE, generation: *generation, routed_by })
         }
         Some(Owner::Node { node, addr, generation }) => {
             Err(RouteError::OtherNode { node: node.as_str(), addr: addr.as_deref(), generation: *generation })

@@ -17,14 +17,16 @@ use felix_logstore::transfer::{Progress, TransferError};
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::control::{Allowance, AuthSnapshot, TopicChanged, TopicRequest, Usage};
+use felix_wire::control::{Allowance, AuthSnapshot, Boundary, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
 
+use crate::budgets::{Budget, Ledger};
 use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::load::CoreSample;
 use crate::count::tenants::TenantReport;
+use crate::growth::RouteGrowth;
 use crate::projection::group::GroupSettings;
 use crate::projection::hash::HashState;
 use crate::store::{LogSource, VolumeStart};
@@ -73,6 +75,8 @@ pub struct StreamRoute {
     pub log: Option<Retention>,
     /// One entry per shard, in shard order; never empty.
     pub owners: Vec<Owner>,
+    /// Present if the stream has gained shards, or is gaining them.
+    pub growth: Option<RouteGrowth>,
 }
 
 impl StreamRoute {
@@ -92,9 +96,19 @@ impl StreamRoute {
         roles.iter().map(move |role| self.log_key(*role, shard))
     }
 
-    /// The number of shards.
+    /// The number of shards, including those that are still being added.
     pub fn shards(&self) -> u32 {
         u32::try_from(self.owners.len()).unwrap_or(u32::MAX)
+    }
+
+    /// The number of shards that clients see.
+    pub fn routed_shards(&self) -> u32 {
+        self.growth.as_ref().map_or(self.shards(), |growth| growth.routed.min(self.shards()))
+    }
+
+    /// The owners of the shards that clients see.
+    pub fn routed_owners(&self) -> &[Owner] {
+        &self.owners[..self.routed_shards() as usize]
     }
 }
 
@@ -351,6 +365,8 @@ pub struct CoreLimits {
     /// Those directories, for error messages.
     pub volume_paths: Vec<String>,
     pub kafka: KafkaLimits,
+    /// Lets a core exceed its share of a [`Budget`]. Without it, the shares above are fixed.
+    pub ledger: Option<Arc<Ledger>>,
 }
 
 /// The settings of a core's Kafka listener.
@@ -386,6 +402,20 @@ impl Default for KafkaLimits {
 }
 
 impl CoreLimits {
+    /// A budget of the broker, divided by its cores.
+    pub fn share(&self, budget: Budget) -> usize {
+        match budget {
+            Budget::Connections => self.connections_max as usize,
+            Budget::KafkaConnections => self.kafka.connections_max as usize,
+            Budget::Readers => self.subscriptions_max as usize,
+            Budget::Keys => self.keys_bytes_max,
+            Budget::Groups => self.groups_bytes_max,
+            Budget::CacheValues => self.cache_bytes_max,
+            Budget::SubscriberQueues => self.subscriber_queues_bytes_max,
+            Budget::CommitState => self.state_bytes_max,
+        }
+    }
+
     /// The part of the subscriber queues' memory that watches may hold at their shards, and again at their connections.
     pub fn watch_bytes_max(&self) -> usize {
         self.subscriber_queues_bytes_max / 4
@@ -446,6 +476,7 @@ impl Default for CoreLimits {
             has_logs: true,
             volume_paths: Vec::new(),
             kafka: KafkaLimits::default(),
+            ledger: None,
         }
     }
 }
@@ -651,6 +682,7 @@ pub enum FromCore {
     /// A peer stopped or resumed answering.
     Peer(PeerReport),
     Load(Box<CoreSample>),
+    Boundary(ShardId, Boundary),
     Move(MoveId, MoveReport),
     Transfer(ShardKey, TransferReport),
     /// A Kafka client changes a topic. `ToCore::Topic` follows exactly once.

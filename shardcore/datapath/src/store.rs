@@ -162,6 +162,8 @@ pub enum NotWritten {
     Damaged { next: Offset },
     /// The sequence number does not match the producer's state.
     Number(NumberRefusal),
+    /// It was routed by fewer shards than the stream has now. If `proven`, no earlier attempt was written either.
+    ShardsAdded { proven: bool },
     /// The stream was deleted, along with its log.
     Deleted,
 }

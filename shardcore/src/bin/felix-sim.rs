@@ -81,8 +81,8 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn defect(text: &str) -> Result<Defect, String> {
-    let known = Defect::ALL.into_iter().chain(Defect::CLUSTER).find(|defect| format!("{defect:?}") == text);
-    known.ok_or_else(|| format!("one of {:?} or {:?}", Defect::ALL, Defect::CLUSTER))
+    let all = [&Defect::ALL[..], &Defect::CLUSTER, &Defect::GROWTH, &[Defect::MoveNotRecorded]].concat();
+    all.iter().copied().find(|defect| format!("{defect:?}") == text).ok_or_else(|| format!("one of {all:?}"))
 }
 
 fn main() -> ExitCode {

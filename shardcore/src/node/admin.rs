@@ -219,6 +219,9 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
             Event::Core(FromCore::Load(sample)) => self.agent.take_load(*sample),
+            Event::Core(FromCore::Boundary(shard, boundary)) => {
+                self.agent.load.take_boundary(shard, boundary)
+            }
             Event::Core(FromCore::Move(id, report)) => self.agent.take_move(id, report),
             Event::Core(FromCore::Transfer(key, report)) => {
                 self.agent.take_transfer(key, report, &mut self.logs)

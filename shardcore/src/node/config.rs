@@ -184,7 +184,7 @@ impl Settings {
     }
 
     /// The limits of one of `cores` cores, given a total budget of `memory_bytes`. Broker-wide limits are divided among
-    /// the cores and rounded up, so that each core gets at least one.
+    /// the cores and rounded up, so that each core gets at least one. A core may borrow beyond that (`budgets`).
     pub fn core_limits(&self, cores: u16, memory_bytes: u64) -> CoreLimits {
         let cores = u64::from(cores.max(1));
         let share = self.memory_budget(memory_bytes) / cores;

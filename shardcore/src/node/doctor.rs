@@ -5,6 +5,7 @@
 mod certificates;
 mod drives;
 mod host;
+mod network;
 mod script;
 mod stores;
 

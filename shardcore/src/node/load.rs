@@ -12,7 +12,7 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
-    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+    Boundary, CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
 };
 use felix_wire::id::ShardIndex;
 use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
@@ -67,6 +67,7 @@ pub struct LoadReporter {
     cores: Vec<CoreLoad>,
     volumes: Vec<VolumeSample>,
     moves: Vec<MoveProgress>,
+    boundaries: BTreeMap<ShardId, Boundary>,
     /// The volume of each log that recovery refused.
     refused: BTreeMap<ShardKey, u16>,
     shards: BTreeMap<ShardRef, ShardWork>,
@@ -182,6 +183,10 @@ impl LoadReporter {
             return;
         };
         samples.sort_by_key(|sample| sample.load.core);
+        self.boundaries.retain(|id, _| {
+            let growth = routes.route(id.stream).and_then(|route| route.growth.as_ref());
+            growth.is_some_and(|growth| growth.needs_boundary(id.shard))
+        });
         self.keep_moving_shards(&mut samples);
         self.update_volumes(&samples);
         self.add_up(&samples, routes);
@@ -201,6 +206,11 @@ impl LoadReporter {
         self.due = true;
     }
 
+    /// Takes a shard's boundary, and reports it at once, because publishes are waiting for it.
+    pub fn take_boundary(&mut self, shard: ShardId, boundary: Boundary) {
+        self.due |= self.boundaries.insert(shard, boundary) != Some(boundary) && !self.cores.is_empty();
+    }
+
     /// The report that is due, if any. It is in flight until `answered`.
     pub fn next(&mut self) -> Option<LoadReport> {
         if self.in_flight || !self.due {
@@ -215,6 +225,7 @@ impl LoadReporter {
             cores: self.cores.clone(),
             volumes: self.volumes.clone(),
             moves: self.moves.clone(),
+            boundaries: self.boundaries.values().copied().collect(),
             ..LoadReport::default()
         };
         let mut items = 0;

@@ -205,6 +205,7 @@ mod tests {
                 name: name(stream),
                 incarnation: Incarnation(9),
                 mapping: KeyMapping::Modulo,
+                growth: None,
                 log: durable.then(Retention::default),
                 owners: vec![Owner::Nobody { reason: "moving" }; *shards],
             })

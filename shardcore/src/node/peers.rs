@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use felix_runtime::udp::{ReusePortGroup, Steering};
+use felix_runtime::udp::{PortSocket, ReusePortGroup, Steering};
 use felix_wire::control::NodeSpec;
 use felix_wire::id::NodeId;
 use rustls::{CertificateError, Error, RootCertStore};
@@ -55,14 +55,16 @@ impl PeerSetup {
         let files = Files { node: node.clone(), cert, key, ca };
         let in_use = files.read().map_err(NodeError::Peers)?;
         let tls = files.check(&in_use).map_err(NodeError::Peers)?;
-        let group = bind(settings, cores).map_err(|error| NodeError::Peers(format!("peer_bind: {error}")))?;
+        let (group, own) =
+            bind(settings, cores).map_err(|error| NodeError::Peers(format!("peer_bind: {error}")))?;
         tracing::info!(peer_addr = %group.local_addr, "listening for other brokers");
         Ok(PeerSetup {
             addr: Some(group.local_addr),
             listeners: group
                 .sockets
                 .into_iter()
-                .map(|socket| PeerListener { socket, tls: tls.clone() })
+                .zip(own)
+                .map(|(socket, own)| PeerListener { socket, own, tls: tls.clone() })
                 .collect(),
             certificate: Some(PeerCertificate { watch, files, in_use, unusable: false }),
         })
@@ -86,13 +88,22 @@ pub fn checked_chain(
     Some(files.read().and_then(|identity| files.check(&identity).map(|_| identity.chain)))
 }
 
-fn bind(settings: &Settings, cores: u16) -> Result<ReusePortGroup, Box<dyn std::error::Error>> {
-    let group = ReusePortGroup::bind(settings.peer_bind, cores, super::start::buffers(settings))?;
+/// Binds the peer port, and for each core a port that the kernel chooses. Networks limit the rate of a flow, and a NIC
+/// hands each flow to one queue.
+fn bind(
+    settings: &Settings,
+    cores: u16,
+) -> Result<(ReusePortGroup, Vec<PortSocket>), Box<dyn std::error::Error>> {
+    let buffers = super::start::buffers(settings);
+    let group = ReusePortGroup::bind(settings.peer_bind, cores, buffers)?;
     if group.steering == Steering::PerCorePorts {
         return Err("this kernel cannot share a port between cores; set `cores` to one CPU".into());
     }
-    group.sockets.iter().try_for_each(|socket| socket.queue_errors())?;
-    Ok(group)
+    let mut any_port = group.local_addr;
+    any_port.set_port(0);
+    let own = ReusePortGroup::bind_per_core(any_port, cores, buffers)?.sockets;
+    group.sockets.iter().chain(&own).try_for_each(|socket| socket.queue_errors())?;
+    Ok((group, own))
 }
 
 impl PeerCertificate {

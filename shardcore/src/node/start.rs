@@ -7,7 +7,7 @@ mod clock_file;
 mod descriptors;
 mod sizing;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use felix_runtime::Clock;
 use felix_runtime::counters::{CounterReader, counters};
 use felix_runtime::executor::CoreJoin;
 use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
-use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume};
+use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume, topology};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::{CoreId, NodeId};
@@ -29,6 +29,7 @@ use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
 use crate::snapshot::{CoreLimits, FromCore};
 use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
+use felix_datapath::budgets::Ledger;
 
 /// The slots in the lane from each core to the admin thread. A core repeats key requests that do not fit.
 const FROM_CORE_SLOTS: u32 = 256;
@@ -41,6 +42,8 @@ pub struct Machine {
     /// One CPU per core. A CPU may repeat if more cores than CPUs were requested.
     cpus: Vec<usize>,
     pin: bool,
+    /// It has several NUMA nodes.
+    has_nodes: bool,
     memory_bytes: u64,
     descriptor_limit: u64,
 }
@@ -60,10 +63,12 @@ impl Machine {
     pub fn plan(settings: &Settings) -> (Machine, Facts, Needs) {
         let descriptor_limit = felix_runtime::file::raise_descriptor_limit();
         let facts = Facts::read(buffers(settings));
+        let allowed = topology::read(Path::new("/sys"), &facts.cpus_allowed);
         let mut cpus = match &settings.cores {
             CoreList::Cpus(cpus) => cpus.clone(),
-            CoreList::Auto if facts.cpus_allowed.is_empty() => vec![0],
-            CoreList::Auto => facts.cpus_allowed.clone(),
+            _ if allowed.is_empty() => vec![0],
+            CoreList::Auto => allowed.iter().map(|cpu| cpu.id).collect(),
+            CoreList::Physical => allowed.iter().filter(|cpu| cpu.thread == 0).map(|cpu| cpu.id).collect(),
         };
         cpus.truncate(CORES_MAX);
         let memory_bytes = facts.memory_bytes.unwrap_or(UNKNOWN_MEMORY_BYTES);
@@ -75,7 +80,7 @@ impl Machine {
         }
         let mut pin = settings.pin;
         let cores = sizing::cores_max(settings, facts.cpu_quota, memory_bytes);
-        if matches!(settings.cores, CoreList::Auto) && cores < cpus.len() {
+        if !matches!(settings.cores, CoreList::Cpus(_)) && cores < cpus.len() {
             tracing::info!(
                 cores,
                 "the CPU quota or memory limits the number of cores; set `cores` to override"
@@ -92,7 +97,8 @@ impl Machine {
             ipv6: settings.quic_bind.is_ipv6(),
             logs: !settings.storage_dirs().is_empty(),
         };
-        (Machine { cpus, pin, memory_bytes, descriptor_limit }, facts, needs)
+        let has_nodes = topology::nodes(&allowed).len() > 1;
+        (Machine { cpus, pin, has_nodes, memory_bytes, descriptor_limit }, facts, needs)
     }
 
     /// Cores to run, at least one.
@@ -159,6 +165,7 @@ impl Cores<'_> {
     fn limits(&self) -> (Arc<CoreLimits>, usize) {
         let Machine { ref cpus, memory_bytes, descriptor_limit, .. } = *self.machine;
         let mut limits = self.settings.core_limits(self.machine.cores(), memory_bytes);
+        limits.ledger = Some(Arc::new(Ledger::new(self.machine.cores())));
         limits.volume_paths = self.roots.iter().map(|root| root.display().to_string()).collect();
         let wanted = self.settings.kafka_listen.map_or(0, |_| limits.kafka.connections_max);
         let shares = descriptors::shares(descriptor_limit, cpus.len(), self.roots.len(), wanted);
@@ -224,6 +231,7 @@ impl Cores<'_> {
                 core: CoreId(core),
                 cores,
                 cpu,
+                local_memory: self.machine.pin && self.machine.has_nodes,
                 spin: self.settings.spin(),
                 socket,
                 quic: self.keys.settings(self.settings, &limits, self.clock, (core, cores)),

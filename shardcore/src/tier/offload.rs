@@ -256,6 +256,10 @@ impl Offload {
     async fn adopt_newest(&self, route: &TierRoute, progress: &Progress, tier: &Tier) -> Result<()> {
         let bucket = tier.bucket(&route.tier.store)?;
         let dir = layout::shard(&layout::history(&key_of(&route.stream), &route.id)?, self.shard.shard.0);
+        // A shard that is being added has no history yet. The stream does not route to it until it has opened one.
+        if route.is_ready() && !route.tier.read_only && self.shard.shard.0 >= route.stream.routed_shards() {
+            Archive::create(&bucket, &dir, &route.id).await?;
+        }
         let found = Archive::open(&bucket, &tier.cache, dir.clone()).await?;
         // Until the stream is ready, its store may still change.
         let Some(archive) = found.filter(|archive| route.is_ready() || archive.manifest().version > 0) else {

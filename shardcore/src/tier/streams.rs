@@ -75,9 +75,13 @@ impl Setup {
         let TierRoute { stream, tier: target, id } = &*self.route;
         let (bucket, dir) = (tier.bucket(&target.store)?, layout::history(&key_of(stream), id)?);
         if self.route.is_ready() {
-            let dir = layout::shard(&dir, 0);
-            if Archive::open(&bucket, &tier.cache, dir.clone()).await?.is_none() {
-                return Err(absent_history(&bucket, &dir, tier).await);
+            let first = layout::shard(&dir, 0);
+            if Archive::open(&bucket, &tier.cache, first.clone()).await?.is_none() {
+                return Err(absent_history(&bucket, &first, tier).await);
+            }
+            // The definition below must not name a shard without a manifest.
+            for shard in (stream.routed_shards()..stream.shards).filter(|_| self.leads && !target.read_only) {
+                Archive::create(&bucket, &layout::shard(&dir, shard), id).await?;
             }
         } else if target.read_only {
             return Err(Error::Unavailable(
@@ -177,7 +181,11 @@ impl Setup {
         };
         let end = of_shard(&ends);
         let backup_end = history.as_ref().map_or(end, |history| of_shard(&history.from).min(end));
-        let source = open(&store, &backup, backup_end).await?;
+        let source = match &history {
+            // The shard may have been added after the backup.
+            Some(history) if backup_end == 0 => open(&history.store, &history.name, 0).await?,
+            _ => open(&store, &backup, backup_end).await?,
+        };
         let newer = match history.filter(|_| backup_end < end) {
             Some(history) => Some(open(&history.store, &history.name, end).await?),
             None => None,

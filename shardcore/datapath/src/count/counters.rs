@@ -93,6 +93,9 @@ counters! {
     Datagrams Counter "udp_datagrams" "Datagrams received.";
     UdpDrops Counter "udp_drops" "Datagrams that the kernel dropped at the core's sockets, mostly for lack of buffer space.";
     StrayDatagrams Counter "udp_stray_datagrams" "Datagrams passed to the core that owns their connection.";
+    PeerStrayDatagrams Counter "peer_stray_datagrams" "Datagrams from other brokers that reached the wrong core.";
+    PeerDiscardedDatagrams Counter "peer_discarded_datagrams" "Stray datagrams from other brokers that were dropped because their core was too far behind.";
+    PeerSharedPortLinks Gauge "peer_shared_port_links" "Links that share one UDP flow, because replies to the core's own port were blocked.";
     PeerLinksUp Gauge "peer_links_up" "Links to other brokers that are connected.";
     PeerLinksDown Gauge "peer_links_down" "Links to other brokers that are needed but not connected.";
     PeerLinkFailures Counter "peer_link_failures" "Links to other brokers that failed after they were up.";

@@ -84,6 +84,7 @@ impl Hosts {
         });
         host.route = Arc::clone(route);
         host.follow_tier(&mut self.shared, env);
+        host.follow_growth(&mut self.shared, env);
         if host.replicated {
             return;
         }
@@ -244,6 +245,7 @@ impl Host {
         };
         shared.streams += 1;
         self.follow_tier(shared, env);
+        self.follow_growth(shared, env);
         let grant = self.log_key(LogRole::Groups).and_then(|key| shared.granted.get(&key));
         let used = |store: &Store| {
             store

@@ -111,6 +111,7 @@ impl Host {
         let memory_bytes = match &self.machine {
             Machine::Stream { records, groups } => {
                 sample.items = records.count_from(Offset(0), store);
+                (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(store));
                 sample.groups =
                     groups.iter().flat_map(|groups| group_samples(groups.list(LOAD_GROUPS_MAX))).collect();
                 records.ring_bytes()

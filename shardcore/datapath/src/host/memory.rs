@@ -2,6 +2,7 @@
 //! Invariants: cache memory is split evenly; over any other budget, the largest holders give way first.
 
 use super::{Host, Hosts};
+use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
@@ -70,7 +71,8 @@ impl Hosts {
     }
 
     pub(super) fn share_cache_memory(&mut self, env: &Env) {
-        let share = (env.limits.cache_bytes_max / self.shared.caches.max(1)).max(CACHE_BYTES_MIN);
+        let budget = self.shared.cache_budget.max(env.limits.cache_bytes_max);
+        let share = (budget / self.shared.caches.max(1)).max(CACHE_BYTES_MIN);
         self.all.values_mut().filter_map(Host::cache).for_each(|cache| cache.set_memory(share));
     }
 
@@ -84,23 +86,25 @@ impl Hosts {
             .inspect(|shard| bytes += shard.state_memory_bytes());
         let largest =
             shards.max_by_key(|shard| (shard.has_unread_state(env.now), shard.state_memory_bytes()));
-        if let Some(shard) = largest.filter(|_| bytes > env.limits.state_bytes_max) {
+        let max = env.claim(Budget::CommitState, bytes);
+        if let Some(shard) = largest.filter(|_| bytes > max) {
             shard.give_up_state(env.now);
         }
     }
 
     /// Lets the largest standby go cold when its keys do not fit next to those of the served shards.
     pub(super) fn bound_standbys(&mut self, env: &Env) {
-        let mut bytes: usize =
+        let served: usize =
             self.all.values_mut().filter_map(Host::cache).map(|cache| cache.keys_memory_bytes()).sum();
+        let mut bytes = 0;
         let largest = self
             .replicas
             .standbys()
             .inspect(|standby| bytes += standby.key_bytes())
             .max_by_key(|standby| standby.key_bytes());
-        if let Some(standby) =
-            largest.filter(|standby| bytes > env.limits.keys_bytes_max && standby.key_bytes() > 0)
-        {
+        self.tenancy.standby_key_bytes = bytes as u64;
+        let max = env.claim(Budget::Keys, served + bytes);
+        if let Some(standby) = largest.filter(|standby| served + bytes > max && standby.key_bytes() > 0) {
             log!(
                 WARN,
                 "a follower dropped its keys and will need longer to take over; raise key_memory_percent"
@@ -117,6 +121,8 @@ impl Hosts {
         env.counters.set(Counter::CacheShards, caches.len() as u64);
         env.counters.set(Counter::CacheKeys, sum(|cache| cache.size().0) as u64);
         env.counters.set(Counter::CacheBytes, sum(|cache| cache.size().1) as u64);
+        let values = sum(|cache| cache.size().1.saturating_sub(cache.keys_memory_bytes()));
+        let budget = env.claim(Budget::CacheValues, values);
         let max = env.limits.watch_bytes_max();
         let (watches, held) = (sum(|cache| cache.watches().0), sum(|cache| cache.watches().1));
         let per_watch = if held > max { max / watches.max(1) } else { usize::MAX };
@@ -129,6 +135,9 @@ impl Hosts {
                 );
                 self.shared.cache(cache, env, CacheShard::relieve_watches);
             }
+        }
+        if std::mem::replace(&mut self.shared.cache_budget, budget) != budget {
+            self.share_cache_memory(env);
         }
     }
 }

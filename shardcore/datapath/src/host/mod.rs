@@ -8,6 +8,7 @@ mod compaction;
 mod confirm;
 mod faults;
 mod figures;
+mod growth;
 #[cfg(any(test, feature = "sim"))]
 mod inspect;
 mod lifecycle;
@@ -130,6 +131,10 @@ struct Shared {
     dirty: Vec<ShardId>,
     /// Caches that are replaying their logs or collecting values for a watch.
     busy: Vec<ShardId>,
+    /// Shards that owe the control plane a boundary.
+    switching: BTreeSet<ShardId>,
+    /// The memory for cache values, including what other cores do not use.
+    cache_budget: usize,
     /// The earliest deadline of any group.
     groups_due: Option<Tick>,
     /// Machines that are open, and machines ever opened.
@@ -158,7 +163,11 @@ impl Hosts {
         self.run_timers(env);
         self.run_caches(env);
         self.run_compaction(env);
-        opened | self.run_replicas(env)
+        opened |= self.run_replicas(env);
+        if !self.shared.switching.is_empty() {
+            self.report_boundaries(env);
+        }
+        opened
     }
 
     /// Flushes one dirty stream: sends new records to readers and wakes blocked senders. Returns false if none is dirty.

@@ -138,7 +138,10 @@ impl Hosts {
         self.serve(from, to, env);
         if self.shared.out.len() > queued
             && let Some((to, refusal)) = self.shared.out.pop_if(|(_, output)| {
-                matches!(output.what, ShardOutput::Refused { why: NotWritten::Number(_), .. })
+                matches!(
+                    output.what,
+                    ShardOutput::Refused { why: NotWritten::Number(_) | NotWritten::ShardsAdded { .. }, .. }
+                )
             })
         {
             self.confirm(slot, Unconfirmed::Refusal(to, refusal), env);
@@ -228,9 +231,9 @@ impl Hosts {
     ) -> Served<Offset, Records> {
         let host = self.all.get_mut(&place.shard).filter(|host| !self.frozen.contains(&host.id));
         match admit(host, place.generation, Needs::Stream, &mut self.shared, env) {
-            Admission::Stream(shard) => {
-                self.shared.stream(shard, env, |shard, cx| shard.append_now(env.core, run, records, cx))
-            }
+            Admission::Stream(shard) => self.shared.stream(shard, env, |shard, cx| {
+                shard.append_now(env.core, run, records, place.routed_by, cx)
+            }),
             _ => Served::Later(records),
         }
     }

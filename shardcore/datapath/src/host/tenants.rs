@@ -13,10 +13,11 @@ use felix_runtime::clock::Tick;
 use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
 
 use super::{Host, Hosts, Machine};
+use crate::budgets::Budget;
 use crate::env::Env;
 use crate::id::StreamUid;
 use crate::shard::membership;
-use crate::shares::{HELD_PER_FREE, Holdings};
+use crate::shares::{Capacity, HELD_PER_FREE, Holdings};
 use crate::snapshot::LogUse;
 
 /// How often groups and logs are added up, which visits all of them.
@@ -27,6 +28,8 @@ pub const HEADROOM_MAX: u64 = 4;
 /// What the tenants hold on this core.
 #[derive(Default)]
 pub(super) struct Tenancy {
+    /// The keys that followers keep in order to take over quickly.
+    pub standby_key_bytes: u64,
     keys: Holdings,
     groups: Holdings,
     /// The live bytes of caches, counters and groups, on all their replicas.
@@ -39,6 +42,15 @@ pub(super) struct Tenancy {
 }
 
 impl Tenancy {
+    /// The memory that this core may use for keys and for groups, given what the others use.
+    pub(super) fn capacities(&self, env: &Env) -> [Capacity; 2] {
+        let capacity = |budget, used: u64| env.capacity(env.claim(budget, used as usize));
+        [
+            capacity(Budget::Keys, self.keys.total() + self.standby_key_bytes),
+            capacity(Budget::Groups, self.groups.total()),
+        ]
+    }
+
     fn is_over_quota(&self, host: &Host) -> bool {
         let tenant = &*host.route.name.tenant;
         host.counts_toward_quota()
@@ -91,8 +103,7 @@ impl Hosts {
             self.add_up_state(env);
             self.set_headroom(env);
         }
-        let [keys, groups] =
-            [env.limits.keys_bytes_max, env.limits.groups_bytes_max].map(|max| env.capacity(max));
+        let [keys, groups] = self.tenancy.capacities(env);
         for host in self.all.values_mut() {
             let (tenant, over_quota) = (&host.route.name.tenant, self.tenancy.is_over_quota(host));
             match &mut host.machine {
@@ -167,9 +178,10 @@ impl Hosts {
     pub(super) fn exhausted_pools(&self, env: &Env) -> Vec<PoolUse> {
         let Tenancy { keys, groups, stored, stored_max, .. } = &self.tenancy;
         let members = self.member_holdings(env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX));
+        let [for_keys, for_groups] = self.tenancy.capacities(env);
         let pools = [
-            keys.exhausted(Pool::Keys, env.capacity(env.limits.keys_bytes_max)),
-            groups.exhausted(Pool::Groups, env.capacity(env.limits.groups_bytes_max)),
+            keys.exhausted(Pool::Keys, for_keys),
+            groups.exhausted(Pool::Groups, for_groups),
             // The weights overstate small groups, and bind only when tenants share the pool.
             members.filter(|_| env.routes.tenant_count() > 1 || self.members.is_at_limit()),
         ];

@@ -189,6 +189,11 @@ impl Tiered {
 }
 
 impl Host {
+    /// Whether it holds every request back until it has read the object store.
+    pub(super) fn is_opening(&self) -> bool {
+        self.tiered.as_ref().is_some_and(|tiered| tiered.blank)
+    }
+
     /// Makes an open shard tiered or not, as the routes say. Call it before retention or a request can reach the shard.
     pub(super) fn follow_tier(&mut self, shared: &mut Shared, env: &Env) {
         let Some(route) = env.routes.cluster.tiers.get(&self.id.stream) else {

@@ -134,6 +134,7 @@ impl Hosts {
             host.replica = host.replica.and(slot);
             self.unpack_machine(&mut host, &relocate);
             host.follow_tier(&mut self.shared, env);
+            host.follow_growth(&mut self.shared, env);
             self.all.insert(id, host);
             self.share_cache_memory(env);
         }

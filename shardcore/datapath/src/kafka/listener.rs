@@ -12,6 +12,7 @@ use super::calls::{Budget, CallToken, Caller, Calls};
 use super::connection::Connection;
 use super::groups::{Coordinators, GroupMail};
 use super::{Action, Current, Cx, Outcome, Services, Shared};
+use crate::budgets;
 use crate::count::counters::Counter;
 use crate::count::kafka::Refused;
 use crate::env::Env;
@@ -261,12 +262,17 @@ impl Listener {
         ]
     }
 
+    /// How many connections this core may hold, given those of the others.
+    pub fn limit(&self, env: &Env) -> usize {
+        env.claim(budgets::Budget::KafkaConnections, self.connections.len())
+    }
+
     fn accept(&mut self, key: TcpKey, remote: SocketAddr, env: &Env) {
         let (limits, ip) = (&env.limits.kafka, remote.ip().to_canonical());
         let from_ip = || self.connections.values().filter(|connection| connection.ip() == ip).count();
         let refused = match self.connections.len() {
             _ if self.shared.draining => Some(Refused::Draining),
-            open if open >= limits.connections_max as usize => Some(Refused::ConnectionLimit),
+            open if open >= self.limit(env) => Some(Refused::ConnectionLimit),
             _ => (from_ip() >= limits.connections_per_ip_max as usize).then_some(Refused::PerIpLimit),
         };
         if let Some(why) = refused {

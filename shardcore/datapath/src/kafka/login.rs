@@ -19,6 +19,7 @@ use super::request::Step;
 use super::{Action, Cx, Name, errors};
 use crate::access::certificate::names_presenter;
 use crate::access::{Granted, Principal, TokenClock, Verdict};
+use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::count::tenants::TenantSlot;
 use crate::env::Env;
@@ -172,7 +173,8 @@ impl Login {
     ) -> Result<(), &'static str> {
         match &self.client {
             None => {
-                let capacity = cx.core.env.capacity(cx.core.env.limits.kafka.connections_max as usize);
+                let (env, open) = (cx.core.env, cx.core.env.counters.get(Counter::KafkaConnections));
+                let capacity = env.capacity(env.claim(Budget::KafkaConnections, open as usize));
                 cx.core.tenants.quotas.admit_kafka(&principal.tenant, capacity)?;
             }
             Some(old)

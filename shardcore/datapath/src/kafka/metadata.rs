@@ -157,7 +157,7 @@ fn partitions(route: &StreamRoute, cluster: &Cluster) -> Vec<MetadataResponsePar
         }
         partition
     };
-    (0..).zip(&route.owners).map(partition).collect()
+    (0..).zip(route.routed_owners()).map(partition).collect()
 }
 
 fn operations(topic: &str, client: &Client, cx: &Cx<'_>) -> i32 {

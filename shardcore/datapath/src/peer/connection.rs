@@ -2,7 +2,7 @@
 //! Invariants: every stream is read dry in the turn in which it becomes readable; a bad frame closes the connection.
 
 use bytes::Bytes;
-use felix_runtime::quic::{ConnKey, Dir, ReadOutcome, Side, StreamId, WriteState};
+use felix_runtime::quic::{ConnKey, Dir, Port, ReadOutcome, Side, StreamId, WriteState};
 use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer, decode};
 
 use super::frame::{HELLO_BYTES_MAX, Hello, Replicate};
@@ -46,6 +46,7 @@ pub(super) enum Stage {
 pub(super) struct Connection {
     /// `None` for an accepted connection until its hello.
     pub link: Option<LinkId>,
+    pub dialled_from: Option<Port>,
     pub stage: Stage,
     pub writer: Writer,
     pub congested: bool,
@@ -57,8 +58,13 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn dialling(link: LinkId) -> Connection {
-        Connection { link: Some(link), stage: Stage::Dialling, ..Connection::default() }
+    pub fn dialling(link: LinkId, port: Port) -> Connection {
+        Connection {
+            link: Some(link),
+            dialled_from: Some(port),
+            stage: Stage::Dialling,
+            ..Connection::default()
+        }
     }
 }
 
@@ -104,6 +110,13 @@ impl Peers {
         }
         for key in silent {
             self.close(key, &Failure::new(Cause::Failed, "no reply for 2 s"), env);
+        }
+    }
+
+    /// Gives a peer whose port seems closed the chance to reply at once.
+    pub(super) fn probe(&mut self, key: ConnKey) {
+        if self.conns.get(&key).is_some_and(|conn| conn.stage == Stage::Up) {
+            self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PING]));
         }
     }
 

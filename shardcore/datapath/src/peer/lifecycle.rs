@@ -56,12 +56,13 @@ impl Peers {
         for (id, link) in &mut self.links {
             let due = link.next_dial().is_some_and(|at| at <= env.now);
             let Some(addr) = link.addr.filter(|_| due) else { continue };
-            link.dialled(env.now);
+            link.dialled(env.now, self.own_port_works);
             let PeerCore { node, core } = &id.peer;
             match self.quic.connect(env.now, self.tls.clone(), addr, node.as_str(), Some(core.0)) {
                 Ok(key) => {
                     link.conn = Some(key);
-                    self.conns.insert(key, Connection::dialling(id.clone()));
+                    self.quic.set_port(key, link.port);
+                    self.conns.insert(key, Connection::dialling(id.clone(), link.port));
                 }
                 Err(error) => log_failure(id, link, &error.to_string()),
             }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
-use felix_runtime::quic::ConnKey;
+use felix_runtime::quic::{ConnKey, Port};
 
 use crate::cluster::{Broker, PeerCore, PeerHealth};
 
@@ -14,6 +14,8 @@ pub(super) const PING_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const SILENT_PINGS: u32 = 20;
 /// ICMP errors count as two only this far apart, since one burst of datagrams causes many.
 const UNREACHABLE_GAP: Duration = Duration::from_millis(20);
+/// A host limits its ICMP errors to about one a second, so this many unanswered pings also confirm one.
+const UNREACHABLE_PINGS: u32 = 2;
 /// The time between dials doubles from the first to the second.
 const REDIAL_MIN: Duration = Duration::from_millis(25);
 const REDIAL_MAX: Duration = Duration::from_millis(400);
@@ -60,7 +62,18 @@ pub(super) struct Link {
     next_dial: Tick,
     backoff: Duration,
     missed: u32,
-    unreachable_since: Option<Tick>,
+    unreachable: Option<Unreachable>,
+    /// The port of the last dial, and whether anything but silence has followed.
+    pub port: Port,
+    is_answered: bool,
+}
+
+/// An ICMP error that no reply has followed.
+#[derive(Debug)]
+struct Unreachable {
+    at: Tick,
+    /// Ping intervals that have ended since.
+    missed: u32,
 }
 
 impl Link {
@@ -75,7 +88,9 @@ impl Link {
             next_dial: Tick::ZERO,
             backoff: REDIAL_MIN,
             missed: 0,
-            unreachable_since: None,
+            unreachable: None,
+            port: Port::Own,
+            is_answered: true,
         }
     }
 
@@ -87,32 +102,46 @@ impl Link {
         (self.needed && self.conn.is_none() && self.addr.is_some()).then_some(self.next_dial)
     }
 
-    pub fn dialled(&mut self, now: Tick) {
+    /// Chooses the port. A stateless firewall drops the replies to the core's own, so until one has arrived, a dial that
+    /// met silence is followed by one from the shared port.
+    pub fn dialled(&mut self, now: Tick, own_port_works: bool) {
+        let was_silent = !std::mem::take(&mut self.is_answered);
+        self.port =
+            if was_silent && !own_port_works && self.port == Port::Own { Port::Shared } else { Port::Own };
         self.next_dial = now + self.backoff;
         self.backoff = (self.backoff * 2).min(REDIAL_MAX);
     }
 
     /// The peer's process replied.
     pub fn heard(&mut self) {
-        (self.missed, self.unreachable_since, self.backoff) = (0, None, REDIAL_MIN);
+        (self.missed, self.unreachable, self.backoff, self.is_answered) = (0, None, REDIAL_MIN, true);
         self.health = Some(PeerHealth::Up);
     }
 
-    /// A ping interval has passed.
-    pub fn tick(&mut self) {
+    /// A ping interval has passed. Returns whether that confirms an ICMP error.
+    pub fn tick(&mut self) -> bool {
         self.missed = self.missed.saturating_add(1);
         if self.missed > SILENT_PINGS && self.health != Some(PeerHealth::Dead) {
             self.health = Some(PeerHealth::Silent);
         }
+        let Some(Unreachable { missed, .. }) = &mut self.unreachable else { return false };
+        *missed = missed.saturating_add(1);
+        let is_confirmed = *missed == UNREACHABLE_PINGS;
+        self.confirm_death(is_confirmed)
     }
 
-    /// The peer's port answered with an ICMP error. Returns whether that confirms an earlier one.
+    /// The peer's host answered with an ICMP error. Returns whether that confirms an earlier one.
     pub fn unreachable(&mut self, now: Tick) -> bool {
-        let confirmed = now >= *self.unreachable_since.get_or_insert(now) + UNREACHABLE_GAP;
-        if confirmed {
+        self.is_answered = true;
+        let first = self.unreachable.get_or_insert(Unreachable { at: now, missed: 0 }).at;
+        self.confirm_death(now >= first + UNREACHABLE_GAP)
+    }
+
+    fn confirm_death(&mut self, is_confirmed: bool) -> bool {
+        if is_confirmed {
             self.health = Some(PeerHealth::Dead);
         }
-        confirmed
+        is_confirmed
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
-use felix_runtime::quic::{CloseReason, ConnKey, Quic, QuicError, QuicEvent, QuicSettings};
+use felix_runtime::quic::{CloseReason, ConnKey, Port, Quic, QuicError, QuicEvent, QuicSettings};
 use felix_wire::id::{CoreId, NodeId};
 use felix_wire::peer::{Field, Malformed};
 
@@ -92,6 +92,10 @@ pub struct Peers {
     report_due: bool,
     /// Addresses that have answered with ICMP errors since the last turn.
     unreachable: BTreeSet<SocketAddr>,
+    /// The peer addresses of the brokers whose cores' own ports have answered so.
+    closed_brokers: Vec<SocketAddr>,
+    /// A reply has reached this core's own port.
+    own_port_works: bool,
     next_ping: Option<Tick>,
     next_rejection_log: Tick,
     /// A spare buffer for reads.
@@ -113,6 +117,8 @@ impl Peers {
             reports: VecDeque::new(),
             report_due: false,
             unreachable: BTreeSet::new(),
+            closed_brokers: Vec::new(),
+            own_port_works: false,
             next_ping: None,
             next_rejection_log: Tick::ZERO,
             chunks: Vec::new(),
@@ -165,6 +171,16 @@ impl Peers {
         self.unreachable.insert(addr);
     }
 
+    /// Brokers that seem to have died, which the other cores have no way to tell from the same ICMP error.
+    pub fn take_closed_brokers(&mut self) -> Vec<SocketAddr> {
+        std::mem::take(&mut self.closed_brokers)
+    }
+
+    /// Notes that replies reach this core's own port, so every later dial uses it.
+    pub fn confirm_own_port(&mut self) {
+        self.own_port_works = true;
+    }
+
     /// Reads what has arrived, then pings and dials. Poll the events next, and `flush` at the end of the turn.
     pub fn run(&mut self, env: &Env) {
         self.handle_quic_events(env);
@@ -172,7 +188,9 @@ impl Peers {
             self.close_unreachable(addr, env);
         }
         if self.next_ping.take_if(|at| *at <= env.now).is_some() {
-            self.links.values_mut().for_each(Link::tick);
+            let dead: Vec<_> =
+                self.links.values_mut().filter_map(|link| link.tick().then_some(link.conn)?).collect();
+            dead.into_iter().for_each(|key| self.close_dead(key, env));
             self.ping(env);
             self.report_due = true;
         }
@@ -298,12 +316,24 @@ impl Peers {
     }
 
     fn close_unreachable(&mut self, addr: SocketAddr, env: &Env) {
-        let links = self.links.values_mut().filter(|link| link.addr == Some(addr));
-        let dead: Vec<_> = links.filter_map(|link| link.unreachable(env.now).then_some(link.conn)?).collect();
-        for key in dead {
-            self.close(key, &Failure::new(Cause::Failed, "the port is closed"), env);
+        let is_dialler =
+            |link: &&Link| link.conn.is_some_and(|key| self.quic.remote_address(key) == Some(addr));
+        let broker = self.links.values().find(is_dialler).and_then(|link| link.addr).unwrap_or(addr);
+        self.closed_brokers.extend((broker != addr).then_some(broker));
+        let links = self.links.values_mut().filter(|link| link.addr == Some(broker));
+        let verdicts: Vec<_> = links.map(|link| (link.conn, link.unreachable(env.now))).collect();
+        for (key, is_dead) in verdicts {
+            match key {
+                Some(key) if is_dead => self.close_dead(key, env),
+                Some(key) => self.probe(key),
+                None => {}
+            }
         }
         self.report_due = true;
+    }
+
+    fn close_dead(&mut self, key: ConnKey, env: &Env) {
+        self.close(key, &Failure::new(Cause::Failed, "the port is closed"), env);
     }
 
     /// Reports the brokers whose health has changed, and sets the gauges. A broker is up if any link to it is.
@@ -334,6 +364,9 @@ impl Peers {
 
         let up = self.conns.values().filter(|conn| conn.stage == Stage::Up).count();
         let backlog = self.conns.values().map(|conn| conn.writer.backlog() as u64).sum();
+        let is_shared =
+            |conn: &&Connection| conn.stage == Stage::Up && conn.dialled_from == Some(Port::Shared);
+        env.counters.set(Counter::PeerSharedPortLinks, self.conns.values().filter(is_shared).count() as u64);
         env.counters.set(Counter::PeerLinksUp, up as u64);
         env.counters.set(Counter::PeerLinksDown, self.links.len().saturating_sub(up) as u64);
         env.counters.set(Counter::PeerBacklogBytes, backlog);

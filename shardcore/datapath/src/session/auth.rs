@@ -65,7 +65,8 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::STREAM_EXTENT)
     .union(Features::RECORD_METADATA)
     .union(Features::LISTINGS)
-    .union(Features::COUNTER_DELETE);
+    .union(Features::COUNTER_DELETE)
+    .union(Features::SHARD_GROWTH);
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
 const TURNED_AWAY_GRACE: std::time::Duration = std::time::Duration::from_millis(500);
@@ -208,7 +209,7 @@ impl Session {
             }
             Verdict::Accepted(principal) if self.has_tenant(tenant) => self.accept(id, principal, words, cx),
             Verdict::Accepted(principal) => {
-                match cx.tenants.quotas.admit(tenant, cx.env.capacity(cx.limits.connections_max as usize)) {
+                match cx.tenants.quotas.admit(tenant, cx.env.capacity(cx.quic.max_connections())) {
                     Ok(()) => self.accept(id, principal, words, cx),
                     Err(why) => {
                         self.turned_away_until.get_or_insert(cx.now + TURNED_AWAY_GRACE);

@@ -96,7 +96,7 @@ fn hand_on(
         LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => Answering::Lease { request_id },
     };
     let shard_request =
-        Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.shards(), what }));
+        Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.routed_shards(), what }));
     queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }

@@ -162,7 +162,7 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let mut request = understood(message, stream.features)?;
+    let mut request = understood(message, stream.features, placed.routed_by)?;
     if let StreamRequest::PublishIf { records, .. } = &mut request {
         metadata::admit(records, &principal.subject, &cx.routes.cluster)?;
     }
@@ -181,10 +181,10 @@ fn hand_on(
     Ok(())
 }
 
-fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest, Refusal> {
+fn understood(message: &Message<'_>, features: Features, routed_by: u32) -> Result<StreamRequest, Refusal> {
     Ok(match message {
-        Message::Commit(m) => commit(m)?,
-        Message::PublishIf(m) => publish_if(m)?,
+        Message::Commit(m) => commit(m, routed_by)?,
+        Message::PublishIf(m) => publish_if(m, routed_by)?,
         Message::StateGet(m) if m.key.len() > KEY_BYTES_MAX => return Err(Refusal::key_too_long()),
         Message::StateGet(m) => StreamRequest::State { key: Bytes::copy_from_slice(m.key.as_bytes()) },
         Message::StreamRead(m) => StreamRequest::Read {
@@ -207,7 +207,7 @@ fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest
     })
 }
 
-fn commit(m: &Commit<'_>) -> Result<StreamRequest, Refusal> {
+fn commit(m: &Commit<'_>, routed_by: u32) -> Result<StreamRequest, Refusal> {
     let number = match (m.producer_id, m.sequence) {
         (Some(producer), Some(sequence)) => Some((producer, native_sequence(sequence))),
         (None, None) => None,
@@ -219,7 +219,7 @@ fn commit(m: &Commit<'_>) -> Result<StreamRequest, Refusal> {
         CommitRefused::KeyTooLong => Refusal::key_too_long(),
         CommitRefused::TooLarge { .. } => Refusal::limit("a commit must be at most 11 MiB"),
     })?;
-    Ok(StreamRequest::Commit { record, expected: m.expected_offset, number })
+    Ok(StreamRequest::Commit { record, expected: m.expected_offset, number, routed_by })
 }
 
 fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
@@ -229,14 +229,14 @@ fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
     }
 }
 
-fn publish_if(m: &PublishIf<'_>) -> Result<StreamRequest, Refusal> {
+fn publish_if(m: &PublishIf<'_>, routed_by: u32) -> Result<StreamRequest, Refusal> {
     if m.payloads.is_empty() {
         return Err(Refusal::invalid("the batch is empty"));
     }
     if m.payloads.count() > BATCH_RECORDS_MAX {
         return Err(Refusal::limit("too many records in a batch"));
     }
-    Ok(StreamRequest::PublishIf { records: m.payloads.clone(), expected: m.expected_offset })
+    Ok(StreamRequest::PublishIf { records: m.payloads.clone(), expected: m.expected_offset, routed_by })
 }
 
 /// Writes a refusal, as `publish_refused` if it concerns a producer's sequence number.

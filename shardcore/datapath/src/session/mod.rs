@@ -200,6 +200,8 @@ pub struct SubscribeAction {
     pub view: View,
     pub queue_frames: Option<u32>,
     pub identity: usize,
+    /// The client picks up shards that are added.
+    pub follows_growth: bool,
     /// Which end-of-subscription notices the client understands.
     pub reads_moved: bool,
     pub reads_deleted: bool,

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::client::{Error, Message, NotLeader, RefusalReason};
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::id::{Generation, NodeId, Offset};
@@ -239,6 +240,10 @@ impl Refusal {
                 }));
                 return refusal;
             }
+            NotWritten::ShardsAdded { proven } => {
+                let refusal = Refusal::from_route(&RouteError::StaleWidth);
+                return Refusal { reason: proven.then_some(SHARDS_ADDED), ..refusal };
+            }
             NotWritten::Deleted => return Refusal::deleted(),
             NotWritten::TooLarge => return Refusal::limit("the batch is too large for the log; split it"),
         };
@@ -348,7 +353,11 @@ impl Refusal {
 
     /// The shard belongs to this broker, which does not serve it yet.
     pub fn not_ready(routes: &Routes, shard: ShardId) -> Refusal {
+        let growth = routes.route(shard.stream).and_then(|route| route.growth.as_ref());
         let message = match routes.cluster.tiers.get(&shard.stream) {
+            _ if growth.is_some_and(|growth| growth.gate(shard.shard).closed) => {
+                "the shard is new, and waits for the stream's other shards; see `felix cluster health`"
+            }
             None => return Refusal::unavailable("not_ready"),
             Some(route) if route.stream.is_restoring() => "the stream is still being restored",
             Some(_) => {
@@ -356,6 +365,16 @@ impl Refusal {
             }
         };
         Refusal { message: Cow::Borrowed(message), ..Refusal::unavailable("not_ready") }
+    }
+
+    /// Ends the subscription of a client that would not notice a stream's new shards.
+    pub fn shards_added() -> Refusal {
+        let message = "the stream has more shards now; subscribe again to read them all";
+        Refusal {
+            retry: RetryClass::Fatal,
+            reason: Some(SHARDS_ADDED),
+            ..Refusal::new(ErrorCode::StaleWidth, message)
+        }
     }
 
     /// The shard is currently not served here; nothing was written.

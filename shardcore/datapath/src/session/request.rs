@@ -195,6 +195,7 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
         identity,
         reads_moved: stream.features.contains(Features::SHARD_MOVED),
         reads_deleted: stream.features.contains(Features::STREAM_DELETED),
+        follows_growth: stream.features.contains(Features::SHARD_GROWTH),
         reads_lagged: stream.features.contains(Features::SUBSCRIPTION_LAGGED),
         reads_codes: stream.features.contains(Features::ERROR_CODES),
     })));

@@ -19,6 +19,7 @@ use super::stream::{OUT_BYTES_MAX, Stream};
 use super::{Cx, Session, write_error};
 use crate::access::Principal;
 use crate::cluster::Cluster;
+use crate::growth::RouteGrowth;
 use crate::id::ShardId;
 use crate::snapshot::{Owner, Routes};
 
@@ -41,7 +42,9 @@ pub fn leaders_changed(old: &Routes, new: &Routes) -> bool {
     old.cluster.brokers != new.cluster.brokers
         || new.iter().any(|route| {
             let before = old.route(route.uid).filter(|before| !Arc::ptr_eq(before, route));
-            before.is_some_and(|before| before.owners.iter().zip(&route.owners).any(differs))
+            before.is_some_and(|before| {
+                before.growth != route.growth || before.routed_owners().iter().zip(&route.owners).any(differs)
+            })
         })
 }
 
@@ -69,8 +72,11 @@ pub(super) fn stream_shards(
     }
     let route = cx.routes.stream(name, cx.scratch);
     let private = stream.features.contains(Features::POSITIONS);
+    let growth =
+        route.and_then(|r| r.growth.as_ref()).filter(|_| stream.features.contains(Features::SHARD_GROWTH));
     let view = StreamShardsView {
-        shards: route.map_or(0, |r| r.shards()),
+        growth: growth.map(RouteGrowth::visible_steps).unwrap_or_default(),
+        shards: route.map_or(0, |r| r.routed_shards()),
         request_id: m.request_id,
         routing: route.map_or(KeyMapping::Modulo, |r| r.mapping),
         durable: private.then(|| route.is_some_and(|r| r.is_durable())),
@@ -95,8 +101,11 @@ pub(super) fn shard_owners(stream: &mut Stream, principal: &Principal, m: &Shard
     };
     let owners = route.map_or_else(Vec::new, |r| {
         let shards = (0..).map(|index| ShardId { stream: r.uid, shard: ShardIndex(index) });
-        let entries =
-            r.owners.iter().zip(shards).map(|(owner, shard)| owner_entry(shard, owner, &cx.routes.cluster));
+        let entries = r
+            .routed_owners()
+            .iter()
+            .zip(shards)
+            .map(|(owner, shard)| owner_entry(shard, owner, &cx.routes.cluster));
         entries.map(|entry| ShardOwner { core: entry.core.filter(|_| hints), ..entry }).collect()
     });
     let view = ShardOwnersView { owners, request_id: m.request_id };

@@ -88,6 +88,11 @@ impl Shard {
         }
     }
 
+    /// One past the last offset that was appended, committed or not.
+    pub(super) fn appended_end(&self) -> Offset {
+        self.claimed.back().map_or(self.ring.end(), |claimed| claimed.offsets.end)
+    }
+
     /// Where reading continues if `from` lies in the gap.
     pub fn after_gap(&self, from: Offset) -> Option<Offset> {
         self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)

@@ -7,6 +7,7 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::cache::watch::{WatchReply, WatchRequest};
 use super::request::{Reply, Request, RequestRefused};
+use crate::growth::ANY_COUNT;
 use crate::id::{RequestToken, ShardId};
 use crate::projection::stream::ring::Page;
 
@@ -38,6 +39,15 @@ pub struct Job {
     pub records: Records,
     /// An idempotent producer and this batch's sequence number.
     pub producer: Option<(ProducerId, Sequence)>,
+    /// As in `Place`.
+    pub routed_by: u32,
+}
+
+impl Job {
+    /// A batch whose shard was not chosen by key.
+    pub fn new(token: JobToken, records: Records, producer: Option<(ProducerId, Sequence)>) -> Job {
+        Job { token, records, producer, routed_by: ANY_COUNT }
+    }
 }
 
 /// Where a subscription begins.

@@ -7,6 +7,7 @@
 
 pub mod cache;
 pub mod durable;
+mod gate;
 pub mod group;
 pub mod instance;
 pub mod log;
@@ -26,6 +27,7 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 
 use felix_runtime::clock::Tick;
+use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::control::Traffic;
 use felix_wire::id::{CoreId, Generation, Offset};
@@ -33,10 +35,11 @@ use logged::Write;
 use smallvec::SmallVec;
 
 use crate::count::load::append_work;
+use crate::growth::Gate;
 use crate::id::{Requester, ShardId, SubToken};
 use crate::projection::producer::IdempotentBatch;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
-use crate::store::{LogAt, PageReader, Store};
+use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use durable::{Claimed, Gap};
 use group::RecordsAt;
 use instance::Instance;
@@ -122,6 +125,11 @@ pub struct Shard {
     trimmed_to: Offset,
     /// Until then the ring keeps committed records for Kafka clients.
     fetched_until: Tick,
+    gate: Gate,
+    /// The end of the log when the gate last changed.
+    gated_at: Offset,
+    /// It has appended or replayed an atomic commit.
+    has_commits: bool,
 }
 
 impl Shard {
@@ -143,6 +151,9 @@ impl Shard {
             appended: Traffic::default(),
             trimmed_to: Offset(0),
             fetched_until: Tick::ZERO,
+            gate: Gate::default(),
+            gated_at: Offset(0),
+            has_commits: false,
         }
     }
 
@@ -210,13 +221,16 @@ impl Shard {
     /// Accepts or bounces a batch. An in-memory shard adds exactly one output. A durable shard adds at most one, and
     /// none if the ack waits for the commit.
     pub fn publish(&mut self, from: CoreId, at: LanePos, job: Job, cx: &mut ShardCx<'_>) {
-        if !self.is_next(from, at) {
+        if self.gate.closed {
+            return self.give_back(from, job, cx.out);
+        } else if !self.is_next(from, at) {
             return self.bounce(from, job, cx.out);
         }
         // A bounce undoes this.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
-        let idempotent = match self.check_sequence(Writer::Publish(from, job.token), sent, cx) {
+        let idempotent = match self.check_sequence(Writer::Publish(from, job.token), sent, job.routed_by, cx)
+        {
             Checked::Append(idempotent) => idempotent,
             Checked::Wait => return self.bounce(from, job, cx.out),
             Checked::Answered => return,
@@ -236,9 +250,14 @@ impl Shard {
         from: CoreId,
         run: Range<LanePos>,
         records: Records,
+        routed_by: u32,
         cx: &mut ShardCx<'_>,
     ) -> Served<Offset, Records> {
-        if self.log.is_some() || !self.is_next(from, run.start) {
+        if self.log.is_some()
+            || self.gate.closed
+            || routed_by < self.gate.routed
+            || !self.is_next(from, run.start)
+        {
             return Served::Later(records);
         }
         match self.append_records(records, cx.free_bytes) {
@@ -273,13 +292,25 @@ impl Shard {
         Ok(self.ring.append(claim, records, pin).base())
     }
 
-    /// Checks the sequence number of an idempotent write, and replies to duplicates.
-    fn check_sequence(&mut self, writer: Writer, sent: Sent<'_>, cx: &mut ShardCx<'_>) -> Checked {
-        if sent.producer.is_none() {
-            return Checked::Append(None);
+    /// Checks a write's shard count and sequence number, and replies to duplicates.
+    fn check_sequence(
+        &mut self,
+        writer: Writer,
+        sent: Sent<'_>,
+        routed_by: u32,
+        cx: &mut ShardCx<'_>,
+    ) -> Checked {
+        let is_outdated = routed_by < self.gate.routed;
+        if sent.producer.is_none() || is_outdated && planted::is(Defect::RetryRefusedUnchecked) {
+            return if is_outdated { self.refuse_outdated(writer, cx) } else { Checked::Append(None) };
         }
         let readable = self.local_start(cx.store.as_deref())..self.ring.end();
         match self.numbers.check(cx.now, sent, readable) {
+            Numbering::Append(_) | Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { .. }))
+                if is_outdated =>
+            {
+                return self.refuse_outdated(writer, cx);
+            }
             Numbering::Append(idempotent) => return Checked::Append(Some(idempotent)),
             waits @ (Numbering::Read | Numbering::Wait) => {
                 self.wait_for_producers(&waits, cx);
@@ -296,14 +327,14 @@ impl Shard {
 
     /// Appends to the ring and returns the first offset, if there was room.
     fn append(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
-        let Job { token, records, producer } = job;
-        match self.append_records(records, cx.free_bytes) {
+        let token = job.token;
+        match self.append_records(job.records, cx.free_bytes) {
             Ok(base) => {
                 self.instance.send(from, ShardOutput::Published { token, base, logged: false }, cx.out);
                 Some(base)
             }
             Err(records) => {
-                self.bounce(from, Job { token, records, producer }, cx.out);
+                self.bounce(from, Job { records, ..job }, cx.out);
                 None
             }
         }
@@ -317,11 +348,7 @@ impl Shard {
         match appended {
             Ok(_) => {}
             Err(NoClaim::Full) => self.bounce(from, Job { records: write.records, ..job }, cx.out),
-            Err(NoClaim::Gone) => {
-                sender_of(&mut self.senders, from).next = None;
-                let job = Job { records: write.records, ..job };
-                self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Moved }, cx.out);
-            }
+            Err(NoClaim::Gone) => self.give_back(from, Job { records: write.records, ..job }, cx.out),
             Err(NoClaim::Refused(why)) => writer.refuse(&self.instance, why, cx.out),
         }
         appended.ok()
@@ -355,6 +382,12 @@ impl Shard {
         sender.next = None;
         sender.starved_bytes.get_or_insert(job.records.encoded_len());
         self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Full }, out);
+    }
+
+    /// Returns a publish that the shard cannot take yet. Its sender retries shortly.
+    fn give_back(&mut self, from: CoreId, job: Job, out: &mut Outputs) {
+        sender_of(&mut self.senders, from).next = None;
+        self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Moved }, out);
     }
 
     /// Handles any input. Afterwards `flush` must run.

@@ -112,6 +112,9 @@ impl Shard {
                 let why = Arc::from("this request needs a durable stream");
                 self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
             }
+            StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } if self.gate.closed => {
+                self.instance.give_back(requester, Request::Stream(request), cx.out);
+            }
             StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => {
                 let write = Parked { asker: requester, ask: Request::Stream(request), since: cx.now };
                 let queued = self.log.as_ref().is_some_and(ShardLog::has_parked);
@@ -133,23 +136,26 @@ impl Shard {
     /// Appends a write or replies to it. Returns the write if it must wait for room or for the producers to load.
     fn try_write(&mut self, parked: Parked, cx: &mut ShardCx<'_>) -> Option<Parked> {
         let Request::Stream(request) = &parked.ask else { return None };
-        let (expected, write) = match &**request {
-            StreamRequest::Commit { record, expected, number } => {
+        let (expected, write, routed_by) = match &**request {
+            StreamRequest::Commit { record, expected, number, routed_by } => {
                 let records = Records::from_payloads([event_of(record).unwrap_or_default()]);
-                (*expected, Write { records, commit: Some(record.clone()), producer: *number })
+                (*expected, Write { records, commit: Some(record.clone()), producer: *number }, *routed_by)
             }
-            StreamRequest::PublishIf { records, expected } => {
-                (Some(*expected), Write { records: records.clone(), commit: None, producer: None })
-            }
+            StreamRequest::PublishIf { records, expected, routed_by } => (
+                Some(*expected),
+                Write { records: records.clone(), commit: None, producer: None },
+                *routed_by,
+            ),
             _ => return None,
         };
         let writer = Writer::Request(parked.asker);
         let content = write.commit.as_ref().map_or(Content::Records(&write.records), Content::Commit);
-        let idempotent = match self.check_sequence(writer, Sent { producer: write.producer, content }, cx) {
-            Checked::Append(idempotent) => idempotent,
-            Checked::Wait => return Some(parked),
-            Checked::Answered => return None,
-        };
+        let idempotent =
+            match self.check_sequence(writer, Sent { producer: write.producer, content }, routed_by, cx) {
+                Checked::Append(idempotent) => idempotent,
+                Checked::Wait => return Some(parked),
+                Checked::Answered => return None,
+            };
         let log = self.log.as_mut()?;
         let tail = log.next(cx.store.as_deref()?);
         if expected.is_some_and(|expected| expected != tail) && !log.is_stopped() {
@@ -162,6 +168,7 @@ impl Shard {
         match self.append_to_log(writer, &write, cx) {
             Ok(base) => {
                 if write.commit.is_some() {
+                    self.has_commits = true;
                     self.track_state(cx);
                 }
                 if let Some(idempotent) = idempotent {

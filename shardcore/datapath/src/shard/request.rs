@@ -76,9 +76,11 @@ pub enum StreamRequest {
         expected: Option<Offset>,
         /// A commit with a sequence number is applied once, however often it is sent.
         number: Option<(ProducerId, Sequence)>,
+        /// As in `Place`.
+        routed_by: u32,
     },
     /// Publishes only if the next offset is `expected`.
-    PublishIf { records: Records, expected: Offset },
+    PublishIf { records: Records, expected: Offset, routed_by: u32 },
     /// Reads a key of the commit state.
     State { key: Bytes },
     /// Reads the records in `from..end`.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use felix_logstore::engine::Snapshot;
-use felix_logstore::record::Batch;
+use felix_logstore::record::{Batch, BatchKind};
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
@@ -114,6 +114,7 @@ impl Shard {
         let left = match read {
             Ok(batches) => {
                 self.snapshots.producers.replayed(batches);
+                self.has_commits |= batches.iter().any(|batch| batch.head().kind == BatchKind::Commit);
                 // An empty page is the end of the log, where skipped offsets may follow.
                 self.numbers
                     .take_page(batches, batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end()))

@@ -56,7 +56,7 @@ fn publish(shard: &mut Shard, from: CoreId, epoch: u32, count: u32) -> Result<u6
 }
 
 fn publish_at(shard: &mut Shard, from: CoreId, at: LanePos, count: u32) -> Result<u64, Bounce> {
-    let job = Job { token: JobToken(7), records: records(shard.end().0, count, 100), producer: None };
+    let job = Job::new(JobToken(7), records(shard.end().0, count, 100), None);
     let mut out = Vec::new();
     shard.publish(from, at, job, &mut cx(usize::MAX, &mut out));
     assert_eq!(out.len(), 1, "one answer to a publish");
@@ -209,7 +209,7 @@ fn a_core_without_budget_bounces_and_is_called_when_there_is_enough_for_what_wai
     let mut shard = shard(LIMITS);
     assert!(publish(&mut shard, HERE, 0, 1).is_ok());
     let mut out = Vec::new();
-    let job = Job { token: JobToken(1), records: records(1, 4, 100), producer: None };
+    let job = Job::new(JobToken(1), records(1, 4, 100), None);
     let needed = job.records.encoded_len() + SLOT_OVERHEAD_BYTES;
     shard.publish(HERE, LanePos { epoch: 0, seq: 0 }, job, &mut cx(needed - 1, &mut out));
     assert!(matches!(out[0].1.what, ShardOutput::Bounced { why: Bounce::Full, .. }));

@@ -1,7 +1,7 @@
 //! The two ends of every request: the client it came from, and the shard it goes to on this core or another.
 //! Scope: one per core. Invariants: a core touches only its own shards; anything for another core becomes [`Mail`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use felix_wire::id::CoreId;
 use super::clients::Clients;
 use super::forward::{Inbound, Outbound, Ticket};
 use super::listing::ListMail;
+use super::outbox::Outbox;
 use crate::access::Principal;
 use crate::env::Env;
 use crate::host::{Hosts, Parcel};
@@ -38,8 +39,9 @@ pub struct Datagram {
 pub enum Mail {
     ToShard(ToShard),
     FromShard(FromShard),
-    /// A datagram of a connection that the receiver owns.
+    /// A datagram of a client connection, or of a link, that the receiver owns.
     Stray(Datagram),
+    PeerStray(Datagram),
     List(ListMail),
     /// Another broker's peer port is closed.
     Unreachable(SocketAddr),
@@ -87,8 +89,7 @@ pub struct Context {
     pub kafka: Option<Box<Listener>>,
     pub inbound: Inbound,
     pub outbound: Outbound,
-    /// Unsent mail, by destination core.
-    pub outbox: Vec<VecDeque<Mail>>,
+    pub outbox: Outbox,
     pub holds: BTreeMap<ShardId, Hold>,
     /// A shard has changed cores, so a [`Place`] may be outdated.
     pub has_moved: bool,
@@ -114,9 +115,7 @@ impl Context {
 
     /// Queues mail for another core.
     pub fn post(&mut self, to: CoreId, mail: Mail) {
-        if let Some(outbox) = self.outbox.get_mut(usize::from(to.0)) {
-            outbox.push_back(mail);
-        }
+        self.outbox.push(to, mail);
     }
 
     /// Calls a session, if its connection is still open.
@@ -155,11 +154,11 @@ impl Context {
     pub fn forward_place(&self, shard: ShardId) -> Option<Place> {
         let Owner::Node { node, generation, .. } = self.env.routes.owner(shard)? else { return None };
         let cluster = &self.env.routes.cluster;
-        (can_forward(cluster, node) && !cluster.is_barred(shard.stream, node)).then_some(Place {
+        (can_forward(cluster, node) && !cluster.is_barred(shard.stream, node)).then_some(Place::new(
             shard,
-            core: ELSEWHERE,
-            generation: *generation,
-        })
+            ELSEWHERE,
+            *generation,
+        ))
     }
 
     /// Where to retry a request that a host gave back.
@@ -169,7 +168,7 @@ impl Context {
     pub fn retry_place(&self, shard: ShardId, resource: Resource, expired: bool) -> Result<Place, Refusal> {
         Err(match self.env.routes.owner(shard) {
             Some(&Owner::Here { core, generation }) if !expired => {
-                return Ok(Place { shard, core, generation });
+                return Ok(Place::new(shard, core, generation));
             }
             Some(Owner::Here { .. }) => Refusal::not_ready(&self.env.routes, shard),
             Some(Owner::Node { node, addr, generation }) => {

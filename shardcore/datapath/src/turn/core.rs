@@ -14,7 +14,7 @@ mod moves;
 mod peers;
 mod storage;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,9 +26,11 @@ use super::clients::Clients;
 use super::context::Context;
 use super::forward::{Inbound, Outbound};
 use super::listing::Listings;
+use super::outbox::Outbox;
 use super::pending::PendingRequests;
 use super::publishes::Publishes;
 use super::readers::Readers;
+use crate::budgets::Budget;
 use crate::count::counters::{CoreCounters, Counter};
 use crate::env::Env;
 use crate::host::Hosts;
@@ -78,7 +80,7 @@ impl Core {
         let (routes, now, timeline) = (Arc::default(), Tick::ZERO, Timeline::default());
         let env =
             Env { core, cores, boot, limits, counters, routes, now, unix_ms: 0, steady_ms: 0, timeline };
-        let outbox = (0..cores).map(|_| VecDeque::new()).collect();
+        let outbox = Outbox::new(cores);
         Core {
             publishes: Publishes::new(&env),
             cx: Context {
@@ -234,10 +236,16 @@ impl Core {
             self.cx.env.counters.set(gauge, value);
         }
         self.cx.clients.tenants().handle_timeout(self.cx.env.now);
-        self.cx
-            .env
-            .counters
-            .set(Counter::MailDepth, self.cx.outbox.iter().map(|mail| mail.len() as u64).sum());
+        self.cx.env.counters.set(Counter::MailDepth, self.cx.outbox.depth() as u64);
+        self.claim_connections();
+        self.readers.limit(&self.cx.env);
+        self.cx.kafka.iter().for_each(|kafka| _ = kafka.limit(&self.cx.env));
+    }
+
+    /// Updates how many connections this core may hold, given those of the others.
+    fn claim_connections(&mut self) {
+        let quic = self.cx.clients.quic();
+        quic.set_max_connections(self.cx.env.claim(Budget::Connections, quic.held_count()));
     }
 
     fn gauges(&mut self) -> [(Counter, u64); 7] {

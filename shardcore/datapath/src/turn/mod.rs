@@ -7,6 +7,7 @@ pub mod disks;
 mod forward;
 pub mod lane;
 pub mod listing;
+mod outbox;
 mod pending;
 mod publishes;
 mod readers;

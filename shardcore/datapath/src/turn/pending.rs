@@ -14,6 +14,7 @@ use super::context::{Context, Origin};
 use super::forward::{Forwarder, Response, Ticket, Token, Work};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
+use crate::growth::ANY_COUNT;
 use crate::id::{RequestToken, Resource, ShardId};
 use crate::route::{ELSEWHERE, Place};
 use crate::session::RequestAction;
@@ -224,7 +225,13 @@ impl PendingRequests {
             return self.refuse(token, &Refusal::other_node(), cx);
         };
         if self.held.contains(shard)
-            || !cx.forward(*shard, Token::Request(token), credential, Work::Request(request.clone()))
+            || !cx.forward(
+                *shard,
+                Token::Request(token),
+                credential,
+                Work::Request(request.clone()),
+                ANY_COUNT,
+            )
         {
             self.held.insert(*shard);
             self.retries.push((token, request));

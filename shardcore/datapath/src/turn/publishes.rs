@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use felix_runtime::clock::Tick;
-use felix_runtime::mailbox::Credit;
+use felix_runtime::mailbox::{CoreSet, Credit};
 use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Offset};
@@ -23,6 +23,7 @@ use crate::count::counters::Counter;
 use crate::count::load::Stage;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
+use crate::growth::ANY_COUNT;
 use crate::id::{JobToken, Resource, ShardId};
 use crate::kafka;
 use crate::projection::hash::Map;
@@ -45,6 +46,8 @@ pub struct Publishes {
     /// By destination core: the credit, and the lanes that wait for it.
     credits: Vec<Credit>,
     credit_queues: Vec<VecDeque<ShardId>>,
+    /// The cores whose queue may not be empty.
+    queued_for: CoreSet,
 }
 
 /// Where some publishes came from, and their size. A forward is counted by the broker that received it from the client.
@@ -125,6 +128,7 @@ impl Publishes {
             blocked: Vec::new(),
             credits: (0..env.cores).map(credit).collect(),
             credit_queues: vec![VecDeque::new(); usize::from(env.cores)],
+            queued_for: CoreSet::default(),
         }
     }
 
@@ -151,7 +155,7 @@ impl Publishes {
     pub fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
         let kafka::Publish { call, tenant, place, records, producer } = publish;
         let token = self.track(Receipt::of(Origin::Kafka(call), tenant, &records), Acks::Remote, false, cx);
-        self.enqueue(place.get(), Job { token, records, producer }, cx);
+        self.enqueue(place.get(), Job::new(token, records, producer), cx);
     }
 
     /// Takes consecutive publishes to one shard.
@@ -161,9 +165,10 @@ impl Publishes {
         if place.get().core == ELSEWHERE
             && parts.iter().all(|part| part.ack.is_some() == parts[0].ack.is_some())
         {
+            let routed_by = routed_by(place.get(), parts[0].ack.is_some());
             let acks = if parts[0].ack.is_some() { Acks::Run(parts.into()) } else { Acks::None };
             let token = self.track(receipt, acks, true, cx);
-            return self.enqueue(place.get(), Job { token, records, producer: None }, cx);
+            return self.enqueue(place.get(), Job { token, records, producer: None, routed_by }, cx);
         }
         let Served::Later(mut rest) = self.append_now(receipt, place.get(), records, &parts, cx) else {
             return;
@@ -186,7 +191,7 @@ impl Publishes {
 
     /// Gives returned credit to the waiting lanes, one publish each in turn.
     pub fn serve_credit(&mut self, cx: &mut Context) {
-        for owner in 0..self.credit_queues.len() {
+        for owner in std::mem::take(&mut self.queued_for).map(usize::from) {
             while let Some(shard) = self.credit_queues[owner].pop_front() {
                 let Some(lane) = self.lanes.get_mut(&shard) else { continue };
                 lane.queued_for_credit = false;
@@ -279,8 +284,8 @@ impl Publishes {
         let Publish { stream, tenant, place, records, producer, ack } = publish;
         let receipt = Receipt::new(conn, stream, tenant, &records);
         let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
-        let job =
-            Job { token, records, producer: producer.map(|(id, sequence)| (id, native_sequence(sequence))) };
+        let producer = producer.map(|(id, sequence)| (id, native_sequence(sequence)));
+        let job = Job { token, records, producer, routed_by: routed_by(place.get(), ack.is_some()) };
         if producer.is_some() && place.get().core == ELSEWHERE {
             return self.redirect(place.get().shard, &job, cx);
         }
@@ -363,6 +368,7 @@ impl Publishes {
         }
         if lane.next_bytes().is_some() && !std::mem::replace(&mut lane.queued_for_credit, true) {
             self.credit_queues[usize::from(lane.owner.0)].push_back(shard);
+            self.queued_for.insert(lane.owner.0);
         }
     }
 
@@ -424,7 +430,9 @@ impl Publishes {
         let refusal = if cut_off {
             Refusal::unavailable("owner_unavailable")
         } else if lane.is_unserved()
-            && (cluster.replicas.contains_key(&shard) || cluster.tiers.contains_key(&shard.stream))
+            && (cluster.replicas.contains_key(&shard)
+                || cluster.tiers.contains_key(&shard.stream)
+                || cx.env.routes.route(shard.stream).is_some_and(|route| route.growth.is_some()))
         {
             Refusal::not_ready(&cx.env.routes, shard)
         } else {
@@ -487,6 +495,11 @@ impl Publishes {
             self.credits[usize::from(core.0)].give(publish.receipt.bytes as u64);
         }
     }
+}
+
+/// Refusing a publish without an ack would lose it, so it is stored where it was routed, even after shards were added.
+fn routed_by(place: &Place, acked: bool) -> u32 {
+    if acked { place.routed_by } else { ANY_COUNT }
 }
 
 /// Records the time since a publish with this deadline was parsed.

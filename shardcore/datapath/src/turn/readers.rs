@@ -14,6 +14,7 @@ use felix_wire::id::{Offset, SubscriptionId};
 use slab::Slab;
 
 use super::context::Context;
+use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::SubToken;
@@ -182,13 +183,18 @@ impl Readers {
     /// The pools that refuse their largest holder.
     pub fn exhausted_pools(&self, env: &Env) -> [Option<PoolUse>; 2] {
         [
-            self.counts.exhausted(Pool::Readers, env.capacity(env.limits.subscriptions_max as usize)),
+            self.counts.exhausted(Pool::Readers, env.capacity(self.limit(env))),
             self.watched_bytes.exhausted(Pool::WatchedKeys, env.capacity(watches::WATCHED_BYTES_MAX)),
         ]
     }
 
+    /// How many subscriptions and watches this core may hold, given those of the others.
+    pub fn limit(&self, env: &Env) -> usize {
+        env.claim(Budget::Readers, self.subscription_count() + self.watch_count())
+    }
+
     fn is_full(&self, session: &Session, tenant: &str, env: &Env) -> bool {
-        let max = env.limits.subscriptions_max as usize;
+        let max = self.limit(env);
         self.subscription_count() + self.watch_count() >= max
             || !self.counts.admits(tenant, env.capacity(max))
             || session.subscriptions >= env.limits.subscriptions_per_connection

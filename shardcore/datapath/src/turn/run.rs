@@ -11,9 +11,10 @@ use felix_runtime::counters::CounterWriter;
 use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, Interest, spawn_core};
 use felix_runtime::failpoint::{self, Phase};
 use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
-use felix_runtime::quic::{Quic, QuicError, QuicSettings, Transmits};
+use felix_runtime::probe::topology;
+use felix_runtime::quic::{Port, Quic, QuicError, QuicSettings, Transmits};
 use felix_runtime::tcp::Tcp;
-use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram, UdpIo};
+use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram, SendOutcome, UdpIo};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::CoreId;
 
@@ -30,6 +31,7 @@ use crate::snapshot::{CoreLimits, FromCore, ToCore};
 const MAIL_BATCH: usize = 1_024;
 /// Bytes read from other brokers before a turn. It exceeds the clients' share, so that replication keeps up with them.
 const PEER_RECEIVE_BYTES: usize = 2 << 20;
+const PORTS: [Port; 2] = [Port::Shared, Port::Own];
 /// Datagram trains in one send batch.
 const TRANSMITS: usize = 64;
 /// How long the logs may take to flush and close when the core exits.
@@ -43,6 +45,8 @@ pub struct CoreArgs {
     pub cores: u16,
     /// The CPU to pin the thread to.
     pub cpu: Option<usize>,
+    /// Keeps its memory on the NUMA node of that CPU.
+    pub local_memory: bool,
     pub spin: Duration,
     pub socket: PortSocket,
     pub quic: QuicSettings,
@@ -77,9 +81,12 @@ pub struct KafkaListener {
     pub tls: bool,
 }
 
-/// A core's socket for other brokers, which queues ICMP errors, and its certificates.
+/// A core's sockets for other brokers, which queue ICMP errors, and its certificates.
 pub struct PeerListener {
+    /// On the port that all cores share.
     pub socket: PortSocket,
+    /// On a port of its own, for the links that it dials.
+    pub own: PortSocket,
     pub tls: PeerTls,
 }
 
@@ -111,9 +118,9 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     };
     let zero = args.clock.instant(Tick::ZERO);
     let mut peers = None;
-    if let Some(PeerListener { socket, tls }) = args.peers {
+    if let Some(PeerListener { socket, own, tls }) = args.peers {
         let quic = Quic::new(peer::quic_settings(args.quic.clone()), Some(tls.server.clone()), zero)?;
-        peers = Some((socket, PeerParts { quic, tls }));
+        peers = Some(([socket, own], PeerParts { quic, tls }));
     }
     let kafka = args.kafka.map(|listener| (listener.socket, listener.tls.then(|| Arc::clone(&args.tls))));
     let kafka = kafka.map(|(socket, tls)| Tcp::new(socket, tls.as_deref())).transpose()?;
@@ -140,9 +147,10 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     let core = args.core;
     let storage = args.storage;
     Ok(spawn_core(spec, args.socket, move |io| async move {
-        let mut links = links;
-        let mut io = io;
-        let mut disks = None;
+        let (mut links, mut io, mut disks) = (links, io, None);
+        if let Some(Err(error)) = args.local_memory.then(topology::keep_memory_local) {
+            log!(INFO, %error, "cannot set the memory policy; the kernel's default applies");
+        }
         if let Some(storage) = storage {
             match Disks::open(storage, core, &mut io) {
                 Ok((open, recovered)) => {
@@ -156,8 +164,8 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         }
         let mut core = Core::new(parts);
         *core.timeline_mut() = args.timeline;
-        if let Some((socket, parts)) = peers {
-            io.set_peer_udp(Some(UdpIo::new(socket, DEFAULT_PINNED_BYTES)));
+        if let Some((sockets, parts)) = peers {
+            io.set_peer_udp(Some(sockets.map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES))));
             core.enable_peers(parts);
         }
         run(core, io, links, disks);
@@ -197,8 +205,8 @@ impl Links {
     fn receive(&mut self, core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>, now: Tick) -> bool {
         while let Some(message) = self.from_admin.try_recv() {
             if let ToCore::Measure = message {
-                let peer_drops = io.peer_udp().map_or(0, |udp| udp.kernel_drops());
-                core.set_udp_drops(u64::from(io.udp.kernel_drops()) + u64::from(peer_drops));
+                let [shared, own] = PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.kernel_drops()));
+                core.set_udp_drops([io.udp.kernel_drops(), shared, own].map(u64::from).iter().sum());
             }
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
                 if let Err(why) = disks.open_store(core, volumes, now) {
@@ -226,10 +234,10 @@ impl Links {
 
     /// Sends what the core has for other threads.
     fn send(&mut self, core: &mut Core) {
-        for to in 0..self.mailboxes.cores() {
-            while let Some(mail) = core.poll_mail(CoreId(to)) {
-                if let Err(Full(mail)) = self.mailboxes.try_send(to, mail) {
-                    core.give_back(CoreId(to), mail);
+        for to in core.mail_destinations() {
+            while let Some(mail) = core.poll_mail(to) {
+                if let Err(Full(mail)) = self.mailboxes.try_send(to.0, mail) {
+                    core.give_back(to, mail);
                     break;
                 }
             }
@@ -307,14 +315,21 @@ fn time(stage: Stage, lap: &mut Option<Tick>, core: &mut Core, io: &CoreIo) {
     }
 }
 
-/// Reads the peer socket, if there is one. Returns whether it is empty.
+/// Reads the peer sockets, if there are any. Returns whether they are empty.
 fn receive_peers(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
-    let Some(udp) = io.peer_udp() else { return true };
-    let received = udp.recv(PEER_RECEIVE_BYTES, |RecvDatagram { remote, local_ip, ecn, data }| {
-        core.handle_peer_datagram(now, Datagram { remote, local_ip, ecn, data });
-    });
-    udp.take_unreachable(|addr| core.handle_peer_unreachable(addr));
-    received.map_or(true, |received| received.drained)
+    let mut drained = true;
+    for port in PORTS {
+        let Some(udp) = io.peer_udp(port) else { break };
+        let received = udp.recv(PEER_RECEIVE_BYTES, |RecvDatagram { remote, local_ip, ecn, data }| {
+            core.handle_peer_datagram(now, Datagram { remote, local_ip, ecn, data });
+        });
+        if port == Port::Own && udp.counts().recv_datagrams > 0 {
+            core.confirm_own_port();
+        }
+        udp.take_unreachable(|addr| core.handle_peer_unreachable(addr));
+        drained &= received.map_or(true, |received| received.drained);
+    }
+    drained
 }
 
 /// Passes disk completions to the core, runs one turn and submits its disk operations. Returns whether there is more to
@@ -359,16 +374,26 @@ struct Unsent {
     peers: Transmits,
 }
 
-/// Sends on both sockets. Returns whether nothing is left.
+/// Sends on every socket. Returns whether nothing is left.
 fn transmit(core: &mut Core, io: &mut CoreIo, unsent: &mut Unsent) -> bool {
     let clock = io.clock();
-    let clients = send(&mut io.udp, &mut unsent.clients, |batch| core.poll_transmit(clock.now(), batch));
-    let Some(udp) = io.peer_udp() else { return clients };
-    send(udp, &mut unsent.peers, |batch| core.poll_peer_transmit(clock.now(), batch)) && clients
+    let fill = |batch: &mut Transmits| core.poll_transmit(clock.now(), batch);
+    let clients = send(&mut unsent.clients, fill, |batch| io.udp.send(batch.iter()));
+    let fill = |batch: &mut Transmits| core.poll_peer_transmit(clock.now(), batch);
+    let peers = send(&mut unsent.peers, fill, |batch| {
+        let (port, run) = batch.next_run();
+        let closed = SendOutcome { taken: batch.len(), ..SendOutcome::default() };
+        io.peer_udp(port).map_or(closed, |udp| udp.send(run))
+    });
+    clients && peers
 }
 
-/// Sends until nothing is left or the socket is full. Returns whether nothing is left.
-fn send(udp: &mut UdpIo, batch: &mut Transmits, mut fill: impl FnMut(&mut Transmits) -> usize) -> bool {
+/// Sends until nothing is left or a socket is full. Returns whether nothing is left.
+fn send(
+    batch: &mut Transmits,
+    mut fill: impl FnMut(&mut Transmits) -> usize,
+    mut send: impl FnMut(&Transmits) -> SendOutcome,
+) -> bool {
     loop {
         if batch.is_empty() {
             fill(batch);
@@ -377,7 +402,7 @@ fn send(udp: &mut UdpIo, batch: &mut Transmits, mut fill: impl FnMut(&mut Transm
             return true;
         }
         failpoint::hit("before.send");
-        let outcome = udp.send(batch.iter());
+        let outcome = send(batch);
         failpoint::hit("after.send");
         batch.advance(outcome.taken);
         if outcome.blocked {

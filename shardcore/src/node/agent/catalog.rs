@@ -453,13 +453,25 @@ impl Catalog {
 
     fn take_assignments(&mut self, answer: FeedAnswer<Assignment>, now: Tick) -> Taken {
         let first = !self.assignments.is_synced();
+        // The control plane rewrites an assignment to announce each step of adding shards.
+        let has_grown = |row: &Assignment| {
+            let AssignmentKey { tenant_id, namespace, stream, .. } = &row.key;
+            row.routed_shards.is_some_and(|routed| {
+                let key = StreamKey {
+                    tenant_id: tenant_id.clone(),
+                    namespace: namespace.clone(),
+                    stream: stream.clone(),
+                };
+                self.streams.get(&key).is_none_or(|known| known.open_shards() < routed)
+            })
+        };
         // A new term or pin needs nothing else from the catalog, and a failover is waiting for it.
         let is_term = |change: &AssignmentChange| {
             change.op == AssignmentOp::Updated
                 && change
                     .assignment
                     .as_ref()
-                    .is_some_and(|row| row.quorum.is_some() || row.owned_since.is_some())
+                    .is_some_and(|row| (row.quorum.is_some() || row.owned_since.is_some()) && !has_grown(row))
         };
         let is_about = |wanted| match &answer {
             FeedAnswer::Snapshot(_) => true,

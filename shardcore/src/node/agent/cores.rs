@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_wire::id::{CoreId, ShardIndex};
-use felix_wire::routing::key_hash;
+use felix_wire::routing::{core_seed, key_hash};
 
 use crate::id::{ShardId, StreamUid};
 use crate::snapshot::StreamName;
@@ -96,8 +96,7 @@ impl CorePlan {
 
 /// Names are hashed, not uids, so that a restart finds the same cores.
 pub fn name_hash(name: &StreamName) -> u64 {
-    let text = format!("{}/{}/{}", name.tenant, name.namespace, name.stream);
-    key_hash(text.as_bytes())
+    core_seed(&name.tenant, &name.namespace, &name.stream)
 }
 
 /// Rendezvous weight of a core for a shard: integers only, the same on every machine.

@@ -10,7 +10,7 @@ use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
     Cache, Consistency, Definition, Delivery, KeyRouting, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport,
-    ResourceKind, Retention, Revision, Stream, StreamKind,
+    ResourceKind, Retention, Revision, ShardRef, Stream, StreamKind, UnlistedShard,
 };
 use felix_wire::id::{Incarnation, ShardIndex};
 
@@ -19,7 +19,7 @@ use super::stream_name;
 use crate::admin::logs::{LogBook, variants};
 use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
-use crate::snapshot::{Routes, log_key};
+use crate::snapshot::{Owner, Routes, log_key};
 
 struct Entry {
     orphan: Orphan,
@@ -39,6 +39,7 @@ pub struct Orphans {
     warned: bool,
     /// See [`OrphanReport`].
     newer: Vec<Definition>,
+    unlisted: Vec<UnlistedShard>,
     read_to: BTreeMap<String, u64>,
     /// The control plane is waiting for an operator, who needs every broker's report.
     unconfirmed: bool,
@@ -59,10 +60,23 @@ impl Orphans {
         names: &LogNames,
     ) {
         let mut held: BTreeSet<ShardKey> = logs.keys().collect();
+        let mut unlisted = Vec::new();
         for route in routes.iter().filter(|route| route.is_durable()) {
-            for key in (0..route.shards()).flat_map(|shard| routes.log_keys(route, ShardIndex(shard))) {
-                take_variants(&mut held, key);
+            for (index, owner) in (0..).zip(&route.owners) {
+                let [found, _] =
+                    routes.log_keys(route, ShardIndex(index)).map(|key| take_variants(&mut held, key));
+                if !found.is_empty() && *owner == (Owner::Nobody { reason: "not_assigned" }) {
+                    let shard = ShardRef { incarnation: route.incarnation.0, index };
+                    unlisted.push(UnlistedShard {
+                        shard,
+                        replicated: found.iter().any(|key| logs.is_replica(key)),
+                    });
+                }
             }
+        }
+        unlisted.sort_by_key(|own| own.shard);
+        if self.unlisted != unlisted {
+            (self.unlisted, self.due) = (unlisted, Some(Tick::ZERO));
         }
         if self.keys.as_ref() == Some(&held) {
             return;
@@ -163,6 +177,7 @@ impl Orphans {
         Some(OrphanReport {
             items: items.collect(),
             newer: self.newer.clone(),
+            unlisted: self.unlisted.clone(),
             read_to: self.read_to.clone(),
         })
     }
@@ -227,6 +242,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             region: None,
             routing: Some(KeyRouting::JumpHash),
             tier: None,
+            growth: Vec::new(),
             incarnation,
             revision: Revision::default(),
         }),

@@ -11,7 +11,7 @@ use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
 use felix_wire::control::{
-    self, Assignment, AssignmentState, Cache, DEFAULT_STORE, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
+    self, Assignment, AssignmentState, Cache, DEFAULT_STORE, Growth, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
     RECORD_METADATA_FEATURE, Stream, StreamKey, Tier,
 };
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
@@ -24,6 +24,7 @@ use super::tenure::{Tenure, is_in_memory};
 use crate::admin::logs::LogBook;
 use crate::admin::moves::CoreMoves;
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
+use crate::growth::RouteGrowth;
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
@@ -40,6 +41,8 @@ struct Spec {
     mapping: KeyMapping,
     log: Option<Retention>,
     region: Option<String>,
+    routed_shards: u32,
+    growth: Vec<Growth>,
 }
 
 type Replicas = BTreeMap<ShardId, Arc<ReplicaRoute>>;
@@ -66,6 +69,8 @@ impl Spec {
             },
             log: stream.durable.then_some(retention),
             region: stream.region.clone(),
+            routed_shards: stream.routed_shards(),
+            growth: stream.growth.clone(),
         }
     }
 
@@ -83,6 +88,8 @@ impl Spec {
             mapping: KeyMapping::Modulo,
             log: (!logs.roots().is_empty()).then(Retention::default),
             region: cache.region.clone(),
+            routed_shards: cache.shards,
+            growth: Vec::new(),
         }
     }
 }
@@ -256,7 +263,7 @@ impl RouteMaker {
                     keys: Arc::default(),
                 }
             });
-            if spec.log.is_some() && known.keys.is_empty() {
+            if spec.log.is_some() && known.keys.len() != spec.shards as usize {
                 let (roles, incarnation) = (LogRole::of(spec.key.0), Incarnation(spec.incarnation));
                 let keys =
                     |shard| std::array::from_fn(|log| log_key(roles[log], &known.name, incarnation, shard));
@@ -279,7 +286,7 @@ impl RouteMaker {
                         let (cores, current) =
                             (self.plan.cores(), self.plan.core_of(id).unwrap_or(CoreId(0)));
                         let core_of = |pin: Option<u16>| pin.map_or(current, |pin| CoreId(pin % cores));
-                        if let pin @ Some(_) = self.moves.pin(id, row.pinned_core, core_of) {
+                        if let pin @ Some(_) = self.moves.pin(id, row.core(), core_of) {
                             self.plan.pin(id, core_of(pin));
                         }
                         shards.push(id.shard);
@@ -353,23 +360,22 @@ impl RouteMaker {
             mapping: spec.mapping,
             log: spec.log,
             owners,
+            growth: growth(catalog, spec),
         }
     }
 
     fn owner(&self, catalog: &Catalog, assignment: Option<&Assignment>, core: Option<CoreId>) -> Owner {
         let Some(assignment) = assignment else { return Owner::Nobody { reason: "not_assigned" } };
-        let generation = Generation(match &assignment.quorum {
-            _ if self.memberships.is_outdated(assignment) => {
-                return Owner::Nobody { reason: "owner_unavailable" };
-            }
-            Some(quorum) if quorum.frozen => return Owner::Nobody { reason: "owner_unavailable" },
-            Some(quorum) if quorum.voters.is_empty() => return Owner::Nobody { reason: "not_ready" },
-            Some(quorum) => quorum.term,
-            None if assignment.state == AssignmentState::Draining => {
-                return Owner::Nobody { reason: "moving" };
-            }
-            None => assignment.owned_since.unwrap_or(assignment.generation),
-        });
+        let unserved = match &assignment.quorum {
+            _ if self.memberships.is_outdated(assignment) => Some("owner_unavailable"),
+            Some(quorum) if quorum.frozen => Some("owner_unavailable"),
+            Some(quorum) => quorum.voters.is_empty().then_some("not_ready"),
+            None => (assignment.state == AssignmentState::Draining).then_some("moving"),
+        };
+        if let Some(reason) = unserved {
+            return Owner::Nobody { reason };
+        }
+        let generation = Generation(assignment.ownership());
         if assignment.leader == self.node.as_str() {
             return match core {
                 Some(core) => Owner::Here { core, generation },
@@ -381,6 +387,14 @@ impl RouteMaker {
             Err(_) => Owner::Nobody { reason: "owner_unavailable" },
         }
     }
+}
+
+/// A new leader may read its assignment before the stream's row, and must already refuse what its predecessor refused.
+fn growth(catalog: &Catalog, spec: &Spec) -> Option<RouteGrowth> {
+    let rows = (0..spec.shards).filter_map(|shard| current(catalog, spec, shard)?.routed_shards);
+    let routed = rows.fold(spec.routed_shards, u32::max);
+    (routed > spec.shards || !spec.growth.is_empty())
+        .then(|| RouteGrowth { routed, steps: spec.growth[..].into() })
 }
 
 /// The shard's assignment, if it belongs to this incarnation of the stream or cache.
@@ -431,7 +445,7 @@ pub fn replica_route(
         logs: logs.map(|key| salted(key, salt)),
         salt,
         spread,
-        pin: row.pinned_core,
+        pin: row.core(),
         assignment,
         first_term,
     })

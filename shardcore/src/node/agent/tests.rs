@@ -31,6 +31,7 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
         revision: Default::default(),
         incarnation,
     }
@@ -50,6 +51,8 @@ fn assignment(stream: &str, shard: u32, leader: &str, generation: u64, incarnati
     Assignment {
         pinned_core: None,
         owned_since: None,
+        placed_core: None,
+        routed_shards: None,
         key: assignment_key(stream, shard),
         leader: leader.to_owned(),
         replicas: Vec::new(),

@@ -59,7 +59,7 @@ settings! {
     quic_bind: SocketAddr = SocketAddr::from(([0u16; 8], 5_000)), "FELIX_QUIC_BIND";
     /// Address of `/metrics`, `/live` and `/ready` (HTTP, no authentication).
     metrics_bind: SocketAddr = SocketAddr::from(([0, 0, 0, 0], 8_080)), "FELIX_BROKER_METRICS_BIND";
-    /// CPUs to serve on, such as `0,2-3`; `auto` takes every CPU the process may use.
+    /// CPUs to serve on, such as `0,2-3`; `auto` takes every CPU the process may use, and `physical` one for each physical core.
     cores: CoreList = CoreList::Auto, "FELIX_CORES";
     /// Pin each core's thread to its CPU.
     pin: bool = true, "FELIX_PIN";

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::snapshot::SlowSubscriber;
 
+pub use felix_runtime::mailbox::CORES_MAX;
+
 /// A type that a setting may have.
 pub trait SettingType {
     const KIND: Kind;
@@ -87,11 +89,11 @@ pub enum CoreList {
     /// Every CPU the process may run on.
     Auto,
     /// These, in this order, each once.
+    /// Like `Auto`, but without SMT siblings.
+    Physical,
     Cpus(Vec<usize>),
 }
 
-/// Cores one broker may have: the connection id names a core with one byte.
-pub const CORES_MAX: usize = 256;
 /// Largest CPU number accepted; the kernel's own limit is lower.
 const CPU_MAX: usize = 8_191;
 
@@ -104,10 +106,16 @@ impl FromStr for CoreList {
         if text.eq_ignore_ascii_case("auto") {
             return Ok(CoreList::Auto);
         }
+        if text.eq_ignore_ascii_case("physical") {
+            return Ok(CoreList::Physical);
+        }
         let cpu = |part: &str| {
             let part = part.trim();
             part.parse::<usize>().ok().filter(|n| *n <= CPU_MAX).ok_or_else(|| {
-                format!("`{}` is not a CPU number; expected `auto` or a list such as 0,2-3", excerpt(part))
+                format!(
+                    "`{}` is not a CPU number; expected `auto`, `physical` or a list such as 0,2-3",
+                    excerpt(part)
+                )
             })
         };
         let mut cpus = Vec::new();
@@ -137,6 +145,7 @@ impl fmt::Display for CoreList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CoreList::Auto => f.write_str("auto"),
+            CoreList::Physical => f.write_str("physical"),
             CoreList::Cpus(cpus) => {
                 let text: Vec<String> = cpus.iter().map(usize::to_string).collect();
                 f.write_str(&text.join(","))

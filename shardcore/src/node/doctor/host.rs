@@ -1,27 +1,25 @@
-//! The doctor's checks of the kernel, limits, network interfaces and storage.
+//! The doctor's checks of the kernel, limits, CPUs and storage.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use felix_runtime::probe::topology::{self, Cpu};
 use felix_runtime::probe::{self, Facts, Fix, Needs, tuning};
 use felix_wire::input::show_size;
 use rustix::process::geteuid;
 
-use super::{Row, Status, drives};
+use super::{Row, Status, drives, network};
 use crate::node::config::Settings;
 use crate::node::start::{Machine, buffers};
-
-/// The IPv6 and UDP headers.
-const HEADER_BYTES: u64 = 48;
 
 /// Without a configuration, the host is checked for a broker with durable storage.
 pub fn check(settings: &Settings, configured: bool) -> Vec<Row> {
     let (_, facts, needs) = Machine::plan(settings);
     let needs = Needs { logs: needs.logs || !configured, ..needs };
-    let mut rows = limits(&unprivileged(facts, settings), &needs);
+    let facts = unprivileged(facts, settings);
+    let mut rows = limits(&facts, &needs);
     // These matter to a benchmark, but a broker works well without them.
     let minor = |row: Row| Row { status: row.status.min(Status::Note), ..row };
     rows.extend(
@@ -31,9 +29,25 @@ pub fn check(settings: &Settings, configured: bool) -> Vec<Row> {
         tuning::clock_source()
             .map(|source| minor(Row::of("clock", tuning::check_clock_source(&source), source))),
     );
-    rows.extend(mtu(settings));
+    let locate = |cpus| topology::read(Path::new("/sys"), cpus);
+    let pinned = locate(&needs.cpus);
+    rows.push(placement(&pinned, &locate(&facts.cpus_allowed)));
+    rows.extend(network::check(settings, needs.cores, &pinned));
     rows.extend(storage(settings));
     rows
+}
+
+/// Two cores on one physical core share its execution units, which is a waste while another is idle.
+fn placement(pinned: &[Cpu], allowed: &[Cpu]) -> Row {
+    let physical = |cpus: &[Cpu]| cpus.iter().filter(|cpu| cpu.thread == 0).count();
+    let (used, all, nodes) = (physical(pinned), physical(allowed), topology::nodes(allowed).len());
+    let host = format!("CPUs: {}, physical cores: {all}, NUMA nodes: {nodes}", allowed.len());
+    if used < pinned.len() && used < all {
+        let message =
+            format!("{host}; {} cores are pinned to only {used} of the physical cores", pinned.len());
+        return Row::new("topology", Status::Note, message).remedy("set `cores` to `auto` or `physical`");
+    }
+    Row::new("topology", Status::Ok, host)
 }
 
 fn storage(settings: &Settings) -> Vec<Row> {
@@ -89,37 +103,8 @@ fn limits(facts: &Facts, needs: &Needs) -> Vec<Row> {
     probe::CHECKS.iter().map(|(name, check)| Row::of(name, check(facts, needs), fine(name))).collect()
 }
 
-fn number(path: &str) -> Option<u64> {
+pub fn number(path: &str) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
-}
-
-/// Checks the interfaces that have routes. The path beyond them may be narrower; QUIC discovers that by itself.
-fn mtu(settings: &Settings) -> Vec<Row> {
-    let [v4, v6] = ["route", "ipv6_route"]
-        .map(|name| fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default());
-    let v4 = v4.lines().skip(1).filter_map(|line| line.split_whitespace().next());
-    let v6 = v6.lines().filter_map(|line| line.split_whitespace().last());
-    let mut names: BTreeSet<&str> = v4.chain(v6).filter(|name| *name != "lo").collect();
-    if names.is_empty() || settings.is_loopback() {
-        names = BTreeSet::from(["lo"]);
-    }
-    let check = |name| {
-        let Some(mtu) = number(&format!("/sys/class/net/{name}/mtu")) else {
-            return Row::new("mtu", Status::Skipped, format!("cannot read the MTU of {name}"));
-        };
-        let row = |status, text: String| Row::new("mtu", status, format!("{name} has an MTU of {mtu}{text}"));
-        let (first, payload) = (settings.initial_mtu, mtu.saturating_sub(HEADER_BYTES));
-        if payload < first {
-            row(Status::Warning, format!(", too small for the first datagrams of {first} bytes"))
-                .remedy(format!("raise the MTU to {} or more, or lower initial_mtu", first + HEADER_BYTES))
-        } else if payload < settings.mtu_upper_bound / 2 {
-            row(Status::Note, "; larger datagrams would cost less CPU per byte".to_owned())
-                .remedy("enable jumbo frames, but only if the whole network supports them")
-        } else {
-            row(Status::Ok, String::new())
-        }
-    };
-    names.into_iter().map(check).collect()
 }
 
 /// The directory, or before the first start the ancestor in which the broker will create it.

@@ -79,6 +79,7 @@ fn unreadable(key: &StreamKey, error: Error) -> Backup {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
         incarnation: 0,
         revision: Default::default(),
     };

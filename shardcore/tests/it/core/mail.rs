@@ -49,6 +49,7 @@ impl Node {
                 },
                 incarnation: Incarnation(1),
                 mapping: KeyMapping::Modulo,
+                growth: None,
                 log: None,
                 owners: vec![owner.clone()],
             })
@@ -60,7 +61,7 @@ impl Node {
     }
 
     fn publish(&mut self, core: usize, stream: u64, owner: u16, bytes: usize) {
-        let place = Place { shard: shard(stream), core: CoreId(owner), generation: Generation(1) };
+        let place = Place::new(shard(stream), CoreId(owner), Generation(1));
         let id = StreamId::new(Side::Client, Dir::Bi, 0);
         let records = Records::from_payloads([vec![0; bytes]]);
         let tenant = self.cores[core].tenants().slot(&"t".into());

@@ -1,7 +1,6 @@
 //! Hands each input of a core to the part that owns it, and collects the outputs. Scope: part of [`Core`].
 
 use felix_runtime::clock::Tick;
-use felix_runtime::mailbox::MAILBOX_SLOTS;
 use felix_runtime::quic::{ConnKey, Quic, QuicEvent, Transmits};
 use felix_wire::id::CoreId;
 
@@ -17,31 +16,31 @@ use crate::turn::context::{Context, Datagram, Mail};
 impl Core {
     /// Takes a datagram, or forwards it to the core that owns its connection.
     pub fn handle_datagram(&mut self, now: Tick, datagram: Datagram) {
-        let Context { env, clients, outbox, .. } = &mut self.cx;
+        let Context { env, outbox, .. } = &mut self.cx;
         env.counters.add(Counter::Datagrams, 1);
-        let Some(owner) =
-            Quic::core_of_datagram(&datagram.data, env.cores).filter(|core| *core != env.core.0)
-        else {
-            let Datagram { remote, local_ip, ecn, data } = datagram;
-            clients.quic().handle_datagram(now, remote, local_ip, ecn, data);
-            return;
-        };
-        env.counters.add(Counter::StrayDatagrams, 1);
-        // A full outbox drops the datagram, as the network would.
-        if let Some(outbox) =
-            outbox.get_mut(usize::from(owner)).filter(|outbox| outbox.len() < MAILBOX_SLOTS as usize)
-        {
-            outbox.push_back(Mail::Stray(datagram));
+        match Quic::core_of_datagram(&datagram.data, env.cores).filter(|core| *core != env.core.0) {
+            None => self.take_datagram(now, datagram),
+            Some(owner) => {
+                env.counters.add(Counter::StrayDatagrams, 1);
+                outbox.offer(CoreId(owner), Mail::Stray(datagram));
+            }
         }
+    }
+
+    #[inline]
+    fn take_datagram(&mut self, now: Tick, Datagram { remote, local_ip, ecn, data }: Datagram) {
+        if Quic::may_start_connection(&data) {
+            self.claim_connections();
+        }
+        self.cx.clients.quic().handle_datagram(now, remote, local_ip, ecn, data);
     }
 
     /// Takes a message from another core.
     pub fn handle_mail(&mut self, now: Tick, from: CoreId, mail: Mail) {
         self.cx.env.now = now;
         match mail {
-            Mail::Stray(Datagram { remote, local_ip, ecn, data }) => {
-                self.cx.clients.quic().handle_datagram(now, remote, local_ip, ecn, data);
-            }
+            Mail::Stray(datagram) => self.take_datagram(now, datagram),
+            Mail::PeerStray(datagram) => self.handle_peer_datagram(now, datagram),
             Mail::ToShard(to) => self.cx.hosts.handle(from, to, &self.cx.env),
             Mail::FromShard(output) => self.handle_output(output),
             Mail::Unreachable(addr) => {
@@ -71,10 +70,11 @@ impl Core {
                         "this broker holds replicas but cannot replicate; set peer_cert, peer_key and peer_ca"
                     );
                 }
-                env.routes = routes;
+                let old = std::mem::replace(&mut env.routes, routes);
                 clients.retry_auth(hosts, env);
                 hosts.apply_routes(env);
                 peers.iter_mut().for_each(|peers| peers.apply_routes(env));
+                self.readers.end_outgrown(&old, &mut self.cx);
                 self.deliver();
                 self.reroute();
             }
@@ -129,19 +129,22 @@ impl Core {
 
     /// The next message for another core.
     pub fn poll_mail(&mut self, to: CoreId) -> Option<Mail> {
-        self.cx.outbox.get_mut(usize::from(to.0))?.pop_front()
+        self.cx.outbox.pop(to)
     }
 
     /// Puts back a message that found its mailbox full.
     pub fn give_back(&mut self, to: CoreId, mail: Mail) {
-        if let Some(outbox) = self.cx.outbox.get_mut(usize::from(to.0)) {
-            outbox.push_front(mail);
-        }
+        self.cx.outbox.put_back(to, mail);
+    }
+
+    /// The cores that it has mail for.
+    pub fn mail_destinations(&self) -> impl Iterator<Item = CoreId> + use<> {
+        self.cx.outbox.waiting().map(CoreId)
     }
 
     /// Whether any mail is unsent.
     pub fn has_mail(&self) -> bool {
-        self.cx.outbox.iter().any(|outbox| !outbox.is_empty())
+        !self.cx.outbox.waiting().is_empty()
     }
 
     /// The next message for the admin thread.

@@ -41,11 +41,12 @@ impl Core {
         let (busy, seconds) = (elapsed.saturating_sub(meter.waited), elapsed.as_secs_f64().max(1e-3));
         env.counters.add(Counter::BusyMicros, busy.as_micros() as u64);
         let mut sample = self.cx.hosts.measure(elapsed, env);
-        let (quotas, limits) = (&self.cx.clients.tenants().quotas, &env.limits);
+        let native = self.cx.clients.quic().max_connections();
+        let kafka = self.cx.kafka.as_ref().map_or(0, |kafka| kafka.limit(env));
+        let quotas = &self.cx.clients.tenants().quotas;
         let connections = [
-            quotas.connections.exhausted(Pool::Connections, env.capacity(limits.connections_max as usize)),
-            (quotas.kafka_connections)
-                .exhausted(Pool::KafkaConnections, env.capacity(limits.kafka.connections_max as usize)),
+            quotas.connections.exhausted(Pool::Connections, env.capacity(native)),
+            (quotas.kafka_connections).exhausted(Pool::KafkaConnections, env.capacity(kafka)),
         ];
         sample
             .load

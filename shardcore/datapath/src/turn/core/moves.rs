@@ -122,7 +122,7 @@ impl Core {
         }
         if !ended.is_empty() {
             for (core, message) in ended.into_iter().flat_map(|(_, hold)| hold.queue) {
-                cx.send(&Place { shard: message.shard, core, generation: message.generation }, message.what);
+                cx.send(&Place::new(message.shard, core, message.generation), message.what);
             }
             self.reroute();
         }

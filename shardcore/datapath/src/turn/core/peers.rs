@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 
 use felix_runtime::clock::Tick;
-use felix_runtime::mailbox::MAILBOX_SLOTS;
 use felix_runtime::quic::{Quic, Transmits};
+use felix_wire::id::CoreId;
 
 use super::Core;
+use crate::count::counters::Counter;
 use crate::peer::{PeerParts, Peers};
 use crate::turn::context::{Context, Datagram, Mail};
 
@@ -16,25 +17,36 @@ impl Core {
         self.cx.peers = Some(Box::new(Peers::new(parts)));
     }
 
-    /// Takes a datagram from the peer socket. One that belongs to another core is dropped.
+    /// Takes a datagram from another broker. GRO steers a whole batch by its first datagram, so it may be another core's.
     pub fn handle_peer_datagram(&mut self, now: Tick, datagram: Datagram) {
-        let Datagram { remote, local_ip, ecn, data } = datagram;
-        if let Some(peers) = &mut self.cx.peers
-            && Quic::core_of_datagram(&data, self.cx.env.cores) == Some(self.cx.env.core.0)
-        {
-            peers.quic().handle_datagram(now, remote, local_ip, ecn, data);
+        let Context { env, outbox, peers: Some(peers), .. } = &mut self.cx else { return };
+        let Some(owner) =
+            Quic::core_of_datagram(&datagram.data, env.cores).filter(|core| *core != env.core.0)
+        else {
+            let Datagram { remote, local_ip, ecn, data } = datagram;
+            return peers.quic().handle_datagram(now, remote, local_ip, ecn, data);
+        };
+        env.counters.add(Counter::PeerStrayDatagrams, 1);
+        if !outbox.offer(CoreId(owner), Mail::PeerStray(datagram)) {
+            env.counters.add(Counter::PeerDiscardedDatagrams, 1);
         }
     }
 
-    /// Takes an ICMP "port unreachable" from `addr` and shares it, since the kernel may have picked any core for it.
+    /// Notes that a datagram has reached the core's own port, so no firewall blocks the replies to it.
+    pub fn confirm_own_port(&mut self) {
+        self.cx.peers.iter_mut().for_each(|peers| peers.confirm_own_port());
+    }
+
+    /// Takes an ICMP "port unreachable" from `addr`. A host sends few of them, so every core gets each one.
     pub fn handle_peer_unreachable(&mut self, addr: SocketAddr) {
-        let Context { env, outbox, peers: Some(peers), .. } = &mut self.cx else { return };
-        peers.handle_unreachable(addr);
-        for (core, outbox) in (0..).zip(outbox) {
-            let repeated = matches!(outbox.back(), Some(Mail::Unreachable(last)) if *last == addr);
-            if core != env.core.0 && !repeated && outbox.len() < MAILBOX_SLOTS as usize {
-                outbox.push_back(Mail::Unreachable(addr));
-            }
+        self.cx.peers.iter_mut().for_each(|peers| peers.handle_unreachable(addr));
+        self.share_unreachable(addr);
+    }
+
+    fn share_unreachable(&mut self, addr: SocketAddr) {
+        let Context { env, outbox, .. } = &mut self.cx;
+        for core in (0..env.cores).map(CoreId).filter(|core| *core != env.core) {
+            outbox.offer(core, Mail::Unreachable(addr));
         }
     }
 
@@ -52,6 +64,9 @@ impl Core {
             std::iter::from_fn(|| hosts.poll_peer()).for_each(|envelope| peers.send(envelope));
             let Some(event) = peers.poll_event() else { break };
             hosts.link_event(event, env);
+        }
+        for addr in peers.take_closed_brokers() {
+            self.share_unreachable(addr);
         }
         self.deliver();
     }

@@ -30,6 +30,7 @@ pub(super) struct Binding {
     pub token: Arc<str>,
     pub name: StreamName,
     pub incarnation: Incarnation,
+    /// The shard count that the forwards were routed by.
     pub shards: u32,
 }
 

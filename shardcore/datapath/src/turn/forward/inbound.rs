@@ -271,7 +271,7 @@ impl Arrival {
             Work::Publish { .. } => env.routes.stream(name, scratch),
             Work::Request(_) => env.routes.cache(name, scratch),
         };
-        let route = route.filter(|route| route.incarnation == *incarnation && route.shards() == *shards);
+        let route = route.filter(|route| route.incarnation == *incarnation && route.shards() >= *shards);
         let (route, cluster) = (route.ok_or_else(stale)?, &env.routes.cluster);
         if cluster.is_barred(route.uid, &self.bound.from) {
             return Err(Denied::Finally(Refusal::unavailable(OTHER_REGION)));
@@ -285,7 +285,7 @@ impl Arrival {
             Ok(Place { core: ELSEWHERE, generation, .. }) if generation == self.forward.generation => {
                 Err(Denied::Finally(Refusal::other_node()))
             }
-            Ok(place) => Ok(place),
+            Ok(place) => Ok(Place { routed_by: *shards, ..place }),
             Err(RouteError::Unavailable { reason }) => Err(Denied::ForNow(Refusal::unavailable(reason))),
             Err(error) => Err(Denied::Finally(Refusal::from_route(&error))),
         }

@@ -53,8 +53,7 @@ struct Link {
     sent: Slab<Sent>,
     credit: Credit,
     shard_credit: Map<ShardId, Credit>,
-    /// Binding numbers, by the principal's address and the stream.
-    numbers: Map<(usize, StreamUid), usize>,
+    numbers: Map<BindingKey, usize>,
     /// By binding number. Holding them keeps their addresses unique.
     principals: Vec<Arc<Principal>>,
     binding_bytes: usize,
@@ -68,7 +67,14 @@ struct Sent {
 
 impl Context {
     /// Sends `work` to the shard's owner. Returns false, having sent nothing, if it has to wait for a link or for credit.
-    pub fn forward(&mut self, shard: ShardId, token: Token, principal: &Arc<Principal>, work: Work) -> bool {
+    pub fn forward(
+        &mut self,
+        shard: ShardId,
+        token: Token,
+        principal: &Arc<Principal>,
+        work: Work,
+        routed_by: u32,
+    ) -> bool {
         let Context { env, outbound, peers: Some(peers), .. } = self else { return false };
         let (Some(route), Some(Owner::Node { node, generation, .. })) =
             (env.routes.route(shard.stream), env.routes.owner(shard))
@@ -84,7 +90,7 @@ impl Context {
             outbound.waiting = true;
             return false;
         };
-        let binding = link.bind(principal, route, peers);
+        let binding = link.bind(principal, route, routed_by.min(route.shards()), peers);
         let forward = Forward { id, binding, shard: shard.shard, generation: *generation, work };
         peers.write(link.conn, &ToOwner::Forward(forward));
         env.counters.add(Counter::Forwards, 1);
@@ -142,6 +148,14 @@ impl Outbound {
     }
 }
 
+/// Identifies a binding. The principal is known by its address.
+#[derive(PartialEq, Eq, Hash)]
+struct BindingKey {
+    principal: usize,
+    stream: StreamUid,
+    shards: u32,
+}
+
 impl Link {
     /// Takes credit, and returns the id of the forward.
     fn reserve(&mut self, sent: Sent) -> Option<usize> {
@@ -157,13 +171,19 @@ impl Link {
     }
 
     /// The number of a binding, which is sent first if it is new.
-    fn bind(&mut self, principal: &Arc<Principal>, route: &StreamRoute, peers: &mut Peers) -> usize {
-        let key = (Arc::as_ptr(principal).addr(), route.uid);
+    fn bind(
+        &mut self,
+        principal: &Arc<Principal>,
+        route: &StreamRoute,
+        shards: u32,
+        peers: &mut Peers,
+    ) -> usize {
+        let key = BindingKey { principal: Arc::as_ptr(principal).addr(), stream: route.uid, shards };
         if let Some(number) = self.numbers.get(&key) {
             return *number;
         }
         let (token, name) = (principal.token.clone(), route.name.clone());
-        let binding = Binding { token, name, incarnation: route.incarnation, shards: route.shards() };
+        let binding = Binding { token, name, incarnation: route.incarnation, shards };
         if self.binding_bytes + binding.bytes() > BINDING_BYTES_MAX {
             (self.numbers, self.principals, self.binding_bytes) = Default::default();
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use felix_wire::client::{AckOwner, Records};
 use felix_wire::error_code::RetryClass;
 
-use super::{Acks, InFlight, Publishes, Receipt, Sent};
+use super::{Acks, InFlight, Publishes, Receipt, Sent, routed_by};
 use crate::access::Granted;
 use crate::count::counters::Counter;
 use crate::count::tenants::TenantSlot;
@@ -37,7 +37,8 @@ impl Publishes {
         if self.moved_at.get(&place.get().shard).is_some_and(|moved_at| from.generation < *moved_at) {
             return self.hand_back(token, cx);
         }
-        self.enqueue(place.get(), Job { token, records, producer: None }, cx);
+        let routed_by = routed_by(place.get(), acked);
+        self.enqueue(place.get(), Job { token, records, producer: None, routed_by }, cx);
     }
 
     /// Takes the outcome of a forward, and resumes its lane.
@@ -87,7 +88,7 @@ impl Publishes {
         let InFlight { credential, acks, receipt, .. } = &self.in_flight[job.token.0 as usize];
         if let Some(credential) = credential {
             let work = Work::Publish { acked: !matches!(acks, Acks::None), records: job.records.clone() };
-            if !cx.forward(shard, Token::Publish(job.token), credential, work) {
+            if !cx.forward(shard, Token::Publish(job.token), credential, work, job.routed_by) {
                 return Sent::Nothing;
             }
             lane.forward();

@@ -14,6 +14,7 @@ use felix_wire::client::{
 use felix_wire::id::{Generation, Offset};
 
 use super::{Outlet, Readers, Wrote, encode};
+use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
@@ -30,7 +31,7 @@ use crate::session::answers::ReplyTo;
 use crate::session::inspect::{ListPlace, ListQuery};
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardInput, ShardOutput};
-use crate::snapshot::{CoreLimits, StreamName};
+use crate::snapshot::{CoreLimits, Routes, StreamName};
 use crate::turn::context::Context;
 use crate::turn::listing::ListRow;
 
@@ -242,13 +243,36 @@ impl Readers {
         self.release(key, token, cx);
     }
 
+    /// Ends the subscriptions whose stream has gained shards since `old`, if their clients would miss those shards.
+    pub fn end_outgrown(&mut self, old: &Routes, cx: &mut Context) {
+        let has_grown = |stream| {
+            let routes =
+                cx.env.routes.route(stream).filter(|new| new.growth.is_some()).zip(old.route(stream));
+            routes.is_some_and(|(new, old)| new.routed_shards() > old.routed_shards())
+        };
+        let outgrown = self
+            .subs
+            .iter()
+            .filter(|(outlet, sub)| !sub.request.follows_growth && has_grown(outlet.place.shard.stream));
+        for token in outgrown.map(|(outlet, _)| outlet.token).collect::<Vec<_>>() {
+            let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else {
+                self.refuse(token, &Refusal::shards_added(), cx);
+                continue;
+            };
+            cursor.end(encode(&Refusal::shards_added().to_message(outlet.reads_codes)), true);
+            let key = FeedKey::of(&outlet.place);
+            self.wake(token);
+            self.release(key, token, cx);
+        }
+    }
+
     /// Counts dropped records and, over the core's budget, gives each feed an equal share. A feed counts as its longest queue,
     /// since its subscriptions share frames.
     pub(super) fn sweep_subscriptions(&mut self, env: &Env) {
         let queued = |token: &SubToken| Some(self.subs.peek(*token)?.cursor.as_ref()?.queue_bytes());
         let held: usize =
             self.feeds.values().filter_map(|feed| feed.subscribers.iter().filter_map(queued).max()).sum();
-        let max = env.limits.subscriber_queues_bytes_max;
+        let max = env.claim(Budget::SubscriberQueues, held);
         let share = if held > max { max / self.feeds.len() } else { usize::MAX };
         for cursor in self.subs.0.iter_mut().filter_map(|(_, (_, sub))| sub.cursor.as_mut()) {
             cursor.set_queue_bytes_max(share.max(QUEUE_BYTES_MIN).min(env.limits.subscriber_queue_bytes));
@@ -391,7 +415,7 @@ impl Readers {
 
     fn send(&self, key: FeedKey, input: ShardInput, cx: &mut Context) {
         if let Some(feed) = self.feeds.get(&key) {
-            cx.send(&Place { shard: key.shard, core: feed.owner, generation: key.generation }, input);
+            cx.send(&Place::new(key.shard, feed.owner, key.generation), input);
         }
     }
 }

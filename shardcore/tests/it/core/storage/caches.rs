@@ -24,6 +24,7 @@ pub(super) fn cache_route() -> Arc<StreamRoute> {
         name: StreamName { tenant: "t".into(), namespace: "n".into(), stream: "c".into() },
         incarnation: Incarnation(1),
         mapping: KeyMapping::Modulo,
+        growth: None,
         log: Some(Retention::default()),
         owners: vec![owner],
     })
@@ -598,6 +599,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
 
     let served = |world: &mut World| {
         let place = felix_shardcore::fixtures::cores::granted(Place {
+            routed_by: felix_shardcore::growth::ANY_COUNT,
             shard: CACHE,
             core: CoreId(0),
             generation: Generation(1),

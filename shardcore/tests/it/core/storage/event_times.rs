@@ -31,7 +31,7 @@ fn publish(world: &mut World, model: &mut Times, times: &[Option<u64>], bytes: u
         ),
         false => Records::from_payloads(times.iter().map(|_| &value)),
     };
-    world.send(0, Job { token: JobToken(0), records, producer: None });
+    world.send(0, Job::new(JobToken(0), records, None));
     world.run(Duration::from_millis(10));
     let [(0, Some(base))] = world.settled()[..] else { panic!("not stored") };
     model.extend((base..).map(Offset).zip(times.iter().map(|time| time.unwrap_or(world.unix_ms))));

@@ -43,7 +43,7 @@ fn a_missing_volume_directory_is_not_reported_as_full_and_recovers() {
     let mut refused = None;
     for token in 0..200 {
         let records = Records::from_payloads([vec![7; 20_000]]);
-        world.send(0, Job { token: JobToken(token), records, producer: None });
+        world.send(0, Job::new(JobToken(token), records, None));
         world.run(Duration::from_millis(20));
         // A publish that times out waiting for room is refused as late, and the next one is retried.
         world.returned.clear();

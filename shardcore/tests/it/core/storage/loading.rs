@@ -21,7 +21,7 @@ fn idempotent(producer: u64, sequence: u64) -> Option<(ProducerId, Sequence)> {
 fn fill(world: &mut World, count: u64) {
     for _ in 0..count {
         let records = Records::from_payloads([vec![7; RECORD_BYTES]]);
-        world.send(0, Job { token: JobToken(0), records, producer: None });
+        world.send(0, Job::new(JobToken(0), records, None));
         world.run(MS * 10);
     }
     assert_eq!(world.settled().len() as u64, count);

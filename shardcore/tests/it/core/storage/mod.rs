@@ -207,6 +207,7 @@ impl World {
             name,
             incarnation: Incarnation(self.incarnation),
             mapping: KeyMapping::Modulo,
+            growth: None,
             log: Some(Retention::default()),
             owners: vec![owner],
         })
@@ -236,7 +237,7 @@ impl World {
     /// Publishes one record that contains `token`, on a lane that has never been broken.
     fn publish(&mut self, core: usize, token: u64, producer: Option<(ProducerId, Sequence)>) {
         let records = Records::from_payloads([token.to_be_bytes()]);
-        self.send(core, Job { token: JobToken(token), records, producer });
+        self.send(core, Job::new(JobToken(token), records, producer));
     }
 
     fn send(&mut self, core: usize, job: Job) {
@@ -482,7 +483,7 @@ fn a_reader_below_the_ring_is_served_from_the_log() {
         let mut payload = vec![0; 1_500];
         payload[..8].copy_from_slice(&token.to_be_bytes());
         let records = Records::from_payloads([payload]);
-        world.send(0, Job { token: JobToken(token), records, producer: None });
+        world.send(0, Job::new(JobToken(token), records, None));
         world.run(Duration::from_micros(300));
     }
     world.run(Duration::from_millis(20));
@@ -500,7 +501,7 @@ fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
     world.turn();
     // Resend while the first attempt is in flight.
     let again = Records::from_payloads([10u64.to_be_bytes()]);
-    world.send(0, Job { token: JobToken(99), records: again, producer: idempotent(0) });
+    world.send(0, Job::new(JobToken(99), again, idempotent(0)));
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(10, Some(0)), (99, Some(0))]);
     world.publish(0, 11, idempotent(1));
@@ -579,7 +580,7 @@ fn answers_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardO
     assert_eq!(world.settled(), [(0, Some(0))]);
     for token in [1, 2] {
         let records = Records::from_payloads([b"the same"]);
-        world.send(0, Job { token: JobToken(token), records, producer: idempotent(1) });
+        world.send(0, Job::new(JobToken(token), records, idempotent(1)));
     }
     world.turn();
     let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));

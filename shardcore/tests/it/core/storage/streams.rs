@@ -26,7 +26,7 @@ pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
 pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest {
     let event = number.to_be_bytes();
     let record = CommitRecord { event: &event, changes: changes.to_vec() }.encode(1 << 20).expect("it fits");
-    StreamRequest::Commit { record, expected: None, number: None }
+    StreamRequest::Commit { record, expected: None, number: None, routed_by: 1 }
 }
 
 fn at(mut ask: StreamRequest, offset: u64) -> StreamRequest {
@@ -45,7 +45,7 @@ fn idempotent(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
 
 fn publish_if(number: u64, expected: u64) -> StreamRequest {
     let records = Records::from_payloads([number.to_be_bytes()]);
-    StreamRequest::PublishIf { records, expected: Offset(expected) }
+    StreamRequest::PublishIf { records, expected: Offset(expected), routed_by: 1 }
 }
 
 fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> StreamRequest {
@@ -266,7 +266,7 @@ fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
 fn a_page_of_many_records_in_one_batch_begins_and_ends_inside() {
     let mut world = world(0);
     let records = Records::from_payloads((0..20_000_u64).map(u64::to_be_bytes));
-    world.send(0, Job { token: JobToken(1), records, producer: None });
+    world.send(0, Job::new(JobToken(1), records, None));
     world.run(MS * 50);
     assert_eq!(world.settled(), [(1, Some(0))]);
     let mut at = 0;
@@ -288,7 +288,7 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
         world.unix_ms = 10_000 + 10 * (step / 2);
         world.turn();
         let records = Records::from_payloads([&payload, &payload]);
-        world.send(0, Job { token: JobToken(step), records, producer: None });
+        world.send(0, Job::new(JobToken(step), records, None));
         world.run(MS * 5);
     }
     assert_eq!(world.settled().len(), 250);
@@ -469,7 +469,7 @@ fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
 fn a_subscriber_that_arrives_during_a_write_gets_its_records_live() {
     let mut world = world(1);
     let records = Records::from_payloads([b"one", b"two"]);
-    world.send(0, Job { token: JobToken(1), records: records.clone(), producer: None });
+    world.send(0, Job::new(JobToken(1), records.clone(), None));
     world.turn();
     world.ask(0, ShardInput::Subscribe { token: SubToken(1), hold: false, start: Start::Latest });
     world.ask(0, ShardInput::Pull { reader: Reader::Live, from: Offset(1), bytes_max: 1 << 20 });

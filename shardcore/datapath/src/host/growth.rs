@@ -1,0 +1,44 @@
+//! Gates the shards of streams that gain shards, and reports their boundaries. Scope: part of [`Hosts`].
+//! Invariants: a shard has its gate before it serves a write, and reports a boundary only under that gate.
+
+use felix_wire::control::{Boundary, ShardRef};
+
+use super::{Host, Hosts, Shared};
+use crate::env::Env;
+use crate::snapshot::FromCore;
+
+impl Host {
+    /// Applies the current routes to an open shard.
+    pub(super) fn follow_growth(&mut self, shared: &mut Shared, env: &Env) {
+        let (id, route) = (self.id, env.routes.route(self.id.stream));
+        let growth = route.and_then(|route| route.growth.as_ref());
+        let Some(shard) = self.stream() else { return };
+        shard.set_gate(growth.map(|growth| growth.gate(id.shard)).unwrap_or_default());
+        if growth.is_some_and(|growth| growth.needs_boundary(id.shard)) {
+            shared.switching.insert(id);
+        }
+    }
+}
+
+impl Hosts {
+    /// Reports the boundaries that have become known.
+    #[cold]
+    pub(super) fn report_boundaries(&mut self, env: &Env) {
+        self.shared.switching.retain(|id| {
+            let Some((host, route)) = self.all.get_mut(id).zip(env.routes.route(id.stream)) else {
+                return false;
+            };
+            let (generation, is_opening) = (host.generation.0, host.is_opening());
+            let growth = route.growth.as_ref().filter(|growth| growth.needs_boundary(id.shard));
+            let Some((growth, records)) = growth.zip(host.stream()) else { return false };
+            // New routes pass over a shard that is about to move between cores.
+            records.set_gate(growth.gate(id.shard));
+            let Some(offset) = records.boundary().filter(|_| !is_opening) else { return true };
+            let (shard, shards) =
+                (ShardRef { incarnation: route.incarnation.0, index: id.shard.0 }, growth.routed);
+            self.admin
+                .push_back(FromCore::Boundary(*id, Boundary { shard, shards, generation, offset: offset.0 }));
+            false
+        });
+    }
+}

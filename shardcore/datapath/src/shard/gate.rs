@@ -1,0 +1,42 @@
+//! A shard's part in adding shards to its stream. Scope: part of [`Shard`].
+//! Not here: the rules that keep each key in order (`growth`), reporting the boundary (`host::growth`).
+
+use felix_logstore::sidecar::Kind;
+use felix_runtime::planted::{self, Defect};
+use felix_wire::id::Offset;
+
+use super::log::Writer;
+use super::{Checked, Shard, ShardCx};
+use crate::growth::Gate;
+use crate::store::{NotWritten, Store};
+
+impl Shard {
+    /// Applies to every later write.
+    pub fn set_gate(&mut self, mut gate: Gate) {
+        gate.closed &= !planted::is(Defect::NewShardOpensEarly);
+        if self.gate != gate {
+            (self.gate, self.gated_at) = (gate, self.appended_end());
+        }
+    }
+
+    /// An offset above every record that was routed by an older shard count, once those are all committed.
+    pub fn boundary(&self) -> Option<Offset> {
+        let drained = self.ring.end() >= self.gated_at || planted::is(Defect::BoundaryBeforeCommit);
+        drained.then(|| self.records_end())
+    }
+
+    /// Whether the log is known to have commit state, which would stay here when an entity moves to a new shard.
+    pub fn has_commits(&self, store: Option<&Store>) -> bool {
+        let log = self.log().zip(store).and_then(|(at, store)| store.log(at));
+        self.has_commits || log.is_some_and(|log| log.has_snapshot(Kind::State))
+    }
+
+    #[cold]
+    pub(super) fn refuse_outdated(&self, writer: Writer, cx: &mut ShardCx<'_>) -> Checked {
+        // An unused log has no start record, so a later leader could still commit an earlier leader's first batch.
+        let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
+        let proven = self.ring.end() > Offset(0) || log.is_none_or(|log| !log.is_replicated());
+        writer.refuse(&self.instance, NotWritten::ShardsAdded { proven }, cx.out);
+        Checked::Answered
+    }
+}

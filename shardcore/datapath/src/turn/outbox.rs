@@ -1,0 +1,60 @@
+//! Mail that a core has not yet put into its mailboxes. Scope: one per core.
+//! Invariants: mail for one core keeps its order; `waiting` holds exactly the cores with mail.
+
+use std::collections::VecDeque;
+
+use felix_runtime::mailbox::{CoreSet, MAILBOX_SLOTS};
+use felix_wire::id::CoreId;
+
+use super::context::Mail;
+
+/// One queue for each destination.
+pub struct Outbox {
+    queues: Vec<VecDeque<Mail>>,
+    waiting: CoreSet,
+}
+
+impl Outbox {
+    pub fn new(cores: u16) -> Outbox {
+        Outbox { queues: (0..cores).map(|_| VecDeque::new()).collect(), waiting: CoreSet::default() }
+    }
+
+    #[inline]
+    pub fn push(&mut self, to: CoreId, mail: Mail) {
+        if let Some(queue) = self.queues.get_mut(usize::from(to.0)) {
+            queue.push_back(mail);
+            self.waiting.insert(to.0);
+        }
+    }
+
+    /// Queues mail that no credit bounds. Returns false if the queue is full, and drops it as the network would.
+    pub fn offer(&mut self, to: CoreId, mail: Mail) -> bool {
+        let has_room =
+            self.queues.get(usize::from(to.0)).is_some_and(|own| own.len() < MAILBOX_SLOTS as usize);
+        has_room.then(|| self.push(to, mail)).is_some()
+    }
+
+    pub fn pop(&mut self, to: CoreId) -> Option<Mail> {
+        let queue = self.queues.get_mut(usize::from(to.0))?;
+        if queue.len() <= 1 {
+            self.waiting.remove(to.0);
+        }
+        queue.pop_front()
+    }
+
+    /// Undoes `pop`.
+    pub fn put_back(&mut self, to: CoreId, mail: Mail) {
+        self.queues[usize::from(to.0)].push_front(mail);
+        self.waiting.insert(to.0);
+    }
+
+    /// The cores that it has mail for.
+    pub fn waiting(&self) -> CoreSet {
+        self.waiting.clone()
+    }
+
+    /// The number of messages.
+    pub fn depth(&self) -> usize {
+        self.waiting().map(|to| self.queues[usize::from(to)].len()).sum()
+    }
+}
