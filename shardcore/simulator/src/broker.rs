@@ -16,6 +16,7 @@ use felix_wire::id::NodeId;
 use self::cores::CoreThread;
 use self::member::Member;
 use crate::catalog::Catalog;
+use crate::growth::GrowingStream;
 use crate::pins::Pins;
 use crate::plan::Plan;
 use crate::storage::{Phase, Storage};
@@ -70,6 +71,8 @@ pub struct Broker {
     pub machine: Machine,
     pub catalog: Catalog,
     pub member: Member,
+    /// What it last heard of the stream that gains shards.
+    pub growing: Option<GrowingStream>,
     /// `None` for an in-memory plan.
     pub storage: Option<Storage>,
     /// Changes whenever its volumes are replaced, as the real control plane sees from their counter.
@@ -107,6 +110,7 @@ impl Broker {
             past: vec![0; Counter::ALL.len()],
             starts: 0,
             member: Member::default(),
+            growing: plan.growth.as_ref().map(GrowingStream::new),
             catalog_version: 0,
             rng,
             batch: Transmits::new(16),

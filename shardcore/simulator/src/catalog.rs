@@ -99,7 +99,7 @@ impl Catalog {
         streams.chain(caches.map(|index| self.route(Resource::Cache, index)))
     }
 
-    fn route(&self, resource: Resource, index: usize) -> StreamRoute {
+    pub fn route(&self, resource: Resource, index: usize) -> StreamRoute {
         let (entry, name, first_uid, log) = match resource {
             Resource::Stream => (&self.streams[index], stream_name(index), 1, self.retention),
             Resource::Cache => (&self.caches[index], cache_name(index), 1 << 40, Some(Retention::default())),
@@ -112,6 +112,7 @@ impl Catalog {
             name: StreamName { tenant: TENANT.into(), namespace: NAMESPACE.into(), stream: name.into() },
             incarnation: Incarnation(entry.incarnation),
             mapping: KeyMapping::JumpHash,
+            growth: None,
             log,
             owners: entry.shards.iter().map(owner).collect(),
         }

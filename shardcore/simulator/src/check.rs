@@ -106,6 +106,11 @@ pub struct Model {
     pub too_old: u64,
     /// Offsets that were reported to subscriptions as holding no record.
     pub skipped: u64,
+    /// The count that the control plane routes the growing stream by, and the count that each of its lanes declared.
+    pub routed: u32,
+    pub routed_by: BTreeMap<u32, u32>,
+    /// Batches in doubt that an older shard proved it had never stored.
+    pub proven_unstored: u64,
 }
 
 impl Reader {

@@ -695,7 +695,7 @@ impl Client {
             while let Some(key) = self.publishers[at].wants_publish(around).filter(|key| self.has_room(*key))
             {
                 let shards = around.catalog.streams[self.publishers[at].plan.stream].shards.len() as u32;
-                let frame = self.publishers[at].request(shards, around);
+                let frame = self.publishers[at].frames(shards, around);
                 if let Some(out) = self.out(key) {
                     out.extend_from_slice(&frame);
                 }

@@ -32,6 +32,8 @@ pub struct IdempotentProducer {
     pub producer: Option<ProducerId>,
     next: BTreeMap<ShardKey, u64>,
     open: VecDeque<Batch>,
+    /// By shard: the first sequence number that it has proved it will never store, because its stream has grown.
+    closed: BTreeMap<ShardKey, Sequence>,
     /// How many batches of `open` have been sent on the current stream.
     sent: usize,
     /// Sending is paused until every attempt is answered. All open batches are then resent.
@@ -84,6 +86,16 @@ impl IdempotentProducer {
             self.open.remove(at);
             self.sent -= 1;
         }
+    }
+
+    /// Drops a batch that its shard will never store, nor any later one.
+    pub fn close(&mut self, shard: ShardKey, sequence: Sequence) {
+        self.closed.entry(shard).and_modify(|first| *first = sequence.min(*first)).or_insert(sequence);
+        self.acked(shard, sequence);
+    }
+
+    pub fn is_closed(&self, shard: ShardKey, sequence: Option<Sequence>) -> bool {
+        self.closed.get(&shard).is_some_and(|first| Some(*first) <= sequence)
     }
 
     /// Notes that this attempt has an unknown outcome.

@@ -14,6 +14,7 @@ mod client;
 pub mod cluster_plan;
 mod control;
 mod disks;
+pub mod growth;
 mod health;
 mod history;
 mod idempotent;

@@ -9,6 +9,7 @@ use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
 use crate::cluster_plan::{self, ClusterFault};
+use crate::growth::{self, GrowthPlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::storage_plan::StoragePlan;
 use crate::{pins, rough};
@@ -113,6 +114,17 @@ pub struct PublisherPlan {
     pub reads_from: Tick,
     /// It is idempotent, and resends unanswered batches.
     pub numbered: bool,
+    pub rerouting: Rerouting,
+}
+
+/// When a publisher learns that its stream has gained shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rerouting {
+    /// Its stream does not grow, and it declares no shard count.
+    Never,
+    WhenRefused,
+    /// As soon as the control plane has switched, which may be before its broker knows.
+    Eager,
 }
 
 impl PublisherPlan {
@@ -131,6 +143,7 @@ impl PublisherPlan {
             pace: Duration::ZERO,
             reads_from: Tick::ZERO,
             numbered: false,
+            rerouting: Rerouting::Never,
         }
     }
 }
@@ -200,6 +213,7 @@ pub struct Plan {
     pub asks: Option<RequestPlan>,
     /// From each tick on, the broker's wall clock is wrong by that much.
     pub clock_errors_ms: Vec<(Tick, i64)>,
+    pub growth: Option<GrowthPlan>,
 }
 
 impl Plan {
@@ -224,6 +238,7 @@ impl Plan {
             storage: None,
             asks: None,
             clock_errors_ms: Vec::new(),
+            growth: None,
         }
     }
 
@@ -263,6 +278,9 @@ impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
         let mut plan = Plan::without_pins(seed, kind);
+        if seed >= growth::FIRST_SEED && plan.storage.is_some() {
+            growth::add(&mut plan);
+        }
         if seed >= pins::FIRST_SEED {
             pins::add(&mut plan);
         }
@@ -437,6 +455,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
             pace: if on(rng) { Duration::ZERO } else { Duration::from_micros(rng.below(20_000)) },
             reads_from: if deaf && on(rng) { plan.heal_at } else { Tick::ZERO },
             numbered: false,
+            rerouting: Rerouting::Never,
         })
         .collect();
     let subscribers = (0..1 + rng.below(4))

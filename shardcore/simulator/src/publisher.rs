@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, StreamId};
+use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::client::{
-    AckMode, AckOutcome, AckRequest, Message, ProducerInit, PublishAck, PublishBatch, PublishHead,
-    PublishIdempotent, Records, RefusalReason, encode_publish,
+    AckCode, AckMode, AckOutcome, AckRequest, Message, ProducerInit, PublishAck, PublishBatch, PublishHead,
+    PublishIdempotent, PublishWidth, Records, RefusalReason, encode_publish,
 };
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
@@ -21,7 +22,7 @@ use crate::catalog::stream_name;
 use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
 use crate::idempotent::{Batch, IdempotentProducer};
-use crate::plan::PublisherPlan;
+use crate::plan::{PublisherPlan, Rerouting};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The delay before retrying after a retryable refusal.
@@ -61,6 +62,11 @@ pub struct Publisher {
     stuck: bool,
     /// It ends its stream and tries any broker next.
     redirected: bool,
+    /// The shard count that it routes by if its stream grows, and whether its current stream has declared it.
+    width: u32,
+    declared: bool,
+    /// A shard has refused that count, so it starts no new batch with it.
+    outdated: bool,
 }
 
 impl Publisher {
@@ -72,6 +78,9 @@ impl Publisher {
             init: None,
             stuck: false,
             redirected: false,
+            width: 0,
+            declared: false,
+            outdated: false,
             plan,
             wire: None,
             lane: 0,
@@ -127,7 +136,7 @@ impl Publisher {
 
     /// Notes that its stream has authenticated.
     pub fn ready(&mut self, window: usize, model: &mut Model) {
-        (self.is_ready, self.redirected) = (true, false);
+        (self.is_ready, self.redirected, self.declared) = (true, false, false);
         if self.numbered.as_ref().is_none_or(|numbered| numbered.producer.is_none()) {
             self.lane = model.lane();
         }
@@ -144,22 +153,62 @@ impl Publisher {
     }
 
     /// The stream to publish on, if it wants to publish now.
-    pub fn wants_publish(&mut self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
+    pub fn wants_publish(&mut self, around: &mut Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         if around.now >= around.heal_at {
             self.left = 0;
         }
         let room = self.unanswered.len() < self.plan.depth.min(self.window);
         let due = around.now >= self.next_at && self.init.is_none();
+        let is_left = self.left > 0 && self.reroute(around);
         let wants = match &self.numbered {
-            None => self.left > 0,
-            Some(IdempotentProducer { producer: None, .. }) => self.left > 0,
-            Some(numbered) => numbered.has_unsent() || (self.left > 0 && numbered.has_room()),
+            None | Some(IdempotentProducer { producer: None, .. }) => is_left,
+            Some(numbered) => numbered.has_unsent() || (is_left && numbered.has_room()),
         };
         self.wire.filter(|_| self.is_ready && !self.redirected && room && due && wants)
     }
 
+    /// Switches to the current shard count once every batch under the old one is settled. Returns false until then.
+    fn reroute(&mut self, around: &mut Surroundings<'_>) -> bool {
+        let is_eager = self.plan.rerouting == Rerouting::Eager || self.width == 0;
+        let has_grown = self.plan.rerouting != Rerouting::Never && self.width != around.model.routed;
+        self.outdated &= has_grown;
+        if !(has_grown && (self.outdated || is_eager)) {
+            return true;
+        }
+        let is_settled = self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled);
+        if !is_settled || !self.unanswered.is_empty() || self.init.is_some() {
+            return false;
+        }
+        (self.width, self.declared, self.outdated) = (around.model.routed, false, false);
+        self.lane = around.model.lane();
+        self.numbered.iter_mut().for_each(IdempotentProducer::forget);
+        self.plan.only = self.plan.only.map(|_| around.rng.below(self.width.into()) as u32);
+        true
+    }
+
+    /// The frames to send next, given the stream's shard count if it is fixed.
+    pub fn frames(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
+        if self.plan.rerouting == Rerouting::Never {
+            return self.request(shards, around);
+        }
+        let mut out = BytesMut::new();
+        if !std::mem::replace(&mut self.declared, true) {
+            let width = PublishWidth {
+                tenant_id: TENANT.into(),
+                namespace: NAMESPACE.into(),
+                stream: stream_name(self.plan.stream).into(),
+                shards: self.width,
+                routing: KeyMapping::JumpHash,
+            };
+            Message::PublishWidth(width).encode_frame(&mut out);
+        }
+        out.extend_from_slice(&self.request(self.width, around));
+        around.model.routed_by.insert(self.lane, self.width);
+        out
+    }
+
     /// The next request: a publish, a resend, or a request for a producer id.
-    pub fn request(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
+    fn request(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
         let Some(numbered) = &mut self.numbered else { return self.publish(shards, around) };
         let Some(producer) = numbered.producer else {
             self.next_request += 1;
@@ -257,6 +306,9 @@ impl Publisher {
         }
         let ok = matches!(outcome, Outcome::Ok(_));
         around.trace.note(around.now, "answer", [u64::from(self.lane), request_id, u64::from(ok)]);
+        let is_closed = self.numbered.as_ref().is_some_and(|own| own.is_closed(due.shard, due.sequence));
+        let outcome = if is_closed && !ok { Outcome::ShardsAdded } else { outcome };
+        let is_final = matches!(outcome, Outcome::ShardsAdded);
         let (fate, offset) = match outcome {
             Outcome::Ok(None) if around.excuses.durable => {
                 return Err(format!("lane {}: {due:?} is in a log and has no offset", self.lane));
@@ -266,6 +318,10 @@ impl Publisher {
                 (Fate::Acked, offset)
             }
             Outcome::Refused(code, retry) => (self.excused(&due, &code, retry, around)?, None),
+            Outcome::ShardsAdded => {
+                self.outdated = true;
+                (Fate::Refused, None)
+            }
             Outcome::Redirected if around.excuses.cluster => {
                 self.redirected = true;
                 (Fate::Refused, None)
@@ -273,7 +329,7 @@ impl Publisher {
             Outcome::Redirected => return Err("a single broker redirected a publish".to_owned()),
             Outcome::Number(reason) => (self.number_refused(&due, &reason, around)?, None),
         };
-        let fate = self.take_fate(&due, fate);
+        let fate = if is_final { self.drop_unstored(&due, around.model) } else { self.take_fate(&due, fate) };
         around.model.settle(around.now, (due.shard, due.first, due.count), fate, offset);
         if self.unanswered.is_empty() && self.numbered.as_mut().is_some_and(IdempotentProducer::answered) {
             self.next_at = around.now + RETRY;
@@ -321,6 +377,15 @@ impl Publisher {
         }
     }
 
+    /// Drops a batch that the shard says no attempt has stored. The model checks that it is in no log.
+    fn drop_unstored(&mut self, due: &Unanswered, model: &mut Model) -> Fate {
+        if let Some((numbered, sequence)) = self.numbered.as_mut().zip(due.sequence) {
+            model.proven_unstored += u64::from(numbered.refused(due.shard, sequence) == Fate::Unknown);
+            numbered.close(due.shard, sequence);
+        }
+        Fate::Refused
+    }
+
     /// Notes that its token has expired, so the broker accepts nothing more from it.
     fn token_is_over(&mut self) {
         self.over = true;
@@ -349,6 +414,12 @@ impl Publisher {
             ErrorCode::NotLeader => !unknown && excuses.cluster,
             ErrorCode::QuorumTimeout | ErrorCode::Unacknowledged => unknown && excuses.cluster,
             ErrorCode::Storage => excuses.refused,
+            ErrorCode::StaleWidth => {
+                // Without proof, a batch in doubt stays so. A broker that is only behind will accept it later.
+                self.outdated = self.width != around.model.routed;
+                self.numbered.iter_mut().filter(|_| self.outdated).for_each(IdempotentProducer::give_up);
+                self.plan.rerouting != Rerouting::Never && !unknown
+            }
             ErrorCode::NotFound => around.catalog.streams[due.shard.0].was_deleted() && !unknown,
             ErrorCode::Unauthenticated => {
                 self.token_is_over();
@@ -559,6 +630,8 @@ enum Outcome {
     Redirected,
     Ok(Option<u64>),
     Refused(ErrorCode, RetryClass),
+    /// The shard count is outdated, and no attempt was stored.
+    ShardsAdded,
     Number(RefusalReason<'static>),
 }
 
@@ -567,6 +640,11 @@ fn read_answer(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
         let ack = PublishAck::decode(frame.flags, &frame.payload).map_err(|error| error.to_string())?;
         let outcome = match ack.outcome {
             AckOutcome::Ok { offset } => Outcome::Ok(offset.map(|o| o.0)),
+            AckOutcome::Error { code: Some(AckCode { detail: Some(detail), .. }), .. }
+                if detail.reason.as_deref() == Some(SHARDS_ADDED) =>
+            {
+                Outcome::ShardsAdded
+            }
             AckOutcome::Error { code: Some(code), .. } => Outcome::Refused(code.code, code.retry),
             AckOutcome::Error { code: None, .. } => return Err("a refusal without a code".to_owned()),
         };

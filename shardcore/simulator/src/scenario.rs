@@ -18,6 +18,7 @@ use crate::catalog::{Catalog, Change};
 use crate::check::Model;
 use crate::client::{Client, Surroundings};
 use crate::control::Control;
+use crate::growth::Grower;
 use crate::health::HealthCheck;
 use crate::history::Histories;
 use crate::plan::{Plan, ScheduledEvent};
@@ -75,6 +76,7 @@ pub struct Scenario {
     rollbacks: u64,
     /// `None` for a single broker.
     control: Option<Control>,
+    grower: Option<Grower>,
     next_control: Option<Tick>,
     replica_check: ReplicaCheck,
     healing: Option<Healing>,
@@ -116,6 +118,7 @@ impl Scenario {
             excuses: Excuses::new(&plan),
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
+        let grower = plan.growth.as_ref().map(Grower::new);
         Scenario {
             replica_check: ReplicaCheck::new(plan.leased),
             plan,
@@ -125,8 +128,9 @@ impl Scenario {
             original: None,
             snapshot: None,
             rollbacks: 0,
-            next_control: control.is_some().then_some(now),
+            next_control: (control.is_some() || grower.is_some()).then_some(now),
             control,
+            grower,
             healing: None,
             health: HealthCheck::default(),
             clients,
@@ -348,7 +352,7 @@ impl Scenario {
         if !self.brokers.iter().all(Broker::is_up) {
             return Some("the broker is not up".to_owned());
         }
-        if let Some(why) = self.unconverged().or_else(|| self.health.unhealed()) {
+        if let Some(why) = self.ungrown().or_else(|| self.unconverged()).or_else(|| self.health.unhealed()) {
             return Some(why);
         }
         for client in self.clients.iter().filter(|c| !c.dead) {
@@ -404,6 +408,7 @@ impl Scenario {
     pub fn check_and_disconnect(&mut self) -> Result<(), String> {
         if self.plan.storage.is_some() {
             self.check_logs()?;
+            self.grower.iter().try_for_each(|grower| grower.stream.check(&self.shared.model))?;
             self.shared.histories.check(&self.shared.model)?;
         } else {
             self.check_losses()?;
@@ -464,6 +469,8 @@ impl Scenario {
         report.refused += self.shared.model.refused;
         report.core_moves += counted(Counter::CoreMoves);
         report.volume_moves += counted(Counter::VolumeMoves);
+        report.growth_steps += self.grower.as_ref().map_or(0, |grower| grower.stream.steps.len() as u64);
+        report.proven_unstored += self.shared.model.proven_unstored;
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);

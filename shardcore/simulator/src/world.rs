@@ -30,6 +30,8 @@ pub struct Report {
     pub delivered: u64,
     pub core_moves: u64,
     pub volume_moves: u64,
+    pub growth_steps: u64,
+    pub proven_unstored: u64,
     /// Named counts of what the run exercised.
     pub met: Vec<(&'static str, u64)>,
 }

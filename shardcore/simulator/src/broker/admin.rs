@@ -62,6 +62,9 @@ impl Broker {
                 FromCore::Replicas(reports) => {
                     reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?
                 }
+                FromCore::Boundary(id, boundary) => {
+                    self.member.boundaries.insert(id.shard.0, boundary);
+                }
                 FromCore::Peer(report) => {
                     self.member.reports.peers.insert((report.node.clone(), report.core), report);
                 }
@@ -113,6 +116,7 @@ impl Broker {
         self.version += 1;
         self.routes_version = self.version;
         let mut streams: Vec<_> = self.catalog.routes().collect();
+        self.growing.iter().for_each(|growing| growing.apply(&mut streams));
         streams.iter_mut().for_each(|route| self.hide_refused(route));
         let cluster = self.member.view.as_ref().map(|view| view.route(&self.machine.node_id(), &mut streams));
         if cluster.is_none() && self.plan.brokers > 1 {

@@ -303,7 +303,7 @@ impl Broker {
     }
 
     fn post(&mut self, now: Tick, id: usize) {
-        for to in 0..self.threads.len() {
+        for to in self.threads[id].core.mail_destinations().map(|to| usize::from(to.0)) {
             while let Some(mail) = self.threads[id].core.poll_mail(CoreId(to as u16)) {
                 if self.threads[to].mail[id].len() >= self.plan.mail_slots {
                     self.threads[id].core.give_back(CoreId(to as u16), mail);

@@ -1,15 +1,18 @@
 //! A simulated broker as a member of a cluster: what it reports to the control plane, and what it has heard back.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use felix_replica::Halt;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::DiskImage;
+use felix_wire::control::Boundary;
 
 use super::cores::Delayed;
 use super::{Broker, Machine};
 use crate::control::{Control, Reports, View};
+use crate::growth::Grower;
 use crate::storage::Storage;
 use crate::storage_plan::End;
 use crate::trace::Trace;
@@ -37,15 +40,31 @@ pub struct Member {
     pub unassigned: bool,
     /// It has reached the control plane since this was last cleared.
     pub exchanged: bool,
+    /// By shard of the growing stream.
+    pub(super) boundaries: BTreeMap<u32, Boundary>,
     /// The measurement in progress.
     pub(super) samples: Option<Vec<CoreSample>>,
 }
 
 impl Broker {
+    fn reaches_control(&self, now: Tick) -> bool {
+        !self.member.cut_off && self.is_up() && self.threads.iter().any(|thread| thread.paused_until <= now)
+    }
+
+    /// Reports its boundaries and takes the growing stream's row, if it can. A new term must never arrive before the row.
+    pub fn exchange_growth(&mut self, index: usize, grower: &mut Grower, now: Tick) {
+        if !self.reaches_control(now) {
+            return;
+        }
+        grower.reports.insert(index, self.member.boundaries.clone());
+        if self.growing.replace(grower.stream.clone()).as_ref() != Some(&grower.stream) {
+            self.send_pins(now);
+        }
+    }
+
     /// Registers, reports, and takes the newest assignments, if it can.
     pub fn exchange(&mut self, control: &mut Control, now: Tick) {
-        if self.member.cut_off || !self.is_up() || self.threads.iter().all(|thread| thread.paused_until > now)
-        {
+        if !self.reaches_control(now) {
             return;
         }
         let registration = cluster::Broker {

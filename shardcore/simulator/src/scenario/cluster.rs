@@ -12,12 +12,13 @@ use super::Scenario;
 use crate::broker::{Broker, Machine};
 use crate::cluster_plan::ClusterFault;
 use crate::control::Control;
+use crate::growth::Leader;
 use crate::plan::on;
 use crate::storage::Storage;
 use crate::storage_plan::End;
 use felix_datapath::cluster::{Phase, ReplicaReport};
 use felix_datapath::count::counters::Counter;
-use felix_datapath::id::ShardId;
+use felix_datapath::id::{Resource, ShardId};
 
 /// How often brokers may exchange news with the control plane.
 const CONTROL_EVERY: Duration = Duration::from_millis(25);
@@ -84,11 +85,37 @@ impl Scenario {
             return;
         }
         self.next_control = Some(self.now + CONTROL_EVERY);
-        let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
-        for broker in self.brokers.iter_mut().filter(|_| on(&mut self.shared.rng)) {
-            broker.exchange(control, self.now);
+        for (index, broker) in self.brokers.iter_mut().enumerate().filter(|_| on(&mut self.shared.rng)) {
+            self.grower.iter_mut().for_each(|grower| broker.exchange_growth(index, grower, self.now));
+            self.control.iter_mut().for_each(|control| broker.exchange(control, self.now));
         }
+        self.grow();
+        let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
         shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
+    }
+
+    fn grow(&mut self) {
+        let Some(grower) = &mut self.grower else { return };
+        let (index, brokers) = (grower.stream.index, &self.brokers);
+        let route = brokers[0].catalog.route(Resource::Stream, index);
+        let leader_of = |shard| {
+            let Some(Control { view, .. }) = &self.control else {
+                return Some(Leader { broker: 0, generation: 1 });
+            };
+            let id = ShardId { stream: route.uid, shard: ShardIndex(shard) };
+            let assignment = view.assignments.get(&id).filter(|_| !view.frozen.contains(&id))?;
+            let broker = brokers.iter().position(|broker| broker.machine.node_id() == assignment.leader)?;
+            Some(Leader { broker, generation: assignment.ballot.term.0 })
+        };
+        grower.advance(self.now, &mut self.shared.rng, leader_of);
+        self.shared.model.routed = grower.stream.routed();
+    }
+
+    /// The state of the growing stream, until it has all its shards and every broker knows.
+    pub(super) fn ungrown(&self) -> Option<String> {
+        let grower = self.grower.as_ref()?;
+        let is_known = self.brokers.iter().all(|broker| broker.growing.as_ref() == Some(&grower.stream));
+        (!grower.is_done() || !is_known).then(|| format!("{:?} with {:?}", grower.stream, grower.reports))
     }
 
     pub(super) fn inject(&mut self, index: usize, fault: ClusterFault, net: &mut SimNet) {
@@ -190,8 +217,10 @@ impl Scenario {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        let routes = self.brokers[0].catalog.routes();
+        let mut routes: Vec<_> = self.brokers[0].catalog.routes().collect();
+        self.grower.iter().for_each(|grower| grower.stream.apply(&mut routes));
         routes
+            .into_iter()
             .flat_map(|route| {
                 (0..route.shards()).map(move |shard| ShardId { stream: route.uid, shard: ShardIndex(shard) })
             })

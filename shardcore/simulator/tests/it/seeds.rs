@@ -372,6 +372,27 @@ mod slow {
     }
 
     #[test]
+    fn a_stream_that_gains_shards_keeps_each_key_in_order() {
+        let count = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 12 };
+        for kind in [Kind::Durable, Kind::Cluster] {
+            let steps =
+                |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).growth_steps;
+            let steps: u64 = (growth::FIRST_SEED..).take(count).map(steps).sum();
+            assert!(steps > count as u64, "only {steps} increases in {kind:?}");
+        }
+    }
+
+    #[test]
+    fn each_defect_in_adding_shards_is_found() {
+        for defect in Defect::GROWTH {
+            plant(Some(defect));
+            let found = (growth::FIRST_SEED..).take(100).any(|seed| run(seed, Kind::Cluster).is_err());
+            plant(None);
+            assert!(found, "no seed finds {defect:?}");
+        }
+    }
+
+    #[test]
     fn brokers_that_share_a_network_keep_every_guarantee() {
         for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
             for seed in [0, 3, 6] {

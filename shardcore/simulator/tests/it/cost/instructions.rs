@@ -70,12 +70,21 @@ pub(crate) fn say(figures: &[u64]) {
 
 /// Runs a case of the test with this name in a process under callgrind.
 pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FIGURES> {
+    // The last two run inside `collected`, so toggling turns the count off.
+    count_in(
+        &["*cost::instructions::collected*", "*SimDisk as *Disk>::submit", "*SimDisk::advance_to"],
+        name,
+        case,
+    )
+}
+
+/// Like `count`, with the count toggled at the start and the end of these functions.
+fn count_in<const FIGURES: usize>(functions: &[&str], name: &str, case: usize) -> Counted<FIGURES> {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("callgrind.out");
     let ran = Command::new("valgrind")
-        .args(["--tool=callgrind", "--toggle-collect=*cost::instructions::collected*"])
-        // These run inside `collected`, so toggling turns the count off.
-        .args(["--toggle-collect=*SimDisk as *Disk>::submit", "--toggle-collect=*SimDisk::advance_to"])
+        .arg("--tool=callgrind")
+        .args(functions.iter().map(|function| format!("--toggle-collect={function}")))
         .arg("--zero-before=*::cost::measured*")
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(std::env::current_exe().unwrap())
@@ -103,7 +112,44 @@ fn total(out: &Path) -> u64 {
 }
 
 mod slow {
+    use super::super::{Plan, plan, warm_up};
     use super::*;
+
+    /// The simulator's driver visits every core in every step, so only the calls into the cores count. The publisher has
+    /// one connection and waits for each ack, and its shard is on another core.
+    #[test]
+    fn a_publish_costs_as_much_with_64_cores_as_with_2() {
+        if let Some(case) = case() {
+            let mut plan = Plan { cores: [2, 64][case], shards: vec![1], ..plan(1, false) };
+            (plan.clients[0].ours, plan.clients[0].publishers[0].depth) = (false, 1);
+            let crosses = |seed: &u64| {
+                let (world, _) = warm_up(Plan { seed: *seed, ..plan.clone() }, 1);
+                world.scenarios[0].brokers[0].count(super::super::Counter::CrossCorePublishes) > 0
+            };
+            let seed = (1..).find(crosses).unwrap();
+            let (mut world, at) = warm_up(Plan { seed, ..plan }, 100);
+            return say(&[measured(&mut world, at + 2 * TIME).0]);
+        }
+        let name = "cost::instructions::slow::a_publish_costs_as_much_with_64_cores_as_with_2";
+        let calls = [
+            "turn",
+            "next_timeout",
+            "handle_datagram",
+            "handle_mail",
+            "poll_mail",
+            "has_mail",
+            "poll_transmit",
+        ];
+        let functions = calls.map(|call| format!("felix_datapath::turn::core::*Core*::{call}"));
+        let [few, many] = [0, 1].map(|case| {
+            let Counted { instructions, figures: [publishes] } =
+                count_in(&functions.each_ref().map(String::as_str), name, case);
+            assert!(publishes > 200 && instructions > 5_000 * publishes, "{instructions} for {publishes}");
+            instructions as f64 / publishes as f64
+        });
+        println!("{few:.0} instructions for a publish with 2 cores, {many:.0} with 64");
+        assert!(many <= 1.1 * few);
+    }
 
     #[test]
     fn a_publish_takes_no_more_instructions_than_its_ceiling() {

@@ -97,7 +97,11 @@ struct Cost {
 
 /// A world in which `publishes` were written, and when that was.
 fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
-    let mut world = World::new(plan(batch_max, durable));
+    warm_up(plan(batch_max, durable), publishes)
+}
+
+fn warm_up(plan: Plan, publishes: u64) -> (World, Tick) {
+    let mut world = World::new(plan);
     world.scenarios[0].meter = |run| counted(run);
     let mut at = Tick::ZERO;
     while world.scenarios[0].brokers[0].count(Counter::PublishesWritten) < publishes {

@@ -138,6 +138,7 @@ impl Pair {
             name,
             incarnation: Incarnation(1),
             mapping: KeyMapping::JumpHash,
+            growth: None,
             log: None,
             owners: vec![here.clone(), here],
         };
@@ -145,6 +146,7 @@ impl Pair {
             resource: Resource::Cache,
             uid: StreamUid(2),
             mapping: KeyMapping::Modulo,
+            growth: None,
             ..route.clone()
         };
         [Arc::new(route), Arc::new(cache)]
