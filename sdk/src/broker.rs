@@ -72,7 +72,7 @@ impl Broker {
     }
 
     /// A live connection with room for one more stream of this kind. It is on `core` if the broker reported its cores
-    /// and the network path preserves the choice, and on any core otherwise.
+    /// and that core accepts it, and on any core otherwise.
     ///
     /// # Errors
     /// As [`Broker::link`], and [`Error::NoStream`].
@@ -86,7 +86,14 @@ impl Broker {
             return self.on_any_core(what).await;
         }
         let slot = self.lock_cores().entry(aim).or_default().clone();
-        let (link, seat) = slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim))).await?;
+        let (link, seat) =
+            match slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim))).await {
+                // That core may be at a connection limit, and any other one reaches its shards too.
+                Err(Error::Unreachable { .. } | Error::Auth(_)) if any.is_live() => {
+                    return self.on_any_core(what).await;
+                }
+                aimed => aimed?,
+            };
         if link.granted().core == Some(core) {
             return Ok((link, seat));
         }

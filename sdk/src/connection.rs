@@ -59,6 +59,7 @@ fn client_features() -> Features {
         .union(Features::STREAM_EXTENT)
         .union(Features::LISTINGS)
         .union(Features::COUNTER_DELETE)
+        .union(Features::SHARD_GROWTH)
         .union(Features::RECORD_METADATA)
 }
 

@@ -11,6 +11,7 @@ mod holdings;
 mod keeper;
 pub(crate) mod lease;
 pub(crate) mod listing;
+mod order;
 mod poller;
 mod prefetch;
 mod roster;
@@ -632,12 +633,7 @@ impl Group {
         shard: u32,
         repeat: Repeat,
     ) -> Result<Call, RequestError> {
-        let shards = self.shard_count().await?;
-        if shard >= shards {
-            return Err(RequestError::invalid(format!(
-                "there is no shard {shard}; the stream has {shards} shards"
-            )));
-        }
+        self.place.checked_shard(shard).await?;
         Ok(Call::new(what, needs, shard, repeat))
     }
 

@@ -1,12 +1,14 @@
 //! The current leaders of one stream or cache. Scope: per handle; `client::monitor` updates all handles.
 //! Owns: the last route seen, and waking the tasks that wait for a new leader.
-//! Invariants: one lookup runs at a time; a lagging broker cannot undo a failover that was just seen.
+//! Invariants: one lookup runs at a time; a lagging broker cannot undo a failover or an increase of the
+//! shard count that was just seen.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use felix_wire::client::ShardKind;
+use felix_wire::control::GrowthState;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -26,7 +28,7 @@ pub(crate) struct Leaders {
     pub(crate) shared: Arc<Shared>,
     pub(crate) name: StreamName,
     pub(crate) kind: ShardKind,
-    /// Receivers wake only when a shard gets a new leader or core.
+    /// Receivers wake only when a shard gets a new leader or core, or the stream gains shards.
     view: watch::Sender<View>,
     lookups: Mutex<Lookups>,
     /// When each broker, by node id, was last queried for its shards' cores.
@@ -40,6 +42,15 @@ struct View {
     route: Option<Arc<Route>>,
     /// When a shard last got a new leader.
     changed: Option<Instant>,
+    /// When the stream last took a step of adding shards.
+    grown: Option<Instant>,
+}
+
+/// A finished increase of a stream's shard count.
+pub(crate) struct Finished {
+    /// For each older shard, the offset that a reader must reach before it starts the new shards.
+    pub(crate) boundaries: Vec<u64>,
+    pub(crate) to: u32,
 }
 
 #[derive(Default)]
@@ -112,9 +123,18 @@ impl Leaders {
         let mut route = Arc::new(route);
         if route.shards.shards > 0 {
             self.view.send_if_modified(|view| {
+                let recent = view.grown.is_some_and(|at| at.elapsed() < ROUTE_REFRESH);
+                if let Some(newer) = view.route.as_ref().filter(|seen| recent && seen.is_ahead_of(&route)) {
+                    route = newer.clone();
+                    return false;
+                }
+                let grew =
+                    view.route.as_ref().map_or(!route.growth.is_empty(), |seen| route.is_ahead_of(seen));
+                view.grown = grew.then(Instant::now).or(view.grown);
                 let changed = self.is_followed() && view.merge_into(Arc::make_mut(&mut route));
                 let before = view.route.replace(route.clone());
                 changed
+                    || grew
                     || before.is_some_and(|before| {
                         before.owners.iter().zip(&route.owners).any(|(old, new)| has_changed_core(old, new))
                     })
@@ -189,6 +209,42 @@ impl Leaders {
         let moved = |view: &View| view.owner(owner.shard).is_some_and(|now| has_changed_core(owner, now));
         drop(self.view.subscribe().wait_for(moved).await);
         drop(Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Lane, Via::Leader)).await);
+    }
+
+    /// Completes with the route once the stream has gained shards since it had `shards`.
+    pub(crate) async fn grown_from(&self, shards: u32) -> Arc<Route> {
+        self.until_route(|route| route.has_grown_from(shards)).await
+    }
+
+    /// The step that added shards when the stream had `shards`, once it has its boundaries.
+    pub(crate) async fn growth_from(&self, shards: u32) -> Finished {
+        let finished = |route: &Route| {
+            let at =
+                route.growth.iter().position(|own| own.from == shards && own.state == GrowthState::Done)?;
+            let to = route.growth.get(at + 1).map_or(route.shards.shards, |next| next.from);
+            Some(Finished { boundaries: route.growth[at].boundaries.clone(), to })
+        };
+        loop {
+            let route = self.grown_from(shards).await;
+            if let Some(finished) = finished(&route) {
+                return finished;
+            }
+            // The broker that sends the notices may be cut off.
+            if timeout(BACKOFF_MAX, self.until_route(|route| finished(route).is_some())).await.is_err() {
+                drop(Box::pin(self.refresh(Instant::now())).await);
+            }
+        }
+    }
+
+    async fn until_route(&self, wanted: impl Fn(&Route) -> bool) -> Arc<Route> {
+        let mut changes = self.view.subscribe();
+        loop {
+            if let Some(route) = self.seen().filter(|route| wanted(route)) {
+                return route;
+            }
+            // The sender lives as long as `self`.
+            drop(changes.changed().await);
+        }
     }
 
     /// Whether the shard is known to be on another core of `owner` now.
@@ -291,7 +347,7 @@ impl Leaders {
         if let Ok(Ok(owners)) = timeout(DIAL_STAGGER, fetch).await
             && let Some(seen) = self.seen().filter(|seen| seen.owners.len() == owners.len())
         {
-            self.update(Route { owners, ..*seen });
+            self.update(Route { owners, ..Route::clone(&seen) });
         }
     }
 
@@ -365,6 +421,7 @@ mod tests {
             shards: StreamShards { shards: 1, mapping: KeyMapping::Modulo },
             owners: vec![owner],
             durable: None,
+            growth: Arc::default(),
         }
     }
 

@@ -95,7 +95,9 @@ pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
 pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};
 pub use name::StreamName;
-pub use publish::{AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt};
+pub use publish::{
+    AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt, Unkeyed,
+};
 pub use record::Record;
 pub use request::{ConditionError, ReadError, RequestError};
 pub use retry::Retry;

@@ -26,7 +26,7 @@ use crate::name::StreamName;
 use crate::publish::Published;
 use crate::record::{METADATA, Record};
 use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
-use crate::state::{check, checked_shard};
+use crate::state::check;
 
 pub use extent::ShardStats;
 
@@ -140,7 +140,7 @@ impl Log {
     }
 
     async fn read_stored(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Stored, ReadError> {
-        let shard = checked_shard(&self.place, shard).await?;
+        let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
@@ -170,7 +170,7 @@ impl Log {
     /// # Errors
     /// See [`RequestError`].
     pub async fn offset_for_time(&self, shard: u32, at: SystemTime) -> Result<Option<Offset>, RequestError> {
-        let shard = checked_shard(&self.place, shard).await?;
+        let shard = self.place.checked_shard(shard).await?;
         let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let at_micros = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
         let call = Call::new("offset_for_time", Features::RECORD_TIMESTAMPS, shard, Repeat::Read);
@@ -239,7 +239,7 @@ impl Log {
                 check(key.len())?;
                 (self.place.shard_of(&key).await?, Some(key), None)
             }
-            Target::Shard(shard) => (checked_shard(&self.place, shard).await?, None, Some(ShardIndex(shard))),
+            Target::Shard(shard) => (self.place.checked_shard(shard).await?, None, Some(ShardIndex(shard))),
         };
         let mut needs = Features::PUBLISH_CONDITIONAL;
         if named.is_some() {

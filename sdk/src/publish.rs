@@ -11,6 +11,7 @@ mod inbox;
 mod item;
 mod lane;
 mod numbers;
+mod spread;
 mod table;
 mod unreported;
 
@@ -90,8 +91,19 @@ pub enum Idempotence {
     Off,
 }
 
+/// Where records without a key go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unkeyed {
+    /// To this shard, in order. The default is shard 0.
+    Shard(u32),
+    /// To every shard in turn, a batch at a time. The records then have no order.
+    Spread,
+}
+
 #[derive(Debug, Clone)]
 struct Options {
+    unkeyed: Unkeyed,
     ack: AckMode,
     budget_bytes: u32,
     in_flight_max: usize,
@@ -120,6 +132,7 @@ debug_fields!(PublisherBuilder { stream });
 impl PublisherBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
         let options = Options {
+            unkeyed: Unkeyed::Shard(0),
             ack: AckMode::default(),
             budget_bytes: limits::PUBLISH_BUDGET_BYTES,
             in_flight_max: limits::PUBLISH_IN_FLIGHT_MAX,
@@ -134,6 +147,12 @@ impl PublisherBuilder {
     /// Sets how publishes are acknowledged; [`AckMode::PerBatch`] by default.
     pub fn ack(mut self, ack: AckMode) -> Self {
         self.options.ack = ack;
+        self
+    }
+
+    /// Sets where records without a key go; shard 0 by default.
+    pub fn unkeyed(mut self, unkeyed: Unkeyed) -> Self {
+        self.options.unkeyed = unkeyed;
         self
     }
 
@@ -185,8 +204,8 @@ impl PublisherBuilder {
     /// Looks up the stream's shards and opens the publisher.
     ///
     /// # Errors
-    /// [`PublishError::Unavailable`] if no broker is reachable, the stream does not exist, or idempotence is required
-    /// with [`AckMode::None`].
+    /// [`PublishError::Unavailable`] if no broker is reachable, the stream or the shard for unkeyed records does not
+    /// exist, or idempotence is required with [`AckMode::None`].
     pub async fn open(self) -> Result<Publisher, PublishError> {
         if self.options.idempotence == Idempotence::On && !self.options.acked() {
             return Err(Error::config("idempotent publishes need acknowledgements").into());
@@ -211,8 +230,8 @@ pub struct Publisher {
 debug_fields!(Publisher { core });
 
 impl Publisher {
-    /// Queues one record for the shard of `key`, or shard 0 without a key, waiting for room in the byte budget. Await
-    /// the receipt for the result.
+    /// Queues one record for the shard of `key`, or as [`PublisherBuilder::unkeyed`] says without a key. It waits for room
+    /// in the byte budget. Await the receipt for the result.
     ///
     /// # Errors
     /// Fails if the record or key is too large, or with [`PublishError::Closed`]. The receipt reports all other

@@ -174,7 +174,7 @@ impl CommitBuilder {
         let place = &self.state.place;
         let shard = match self.shard {
             None => place.shard_of(&self.entity_key).await?,
-            Some(shard) => checked_shard(place, shard).await?,
+            Some(shard) => place.checked_shard(shard).await?,
         };
         let mut needs = Features::ATOMIC_COMMIT;
         if self.expected.is_some() {
@@ -223,17 +223,6 @@ fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Offset)> {
 }
 
 /// # Errors `Invalid` if the shard does not exist.
-pub(crate) async fn checked_shard(place: &Place, shard: u32) -> Result<u32, RequestError> {
-    let shards = place.shard_count().await?;
-    if shard >= shards {
-        return Err(RequestError::invalid(format!(
-            "there is no shard {shard}; the stream has {shards} shards"
-        )));
-    }
-    Ok(shard)
-}
-
-/// # Errors `Invalid` if the key is too long.
 pub(crate) fn check(key_bytes: usize) -> Result<(), RequestError> {
     if key_bytes > KEY_LEN_MAX {
         return Err(RequestError::invalid(format!(

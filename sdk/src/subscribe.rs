@@ -5,6 +5,7 @@
 //! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
 mod cursor;
+mod growth;
 mod progress;
 mod reader;
 
@@ -31,8 +32,9 @@ use crate::name::StreamName;
 use crate::record::Record;
 use crate::request::{Place, RequestError};
 use cursor::Cursor;
+use growth::{Follower, Order};
 pub use progress::{Item, Notice, ShardProgress};
-use reader::{Outlet, Reader};
+use reader::{Outlet, Reader, Source};
 
 /// Where a subscription starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -51,7 +53,7 @@ pub enum Start {
 /// Which shards to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Shards {
-    /// All shards, merged.
+    /// All shards, merged, including those that are added later. Each key's records stay in order.
     #[default]
     All,
     /// A single shard.
@@ -207,13 +209,16 @@ impl SubscribeBuilder {
         };
         let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
         let budget = Arc::new(Semaphore::new(self.buffer_bytes as usize));
+        let first = route.growth.first().map_or(width, |growth| growth.from);
+        let order = Order::new(if self.shards == Shards::All { first } else { width });
         let mut opening = JoinSet::new();
         let gate = Arc::new(Semaphore::new(OPENING_MAX));
         for shard in wanted {
-            let (leaders, queue, budget) = (leaders.clone(), queue.clone(), budget.clone());
+            let (leaders, queue, budget, order) =
+                (leaders.clone(), queue.clone(), budget.clone(), order.clone());
             let open = move |mut cursor: Cursor| {
-                let outlet =
-                    Outlet { queue: queue.clone(), budget: budget.clone(), budget_bytes: self.buffer_bytes };
+                let (queue, budget, order) = (queue.clone(), budget.clone(), order.clone());
+                let outlet = Outlet { queue, budget, budget_bytes: self.buffer_bytes, order };
                 cursor.enter(self.incarnation);
                 Reader::new(leaders.clone(), shard, cursor, outlet).open()
             };
@@ -231,22 +236,14 @@ impl SubscribeBuilder {
                 }
             });
         }
-        drop(queue);
-        let mut progress = BTreeMap::new();
-        let mut opened = Vec::new();
-        while let Some(joined) = opening.join_next().await {
-            let (reader, source) = joined.map_err(Error::lost)??;
-            let (start, live) = source.offsets();
-            progress
-                .insert(reader.shard(), ShardProgress::new(reader.shard(), start, live, reader.position()));
-            opened.push((reader, source));
+        let mut subscription = Subscription::start(rx, opening).await?;
+        if self.shards == Shards::All {
+            let (queue, budget_bytes, incarnation) =
+                (queue.downgrade(), self.buffer_bytes, subscription.incarnation);
+            let follower = Follower { leaders, log, order, queue, budget, budget_bytes, incarnation };
+            subscription.follower.spawn(follower.run(width));
         }
-        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation());
-        let mut readers = JoinSet::new();
-        for (reader, source) in opened {
-            readers.spawn(reader.run(source));
-        }
-        Ok(Subscription { rx, readers, current: None, entry: None, progress, incarnation })
+        Ok(subscription)
     }
 }
 
@@ -272,6 +269,8 @@ enum Content {
     Batch(Batch),
     Notice(Notice),
     Error(SubscribeError),
+    /// The reader of a shard that the stream has gained.
+    Added(Box<Reader>),
 }
 
 /// Events of one frame.
@@ -301,6 +300,7 @@ pub struct Subscription {
     rx: mpsc::Receiver<Parcel>,
     /// Aborted when the subscription is dropped.
     readers: JoinSet<()>,
+    follower: JoinSet<()>,
     current: Option<Current>,
     /// The entry of the event that was returned last, if it has metadata.
     entry: Option<Bytes>,
@@ -311,6 +311,28 @@ pub struct Subscription {
 debug_fields!(Subscription { progress });
 
 impl Subscription {
+    /// Waits for every shard to accept, then starts their readers.
+    async fn start(
+        rx: mpsc::Receiver<Parcel>,
+        mut opening: JoinSet<Result<(Reader, Source), SubscribeError>>,
+    ) -> Result<Self, SubscribeError> {
+        let mut progress = BTreeMap::new();
+        let mut opened = Vec::new();
+        while let Some(joined) = opening.join_next().await {
+            let (reader, source) = joined.map_err(Error::lost)??;
+            let (start, live) = source.offsets();
+            progress
+                .insert(reader.shard(), ShardProgress::new(reader.shard(), start, live, reader.position()));
+            opened.push((reader, source));
+        }
+        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation());
+        let mut readers = JoinSet::new();
+        for (reader, source) in opened {
+            readers.spawn(reader.run(Some(source)));
+        }
+        Ok(Self { rx, readers, follower: JoinSet::new(), current: None, entry: None, progress, incarnation })
+    }
+
     /// Returns the next event or error, or `None` once every shard has ended. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Event, SubscribeError>> {
         poll_fn(|cx| self.poll_result(cx)).await
@@ -378,6 +400,13 @@ impl Subscription {
             let progress = self.progress.get_mut(&parcel.shard);
             match parcel.content {
                 Content::Batch(batch) => self.current = Some(Current::new(parcel.shard, batch)),
+                Content::Added(reader) => {
+                    // The shard had no records when the subscription started.
+                    let (shard, start) = (parcel.shard, Some(Offset(0)));
+                    self.progress.insert(shard, ShardProgress::new(shard, start, start, None));
+                    self.readers.spawn(reader.run(None));
+                    return Poll::Ready(Some(Item::Notice(Notice::Added { shard })));
+                }
                 Content::Notice(notice) => {
                     progress.into_iter().for_each(|progress| progress.note(&notice));
                     return Poll::Ready(Some(Item::Notice(notice)));

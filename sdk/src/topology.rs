@@ -10,6 +10,7 @@ use felix_wire::client::{
     CacheShards as CacheShardsRequest, Message, ProducerInit, ShardKind, ShardOwners as OwnersRequest,
     StreamShards as ShardsRequest,
 };
+use felix_wire::control::{Growth, GrowthState};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::id::{CoreId, ProducerId, RequestId};
@@ -73,9 +74,27 @@ pub(crate) struct Route {
     pub(crate) owners: Vec<ShardOwner>,
     /// Whether the stream is durable, if the broker reported it.
     pub(crate) durable: Option<bool>,
+    /// Each time that the stream gained shards.
+    pub(crate) growth: Arc<[Growth]>,
 }
 
 impl Route {
+    fn new(shards: StreamShards) -> Route {
+        Route { shards, owners: Vec::new(), durable: None, growth: Arc::default() }
+    }
+
+    /// Whether the stream has gained shards since it had `shards`.
+    pub(crate) fn has_grown_from(&self, shards: u32) -> bool {
+        self.growth.iter().any(|growth| growth.from == shards)
+    }
+
+    /// Whether it shows a later step of adding shards than `other`.
+    pub(crate) fn is_ahead_of(&self, other: &Route) -> bool {
+        let is_done = |route: &Route| route.growth.last().map(|growth| growth.state == GrowthState::Done);
+        self.has_grown_from(other.shards.shards)
+            || self.shards == other.shards && (is_done(self), is_done(other)) == (Some(true), Some(false))
+    }
+
     pub(crate) fn owner(&self, shard: u32) -> Option<&ShardOwner> {
         self.owners.get(usize::try_from(shard).ok()?)
     }
@@ -98,7 +117,7 @@ impl Client {
     pub async fn stream_shards(&self, stream: impl Into<StreamName>) -> Result<StreamShards, Error> {
         let name = &self.shared.resolve(stream.into())?;
         let fetch = |link: Arc<Link>| async move { fetch_shards(&link, self.tenant(), name).await };
-        self.shared.query(fetch).await.map(|(shards, _)| shards.unwrap_or(ONE_SHARD))
+        self.shared.query(fetch).await.map(|route| route.shards)
     }
 
     /// Returns the owner of each shard, in shard order, or an empty list for an unknown stream.
@@ -148,25 +167,30 @@ pub(crate) async fn fetch_route(
     name: &StreamName,
     kind: ShardKind,
 ) -> Result<Route, Error> {
-    let (shards, durable) = match kind {
-        ShardKind::Stream => fetch_shards(link, tenant, name).await?,
-        ShardKind::Cache => (fetch_cache_shards(link, tenant, name).await?, None),
+    let route = match kind {
+        ShardKind::Stream => Some(fetch_shards(link, tenant, name).await?),
+        ShardKind::Cache => fetch_cache_shards(link, tenant, name).await?.map(Route::new),
     };
     let reports_owners = link.granted().features.contains(Features::SHARD_OWNERS);
-    let mut owners = match reports_owners && shards.is_none_or(|shards| shards.shards > 0) {
+    let mut owners = match reports_owners && route.as_ref().is_none_or(|route| route.shards.shards > 0) {
         true => fetch_owners(link, tenant, name, kind).await?,
         false => Vec::new(),
     };
-    let shards = shards.unwrap_or_else(|| {
+    let route = route.unwrap_or_else(|| {
         // Without a shard count, count the owners: there is one per shard, and none for an unknown name.
         let counted = u32::try_from(owners.len()).unwrap_or(0);
-        StreamShards { shards: if reports_owners { counted } else { 1 }, mapping: KeyMapping::Modulo }
+        Route::new(StreamShards {
+            shards: if reports_owners { counted } else { 1 },
+            mapping: KeyMapping::Modulo,
+        })
     });
-    let complete = owners.len() == shards.shards as usize;
+    // The stream may have gained shards between the two requests.
+    owners.truncate(route.shards.shards as usize);
+    let complete = owners.len() == route.shards.shards as usize;
     if !complete || owners.iter().zip(0..).any(|(owner, shard)| owner.shard != shard) {
         owners.clear();
     }
-    Ok(Route { shards, owners, durable })
+    Ok(Route { owners, ..route })
 }
 
 /// A new producer's id.
@@ -194,14 +218,10 @@ pub(crate) async fn fetch_brokers(link: &Link) -> Result<Vec<BrokerInfo>, Error>
     }
 }
 
-/// The stream's shards and whether it is durable, if the broker reports them.
-async fn fetch_shards(
-    link: &Link,
-    tenant: &str,
-    name: &StreamName,
-) -> Result<(Option<StreamShards>, Option<bool>), Error> {
+/// A stream's route without its owners.
+async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Route, Error> {
     if !link.granted().features.contains(Features::STREAM_SHARDS) {
-        return Ok((Some(ONE_SHARD), None));
+        return Ok(Route::new(ONE_SHARD));
     }
     let request = ShardsRequest {
         tenant_id: Cow::Borrowed(tenant),
@@ -212,7 +232,8 @@ async fn fetch_shards(
     let frame = link.request("stream_shards", &Message::StreamShards(request)).await?;
     match decode(&frame)? {
         Message::StreamShardsView(view) if view.request_id == FIRST_REQUEST => {
-            Ok((Some(StreamShards { shards: view.shards, mapping: view.routing }), view.durable))
+            let shards = StreamShards { shards: view.shards, mapping: view.routing };
+            Ok(Route { shards, owners: Vec::new(), durable: view.durable, growth: view.growth.into() })
         }
         other => Err(unexpected("stream_shards", &other)),
     }
@@ -282,8 +303,12 @@ pub(crate) async fn known_route(
     let started = Instant::now();
     let mut backoff = Backoff::default();
     loop {
-        let fetch =
-            |link: Arc<Link>| async move { fetch_route(&link, &shared.identity.tenant, name, kind).await };
+        let fetch = |link: Arc<Link>| async move {
+            if kind == ShardKind::Stream && link.granted().features.contains(Features::SHARD_GROWTH) {
+                shared.watch_brokers(1);
+            }
+            fetch_route(&link, &shared.identity.tenant, name, kind).await
+        };
         let (error, patience) = match shared.query(fetch).await {
             Ok(route) if route.shards.shards > 0 => return Ok(route),
             Ok(_) => (Error::Refused(unknown_name(kind)), shared.identity.deadlines.not_found),

@@ -2,6 +2,7 @@
 //! Verbs about keys, groups and commits go to the brokers, the others to the control plane.
 //! Not here: publishing and subscribing (`publish`, `subscribe`), the requests themselves (`api`).
 
+mod advise;
 pub mod cache;
 pub mod cluster;
 pub mod commit;

@@ -32,11 +32,13 @@ use super::named::Named;
 use super::output::{Format, OutputArgs, remark};
 use super::settings::Settings;
 use crate::error::PublishError;
-use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt};
+use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt, Unkeyed};
 use crate::{Client, CongestionControl, Record};
 
 /// The most receipts waiting to be checked.
 const RECEIPTS_AHEAD: usize = 4_096;
+/// From this many unkeyed records on, the summary mentions `--spread`.
+const SPREAD_HINT_RECORDS: u64 = 100;
 /// Waits shorter than this are not worth a timer.
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
@@ -61,6 +63,12 @@ pub struct PubArgs {
     layout: LayoutArgs,
     #[command(flatten)]
     metadata: MetadataArgs,
+    /// Spread records without a key over all shards, a batch at a time. They then have no order
+    #[arg(long, conflicts_with = "shard")]
+    spread: bool,
+    /// The shard for records without a key [default: 0]
+    #[arg(long)]
+    shard: Option<u32>,
     /// Maximum records per batch
     #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     batch: Option<u32>,
@@ -116,6 +124,8 @@ struct Summary {
     idempotent: bool,
     bytes: u64,
     seconds: f64,
+    #[serde(skip)]
+    has_keys: bool,
 }
 
 impl PubArgs {
@@ -137,6 +147,7 @@ impl PubArgs {
         let input = Input { layout, template, progress: progress.clone(), interrupted: interrupt.clone() };
         let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
         summary.idempotent = publisher.is_idempotent();
+        let shards = publisher.shard_count();
         let finish = async {
             let flushed = publisher.flush().await;
             // Known for certain once everything was answered.
@@ -155,7 +166,7 @@ impl PubArgs {
         };
         summary.count(&settled, unconfirmed);
         summary.seconds = started.elapsed().as_secs_f64();
-        self.show(&summary)?;
+        self.show(&summary, shards)?;
         let Some(flushed) = flushed else {
             return Err(if summary.unknown > 0 { abandoned() } else { Failure::other("interrupted") });
         };
@@ -175,6 +186,11 @@ impl PubArgs {
         batch.linger = self.linger.unwrap_or(batch.linger);
         let idempotence = if self.no_idempotent { Idempotence::Off } else { Idempotence::Auto };
         let builder = client.publisher(self.stream.as_str()).batch(batch).idempotent(idempotence);
+        let builder = builder.unkeyed(if self.spread {
+            Unkeyed::Spread
+        } else {
+            Unkeyed::Shard(self.shard.unwrap_or(0))
+        });
         let builder = builder.retry_idempotent(self.retry_for).retry_refused(self.retry_for);
         let mut builder = builder.ack(match self.ack {
             AckArg::None => AckMode::None,
@@ -221,6 +237,12 @@ impl PubArgs {
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
                 }
+                if record.key.is_some() && (self.spread || self.shard.is_some()) {
+                    return Err(Failure::usage(
+                        "a key selects its record's shard, so --spread and --shard cannot be used with keys",
+                    ));
+                }
+                summary.has_keys |= record.key.is_some();
                 let bytes = record.payload.len() as u64;
                 let receipt = self.send(publisher, record, template.as_mut(), &mut failed).await?;
                 summary.sent += 1;
@@ -272,7 +294,7 @@ impl PubArgs {
         }
     }
 
-    fn show(&self, summary: &Summary) -> Outcome {
+    fn show(&self, summary: &Summary, shards: u32) -> Outcome {
         if self.output.output == Format::Json {
             return Format::Json.one(summary);
         }
@@ -292,6 +314,12 @@ impl PubArgs {
             summary.acknowledged as f64 / seconds,
             summary.bytes as f64 / seconds / f64::from(1 << 20),
         ));
+        let has_chosen = summary.has_keys || self.spread || self.shard.is_some();
+        if shards > 1 && !has_chosen && summary.acknowledged >= SPREAD_HINT_RECORDS {
+            remark(&format!(
+                "every record went to shard 0 of {shards}; use keys, or --spread if order does not matter"
+            ));
+        }
         if let Some(first) = summary.first_unacknowledged.filter(|first| *first <= summary.acknowledged) {
             remark(&format!(
                 "record {first} is the first without an ack, but some later records were stored"

@@ -1,4 +1,5 @@
-//! Learns of failovers from the brokers that survive them. Scope: one per client; it runs only in a cluster.
+//! Learns of failovers from the brokers that survive them, and of streams that gain shards. Scope: one per client. It
+//! watches a lone broker only once a stream is in use.
 //! Owns: the `watch_leaders` streams, and the list of handles to update.
 //! Invariants: its tasks do not keep the client alive while they wait; a quiet cluster costs no requests.
 
@@ -37,6 +38,7 @@ struct State {
 }
 
 impl Monitor {
+    /// Whether the brokers form a cluster.
     pub(crate) fn is_running(&self) -> bool {
         self.running.load(Ordering::Acquire)
     }
@@ -106,17 +108,17 @@ impl Shared {
             drop(self.broker_at(&address).await);
         }
         if !found.is_empty() {
-            self.start_monitor();
+            self.monitor.running.store(true, Ordering::Release);
+            self.watch_brokers(BROKERS_WATCHED);
         }
         Ok(found.into_iter().map(|broker| broker.addr).collect())
     }
 
-    fn start_monitor(self: &Arc<Self>) {
+    /// Watches at least this many brokers from now on.
+    pub(crate) fn watch_brokers(self: &Arc<Self>, count: usize) {
         let mut state = self.monitor.lock();
-        if !self.closed.load(Ordering::Acquire) && !self.monitor.running.swap(true, Ordering::AcqRel) {
-            for task in 0..BROKERS_WATCHED {
-                state.tasks.spawn(keep_watching(Arc::downgrade(self), task));
-            }
+        for task in (state.tasks.len()..count).filter(|_| !self.closed.load(Ordering::Acquire)) {
+            state.tasks.spawn(keep_watching(Arc::downgrade(self), task));
         }
     }
 

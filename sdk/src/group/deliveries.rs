@@ -8,6 +8,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll as Polled, ready};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::debug::debug_fields;
 use crate::group::buffer::Buffer;
 use crate::group::keeper::Keeper;
+use crate::group::order::Order;
 use crate::group::poller::Poller;
 use crate::group::prefetch::{Held, Prefetch, Taker};
 use crate::group::{Delivery, Group};
@@ -46,6 +48,7 @@ pub struct DeliveriesBuilder {
     reclaim: bool,
     shards: Option<Vec<u32>>,
     leased: bool,
+    keep_order: bool,
     term: Option<Duration>,
     taker: Taker,
 }
@@ -63,6 +66,7 @@ impl DeliveriesBuilder {
             reclaim,
             shards: None,
             leased: true,
+            keep_order: false,
             term: None,
             taker: Taker::Application,
         }
@@ -105,6 +109,13 @@ impl DeliveriesBuilder {
         self
     }
 
+    /// Sets whether a shard that was added to the stream waits until the group has settled every older record of its keys.
+    /// Off by default. Turn it on if you handle each shard's records one at a time, to keep each key in order.
+    pub fn keep_order(mut self, keep_order: bool) -> Self {
+        self.keep_order = keep_order;
+        self
+    }
+
     /// Sets how long this consumer keeps its shards without a heartbeat: 1 s to 10 minutes, 10 s by default.
     pub fn term(mut self, term: Duration) -> Self {
         self.term = Some(term);
@@ -130,42 +141,42 @@ impl DeliveriesBuilder {
             )));
         }
         self.group.follow_recreation().await;
-        let count = self.group.shard_count().await?;
+        let route = self.group.place.leaders.route().await?;
+        let count = route.shards.shards.max(1);
+        let order =
+            self.keep_order.then(|| Order::new(route.growth.first().map_or(count, |growth| growth.from)));
         if self.leased && self.shards.is_none() && count > 1 {
             let features = self.group.place.features().await?;
             if features.contains(Features::GROUP_LEASES) {
-                return Ok(self.open_leased(count));
+                return Ok(self.open_leased(count, order));
             }
         }
-        let shards = self.shards.unwrap_or_else(|| (0..count).collect());
+        let shards = self.shards.clone().unwrap_or_else(|| (0..count).collect());
         if shards.is_empty() || shards.iter().any(|shard| *shard >= count) {
             return Err(RequestError::invalid(format!("choose at least one shard from 0 to {}", count - 1)));
         }
-        let share = (self.prefetch / shards.len()).clamp(1, GROUP_POLL_RECORDS_MAX as usize);
         let (errors, failed) = mpsc::channel(shards.len());
         let buffer = Buffer::new(self.group.clone(), self.taker);
         let (stopping, stopped) = watch::channel(false);
-        let mut pollers = JoinSet::new();
-        for shard in shards {
-            let poller = Poller {
-                group: self.group.clone(),
-                shard,
-                lease: None,
-                wait: self.wait,
-                reclaim: self.reclaim && self.group.member.is_some(),
-                room: Arc::new(Semaphore::new(share)),
-                buffer: Arc::clone(&buffer),
-                errors: errors.clone(),
-                stopped: stopped.clone(),
-            };
-            pollers.spawn(async move {
-                poller.run().await;
-            });
+        let polled = Arc::new(AtomicUsize::new(shards.len()));
+        let follows = self.shards.is_none();
+        let unleased = Unleased {
+            options: self,
+            buffer: Arc::clone(&buffer),
+            stopped,
+            order,
+            polled: Arc::clone(&polled),
+        };
+        shards.into_iter().for_each(|shard| unleased.poll(shard, errors.clone()));
+        if follows {
+            tokio::spawn(unleased.poll_new_shards(count, errors.downgrade()));
         }
-        Ok(Deliveries::new(buffer, failed, pollers, stopping, None))
+        let mut deliveries = Deliveries::new(buffer, failed, stopping);
+        deliveries.polled = polled;
+        Ok(deliveries)
     }
 
-    fn open_leased(self, shards: u32) -> Deliveries {
+    fn open_leased(self, shards: u32, order: Option<Arc<Order>>) -> Deliveries {
         let (errors, failed) = mpsc::channel(shards as usize);
         let buffer = Buffer::new(self.group.clone(), self.taker);
         let (stopping, stopped) = watch::channel(false);
@@ -176,10 +187,57 @@ impl DeliveriesBuilder {
             Arc::clone(&buffer),
             errors,
             (stopped, left),
+            order,
         );
-        let mut pollers = JoinSet::new();
-        pollers.spawn(keeper.run());
-        Deliveries::new(buffer, failed, pollers, stopping, Some(leaving))
+        let mut deliveries = Deliveries::new(buffer, failed, stopping);
+        deliveries.keeper.spawn(keeper.run());
+        deliveries.leaving = Some(leaving);
+        deliveries
+    }
+}
+
+/// Starts the pollers of a consumer without leases. They outlive it, so that the records of their last polls are released.
+struct Unleased {
+    options: DeliveriesBuilder,
+    buffer: Arc<Buffer>,
+    stopped: watch::Receiver<bool>,
+    order: Option<Arc<Order>>,
+    polled: Arc<AtomicUsize>,
+}
+
+impl Unleased {
+    fn poll(&self, shard: u32, errors: mpsc::Sender<PollError>) {
+        let DeliveriesBuilder { group, prefetch, wait, reclaim, .. } = &self.options;
+        let share =
+            (prefetch / self.polled.load(Ordering::Acquire)).clamp(1, GROUP_POLL_RECORDS_MAX as usize);
+        let poller = Poller {
+            group: group.clone(),
+            shard,
+            lease: None,
+            wait: *wait,
+            reclaim: *reclaim && group.member.is_some(),
+            room: Arc::new(Semaphore::new(share)),
+            buffer: Arc::clone(&self.buffer),
+            errors,
+            stopped: self.stopped.clone(),
+            order: self.order.clone(),
+        };
+        tokio::spawn(poller.run());
+    }
+
+    /// `errors` is weak, so that the consumer ends with its last poller.
+    async fn poll_new_shards(self, mut shards: u32, errors: mpsc::WeakSender<PollError>) {
+        let mut stopped = self.stopped.clone();
+        loop {
+            let route = tokio::select! {
+                route = self.options.group.place.leaders.grown_from(shards) => route,
+                _ = stopped.wait_for(|stopped| *stopped) => return,
+            };
+            let Some(errors) = errors.upgrade() else { return };
+            let added = std::mem::replace(&mut shards, route.shards.shards)..shards;
+            self.polled.store(shards as usize, Ordering::Release);
+            added.for_each(|shard| self.poll(shard, errors.clone()));
+        }
     }
 }
 
@@ -194,8 +252,10 @@ pub struct Deliveries {
     /// The task that extends buffered claims.
     holder: AbortHandle,
     recreated: bool,
-    /// Aborted on drop if leased; otherwise detached.
-    pollers: JoinSet<()>,
+    /// The task of a leased consumer. It is aborted on drop.
+    keeper: JoinSet<()>,
+    /// The number of shards that a consumer without leases polls.
+    polled: Arc<AtomicUsize>,
     stopping: watch::Sender<bool>,
     /// Signals a leased consumer to leave the group; `None` without leases.
     leaving: Option<watch::Sender<bool>>,
@@ -204,15 +264,18 @@ pub struct Deliveries {
 debug_fields!(Deliveries {});
 
 impl Deliveries {
-    fn new(
-        buffer: Arc<Buffer>,
-        failed: mpsc::Receiver<PollError>,
-        pollers: JoinSet<()>,
-        stopping: watch::Sender<bool>,
-        leaving: Option<watch::Sender<bool>>,
-    ) -> Self {
+    fn new(buffer: Arc<Buffer>, failed: mpsc::Receiver<PollError>, stopping: watch::Sender<bool>) -> Self {
         let holder = tokio::spawn(Arc::clone(&buffer).hold_claims()).abort_handle();
-        Self { buffer, failed, holder, recreated: false, pollers, stopping, leaving }
+        Self {
+            buffer,
+            failed,
+            holder,
+            recreated: false,
+            keeper: JoinSet::new(),
+            polled: Arc::default(),
+            stopping,
+            leaving: None,
+        }
     }
 
     /// Returns the next record, or `None` once every shard has ended. Cancel-safe.
@@ -245,7 +308,7 @@ impl Deliveries {
     pub(crate) async fn leave(&mut self) {
         let Some(leaving) = &self.leaving else { return };
         leaving.send_replace(true);
-        let gone = async { while self.pollers.join_next().await.is_some() {} };
+        let gone = async { while self.keeper.join_next().await.is_some() {} };
         drop(tokio::time::timeout(GROUP_LEAVE_PATIENCE, gone).await);
     }
 
@@ -288,7 +351,7 @@ impl Deliveries {
     /// Whether the broker has confirmed that no shard has a record. For consumers without leases, which have one poller
     /// per shard.
     pub(crate) fn is_drained(&self) -> bool {
-        self.buffer.change(|prefetch| prefetch.drained_shards()) >= self.pollers.len()
+        self.buffer.change(|prefetch| prefetch.drained_shards()) >= self.polled.load(Ordering::Acquire)
     }
 
     /// Returns a function that stops polling and releases all claims from another task.
@@ -306,10 +369,6 @@ impl Drop for Deliveries {
         self.request_stop();
         self.holder.abort();
         self.buffer.change(Prefetch::close);
-        if self.leaving.is_none() {
-            // Polls in flight run to their end, so that their records are released too.
-            self.pollers.detach_all();
-        }
     }
 }
 

@@ -25,6 +25,7 @@ use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
 use crate::group::holdings::{Holdings, Step};
 use crate::group::lease::Stay;
+use crate::group::order::Order;
 use crate::group::poller::{Ended, Poller, gives_up};
 use crate::request::RequestError;
 
@@ -84,6 +85,7 @@ pub(crate) struct Keeper {
     buffer: Arc<Buffer>,
     stopped: watch::Receiver<bool>,
     left: watch::Receiver<bool>,
+    order: Option<Arc<Order>>,
     membership: Option<Membership>,
     holdings: Holdings,
     polled: BTreeMap<LeaseId, Polled>,
@@ -99,6 +101,7 @@ impl Keeper {
         buffer: Arc<Buffer>,
         errors: mpsc::Sender<PollError>,
         (stopped, left): (watch::Receiver<bool>, watch::Receiver<bool>),
+        order: Option<Arc<Order>>,
     ) -> Self {
         let member = match &group.member {
             Some(member) => Arc::clone(member),
@@ -116,6 +119,7 @@ impl Keeper {
             buffer,
             stopped,
             left,
+            order,
             membership: None,
             holdings: Holdings::default(),
             polled: BTreeMap::new(),
@@ -269,6 +273,7 @@ impl Keeper {
             room: Arc::clone(&room),
             errors,
             stopped,
+            order: self.order.clone(),
         };
         let lease = of.lease;
         let task = self.pollers.spawn(async move { (lease, poller.run().await) });

@@ -17,6 +17,7 @@ use crate::connection::Deadlines;
 use crate::error::Error;
 use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
+use crate::group::order::Order;
 use crate::group::prefetch::Held;
 use crate::group::{Group, Poll, Polled};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
@@ -45,6 +46,7 @@ pub(crate) struct Poller {
     pub(crate) buffer: Arc<Buffer>,
     pub(crate) errors: mpsc::Sender<PollError>,
     pub(crate) stopped: watch::Receiver<bool>,
+    pub(crate) order: Option<Arc<Order>>,
 }
 
 /// How long to keep retrying this error; `None` means forever.
@@ -76,6 +78,12 @@ impl Poller {
         let mut backoff = Backoff::default();
         let mut failing: Option<Instant> = None;
         let mut stopped = self.stopped.clone();
+        if let Some(order) = &self.order {
+            tokio::select! {
+                () = Box::pin(order.opened(&self.group, self.shard)) => {}
+                _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
+            }
+        }
         loop {
             let ready = async { (self.room.clone().acquire_owned().await, self.buffer.ticket().await) };
             let (room, ticket) = tokio::select! {

@@ -88,7 +88,8 @@ impl WorkerBuilder {
     }
 
     /// Sets the number of concurrent handlers: at least 1, 16 by default. The worker claims about as many records,
-    /// and at least one per shard.
+    /// and at least one per shard. With 1, it [keeps each key's order](crate::DeliveriesBuilder::keep_order) when the
+    /// stream gains shards.
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.concurrency = handlers.max(1);
         self
@@ -184,6 +185,7 @@ impl WorkerBuilder {
         loop {
             let mut builder =
                 group.deliveries().managed().prefetch(self.concurrency).wait(self.wait).leased(self.leased);
+            builder = builder.keep_order(self.concurrency == 1);
             if let Some(term) = self.term {
                 builder = builder.term(term);
             }

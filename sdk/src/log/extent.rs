@@ -10,7 +10,6 @@ use felix_wire::id::{Offset, ShardIndex};
 
 use super::Log;
 use crate::request::{Call, Repeat, RequestError};
-use crate::state::checked_shard;
 
 /// A shard's offsets and size, as its leader reports them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +101,7 @@ impl Log {
     /// # Errors
     /// As [`Log::stats`]. The code is `invalid_request` if `before` is past the end. Repeating a trim is safe.
     pub async fn trim(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
-        let shard = checked_shard(&self.place, shard).await?;
+        let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
@@ -145,7 +144,7 @@ impl Log {
         Range { start: from, end }: Range<Offset>,
         max_records: Option<u64>,
     ) -> Result<ShardStatsInfo, RequestError> {
-        let shard = checked_shard(&self.place, shard).await?;
+        let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("shard_stats", Features::STREAM_EXTENT, shard, Repeat::Read);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));

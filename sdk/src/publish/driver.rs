@@ -4,7 +4,6 @@
 //! passes responses and stream failures back. The inbox can interrupt every wait.
 //! Not here: which lane a record goes to (`table`), what an answer means (`lane`).
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
 use felix_wire::id::ProducerId;
+use felix_wire::routing::key_for;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -25,11 +25,10 @@ use crate::limits::{
 };
 use crate::publish::answer::{Answered, read_answer};
 use crate::publish::encode::Encoder;
-use crate::publish::inbox::{Inbox, Look};
-use crate::publish::item::Item;
+use crate::publish::inbox::{Inbox, Look, Retirement};
 use crate::publish::lane::{Answer, Lane, LaneRules, StreamGrant};
 use crate::publish::table::Core;
-use crate::publish::{AckMode, Idempotence, Options};
+use crate::publish::{AckMode, Idempotence, Options, Unkeyed};
 use crate::topology::{ShardOwner, StreamShards};
 
 /// Does the I/O for one lane.
@@ -41,7 +40,7 @@ pub(crate) struct Driver {
     shards: StreamShards,
     lane: Lane,
     flushes: Vec<oneshot::Sender<()>>,
-    retiring: Option<oneshot::Sender<VecDeque<Item>>>,
+    retiring: Option<Retirement>,
     closed: bool,
     looked_at: Instant,
     /// A route lookup is in flight.
@@ -138,7 +137,7 @@ impl Driver {
             }
         }
         if let Some(retiring) = self.retiring.take() {
-            drop(retiring.send(self.lane.take_waiting()));
+            drop(retiring.items.send(self.lane.take_waiting()));
         }
         self.inbox.ended();
     }
@@ -147,7 +146,7 @@ impl Driver {
     async fn wait_for_work(&mut self) -> bool {
         loop {
             self.take_mail();
-            if self.retiring.is_some() {
+            if self.must_retire() {
                 return false;
             }
             if self.lane.has_waiting() {
@@ -160,6 +159,12 @@ impl Driver {
             }
             self.inbox.bell.notified().await;
         }
+    }
+
+    /// Whether the lane must send nothing more. After the stream has grown, it first retries the frames that may have been
+    /// stored, since sending those to another shard could duplicate them.
+    fn must_retire(&self) -> bool {
+        self.retiring.as_ref().is_some_and(|retiring| !retiring.has_grown || !self.lane.has_doubt())
     }
 
     fn take_mail(&mut self) -> Option<Look> {
@@ -230,6 +235,11 @@ impl Driver {
     /// Starts a route lookup, and waits for its result or for the lane to retire.
     async fn look_again(&mut self) {
         self.looked_at = Instant::now();
+        if self.retiring.is_some() {
+            // The table is no longer this lane's, so only the leader matters.
+            drop(timeout(ATTEMPT_MIN, Box::pin(self.core.leaders.refresh(self.looked_at))).await);
+            return self.pause().await;
+        }
         // Reuse a lookup that is still in flight, so that lookups do not pile up while no broker responds.
         if !std::mem::replace(&mut self.looking, true) {
             self.inbox.clear_look();
@@ -279,7 +289,7 @@ impl Driver {
                 () = &mut over => return self.lane.resume(),
             }
             self.take_mail();
-            if self.retiring.is_some() {
+            if self.must_retire() {
                 return;
             }
         }
@@ -296,8 +306,10 @@ impl Driver {
         let mut encoder = self.encoder(&granted);
         let leaders = self.core.leaders.clone();
         let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
+        let (shards, is_retiring) = (self.shards.shards, self.retiring.is_some());
         let superseded = async {
             tokio::select! {
+                _ = leaders.grown_from(shards), if !is_retiring => {}
                 () = leaders.succeeded(owner) => {}
                 () = leaders.changed_core(owner) => {}
             }
@@ -408,7 +420,7 @@ impl Driver {
 
     /// Encodes what the lane may send, up to the write-ahead bound.
     fn fill(&mut self, encoder: &mut Encoder) -> Result<(), Error> {
-        if self.retiring.is_some() {
+        if self.must_retire() {
             return Ok(());
         }
         let now = Instant::now();
@@ -431,7 +443,7 @@ impl Driver {
         if !encoder.is_empty() || self.lane.has_flights() {
             return None;
         }
-        if self.retiring.is_some() {
+        if self.must_retire() {
             return Some(Leave::Retire);
         }
         if self.lane.needs_relook() {
@@ -471,12 +483,15 @@ impl Driver {
 
     fn encoder(&self, granted: &Granted) -> Encoder {
         let declare = granted.features.contains(Features::PUBLISH_WIDTH).then_some(self.shards);
+        let StreamShards { shards, mapping } = self.shards;
+        let is_needed = self.shard > 0 && self.core.options().unkeyed != Unkeyed::Shard(0);
+        let stand_in = is_needed.then(|| key_for(self.shard, shards, mapping)).flatten();
         let ack = match self.core.options().ack {
             AckMode::None => None,
             AckMode::PerMessage => Some(WireAck::PerMessage),
             AckMode::PerBatch => Some(WireAck::PerBatch),
         };
-        Encoder::new(Arc::from(self.core.tenant()), self.core.name().clone(), ack, declare)
+        Encoder::new(Arc::from(self.core.tenant()), self.core.name().clone(), ack, declare, stand_in)
     }
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct Encoder {
     ack: Option<AckMode>,
     /// The shard count to declare before the next keyed frame.
     declare: Option<StreamShards>,
+    /// The routing key of unkeyed frames, which would otherwise go to shard 0.
+    stand_in: Option<[u8; 4]>,
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
     open: BytesMut,
@@ -43,8 +45,18 @@ impl Encoder {
         name: StreamName,
         ack: Option<AckMode>,
         declare: Option<StreamShards>,
+        stand_in: Option<[u8; 4]>,
     ) -> Self {
-        Self { tenant, name, ack, declare, ready: VecDeque::new(), ready_bytes: 0, open: BytesMut::new() }
+        Self {
+            tenant,
+            name,
+            ack,
+            declare,
+            stand_in,
+            ready: VecDeque::new(),
+            ready_bytes: 0,
+            open: BytesMut::new(),
+        }
     }
 
     /// Encodes one frame, preceded by the shard count if that is still to be declared.
@@ -53,7 +65,9 @@ impl Encoder {
     pub(crate) fn frame(&mut self, frame: &NewFrame<'_>) -> Result<usize, Error> {
         let before = self.pending_bytes();
         let items = frame.items;
-        let key = items.first().and_then(|item| item.key.as_deref());
+        let stand_in = self.stand_in;
+        let key =
+            items.first().and_then(|item| item.key.as_deref()).or(stand_in.as_ref().map(|key| &key[..]));
         if key.is_some()
             && let Some(shards) = self.declare.take()
         {

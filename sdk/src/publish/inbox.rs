@@ -31,6 +31,14 @@ pub(crate) enum Mode {
     Retired,
 }
 
+/// The order to end a lane, because the shard count has changed.
+pub(crate) struct Retirement {
+    /// Takes the items that the lane still has.
+    pub(crate) items: oneshot::Sender<VecDeque<Item>>,
+    /// The shard still exists, and can tell which unanswered frames it has stored.
+    pub(crate) has_grown: bool,
+}
+
 /// The result of a push.
 pub(crate) enum Pushed {
     Taken {
@@ -54,7 +62,7 @@ struct InboxState {
     closed: bool,
     items: VecDeque<Item>,
     flushes: Vec<oneshot::Sender<()>>,
-    retiring: Option<oneshot::Sender<VecDeque<Item>>>,
+    retiring: Option<Retirement>,
     look: Option<Look>,
 }
 
@@ -62,7 +70,7 @@ struct InboxState {
 pub(crate) struct Mail {
     pub(crate) items: VecDeque<Item>,
     pub(crate) flushes: Vec<oneshot::Sender<()>>,
-    pub(crate) retiring: Option<oneshot::Sender<VecDeque<Item>>>,
+    pub(crate) retiring: Option<Retirement>,
     pub(crate) look: Option<Look>,
     pub(crate) closed: bool,
 }
@@ -133,12 +141,12 @@ impl Inbox {
     }
 
     /// Retires the lane. The receiver yields the items that it still has.
-    pub(crate) fn retire(&self) -> oneshot::Receiver<VecDeque<Item>> {
+    pub(crate) fn retire(&self, has_grown: bool) -> oneshot::Receiver<VecDeque<Item>> {
         let (done, wait) = oneshot::channel();
         let mut state = self.lock();
         state.mode = Mode::Retired;
         if state.started {
-            state.retiring = Some(done);
+            state.retiring = Some(Retirement { items: done, has_grown });
         } else {
             drop(done.send(std::mem::take(&mut state.items)));
         }
@@ -162,8 +170,8 @@ impl Inbox {
         let mut state = self.lock();
         state.started = false;
         state.flushes.clear();
-        if let Some(done) = state.retiring.take() {
-            drop(done.send(std::mem::take(&mut state.items)));
+        if let Some(retiring) = state.retiring.take() {
+            drop(retiring.items.send(std::mem::take(&mut state.items)));
         }
     }
 

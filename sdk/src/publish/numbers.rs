@@ -79,11 +79,20 @@ pub(crate) struct Numbering {
     hole: Option<Sequence>,
     /// The highest number that was acknowledged with an offset.
     stored: Option<Stored>,
+    /// The shard has stored nothing from this number on, and never will, because the stream has gained shards.
+    closed_at: Option<Sequence>,
 }
 
 impl Numbering {
     pub(crate) fn new(producer: ProducerId) -> Self {
-        Self { producer, next: Sequence(0), again: VecDeque::new(), hole: None, stored: None }
+        Self {
+            producer,
+            next: Sequence(0),
+            again: VecDeque::new(),
+            hole: None,
+            stored: None,
+            closed_at: None,
+        }
     }
 
     pub(crate) fn producer(&self) -> ProducerId {
@@ -120,6 +129,16 @@ impl Numbering {
         for batch in batches.into_iter().rev() {
             self.again.push_front(batch);
         }
+        for batch in
+            self.again.iter_mut().filter(|batch| self.closed_at.is_some() && batch.number >= self.closed_at)
+        {
+            batch.maybe_written = false;
+        }
+    }
+
+    /// The shard has refused `number` for its outdated shard count, so it lacks every later frame too.
+    pub(crate) fn never_stored(&mut self, number: Sequence) {
+        self.closed_at = Some(self.closed_at.map_or(number, |closed_at| closed_at.min(number)));
     }
 
     /// Nothing was or will be written under `number`.

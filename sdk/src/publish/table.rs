@@ -8,22 +8,23 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use bytes::Bytes;
 use felix_wire::client::ShardKind;
 use felix_wire::id::ProducerId;
 use felix_wire::routing::shard_for;
 use tokio::time::Instant;
 
+use crate::backoff::jitter_seed;
 use crate::client::Shared;
 use crate::debug::debug_fields;
 use crate::error::{Error, PublishError};
 use crate::leaders::Leaders;
 use crate::name::StreamName;
-use crate::publish::Options;
 use crate::publish::driver::Driver;
 use crate::publish::inbox::{Inbox, Look, Mode, Pushed};
 use crate::publish::item::Item;
+use crate::publish::spread::Spreader;
 use crate::publish::unreported::Unreported;
+use crate::publish::{Options, Unkeyed};
 use crate::topology::{Route, StreamShards, fetch_producer, unknown_name};
 
 /// What a publisher's handles and lanes share.
@@ -44,6 +45,7 @@ pub(crate) struct Core {
     hurrying: AtomicUsize,
     /// A non-blocking send found the byte budget used up.
     full: AtomicBool,
+    spreader: Mutex<Spreader>,
 }
 
 debug_fields!(Core { name });
@@ -74,6 +76,11 @@ impl Core {
     ) -> Result<Arc<Self>, PublishError> {
         let leaders = Leaders::new(shared.clone(), name.clone(), ShardKind::Stream);
         let route = leaders.route().await?;
+        if let Unkeyed::Shard(shard) = options.unkeyed
+            && shard >= route.shards.shards
+        {
+            return Err(no_shard(shard, route.shards.shards));
+        }
         let table = RwLock::new(Arc::new(Table::new(0, &route, Mode::Open)));
         Ok(Arc::new(Self {
             shared,
@@ -89,6 +96,7 @@ impl Core {
             idempotent: AtomicBool::new(false),
             hurrying: AtomicUsize::new(0),
             full: AtomicBool::new(false),
+            spreader: Mutex::new(Spreader::new(jitter_seed() as u32, Instant::now())),
         }))
     }
 
@@ -108,9 +116,10 @@ impl Core {
         &self.shared.identity.tenant
     }
 
-    /// Bytes of the names in every frame.
+    /// Bytes of the names in every frame, and of a key that selects the shard of unkeyed records.
     pub(crate) fn names_len(&self) -> usize {
-        self.tenant().len() + self.name.namespace().len() + self.name.stream().len()
+        let stand_in = if self.options.unkeyed == Unkeyed::Shard(0) { 0 } else { size_of::<u32>() };
+        stand_in + self.tenant().len() + self.name.namespace().len() + self.name.stream().len()
     }
 
     pub(crate) fn shard_count(&self) -> u32 {
@@ -125,8 +134,11 @@ impl Core {
                 break item;
             }
             let table = self.table();
-            let shard = table.shard_of(item.key.as_ref());
-            let Some(inbox) = table.lanes.get(shard as usize) else { break item };
+            let shard = self.shard_of(&item, &table);
+            let Some(inbox) = table.lanes.get(shard as usize) else {
+                item.withdraw();
+                return Err(no_shard(shard, table.shards.shards));
+            };
             match inbox.push(item) {
                 Pushed::Taken { start } => {
                     if start {
@@ -250,18 +262,20 @@ impl Core {
     }
 
     async fn change_table(self: &Arc<Self>, old: &Arc<Table>, route: &Route) {
-        // The stream was recreated, so its shards should not know the producer, but do not rely on that.
+        // The new lanes start at sequence 0, which a shard that they inherit must not have seen.
         *self.producer.lock().await = None;
         let next = Arc::new(Table::new(old.version + 1, route, Mode::Held));
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
         // Retire all lanes at once. Each finishes its flights, then returns its remaining items.
-        let leaving: Vec<_> = old.lanes.iter().map(|inbox| inbox.retire()).collect();
+        let has_grown = route.has_grown_from(old.shards.shards);
+        let leaving: Vec<_> = old.lanes.iter().map(|inbox| inbox.retire(has_grown)).collect();
         let mut moved: Vec<VecDeque<Item>> = next.lanes.iter().map(|_| VecDeque::new()).collect();
         for wait in leaving {
             for item in wait.await.unwrap_or_default() {
-                let shard = next.shard_of(item.key.as_ref()) as usize;
-                if let Some(queue) = moved.get_mut(shard) {
-                    queue.push_back(item);
+                let shard = self.shard_of(&item, &next);
+                match moved.get_mut(shard as usize) {
+                    Some(queue) => queue.push_back(item),
+                    None => item.settle(Err(no_shard(shard, next.shards.shards))),
                 }
             }
         }
@@ -272,6 +286,18 @@ impl Core {
         }
         if self.closed.load(Ordering::Acquire) {
             self.close();
+        }
+    }
+
+    fn shard_of(&self, item: &Item, Table { shards, .. }: &Table) -> u32 {
+        match (&item.key, self.options.unkeyed) {
+            (Some(key), _) => shard_for(Some(key), shards.shards, shards.mapping).get(),
+            (None, Unkeyed::Shard(shard)) => shard,
+            (None, Unkeyed::Spread) => self.spreader.lock().unwrap_or_else(PoisonError::into_inner).next(
+                item,
+                shards.shards,
+                &self.options.batch,
+            ),
         }
     }
 
@@ -291,10 +317,6 @@ impl Table {
         Self { version, shards: route.shards, durable: Mutex::new(route.durable), lanes }
     }
 
-    fn shard_of(&self, key: Option<&Bytes>) -> u32 {
-        shard_for(key.map(|key| &**key), self.shards.shards, self.shards.mapping).get()
-    }
-
     fn durable(&self) -> std::sync::MutexGuard<'_, Option<bool>> {
         self.durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -304,4 +326,8 @@ impl Table {
             inbox.set_look(look.clone());
         }
     }
+}
+
+fn no_shard(shard: u32, shards: u32) -> PublishError {
+    Error::config(format!("there is no shard {shard}; the stream has {shards} shards")).into()
 }

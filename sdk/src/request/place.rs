@@ -90,6 +90,22 @@ impl Place {
         Ok(self.leaders.route().await?.shards.shards.max(1))
     }
 
+    /// Returns `shard` if it exists. It may have been added since the last lookup.
+    ///
+    /// # Errors
+    /// As [`Place::shard_count`], or [`RequestError::Invalid`].
+    pub(crate) async fn checked_shard(&self, shard: u32) -> Result<u32, RequestError> {
+        if shard >= self.shard_count().await? {
+            self.look_again(Instant::now()).await;
+        }
+        match self.shard_count().await? {
+            shards if shard < shards => Ok(shard),
+            shards => Err(RequestError::invalid(format!(
+                "there is no shard {shard}; the stream has {shards} shards"
+            ))),
+        }
+    }
+
     /// The shard of a key.
     ///
     /// # Errors

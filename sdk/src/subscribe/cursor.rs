@@ -24,6 +24,8 @@ pub(crate) struct Cursor {
     resumed: bool,
     /// No batch has arrived since the last `subscribed`, so rereading would not fill a jump.
     fresh: bool,
+    /// The shard was added during the subscription, so every record of it is wanted.
+    added: bool,
 }
 
 /// What to do after `subscribed`.
@@ -55,7 +57,21 @@ pub(crate) enum Take {
 
 impl Cursor {
     pub(crate) fn new(shard: u32, start: StartPosition) -> Self {
-        Self { shard, start, next: None, boot: None, incarnation: None, resumed: false, fresh: true }
+        Self {
+            shard,
+            start,
+            next: None,
+            boot: None,
+            incarnation: None,
+            resumed: false,
+            fresh: true,
+            added: false,
+        }
+    }
+
+    /// Starts a shard that the stream has just gained.
+    pub(crate) fn added(shard: u32) -> Self {
+        Self { added: true, ..Self::new(shard, StartPosition::Earliest) }
     }
 
     /// Continues at a position taken from an earlier subscription.
@@ -82,6 +98,11 @@ impl Cursor {
         before.zip(incarnation).is_none_or(|(before, now)| before == now)
     }
 
+    /// Whether a second subscription reads the same records under the same offsets.
+    pub(crate) fn matches(&self, answer: &Subscribed, incarnation: Option<u64>) -> bool {
+        (self.boot, self.incarnation) == (answer.boot, incarnation)
+    }
+
     /// The broker has registered the subscription.
     pub(crate) fn subscribed(&mut self, answer: &Subscribed) -> Joined {
         let continued = self.resumed;
@@ -99,7 +120,10 @@ impl Cursor {
             self.next = answer.start_offset;
             // No offset was ever seen, so it is unknown what was missed while disconnected.
             let gap = (continued && self.start == StartPosition::Latest).then(|| self.unknown_gap());
-            return Joined::Read { gap };
+            let missed = self.next.filter(|start| self.added && !continued && start.get() > 0);
+            let missed =
+                missed.map(|start| Gap { shard: self.shard, from: Some(Offset(0)), to: Some(start) });
+            return Joined::Read { gap: gap.or(missed) };
         };
         let gap = answer.start_offset.filter(|start| *start > next).map(|start| self.gap_to(start));
         self.next = answer.start_offset.filter(|start| *start > next).or(Some(next));

@@ -56,6 +56,11 @@ pub enum Notice {
         /// The shard.
         shard: u32,
     },
+    /// The stream has gained this shard, and the subscription reads it from its first record.
+    Added {
+        /// The shard.
+        shard: u32,
+    },
 }
 
 /// A subscription's progress on one shard.
@@ -100,7 +105,7 @@ impl ShardProgress {
         match notice {
             Notice::Back { .. } => self.resumed += 1,
             Notice::Lagged { .. } => self.lagged += 1,
-            Notice::Away { .. } | Notice::Moved { .. } => {}
+            Notice::Away { .. } | Notice::Moved { .. } | Notice::Added { .. } => {}
         }
     }
 

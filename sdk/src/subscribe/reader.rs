@@ -28,6 +28,7 @@ use crate::leaders::Leaders;
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
 use crate::request::owner_of;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
+use crate::subscribe::growth::Order;
 use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
 use crate::topology::ShardOwner;
 
@@ -36,6 +37,7 @@ pub(crate) struct Outlet {
     pub(crate) queue: mpsc::Sender<Parcel>,
     pub(crate) budget: Arc<Semaphore>,
     pub(crate) budget_bytes: u32,
+    pub(crate) order: Arc<Order>,
 }
 
 /// The application has dropped the subscription.
@@ -50,7 +52,7 @@ pub(crate) struct Source {
     live: Option<Offset>,
     leader: Option<ShardOwner>,
     /// Keeps the connection open while the stream is read.
-    _link: Arc<Link>,
+    link: Arc<Link>,
     _seat: Seat,
 }
 
@@ -133,12 +135,27 @@ impl Reader {
     }
 
     /// Reads until the shard ends or the application drops the subscription.
-    pub(crate) async fn run(mut self, mut source: Source) {
-        let known = self.shared.identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
+    pub(crate) async fn run(mut self, source: Option<Source>) {
+        if let Err(error) = self.follow(source).await {
+            drop(self.report(error).await);
+        }
+        // Newer shards must not wait for this one.
+        self.outlet.order.reach(self.shard, u64::MAX);
+    }
+
+    async fn follow(&mut self, source: Option<Source>) -> Result<(), SubscribeError> {
+        let not_found = self.shared.identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
+        let patience =
+            |shared: &Shared| Patience { any: None, identity: shared.identity.tokens.patience(), not_found };
+        let mut source = match source {
+            Some(source) => source,
+            None => Box::pin(self.join(None, patience(&self.shared))).await?,
+        };
+        self.outlet.order.opened(self.shard).await;
         loop {
             let (owner, away) = match self.read(&mut source).await {
-                End::Gone => return,
-                End::Over(error) => return drop(self.report(error).await),
+                End::Gone => return Ok(()),
+                End::Over(error) => return Err(error),
                 End::Again(owner) => (owner.map(|owner| *owner), None),
                 End::Lost(error) => (None, Some((Instant::now(), error))),
             };
@@ -155,12 +172,7 @@ impl Reader {
             if owner.is_none() {
                 self.find_owner(ended).await;
             }
-            let identity = self.shared.identity.tokens.patience();
-            let patience = Patience { any: None, identity, not_found: known };
-            source = match self.join(owner, patience).await {
-                Ok(source) => source,
-                Err(error) => return drop(self.report(error).await),
-            };
+            source = self.join(owner, patience(&self.shared)).await?;
             if let Some(since) = since {
                 self.resumed(since, source.live).await;
             }
@@ -295,7 +307,7 @@ impl Reader {
                 let (start, live) = (answer.start_offset, answer.live_offset);
                 let incarnation = Message::incarnation(&frame.payload);
                 let source =
-                    Source { id, recv, incarnation, start, live, leader, _link: link.clone(), _seat: seat };
+                    Source { id, recv, incarnation, start, live, leader, link: link.clone(), _seat: seat };
                 Ok(Reply::Subscribed(answer, Box::new(source)))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
@@ -305,12 +317,30 @@ impl Reader {
         }
     }
 
+    /// Reads `source`. When the shard moves to another core, it subscribes there too, and switches once `source` has caught
+    /// up with that subscription. Subscribing again instead could lose the records of an in-memory stream.
     async fn read(&mut self, source: &mut Source) -> End {
-        let leaders = self.leaders.clone();
-        let mut deposed = std::pin::pin!(leaders.deposed(source.leader.as_ref()));
+        let (leaders, leader) = (self.leaders.clone(), source.leader.clone());
+        let mut deposed = std::pin::pin!(leaders.deposed(leader.as_ref()));
+        let watch_core = |owner: Option<ShardOwner>| {
+            let leaders = leaders.clone();
+            Box::pin(async move { leaders.changed_core(owner.as_ref()).await })
+        };
+        let (mut moved, mut successor) = (watch_core(leader.clone()), None::<Box<Source>>);
         loop {
+            let position = self.cursor.position().map(|position| position.next);
+            self.outlet.order.reach(self.shard, position.map_or(0, Offset::get));
+            if let Some(next) = successor.take_if(|next| next.start <= position) {
+                *source = *next;
+            }
+            leaders.check_cores(source.leader.as_ref(), &source.link);
             let next = tokio::select! {
                 biased;
+                () = &mut moved => {
+                    moved = watch_core(leaders.owner(self.shard, None));
+                    successor = Box::pin(self.subscribe_again()).await;
+                    continue;
+                }
                 next = source.recv.next() => next,
                 _ = &mut deposed => {
                     self.notify(Notice::Moved { shard: self.shard }).await;
@@ -343,6 +373,16 @@ impl Reader {
                     }
                 }
             }
+        }
+    }
+
+    /// A second subscription, from the shard's end. Without one, the first goes on serving from its core.
+    async fn subscribe_again(&self) -> Option<Box<Source>> {
+        match self.try_brokers(None, StartPosition::Latest).await.ok()? {
+            Reply::Subscribed(answer, source) => {
+                (source.start.is_some() && self.cursor.matches(&answer, source.incarnation)).then_some(source)
+            }
+            _ => None,
         }
     }
 

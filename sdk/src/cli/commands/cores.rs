@@ -1,10 +1,13 @@
-//! `felix shard pin`, `unpin` and `balance`: an operator's control over which core serves a shard.
+//! `felix shard pin`, `unpin` and `balance`: an operator's control over which core or broker carries a shard's load.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use felix_wire::control::{AssignmentKey, ClusterLoad, CoreMove, CorePlan, PinRequest, ShardLoad};
+use felix_wire::control::{
+    AssignmentKey, BalanceRequest, BrokerMove, ClusterLoad, CoreMove, CorePlan, PinRequest, PlacementList,
+    ShardLoad,
+};
 
 use super::placement::ShardArgs;
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark};
@@ -18,9 +21,12 @@ const MOVE_GAP: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Args)]
 pub struct BalanceArgs {
-    /// Balance the cores of each broker. Brokers are balanced automatically
-    #[arg(long, required = true)]
+    /// Balance the cores of each broker, by pinning shards
+    #[arg(long, required_unless_present = "leaders")]
     cores: bool,
+    /// Balance the brokers, by handing shards to their followers or, if that cannot help, by copying one
+    #[arg(long, conflicts_with_all = ["cores", "node"])]
+    leaders: bool,
     /// Only move shards that this broker holds
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -33,6 +39,9 @@ pub struct BalanceArgs {
 
 impl BalanceArgs {
     pub(super) fn run(self, context: &Context, api: &Api) -> Outcome {
+        if self.leaders {
+            return balance_brokers(context, api, self.dry_run);
+        }
         let query = self.node.map(|node| format!("node={}", encode(&node))).unwrap_or_default();
         let plan: CorePlan = api.query(&["v1", "placement", "cores"], &query)?;
         if plan.cores.is_empty() {
@@ -66,6 +75,27 @@ impl BalanceArgs {
         crate::cli::output::print_line("")?;
         show(&plan.moves, self.dry_run)
     }
+}
+
+fn balance_brokers(context: &Context, api: &Api, dry_run: bool) -> Outcome {
+    let plan: PlacementList<BrokerMove> =
+        api.post(&["v1", "placement", "balance"], &BalanceRequest { dry_run })?.document;
+    if context.format == Format::Json {
+        return context.format.one(&plan);
+    } else if plan.items.is_empty() {
+        remark("no move would even out the load further");
+        return Ok(());
+    }
+    Format::Table.rows(&plan.items, &["SHARD", "BUSY", "FROM", "TO", "HOW"], |own| {
+        let how = if own.copies { "copy" } else { "handover" };
+        vec![own.key.to_string(), percent(own.busy_percent), own.from.clone(), own.to.clone(), how.to_owned()]
+    })?;
+    remark(if dry_run {
+        "dry run: nothing was changed"
+    } else {
+        "the moves have started; see `felix placement plan`"
+    });
+    Ok(())
 }
 
 /// Pins a shard to a core, or removes its pin.

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use felix_wire::control::{
-    AssignmentKey, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind, ShardView,
+    AssignmentKey, AutoBalance, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind, ShardView,
 };
 use serde_json::Value;
 use ureq::http::Method;
@@ -18,6 +18,13 @@ pub enum Verb {
     Pause(#[command(flatten)] OutputArgs),
     /// Start moves again
     Resume(#[command(flatten)] OutputArgs),
+    /// Show whether the cluster moves shards by itself when their load stays uneven, or turn that on or off
+    AutoBalance {
+        #[arg(value_parser = ["on", "off"])]
+        state: Option<String>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Give up a shard that has no usable replica, and restart it empty on another broker
     Abandon {
         #[command(flatten)]
@@ -108,7 +115,10 @@ enum MoveVerb {
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
-            Verb::Plan(output) | Verb::Pause(output) | Verb::Resume(output) => *output,
+            Verb::Plan(output)
+            | Verb::Pause(output)
+            | Verb::Resume(output)
+            | Verb::AutoBalance { output, .. } => *output,
             Verb::Abandon { shard, .. } => shard.output,
         }
     }
@@ -121,6 +131,14 @@ impl Verb {
         match self {
             Verb::Pause(_) => switch("pause"),
             Verb::Resume(_) => switch("resume"),
+            Verb::AutoBalance { state, .. } => {
+                let path = ["v1", "placement", "auto-balance"];
+                let setting: AutoBalance = match state {
+                    Some(state) => api.send(&Method::PUT, &path, &AutoBalance { enabled: state == "on" })?,
+                    None => api.get(&path)?,
+                };
+                context.format.one(&setting)
+            }
             Verb::Abandon { shard, yes } => shard.accept_loss(context, &api, "abandon", yes),
             Verb::Plan(_) => {
                 let plan: PlacementList<PlanItem> = api.get(&["v1", "placement", "plan"])?;

@@ -5,6 +5,7 @@ use felix_wire::client::ShardKind;
 use felix_wire::control::{Assignment, ResourceKind, ShardView};
 use serde::Serialize;
 
+use super::advise::AdviseArgs;
 use super::cores::{BalanceArgs, percent, pin, shard_loads};
 use super::placement::{MoveArgs, PromoteArgs, ShardArgs};
 use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
@@ -56,8 +57,10 @@ pub enum Verb {
     },
     /// Let the brokers choose a shard's core again
     Unpin(ShardArgs),
-    /// Pin busy shards to idle cores, by measured load
+    /// Move busy shards to idle cores or brokers, by measured load
     Balance(BalanceArgs),
+    /// Say for each stream whether to add shards, rebalance or use more keys
+    Advise(AdviseArgs),
     /// Restart a shard that has lost its majority from its best surviving replica
     Promote(PromoteArgs),
     /// Delete the replica that was kept because it holds acknowledged records that the shard has lost
@@ -82,6 +85,7 @@ impl Verb {
             Verb::Promote(args) => args.output,
             Verb::Discard { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
             Verb::Balance(args) => args.output,
+            Verb::Advise(args) => args.output,
         }
     }
 
@@ -102,6 +106,7 @@ impl Verb {
             Verb::Pin { shard, core } => pin(&shard, Some(core), context, &api),
             Verb::Unpin(shard) => pin(&shard, None, context, &api),
             Verb::Balance(args) => args.run(context, &api),
+            Verb::Advise(args) => args.run(context, &api),
             Verb::Promote(args) => args.run(context, &api),
             Verb::Discard { shard, yes, .. } => shard.accept_loss(context, &api, "discard", yes),
             Verb::Ls { name, leader, all, cores, .. } => {

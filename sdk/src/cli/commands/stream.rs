@@ -2,6 +2,7 @@
 
 mod abandon;
 pub(super) mod backup;
+mod grow;
 pub(super) mod positions;
 mod relocate;
 pub(super) mod restore;
@@ -105,7 +106,7 @@ pub enum Verb {
 pub struct CreateArgs {
     /// Stream name
     stream: String,
-    /// Number of shards, fixed at creation. Records without a key go to shard 0
+    /// Number of shards. `stream set --shards` can raise it later
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
     /// Keep records on disk
@@ -130,6 +131,15 @@ pub struct CreateArgs {
 pub struct SetArgs {
     /// Stream name
     stream: String,
+    /// Add shards up to this count, keeping each key's records in order. This cannot be undone
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    shards: Option<u32>,
+    /// Add shards although the stream has commits. An entity that moves to a new shard starts without state
+    #[arg(long, requires = "shards")]
+    accept_state_loss: bool,
+    /// Return at once instead of waiting for the new shards to accept records
+    #[arg(long, requires = "shards")]
+    no_wait: bool,
     /// Skip the confirmation prompt of a lower retention limit
     #[arg(long)]
     yes: bool,
@@ -368,7 +378,11 @@ impl Verb {
                 args.mutable.warn_of_bare_ages();
                 let patch = args.body(&held.stream)?;
                 retention::review(context, &held, &patch, args.yes)?;
-                context.format.one(&details(context.format, &api.patch(&path, &patch)?))
+                let mut view: StreamView = api.patch(&path, &patch)?;
+                if let Some(shards) = args.shards {
+                    view = grow::follow(&api, &path, view, shards, args.no_wait)?;
+                }
+                context.format.one(&details(context.format, &view))
             }
             Verb::Backup(args) => args.run(context, &api),
             Verb::Backups(args) => args.run(context, &api),
@@ -430,7 +444,10 @@ fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
         let stream = &view.stream;
         let mut cells = vec![
             stream.stream.clone(),
-            stream.shards.to_string(),
+            match stream.growing() {
+                Some(growth) => format!("{}->{}", growth.from, stream.shards),
+                None => stream.shards.to_string(),
+            },
             copies(view.copies, stream.replication_factor),
             format!("{:?}", stream.consistency),
             format!("{:?}", stream.delivery),
@@ -488,6 +505,9 @@ fn details(format: Format, view: &StreamView) -> Value {
     if format == Format::Table {
         document["copies"] = copies(view.copies, view.stream.replication_factor).into();
         document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
+        if !view.stream.growth.is_empty() {
+            document["growth"] = grow::describe(&view.stream).into();
+        }
         if let Some(tier) = &view.stream.tier {
             document["tier"]["retention"] = tier_retention(tier).into();
         }
@@ -514,6 +534,7 @@ impl CreateArgs {
             region: self.region.clone(),
             routing: self.routing.map(Into::into),
             tier: self.mutable.tier(None),
+            growth: Vec::new(),
         }
     }
 }
@@ -530,6 +551,8 @@ impl SetArgs {
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
             durable: None,
+            shards: self.shards,
+            accept_state_loss: self.accept_state_loss,
             replication_factor: self.mutable.replication_factor,
         };
         if patch == StreamPatch::default() {

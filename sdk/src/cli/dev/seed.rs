@@ -85,6 +85,7 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         region: None,
         routing: None,
         tier: None,
+        growth: Vec::new(),
     };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }

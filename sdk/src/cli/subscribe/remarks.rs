@@ -52,6 +52,7 @@ impl Remarks {
                 Some(format!("shard {shard}: fell behind; resuming from offset {from}"))
             }
             Notice::Moved { shard } => Some(format!("shard {shard}: moved; following it")),
+            Notice::Added { shard } => Some(format!("shard {shard}: added; reading it too")),
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::id::{RequestId, Sequence};
 use tokio::time::Instant;
@@ -56,6 +57,15 @@ impl Lane {
         }
     }
 
+    /// Whether a frame that is unanswered, or waits for a retry, may have been stored by an earlier attempt.
+    pub(crate) fn has_doubt(&self) -> bool {
+        let flying = self.flights.iter().filter_map(|flight| flight.batch.as_ref());
+        let again =
+            self.numbers.numbering().and_then(|numbering| numbering.find_again(|batch| batch.maybe_written));
+        again.is_some()
+            || flying.chain(self.returned.iter().map(|(_, batch)| batch)).any(|batch| batch.maybe_written)
+    }
+
     /// The lowest sequence number in flight or returned.
     fn oldest_number(&self) -> Option<Sequence> {
         let flying = self.flights.iter().filter_map(|flight| flight.batch.as_ref());
@@ -78,6 +88,12 @@ impl Lane {
             return batch.items.settle_failed(&error);
         }
         batch.maybe_written |= unknown;
+        if refusal.reason.as_deref() == Some(SHARDS_ADDED)
+            && let Some((numbering, number)) = self.numbers.numbering_mut().zip(batch.number)
+        {
+            batch.maybe_written = false;
+            numbering.never_stored(number);
+        }
         let returns = batch.items.as_slice().first().map_or(0, |item| item.returns);
         if !self.comes_back(&batch, &refusal, now) {
             return self.give_up(batch, PublishError::Refused(refusal));
@@ -123,7 +139,7 @@ impl Lane {
         }
         if refusal.is(&ErrorCode::StaleWidth) {
             self.relook = true;
-            return returns < REROUTES_MAX;
+            return returns < REROUTES_MAX || young && refusal.reason.as_deref() == Some(SHARDS_ADDED);
         }
         if is_about_session(refusal) {
             self.relook = true;

@@ -191,7 +191,13 @@ impl Session {
                     let s = self.state.lock();
                     (if s.stream_known { s.shards } else { 0 }, s.mapping, s.durable)
                 };
-                let view = StreamShardsView { shards, request_id: request.request_id, routing, durable };
+                let view = StreamShardsView {
+                    shards,
+                    request_id: request.request_id,
+                    routing,
+                    durable,
+                    growth: Vec::new(),
+                };
                 write(send, &Message::StreamShardsView(view)).await
             }
             Message::ShardOwners(request) => {

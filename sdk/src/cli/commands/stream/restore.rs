@@ -113,14 +113,19 @@ pub fn newer_history<'a>(
     let continues = |Origin { backup: own, .. }: &Origin<'_>| {
         own.name.starts_with(OFFLOAD_BACKUP_PREFIX)
             && (own.stream.incarnation, &own.cluster) == (backup.stream.incarnation, &backup.cluster)
-            && own.shards.len() == backup.shards.len()
+            && own.shards.len() >= backup.shards.len()
             && offsets_beyond(backup, own) > 0
     };
     listed.into_iter().filter(continues).max_by_key(|own| offsets_beyond(backup, own.backup))
 }
 
 fn offsets_beyond(backup: &Backup, history: &Backup) -> u64 {
-    backup.shards.iter().zip(&history.shards).map(|(old, new)| new.end.saturating_sub(old.end)).sum()
+    ends(backup).zip(&history.shards).map(|(old, new)| new.end.saturating_sub(old)).sum()
+}
+
+/// Where each shard of a backup ends, followed by 0 for any shard that was added later.
+fn ends(backup: &Backup) -> impl Iterator<Item = u64> {
+    backup.shards.iter().map(|shard| shard.end).chain(std::iter::repeat(0))
 }
 
 impl RestoreArgs {
@@ -223,9 +228,10 @@ impl RestoreArgs {
         let path = ["v1", "tenants", settings.tenant()?, "namespaces", namespace, "streams", name];
         let is_outdated = |stream: &Stream| {
             let source = self.resumed_source(stream, from)?;
-            let ends = source.history.as_ref().map_or(&source.ends, |history| &history.from);
+            let restored = source.history.as_ref().map_or(&source.ends, |history| &history.from);
+            let count = restored.len().max(origin.backup.shards.len());
             let has_grown =
-                !stream.is_restoring() && ends.iter().ne(origin.backup.shards.iter().map(|shard| &shard.end));
+                !stream.is_restoring() && restored.iter().copied().ne(ends(origin.backup).take(count));
             Ok::<_, Failure>(source.backup != origin.backup.name || has_grown)
         };
         let stream = match existing.clone() {
@@ -259,11 +265,11 @@ impl RestoreArgs {
         })?;
         let mut report = self.finish(settings, origin, &view, &path)?;
         for (shard, (old, new)) in
-            origin.backup.shards.iter().zip(history.iter().flat_map(|own| &own.backup.shards)).enumerate()
+            ends(origin.backup).zip(history.iter().flat_map(|own| &own.backup.shards)).enumerate()
         {
-            report.newer_offsets += new.end.saturating_sub(old.end);
-            if old.end < new.start {
-                let (start, end) = (old.end, new.start);
+            report.newer_offsets += new.end.saturating_sub(old);
+            if old < new.start {
+                let (start, end) = (old, new.start);
                 report.losses.push(format!(
                     "shard {shard} may lack offsets {start} up to {end}, which were removed after the backup"
                 ));
@@ -323,7 +329,7 @@ impl RestoreArgs {
         let scan = |own: Origin<'_>| verify::scan(own.backups, own.backup, false, self.options.patience);
         let mut gaps = verify::gaps(&scan(origin)?);
         for gap in verify::gaps(&history.map_or(Ok(Vec::new()), scan)?) {
-            let start = gap.start.max(origin.backup.shards[gap.shard as usize].end);
+            let start = gap.start.max(ends(origin.backup).nth(gap.shard as usize).unwrap_or(0));
             gaps.extend((start < gap.end).then_some(RestoreGap { start, ..gap }));
         }
         if gaps.len() > RESTORE_GAPS_MAX {
@@ -391,24 +397,20 @@ impl RestoreArgs {
     /// The new stream, apart from its redundancy.
     fn body(&self, from: &str, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<StreamCreate> {
         let (Origin { backups, backup }, name) = (origin, self.new_name());
-        let ends = |own: &Backup| Vec::from_iter(own.shards.iter().map(|shard| shard.end));
-        let Stream { kind, shards, retention, consistency, delivery, routing, ref region, .. } =
-            backup.stream;
+        let Stream { kind, retention, consistency, delivery, routing, ref region, .. } = backup.stream;
+        let newest = history.unwrap_or(origin).backup;
+        let Stream { shards, ref growth, .. } = newest.stream;
         let restore = RestoreSource {
             store: backups.store.clone(),
             namespace: from.to_owned(),
             stream: self.stream.clone(),
             backup: backup.name.clone(),
-            ends: ends(backup)
-                .into_iter()
-                .zip(ends(history.unwrap_or(origin).backup))
-                .map(|(a, b)| a.max(b))
-                .collect(),
+            ends: ends(backup).zip(&newest.shards).map(|(own, newest)| own.max(newest.end)).collect(),
             gaps: self.gaps(origin, history)?,
             history: history.map(|own| RestoreHistory {
                 store: own.backups.store.clone(),
                 name: own.backup.name.clone(),
-                from: ends(backup),
+                from: ends(backup).take(newest.shards.len()).collect(),
             }),
         };
         let store = self.tier.as_deref().unwrap_or(&backups.store).to_owned();
@@ -424,6 +426,7 @@ impl RestoreArgs {
             region: self.region.clone().or(region.clone()),
             routing: routing.or(Some(KeyRouting::Modulo)),
             tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
+            growth: growth.clone(),
         })
     }
 

@@ -230,6 +230,7 @@ impl Restorer<'_> {
             delivery,
             durable,
             region: stream.region.clone(),
+            growth: Vec::new(),
             routing: routing.or(Some(felix_wire::control::KeyRouting::Modulo)),
             tier: tier.map(|tier| felix_wire::control::Tier {
                 store: tier.store.clone(),
