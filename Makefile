@@ -13,7 +13,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
-.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-compat long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 
 demo:
 ifeq ($(BIN),target/release)
@@ -46,7 +46,7 @@ test-slow:
 	$(PYTEST) -n 7 --dist load -m slow
 	$(PYTEST) --cluster -m 'cluster and not long'
 
-test-long: long-sim long-seeds long-cluster-seeds long-cluster long-clients long-stores long-compat long-install
+test-long: long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-tools:
@@ -69,6 +69,11 @@ long-cluster-seeds: long-tools
 long-cluster: long-tools
 	FELIX_KILLS=100 FELIX_LEADER_KILLS=100 $(call nextest,package(felix-bench))
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
+
+# The tests that create their own namespaces cannot run inside the cloud's.
+long-cloud: long-tools
+	$(call nextest,test(/::failover::/) and not test(/::privileged/)) \
+	  --config 'target."cfg(all())".runner = "$(CURDIR)/bench/tests/cloud"'
 
 long-clients: long-tools
 	$(PYTEST) -m '(slow or long) and not (exclusive or stores or install or upgrade)'

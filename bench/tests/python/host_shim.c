@@ -9,6 +9,7 @@
 //   clock               seconds to add to the time of day
 //   calls               written by the shim: "created", "synced" or "nocow", and a path
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -60,6 +61,8 @@ int open64(const char *path, int flags, ...) {
     int kernel = !strncmp(path, "/proc/", 6) || !strncmp(path, "/sys/", 5);
     return REAL(open64)(kernel && is_set(path) ? control(path) : path, flags, mode);
 }
+
+DIR *opendir(const char *path) { return REAL(opendir)(!strncmp(path, "/sys/", 5) && is_set(path) ? control(path) : path); }
 
 int mkdir(const char *path, mode_t mode) { return REAL(mkdir)(path, mode) ? -1 : record("created", path); }
 

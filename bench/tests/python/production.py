@@ -21,7 +21,6 @@ SETTINGS = {
     "retention-check-ms": "100",
     "offload-after-ms": "100",
     "offload-cache": "32MiB",
-    "cores": "0",
     "pin": "false",
     "spin-us": "0",
 }
@@ -30,11 +29,12 @@ SETTINGS = {
 class Production(Instances, Clients):
     user = "main/default"
 
-    def __init__(self, directory: pathlib.Path, store: str = "sled") -> None:
+    def __init__(self, directory: pathlib.Path, store: str = "sled", cores: str = "0") -> None:
         super().__init__(directory, store)
         self.history, self.nodes = self.files / "history", {}
         # Whether the brokers that are started from now on have the store.
         self.offloads = True
+        self.cores = cores
 
     def expiry(self, age: str) -> list[str]:
         """The flags that a stream needs besides `--retention-age` for its records to be deleted."""
@@ -60,7 +60,7 @@ class Production(Instances, Clients):
             token.write_text(self.run("node", "invite", name).stdout)
         listeners = ["quic-bind", "peer-bind", "metrics-bind", "kafka-listen"]
         own += [f"--{listener}=127.0.0.1:{port + at}" for at, listener in enumerate(listeners)]
-        own += [f"--{key}={value}" for key, value in SETTINGS.items()]
+        own += [f"--{key}={value}" for key, value in (SETTINGS | {"cores": self.cores}).items()]
         own += [f"--offload-dir={self.history}"] if self.offloads else []
         self.nodes[name] = self.server("felix-broker", name, *own, *flags)
         self.broker_addresses.append(f"127.0.0.1:{port}")

@@ -1,5 +1,7 @@
 """The binaries on hosts unlike this one, imitated by `host_shim.c`."""
 
+import itertools
+import json
 import os
 import pathlib
 import re
@@ -9,8 +11,9 @@ import subprocess
 import pytest
 
 from certificates import write_authority_and_leaf
-from processes import ROOT
-from test_doctor import doctor, statuses
+from machines import as_root, network, sh
+from processes import ROOT, program
+from test_doctor import checks, doctor, statuses
 from waiting import until
 
 BTRFS, TMPFS, ZFS = "9123683e", "01021994", "2fc12fc1"
@@ -152,3 +155,58 @@ def test_the_doctor_finds_each_problem_of_a_bad_host(host, tmp_path):
     script = doctor("--fix-script", flag, env=env).stdout
     assert all(text in script for text in ["\nsysctl -w net.core.rmem_max=8388608\n", " - memlock ", " - nofile "])
     subprocess.run(["sh", "-n", "-c", script], check=True)
+
+
+def topology(*places):
+    """The files of a host whose CPUs, in the order of those that this process may use, have these nodes and siblings."""
+    cpus, files = sorted(os.sched_getaffinity(0)), {}
+    for cpu, (node, siblings) in zip(cpus, itertools.cycle(places)):
+        directory = f"sys/devices/system/cpu/cpu{cpu}"
+        files |= {f"{directory}/node{node}/cpulist": "", f"{directory}/topology/thread_siblings_list": siblings}
+    return files
+
+
+def test_physical_cores_leave_out_smt_siblings(small_broker, host):
+    env = host(topology((0, "0-1023")))
+    assert cores(small_broker(env=env, cores="physical", pin="true")) == 1
+    assert "physical cores: 1, NUMA nodes: 1" in checks(env=env)["topology"]["message"]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2 or not os.path.exists("/proc/self/numa_maps"), reason="needs NUMA")
+def test_on_several_numa_nodes_each_core_keeps_its_memory_local(small_broker, host):
+    broker = small_broker(env=host(topology((0, "0"), (1, "1"))), cores="auto", pin="true")
+    threads = pathlib.Path(f"/proc/{broker.process.pid}/task").iterdir()
+    policies = {(own / "numa_maps").read_text().split()[1] for own in threads if "core" in (own / "comm").read_text()}
+    assert policies == {"local"}
+
+
+def test_the_doctor_checks_the_queues_and_interrupts_of_an_interface(host):
+    nic = "sys/class/net/ens5"
+    files = {"proc/net/route": "Iface Destination\nens5 00000000", f"{nic}/mtu": "9001", f"{nic}/device/numa_node": "-1"}
+    for queue in range(2):
+        files |= {f"{nic}/queues/{way}-{queue}/rps_cpus": "00,00000000\n" for way in ["rx", "tx"]}
+        files |= {f"{nic}/device/msi_irqs/900{queue}": "", f"proc/irq/900{queue}/effective_affinity_list": "0"}
+
+    def found(cores="0-31", **changes):
+        rows = checks(f"--cores={cores}", f"--pin={str(cores == 'auto').lower()}", env=host(files | changes))
+        return [rows[name]["remedy"] or "ok" for name in ["mtu", "nic_queues", "interrupts"]]
+
+    mtu, queues, interrupts = found()
+    assert mtu == "ok" and "`ethtool -L ens5 combined 4`" in queues and "irqbalance" in interrupts
+    files["proc/irq/9001/effective_affinity_list"] = "2-3"
+    assert found("0-15") == ["ok"] * 3
+    assert found(**{f"{nic}/queues/rx-{queue}/rps_cpus": "ff" for queue in range(2)})[1] == "ok"
+    assert found("auto", **{f"{nic}/device/numa_node": "7"})[2] == "set `cores` to CPUs of node 7"
+
+
+@as_root
+def test_the_doctor_names_the_offloads_that_are_off():
+    def offloads(namespace, flags):
+        sh("nsenter", f"--net={namespace}", "ethtool", "-K", "eth0", *flags.split())
+        command = ["nsenter", f"--net={namespace}", program("felix"), "doctor", "-o", "json"]
+        rows = json.loads(subprocess.run(command, capture_output=True).stdout)["checks"]
+        return next(row["remedy"] for row in rows if row["check"] == "offloads")
+
+    with network(1) as [namespace]:
+        assert offloads(namespace, "gro off gso off") == "`ethtool -K eth0 gso on gro on`"
+        assert offloads(namespace, "gro on gso on") is None

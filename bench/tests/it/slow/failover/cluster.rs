@@ -1,7 +1,7 @@
 //! A `felix dev` with three or more brokers, and the faults that signals can cause. Scope: one per test.
 
 use std::cell::RefCell;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -118,11 +118,6 @@ impl Cluster {
         self.ready().nodes.iter().position(|node| shard["leader"] == node.node_id).unwrap()
     }
 
-    pub fn peer_port(&self, node: usize) -> u16 {
-        let address = self.list("node ls")[node]["node"]["spec"]["advertise_addr"].clone();
-        serde_json::from_value::<SocketAddr>(address).unwrap().port()
-    }
-
     pub fn signal(&self, node: usize, signal: Signal) {
         self.send(self.node(node).pid, signal);
     }
@@ -157,7 +152,7 @@ impl Cluster {
         self.signal(node, Signal::KILL);
         // The kernel releases the port only after it has finished the broker's writes.
         let bind = async || {
-            socket = UdpSocket::bind(address).ok();
+            socket = super::network::bind(node, address).ok();
             socket.is_some()
         };
         until("the broker's exit", bind).await;

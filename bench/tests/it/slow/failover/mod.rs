@@ -3,6 +3,7 @@
 //! In every test, `health` checks that the cluster's health agrees with its clients.
 //! `FELIX_LEADER_KILLS` sets the number of kills. A failed test keeps its directory and prints the path.
 
+mod cloud;
 mod cluster;
 mod healing;
 pub mod health;
@@ -17,11 +18,9 @@ use std::time::Duration;
 
 use felix_sdk::{Bytes, ErrorCode, Idempotence};
 use rustix::process::Signal;
-use serde_json::json;
 
 use self::cluster::{CACHE, Cluster, NODES, STREAMS};
 use self::load::Load;
-use crate::support::raw::Raw;
 
 /// A cluster is replaced after this many kills, which bounds its files and histories.
 const KILLS_PER_CLUSTER: usize = 20;
@@ -161,61 +160,4 @@ async fn a_dead_leader_that_cannot_be_replaced_is_reported_as_unavailable() {
     let error = cluster.felix("group poll orders workers --shard 0").unwrap_err();
     assert!(error.contains("felix cluster health"), "{error}");
     cluster.heal().await;
-}
-
-mod privileged {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn shards_keep_serving_through_partitions() {
-        let Some(network) = network::isolate() else { return };
-        let cluster = Cluster::start().await;
-        let load = Load::start(&cluster).await;
-        for partition in ["two-way", "outbound", "inbound", "one link", "clients too"] {
-            let leader = cluster.leader(STREAMS[0]);
-            let [own, next] = [leader, (leader + 1) % NODES].map(|node| cluster.peer_port(node));
-            let clients = cluster.node(leader).broker_addr.port();
-            network.drop_packets(&match partition {
-                "two-way" => vec![format!("udp sport {own}"), format!("udp dport {own}")],
-                "outbound" => vec![format!("udp sport {own}")],
-                "inbound" => vec![format!("udp dport {own}")],
-                "one link" => vec![format!("udp sport {{ {own}, {next} }} udp dport {{ {own}, {next} }}")],
-                _ => ["sport", "dport"].map(|end| format!("udp {end} {{ {own}, {clients} }}")).into(),
-            });
-            load.advance(partition).await;
-            assert!(partition == "one link" || cluster.leader(STREAMS[0]) != leader, "{partition}");
-            network.heal();
-            cluster.heal().await;
-        }
-        load.check().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_leader_that_does_not_know_it_was_deposed_serves_no_stale_read() {
-        let Some(network) = network::isolate() else { return };
-        let cluster = Cluster::start().await;
-        let cache = cluster.client(0).await.cache(CACHE).unwrap();
-        let key = &keys::one_per_shard("stale")[0];
-        cache.put(key, "old", None).await.unwrap();
-        let leader = cluster.leader(CACHE);
-        let (node, ready) = (cluster.node(leader), cluster.ready());
-        let read = |path| std::fs::read_to_string(path).unwrap();
-        let pinned = Raw::connect(node.broker_addr, &read(&ready.ca_file)).await.unwrap();
-        let mut line = pinned.authed(&ready.tenant, &read(&ready.token_file)).await;
-        let get = json!({"type": "cache_get", "tenant_id": ready.tenant, "namespace": ready.namespace,
-        "cache": CACHE, "key": key, "request_id": 1});
-        line.send(&get).await;
-        let old = line.json().await["value"].clone();
-        assert!(old.is_string());
-
-        network.stall_tcp(node.pid);
-        network
-            .drop_packets(&["sport", "dport"].map(|end| format!("udp {end} {}", cluster.peer_port(leader))));
-        cluster::until("a put to the new leader", async || cache.put(key, "new", None).await.is_ok()).await;
-        line.send(&get).await;
-        let response = line.json().await;
-        assert_eq!(response["type"], "error", "the old value is {old}, and the response {response}");
-        network.heal();
-        cluster.heal().await;
-    }
 }

@@ -1,7 +1,11 @@
 //! Packet filters and mounts in namespaces of the test's own.
 
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Names the parent's namespace, in the child that runs the test.
 const PARENT: &str = "FELIX_TEST_PARENT_NETNS";
@@ -11,24 +15,46 @@ pub struct Network(());
 
 /// Reruns the calling test in a new namespace. Returns `None` in the original process, once that run has passed.
 pub fn isolate() -> Option<Network> {
+    let mut unshare = Command::new("unshare");
+    unshare
+        .args(["--net", "--mount"])
+        .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+    rerun(unshare)
+}
+
+/// Like `isolate`, on the router of `bench/tests/cloud` with these options.
+pub fn cloud(options: &str) -> Option<Network> {
+    let mut cloud = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cloud"));
+    cloud.args(options.split_whitespace());
+    rerun(cloud)
+}
+
+fn rerun(mut test: Command) -> Option<Network> {
     let own = std::fs::read_link("/proc/self/ns/net").unwrap();
     if let Some(parent) = std::env::var_os(PARENT) {
         assert_ne!(own, parent);
         run("ip", &["link", "set", "lo", "up"]);
-        run(
-            "nft",
-            &["add table inet felix; add chain inet felix faults { type filter hook input priority 0; }"],
-        );
+        let chain = "add chain inet felix faults { type filter hook prerouting priority 0; }";
+        run("nft", &[&format!("add table inet felix; {chain}")]);
         return Some(Network(()));
     }
-    let mut test = Command::new("unshare");
-    test.args(["--net", "--mount"])
-        .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
     test.arg(std::env::current_exe().unwrap()).args(["--exact", std::thread::current().name().unwrap()]);
     let output = test.env(PARENT, own).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && report.contains("1 passed"), "{report}");
     None
+}
+
+/// Binds a broker's address, on its host if that is one of the cloud's.
+pub fn bind(node: usize, address: SocketAddr) -> std::io::Result<UdpSocket> {
+    let bind = move || {
+        if !address.ip().is_loopback() {
+            let host = std::fs::File::open(format!("/run/netns/dev-{node}"))?;
+            move_into_link_name_space(host.as_fd(), Some(LinkNameSpaceType::Network))?;
+        }
+        UdpSocket::bind(address)
+    };
+    std::thread::spawn(bind).join().unwrap()
 }
 
 impl Network {
@@ -37,15 +63,6 @@ impl Network {
         let rules: Vec<_> =
             matches.iter().map(|rule| format!("add rule inet felix faults {rule} drop")).collect();
         run("nft", &[&rules.join(";")]);
-    }
-
-    /// Stalls a process's open TCP connections, which cuts a broker off from the control plane until they time out.
-    pub fn stall_tcp(&self, pid: u32) {
-        let sockets = run("ss", &["-Htnp"]);
-        let own = sockets.lines().filter(|line| line.contains(&format!("pid={pid},")));
-        let ports: Vec<_> =
-            own.filter_map(|line| line.split_whitespace().nth(3)?.rsplit(':').next()).collect();
-        self.drop_packets(&[format!("tcp dport {{ {} }}", ports.join(","))]);
     }
 
     /// Makes processes that start from now on see another boot id, as after a power cut.

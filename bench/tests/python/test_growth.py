@@ -1,0 +1,245 @@
+"""Adding shards to a live stream, and spreading unkeyed records over them."""
+
+import contextlib
+import itertools
+import json
+import pathlib
+import random
+import subprocess
+import threading
+
+import felix
+import pytest
+
+from instances import STREAMS, WAIT_S
+from processes import program, start
+from production import Production
+from test_rolling_upgrade import RELEASED, by_key
+from waiting import Job, until
+
+S = ("main", "default")
+KEYS = 40
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Production(tmp_path, cores="0,1") as made:
+        yield made.start(1).start_nodes()
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Production(tmp_path_factory.mktemp("growth"), cores="0,1") as made:
+        yield made.start(1).start_nodes()
+
+
+def connect(cluster):
+    token = cluster.admin_token("felix-broker")
+    addresses = cluster.broker_addresses
+    return felix.Client(addresses, tenant_id="main", token=token, server_name="127.0.0.1", ca_file=cluster.ca_file)
+
+
+def records(first, last, writer="key"):
+    return [f"{writer}-{number % KEYS}\t{number}" for number in range(first, last)]
+
+
+def publish(cluster, name, lines):
+    cluster.run("pub", name, "--key-column=1", stdin="".join(f"{line}\n" for line in lines))
+
+
+def per_shard(cluster, name):
+    lines = cluster.run("sub", name, "--from=earliest", "--until-end", "--show-offsets").stdout.splitlines()
+    shards = [line.split("/")[0] for line in lines]
+    return {int(shard): shards.count(shard) for shard in set(shards)}
+
+
+def until_grown(cluster, name):
+    def is_grown():
+        return all(step["state"] == "done" for step in cluster.get(f"{STREAMS}/{name}")["growth"])
+
+    until(f"{name} has its shards", is_grown, WAIT_S)
+
+
+class Load(contextlib.ExitStack):
+    """Publishers with keys of their own, a subscriber, and two workers that append to one file."""
+
+    def __init__(self, cluster, programs):
+        super().__init__()
+        self.cluster, self.stopping = cluster, threading.Event()
+        self.sent, self.unknown = {name: [] for name in [*programs, "python"]}, set()
+        self.follow("received", "sub", "orders", "--from=earliest")
+        for member in ["a", "b"]:
+            self.follow("handled", "group", "poll", "orders", "workers", "--ack", f"--member={member}")
+        self.jobs = [Job(lambda own=own: self.publish(*own)) for own in programs.items()] + [Job(self.publish_in_python)]
+        self.callback(self.stopping.set)
+
+    def command(self, binary, *arguments, **options):
+        log, env = self.cluster.directory / "clients.log", self.cluster.client_env()
+        process = start([binary, *arguments], log, env=env, text=True, **options)
+        self.callback(process.wait)
+        self.callback(process.kill)
+        return process
+
+    def follow(self, name, *arguments):
+        with open(self.cluster.directory / name, "a") as output:
+            self.command(program("felix"), *arguments, stdout=output)
+
+    def read(self, name):
+        return (self.cluster.directory / name).read_text().split("\n")[:-1]
+
+    def numbers(self):
+        return itertools.takewhile(lambda _: not self.stopping.wait(0.003), itertools.count())
+
+    def publish(self, name, binary):
+        pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+        publisher = self.command(binary, "pub", "orders", "--key-column=1", "--retry-for=60s", **pipes)
+        for number in self.numbers():
+            self.sent[name] += records(number, number + 1, name)
+            print(self.sent[name][-1], file=publisher.stdin, flush=True)
+        errors = publisher.communicate(timeout=WAIT_S)[1]
+        assert publisher.returncode == 0, errors
+
+    def publish_in_python(self):
+        """This client has no idempotent publish. A record in doubt may still be stored, so later ones get other keys."""
+        client = connect(self.cluster)
+        for number in self.numbers():
+            (line,) = records(number, number + 1, f"python{len(self.unknown)}")
+            try:
+                client.publish(*S, "orders", line.encode(), key=line.split("\t")[0].encode())
+                self.sent["python"].append(line)
+            except felix.FelixError as error:
+                print(repr(error))
+                self.unknown.add(line)
+                self.stopping.wait(0.1)
+
+    def until_progress(self):
+        """Waits until every consumer has a record that each publisher has yet to send."""
+        before = {name: len(lines) + 2 * KEYS for name, lines in self.sent.items()}
+
+        def has_progressed():
+            assert not any(job.done and job.result() is None for job in self.jobs)
+            seen = set(self.read("received")) & set(self.read("handled"))
+            return all(seen.intersection(self.sent[name][count:]) for name, count in before.items())
+
+        until("every client makes progress", has_progressed, WAIT_S)
+
+    def check(self):
+        self.stopping.set()
+        for job in self.jobs:
+            job.result(2 * WAIT_S)
+        stored = self.cluster.replay("orders").splitlines()
+        assert by_key(line for line in stored if line not in self.unknown) == by_key(sum(self.sent.values(), []))
+        assert len(stored) == len(set(stored))
+        until("everything arrives", lambda: all(set(self.read(own)) == set(stored) for own in ["received", "handled"]), WAIT_S)
+        assert by_key(self.read("received")) == by_key(stored)
+        # A failover redelivers the records whose acks it has lost.
+        assert by_key(dict.fromkeys(self.read("handled"))) == by_key(stored)
+
+
+def grow_with_kills(cluster, programs, victims, pause):
+    cluster.run("stream", "create", "orders", "--durable", "--shards=2")
+    with Load(cluster, programs) as load:
+        load.until_progress()
+        for shards, victim in zip([5, 16], victims, strict=True):
+            leader = cluster.json("shard", "ls", "--name=orders")[0]["leader"]
+            server = cluster.nodes[leader] if victim == "leader" else cluster.instances[0]
+            cluster.run("stream", "set", "orders", f"--shards={shards}", "--no-wait")
+            pause()
+            server.kill()
+            if victim == "leader":
+                until_grown(cluster, "orders")
+                load.until_progress()
+            server.start()
+            until_grown(cluster, "orders")
+            load.until_progress()
+            cluster.until_findings()
+        load.check()
+    assert sorted(per_shard(cluster, "orders")) == list(range(16))
+
+
+@pytest.mark.slow
+def test_a_stream_grows_under_load_while_servers_are_killed(cluster):
+    grow_with_kills(cluster, {"new": program("felix")}, ["leader", "control plane"], lambda: None)
+
+
+@pytest.mark.long
+@pytest.mark.upgrade
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("victims", itertools.product(["leader", "control plane"], repeat=2), ids=", ".join)
+def test_released_publishers_keep_their_order_whenever_a_server_is_killed(cluster, victims, seed):
+    programs = {"new": program("felix"), "released": str(pathlib.Path(RELEASED) / "felix")}
+    rng = random.Random(f"{victims} {seed}")
+
+    def pause():
+        """Lets the kill fall into any step. With the first seed, it waits until publishers are switching."""
+        if seed == 0:
+            until("the switch", lambda: cluster.get(f"{STREAMS}/orders")["growth"][-1]["state"] != "placing", WAIT_S)
+        else:
+            threading.Event().wait(rng.uniform(0, 1.5))
+
+    grow_with_kills(cluster, programs, victims, pause)
+
+
+@pytest.mark.parametrize("kind", [[], ["--durable", "--replication-factor=1"]], ids=["memory", "unreplicated"])
+def test_every_kind_of_stream_grows_and_replays_each_key_in_order(shared, kind):
+    name = f"kind-{len(kind)}"
+    shared.run("stream", "create", name, "--shards=1", *kind)
+    for step, shards in enumerate([2, 7, None]):
+        publish(shared, name, records(200 * step, 200 * step + 200))
+        if shards:
+            shared.run("stream", "set", name, f"--shards={shards}")
+    assert by_key(shared.replay(name).splitlines()) == by_key(records(0, 600))
+    assert len(per_shard(shared, name)) == 7
+
+
+def test_a_client_that_would_miss_the_new_shards_gets_an_error(shared):
+    shared.run("stream", "create", "old", "--durable", "--shards=1")
+    client = connect(shared)
+    subscription = client.subscribe(*S, "old")
+    shared.run("stream", "set", "old", "--shards=2")
+    with pytest.raises(felix.FelixError, match="shards"):
+        subscription.next_event(WAIT_S)
+
+
+def test_growth_that_would_lose_or_reorder_something_is_refused(shared):
+    def refusal(name, *flags):
+        done = shared.run("stream", "set", name, *flags, check=False)
+        assert done.returncode != 0
+        return done.stderr
+
+    shared.run("stream", "create", "modulo", "--shards=2", "--routing=modulo")
+    assert "modulo" in refusal("modulo", "--shards=4")
+    shared.run("stream", "create", "entities", "--durable", "--shards=2")
+    assert "2" in refusal("entities", "--shards=1") and refusal("entities", "--shards=4000000000")
+    connect(shared).commit(*S, b"cart", [felix.CommitOp.publish("entities", b"e"), felix.CommitOp.put("entities", "k", b"v")])
+    assert "--accept-state-loss" in refusal("entities", "--shards=3")
+    shared.run("stream", "set", "entities", "--shards=3", "--accept-state-loss")
+
+
+@pytest.mark.slow
+def test_a_grown_stream_keeps_its_order_in_the_store_and_in_a_backup(shared):
+    shared.run("stream", "create", "tiered", "--durable", "--shards=2", "--tier=default")
+    publish(shared, "tiered", records(0, 300))
+    shared.run("stream", "backup", "tiered", "--name=before")
+    shared.run("stream", "set", "tiered", "--shards=5")
+    publish(shared, "tiered", records(300, 600))
+    shared.until_uploaded("tiered")
+    shared.run("stream", "backup", "tiered", "--name=after")
+    for backup, count, shards in [("before", 300, 2), ("after", 600, 5)]:
+        shared.run("stream", "restore", "tiered", f"--name={backup}", f"--as={backup}")
+        assert by_key(shared.replay(backup).splitlines()) == by_key(records(0, count))
+        assert len(per_shard(shared, backup)) == shards
+
+
+def test_unkeyed_records_go_to_shard_0_unless_they_are_spread_or_given_a_shard(shared):
+    shared.run("stream", "create", "unkeyed", "--durable", "--shards=4")
+    lines = "".join(f"{number} {'x' * 500}\n" for number in range(4_000))
+    assert "--spread" in shared.run("pub", "unkeyed", stdin=lines).stderr
+    assert "--spread" not in shared.run("pub", "unkeyed", "--shard=3", stdin=lines).stderr
+    assert per_shard(shared, "unkeyed") == {0: 4_000, 3: 4_000}
+    assert "no shard 4" in shared.run("pub", "unkeyed", "--shard=4", stdin="x\n", check=False).stderr
+    shared.run("pub", "unkeyed", "--spread", stdin=lines)
+    counts = per_shard(shared, "unkeyed")
+    assert sum(counts.values()) == 12_000 and min(counts[1], counts[2], counts[0] - 4_000, counts[3] - 4_000) > 400
+    last = json.loads(shared.run("sub", "unkeyed", "--shard=1", "--last=1", "--until-end", "-o", "json").stdout)
+    assert last.get("key") is None
