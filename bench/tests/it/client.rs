@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::dev::{DEADLINE, Dev, Read};
+use crate::dev::{DEADLINE, Dev, Read, client_of};
+use crate::support::until;
 use felix_sdk::{AckMode, BatchLimits, Bytes, KeyMapping, Published, Start, TryPublishError, shard_for};
 
 const SHARDS: u32 = 4;
@@ -293,4 +294,34 @@ mod slow {
         assert!(read.gaps.is_empty() && read.count == sent, "{} of {sent}: {:?}", read.count, read.gaps);
         read.assert_dense();
     }
+}
+
+/// Opens subscribers to `s` on new clients, which all aim at its shard's core, and then publishes to them.
+async fn publish_to_subscribers(dev: &Dev, count: usize) {
+    let connect = async || {
+        let ready = dev.broker.ready();
+        until("a core with room", async || client_of(ready, ready.broker_addr).await.ok()).await
+    };
+    let mut subscribers = Vec::new();
+    for _ in 0..count {
+        subscribers.push(connect().await.subscribe("s").open().await.unwrap());
+    }
+    let publisher = connect().await.publisher("s").open().await.unwrap();
+    publisher.send("x", None::<Bytes>).await.unwrap().await.unwrap();
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.next().await.unwrap().unwrap().payload, "x");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_core_uses_the_connections_and_subscriptions_that_others_do_not() {
+    let dev = Dev::start(1, &["--set=max_client_connections=80", "--set=max_subscriptions_total=40"]);
+    publish_to_subscribers(&dev, 25).await;
+    let refused = dev.metrics().into_iter().filter(|(name, _)| name.contains("connections_refused"));
+    assert_eq!(refused.map(|(_, count)| count).reduce(f64::max), Some(0.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_the_shards_core_refuses_uses_another() {
+    publish_to_subscribers(&Dev::start(1, &["--set=max_connections_per_ip=4"]), 6).await;
 }

@@ -1,5 +1,7 @@
 """Measures how long a move between cores pauses a shard: `measure_moves.py [MB/s of other traffic to the shard]`.
 
+`measure_moves.py growth` measures the pause while a stream doubles its shards instead.
+
 It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
@@ -40,6 +42,35 @@ def longest_waits(cluster, name, replicas):
     return windows
 
 
+def growth_waits(cluster, name, flags):
+    """The longest wait for an ack, in ms, while a stream goes from four shards to eight, and for as long after."""
+    cluster.run("stream", "create", name, "--shards=4", *flags)
+    client = cluster.connect()
+
+    def publish(number):
+        began = time.monotonic()
+        client.publish("main", "default", name, b"x" * 256, key=b"%d" % number)
+        return (time.monotonic() - began) * 1e3
+
+    with repeating(publish) as waits:
+        time.sleep(WINDOW_S)
+        first, began = len(waits), time.monotonic()
+        cluster.run("stream", "set", name, "--shards=8")
+        time.sleep(WINDOW_S)
+        second = len(waits)
+        time.sleep(time.monotonic() - began)
+    return max(waits[first:second]), max(waits[second:])
+
+
+def growth():
+    for kind, flags in KINDS.items():
+        with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
+            cluster.start(3 if kind == "replicated" else 1, slot_bytes="64MiB")
+            rounds = [growth_waits(cluster, f"s{number}", flags) for number in range(ROUNDS // 2)]
+            for label, longest in zip(["while it grows", "afterwards"], zip(*rounds, strict=True), strict=True):
+                print(f"{kind}, {label}: median {statistics.median(longest):.1f} ms, worst {max(longest):.1f} ms")
+
+
 def main(rate):
     for kind, flags in KINDS.items():
         replicas = 3 if kind == "replicated" else 1
@@ -55,4 +86,5 @@ def main(rate):
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 0)
+    argument = sys.argv[1] if len(sys.argv) > 1 else "0"
+    growth() if argument == "growth" else main(int(argument))

@@ -5,6 +5,7 @@ import itertools
 import json
 import pathlib
 import random
+import re
 import subprocess
 import threading
 
@@ -14,6 +15,7 @@ import pytest
 from instances import STREAMS, WAIT_S
 from processes import program, start
 from production import Production
+from test_catalog_recovery import restore
 from test_rolling_upgrade import RELEASED, by_key
 from waiting import Job, until
 
@@ -67,10 +69,13 @@ class Load(contextlib.ExitStack):
         super().__init__()
         self.cluster, self.stopping = cluster, threading.Event()
         self.sent, self.unknown = {name: [] for name in [*programs, "python"]}, set()
+        # `acked` has the count that each failed publisher reported, by the prefix of its keys.
+        self.leader_kills, self.acked = 0, {}
         self.follow("received", "sub", "orders", "--from=earliest")
         for member in ["a", "b"]:
             self.follow("handled", "group", "poll", "orders", "workers", "--ack", f"--member={member}")
-        self.jobs = [Job(lambda own=own: self.publish(*own)) for own in programs.items()] + [Job(self.publish_in_python)]
+        self.jobs = [Job(lambda own=own: self.publish(*own)) for own in programs.items()]
+        self.jobs.append(Job(self.publish_in_python))
         self.callback(self.stopping.set)
 
     def command(self, binary, *arguments, **options):
@@ -91,22 +96,31 @@ class Load(contextlib.ExitStack):
         return itertools.takewhile(lambda _: not self.stopping.wait(0.003), itertools.count())
 
     def publish(self, name, binary):
+        """The released SDK gives up its frames in doubt when it sees the new count. That publisher starts again."""
         pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
-        publisher = self.command(binary, "pub", "orders", "--key-column=1", "--retry-for=60s", **pipes)
-        for number in self.numbers():
-            self.sent[name] += records(number, number + 1, name)
-            print(self.sent[name][-1], file=publisher.stdin, flush=True)
-        errors = publisher.communicate(timeout=WAIT_S)[1]
-        assert publisher.returncode == 0, errors
+        for run in itertools.takewhile(lambda _: not self.stopping.is_set(), itertools.count()):
+            publisher = self.command(binary, "pub", "orders", "--key-column=1", "--retry-for=60s", **pipes)
+            first = len(self.sent[name])
+            with contextlib.suppress(BrokenPipeError):
+                for number in self.numbers():
+                    self.sent[name] += records(number, number + 1, f"{name}{run}")
+                    print(self.sent[name][-1], file=publisher.stdin, flush=True)
+            errors = publisher.communicate(timeout=WAIT_S)[1]
+            if publisher.returncode != 0:
+                assert name == "released" and self.leader_kills > run, f"{name}: {errors}"
+                assert "outcome unknown: the stream's shard count changed" in errors
+                self.acked[f"{name}{run}-"] = int(re.search(r"(\d+) of \d+ records", errors)[1])
+                unacked = first + int(re.search(r"record (\d+) is the first without", errors)[1]) - 1
+                self.unknown.update(self.sent[name][unacked:])
 
     def publish_in_python(self):
-        """This client has no idempotent publish. A record in doubt may still be stored, so later ones get other keys."""
+        """This client is not idempotent. A record in doubt may still be stored, so later ones get other keys."""
         client = connect(self.cluster)
         for number in self.numbers():
             (line,) = records(number, number + 1, f"python{len(self.unknown)}")
+            self.sent["python"].append(line)
             try:
                 client.publish(*S, "orders", line.encode(), key=line.split("\t")[0].encode())
-                self.sent["python"].append(line)
             except felix.FelixError as error:
                 print(repr(error))
                 self.unknown.add(line)
@@ -128,9 +142,12 @@ class Load(contextlib.ExitStack):
         for job in self.jobs:
             job.result(2 * WAIT_S)
         stored = self.cluster.replay("orders").splitlines()
-        assert by_key(line for line in stored if line not in self.unknown) == by_key(sum(self.sent.values(), []))
-        assert len(stored) == len(set(stored))
-        until("everything arrives", lambda: all(set(self.read(own)) == set(stored) for own in ["received", "handled"]), WAIT_S)
+        sent = list(itertools.chain(*self.sent.values()))
+        assert set(sent) - self.unknown <= set(stored)
+        assert by_key(stored) == by_key(filter(set(stored).__contains__, sent))
+        assert all(sum(line.startswith(prefix) for line in stored) >= count for prefix, count in self.acked.items())
+        for name in ["received", "handled"]:
+            until(f"everything is {name}", lambda name=name: set(self.read(name)) == set(stored), WAIT_S)
         assert by_key(self.read("received")) == by_key(stored)
         # A failover redelivers the records whose acks it has lost.
         assert by_key(dict.fromkeys(self.read("handled"))) == by_key(stored)
@@ -145,6 +162,7 @@ def grow_with_kills(cluster, programs, victims, pause):
             server = cluster.nodes[leader] if victim == "leader" else cluster.instances[0]
             cluster.run("stream", "set", "orders", f"--shards={shards}", "--no-wait")
             pause()
+            load.leader_kills += victim == "leader"
             server.kill()
             if victim == "leader":
                 until_grown(cluster, "orders")
@@ -211,7 +229,8 @@ def test_growth_that_would_lose_or_reorder_something_is_refused(shared):
     assert "modulo" in refusal("modulo", "--shards=4")
     shared.run("stream", "create", "entities", "--durable", "--shards=2")
     assert "2" in refusal("entities", "--shards=1") and refusal("entities", "--shards=4000000000")
-    connect(shared).commit(*S, b"cart", [felix.CommitOp.publish("entities", b"e"), felix.CommitOp.put("entities", "k", b"v")])
+    operations = [felix.CommitOp.publish("entities", b"e"), felix.CommitOp.put("entities", "k", b"v")]
+    connect(shared).commit(*S, b"cart", operations)
     assert "--accept-state-loss" in refusal("entities", "--shards=3")
     shared.run("stream", "set", "entities", "--shards=3", "--accept-state-loss")
 
@@ -229,6 +248,22 @@ def test_a_grown_stream_keeps_its_order_in_the_store_and_in_a_backup(shared):
         shared.run("stream", "restore", "tiered", f"--name={backup}", f"--as={backup}")
         assert by_key(shared.replay(backup).splitlines()) == by_key(records(0, count))
         assert len(per_shard(shared, backup)) == shards
+
+
+@pytest.mark.slow
+def test_a_catalog_from_before_the_growth_takes_the_new_shards_from_the_brokers(cluster, tmp_path):
+    cluster.run("stream", "create", "orders", "--durable", "--shards=2")
+    publish(cluster, "orders", records(0, 300))
+    cluster.run("cluster", "backup", tmp_path / "old")
+    cluster.run("stream", "set", "orders", "--shards=5")
+    publish(cluster, "orders", records(300, 600))
+    restore(cluster, tmp_path / "old")
+    until("the difference is known", lambda: "newer_settings" in cluster.findings(), WAIT_S)
+    confirm = ["cluster", "recovery", "confirm", "--settings=brokers", "--yes"]
+    until("it is confirmed", lambda: cluster.run(*confirm, check=False).returncode == 0, WAIT_S)
+    cluster.until_findings()
+    publish(cluster, "orders", records(600, 900))
+    assert by_key(cluster.replay("orders").splitlines()) == by_key(records(0, 900))
 
 
 def test_unkeyed_records_go_to_shard_0_unless_they_are_spread_or_given_a_shard(shared):

@@ -158,7 +158,7 @@ def test_the_doctor_finds_each_problem_of_a_bad_host(host, tmp_path):
 
 
 def topology(*places):
-    """The files of a host whose CPUs, in the order of those that this process may use, have these nodes and siblings."""
+    """The files of a host on which the CPUs of this process have these nodes and siblings, in turn."""
     cpus, files = sorted(os.sched_getaffinity(0)), {}
     for cpu, (node, siblings) in zip(cpus, itertools.cycle(places)):
         directory = f"sys/devices/system/cpu/cpu{cpu}"
@@ -182,7 +182,8 @@ def test_on_several_numa_nodes_each_core_keeps_its_memory_local(small_broker, ho
 
 def test_the_doctor_checks_the_queues_and_interrupts_of_an_interface(host):
     nic = "sys/class/net/ens5"
-    files = {"proc/net/route": "Iface Destination\nens5 00000000", f"{nic}/mtu": "9001", f"{nic}/device/numa_node": "-1"}
+    files = {"proc/net/route": "Iface Destination\nens5 00000000", f"{nic}/mtu": "9001"}
+    files[f"{nic}/device/numa_node"] = "-1"
     for queue in range(2):
         files |= {f"{nic}/queues/{way}-{queue}/rps_cpus": "00,00000000\n" for way in ["rx", "tx"]}
         files |= {f"{nic}/device/msi_irqs/900{queue}": "", f"proc/irq/900{queue}/effective_affinity_list": "0"}

@@ -2,10 +2,12 @@
 
 import contextlib
 import itertools
+import shlex
 import threading
 
 import pytest
 
+from processes import end
 from tuned import S, Tuned
 from waiting import Job, until
 
@@ -139,3 +141,44 @@ def test_figures_follow_permissions_and_the_label_limit(one):
     seen = one.http("GET", "/v1/cluster/load", token=token)[1]
     assert (seen["brokers"], seen["groups"]) == (None, [])
     assert [own["stream"] for own in seen["streams"] + seen["shards"]] == [names[1]] * 2
+
+
+def start_hot_publishers(cluster, stack, keys):
+    """Saturates the shards of these keys in the stream `hot`."""
+    records = cluster.directory / "records"
+    records.write_bytes((b"x" * 3_999 + b"\n") * 5_000)
+    for key in keys:
+        stack.callback(end, cluster.spawn("pub", "hot", f"--key={key}", *[records] * 20_000))
+
+
+@pytest.mark.long
+@pytest.mark.exclusive
+def test_the_advice_for_a_saturated_shard_works_as_printed(one):
+    one.start(1).run("stream", "create", "hot", "--shards=1")
+    with contextlib.ExitStack() as stack:
+        start_hot_publishers(one, stack, ["a", "b"])
+        command = until("advice", lambda: one.json("shard", "advise", "hot")[0]["command"], 120)
+        assert command.startswith("felix stream set hot --shards ")
+        one.run(*shlex.split(command)[1:])
+    assert one.json("stream", "info", "hot")["shards"] > 1
+
+
+@pytest.mark.long
+@pytest.mark.exclusive
+def test_a_lasting_imbalance_is_evened_out_without_an_operator(one):
+    one.start(1).run("stream", "create", "hot", "--shards=8")
+    by_core = {0: {}, 1: {}}
+    for key in map(str, range(40)):
+        shard = shard_of(one, key)
+        by_core[one.shard("hot", shard)["core"]][shard] = key
+    with contextlib.ExitStack() as stack:
+        start_hot_publishers(one, stack, list(by_core[0].values())[:2])
+        until("a move", lambda: "shard_balanced" in one.out("cluster", "events"), 120)
+        until("both cores work", lambda: min(own["busy_percent"] for own in one.load()["brokers"][0]["cores"]) > 20, 60)
+    assert not any(shard["pinned_core"] is not None for shard in one.load()["shards"])
+
+
+def shard_of(cluster, key):
+    cluster.run("pub", "hot", f"--key={key}", stdin=f"{key}\n")
+    lines = cluster.out("sub", "hot", "--last=1", "--until-end", "--show-offsets").splitlines()
+    return next(int(line.split("/")[0]) for line in lines if line.endswith(f"\t{key}"))

@@ -159,7 +159,7 @@ impl World {
                 .filter(|order| order.node_id == name)
                 .map(|order| order.salt)
                 .collect();
-            broker.files.retain(|(own, salt)| *own != shard || !deleted.contains(salt));
+            deleted.iter().for_each(|salt| _ = broker.files.remove(&(shard, *salt)));
             if row.has_member(&name) && !quorum.frozen {
                 broker.files.insert((shard, quorum.salt_of(&name)));
                 broker.memberships.extend((!quorum.voters.is_empty()).then(|| (shard, quorum.clone())));

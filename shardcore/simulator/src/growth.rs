@@ -4,6 +4,7 @@
 //! Not here: losses and duplicates, which the model checks as for any stream (`check`, `log_check`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
@@ -16,6 +17,8 @@ use felix_datapath::growth::RouteGrowth;
 use felix_datapath::snapshot::StreamRoute;
 
 pub const FIRST_SEED: u64 = 4_000_000;
+const PLACING_MAX: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// When a stream gains shards. [`Plan::shards`] has its final count.
 #[derive(Clone, Debug)]
@@ -46,6 +49,9 @@ pub struct Grower {
     /// The latest report of each broker, by shard.
     pub reports: BTreeMap<usize, BTreeMap<u32, Boundary>>,
     increases: VecDeque<Increase>,
+    /// When the increase in progress switches, and how long each broker then takes to hear of anything.
+    switch_at: Tick,
+    delays: Vec<Duration>,
 }
 
 /// The leader of a shard.
@@ -136,12 +142,19 @@ impl GrowingStream {
 }
 
 impl Grower {
-    pub fn new(plan: &GrowthPlan) -> Grower {
+    pub fn new(plan: &GrowthPlan, brokers: u8) -> Grower {
         Grower {
             stream: GrowingStream::new(plan),
             reports: BTreeMap::new(),
             increases: plan.increases.clone(),
+            switch_at: Tick::ZERO,
+            delays: vec![Duration::ZERO; brokers.into()],
         }
+    }
+
+    /// Whether the broker is slow to hear of the switch, and exchanges nothing meanwhile.
+    pub fn is_late(&self, broker: usize, now: Tick) -> bool {
+        (self.switch_at..self.switch_at + self.delays[broker]).contains(&now)
     }
 
     pub fn is_done(&self) -> bool {
@@ -153,6 +166,8 @@ impl Grower {
         let GrowingStream { shards, steps, .. } = &mut self.stream;
         let Some(step) = steps.last_mut().filter(|step| step.state != GrowthState::Done) else {
             if let Some(increase) = self.increases.pop_front_if(|increase| increase.at <= now) {
+                self.switch_at = now + rng.duration(PLACING_MAX);
+                self.delays.fill_with(|| if on(rng) { rng.duration(DELAY_MAX) } else { Duration::ZERO });
                 let from = std::mem::replace(shards, increase.shards);
                 steps.push(Growth { from, state: GrowthState::Placing, boundaries: Vec::new() });
             }
@@ -165,7 +180,7 @@ impl Grower {
                 .then_some(reported.offset)
         };
         if step.state == GrowthState::Placing {
-            step.state = if rng.chance(200_000) { GrowthState::Switching } else { GrowthState::Placing };
+            step.state = if now >= self.switch_at { GrowthState::Switching } else { GrowthState::Placing };
         } else if let Some(boundaries) = (0..step.from).map(boundary).collect() {
             (step.state, step.boundaries) = (GrowthState::Done, boundaries);
         }

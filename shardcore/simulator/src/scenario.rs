@@ -118,7 +118,7 @@ impl Scenario {
             excuses: Excuses::new(&plan),
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
-        let grower = plan.growth.as_ref().map(Grower::new);
+        let grower = plan.growth.as_ref().map(|growth| Grower::new(growth, plan.brokers));
         Scenario {
             replica_check: ReplicaCheck::new(plan.leased),
             plan,

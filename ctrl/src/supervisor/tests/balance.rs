@@ -30,7 +30,7 @@ impl Loaded {
         let mut world = World::new(3, shards);
         world.brokers.iter_mut().for_each(|broker| broker.cores = CORES);
         world.plans = true;
-        world.run(200);
+        world.run(50);
         let mut rng = StdRng::seed_from_u64(seed);
         let unit = 800.0 / f64::from(shards);
         let mut draw = |_| unit * rng.random_range(0.5..1.5) * if rng.random_bool(0.2) { 5.0 } else { 1.0 };
@@ -75,7 +75,7 @@ impl Loaded {
     fn run(&mut self, seconds: u64, enabled: bool) -> usize {
         let mut moved = 0;
         for _ in 0..seconds {
-            moved += self.world.run(4).len();
+            moved += self.world.run(1).len();
             for node in 0..3 {
                 let report = self.report(node, 0.1);
                 self.loads.report(&self.world.supervisor, &node.to_string(), report, self.world.now).unwrap();

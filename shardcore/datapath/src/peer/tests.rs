@@ -209,6 +209,20 @@ fn an_idle_link_detects_a_kill_and_tolerates_a_pause_at_any_phase() {
 }
 
 #[test]
+fn one_icmp_error_is_confirmed_by_silence_and_refuted_by_a_reply() {
+    for phase in (0..200).step_by(20) {
+        let mut pair = Pair::connected();
+        for (state, health) in [(State::Running, &[][..]), (State::Paused, &[Some(Dead)])] {
+            pair.run(2_000 + phase);
+            pair.ends[1].state = state;
+            pair.ends[0].peers.handle_unreachable(addr(1));
+            pair.run(210);
+            assert_eq!(pair.ends[0].health, health);
+        }
+    }
+}
+
+#[test]
 fn a_stopped_or_replaced_process_is_dead_without_icmp() {
     let mut pair = Pair::connected();
     let End { peers, env, .. } = &mut pair.ends[1];

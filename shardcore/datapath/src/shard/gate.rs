@@ -5,7 +5,7 @@ use felix_logstore::sidecar::Kind;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
-use super::log::Writer;
+use super::log::{ShardLog, Writer};
 use super::{Checked, Shard, ShardCx};
 use crate::growth::Gate;
 use crate::store::{NotWritten, Store};
@@ -19,10 +19,11 @@ impl Shard {
         }
     }
 
-    /// An offset above every record that was routed by an older shard count, once those are all committed.
+    /// An offset above every record that was routed by an older shard count, once those are all committed. A log that
+    /// has failed may hold more than it knows, until it is recovered.
     pub fn boundary(&self) -> Option<Offset> {
         let drained = self.ring.end() >= self.gated_at || planted::is(Defect::BoundaryBeforeCommit);
-        drained.then(|| self.records_end())
+        (drained && !self.log.as_ref().is_some_and(ShardLog::is_stopped)).then(|| self.records_end())
     }
 
     /// Whether the log is known to have commit state, which would stay here when an entity moves to a new shard.

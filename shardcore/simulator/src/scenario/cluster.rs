@@ -86,6 +86,9 @@ impl Scenario {
         }
         self.next_control = Some(self.now + CONTROL_EVERY);
         for (index, broker) in self.brokers.iter_mut().enumerate().filter(|_| on(&mut self.shared.rng)) {
+            if self.grower.as_ref().is_some_and(|grower| grower.is_late(index, self.now)) {
+                continue;
+            }
             self.grower.iter_mut().for_each(|grower| broker.exchange_growth(index, grower, self.now));
             self.control.iter_mut().for_each(|control| broker.exchange(control, self.now));
         }

@@ -184,7 +184,7 @@ impl PollArgs {
         let most = self.count.map_or(self.max as usize, |count| count.clamp(1, self.max.into()) as usize);
         let mut builder = group.deliveries().managed().prefetch(most).wait(self.wait);
         // --until-empty has to look at every shard.
-        builder = builder.leased(self.member.is_some() && !self.until_empty);
+        builder = builder.leased(self.member.is_some() && !self.until_empty).keep_order(self.shard.is_none());
         if let Some(term) = self.term {
             builder = builder.term(term);
         }
