@@ -46,12 +46,23 @@ fn receiving_takes_one_from_each_sender_in_turn() {
         for i in 0..10 {
             boxes[usize::from(sender)].try_send(2, i).expect("room");
         }
+        boxes[usize::from(sender)].flush();
     }
     let got: Vec<_> = std::iter::from_fn(|| boxes[2].recv()).collect();
     assert_eq!(got.len(), 30);
     for (i, three) in got.chunks(3).enumerate() {
         assert_eq!(three, [(0, i as u32), (1, i as u32), (3, i as u32)]);
     }
+}
+
+#[test]
+fn every_one_of_256_cores_is_heard() {
+    let mut boxes = mesh::<u16>(&bells(CORES_MAX), 1);
+    for (core, own) in (0..).zip(&mut boxes) {
+        own.try_send(200, core).expect("room");
+        own.flush();
+    }
+    assert!(std::iter::from_fn(|| boxes[200].recv()).eq((0..256).map(|core| (core, core))));
 }
 
 #[test]
@@ -78,6 +89,7 @@ fn messages_of_one_pair_stay_in_order_across_threads() {
                 thread::yield_now();
             }
         }
+        sender.flush();
     });
     let mut next = 0;
     while next < COUNT {

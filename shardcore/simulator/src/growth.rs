@@ -73,6 +73,8 @@ pub fn add(plan: &mut Plan) {
     };
     let increases = times.into_iter().map(increase).collect();
     plan.shards.push(shards);
+    // The final probes open a stream for every shard at once.
+    plan.limits.preauth_streams_max += shards;
     plan.growth = Some(GrowthPlan { stream, first, increases });
     let publishes = 400;
     let publisher = |index: u32| PublisherPlan {

@@ -30,7 +30,7 @@ impl Loaded {
         let mut world = World::new(3, shards);
         world.brokers.iter_mut().for_each(|broker| broker.cores = CORES);
         world.plans = true;
-        world.run(50);
+        world.run(30);
         let mut rng = StdRng::seed_from_u64(seed);
         let unit = 800.0 / f64::from(shards);
         let mut draw = |_| unit * rng.random_range(0.5..1.5) * if rng.random_bool(0.2) { 5.0 } else { 1.0 };
@@ -75,7 +75,8 @@ impl Loaded {
     fn run(&mut self, seconds: u64, enabled: bool) -> usize {
         let mut moved = 0;
         for _ in 0..seconds {
-            moved += self.world.run(1).len();
+            self.world.now += Duration::from_secs(1) - STEP;
+            moved += self.world.step().len();
             for node in 0..3 {
                 let report = self.report(node, 0.1);
                 self.loads.report(&self.world.supervisor, &node.to_string(), report, self.world.now).unwrap();
@@ -100,7 +101,7 @@ impl Loaded {
 
 #[test]
 fn a_skewed_load_on_48_cores_evens_out_in_two_minutes_and_then_stays() {
-    let (seeds, quiet_s) = if std::env::var_os("FELIX_TEST_LONG").is_some() { (10, 3_600) } else { (1, 600) };
+    let (seeds, quiet_s) = if std::env::var_os("FELIX_TEST_LONG").is_some() { (10, 3_600) } else { (1, 330) };
     for seed in 0..seeds {
         let mut cluster = Loaded::new(seed, 288);
         let before = cluster.spread();

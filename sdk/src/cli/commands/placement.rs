@@ -20,6 +20,7 @@ pub enum Verb {
     Resume(#[command(flatten)] OutputArgs),
     /// Show whether the cluster moves shards by itself when their load stays uneven, or turn that on or off
     AutoBalance {
+        /// The new setting
         #[arg(value_parser = ["on", "off"])]
         state: Option<String>,
         #[command(flatten)]

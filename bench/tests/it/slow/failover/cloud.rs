@@ -24,7 +24,7 @@ mod privileged {
     /// The sum of a metric over all brokers and cores.
     fn total(cluster: &Cluster, metric: &str) -> f64 {
         let address = |node| cluster.node(node).metrics_url.trim_start_matches("http://").parse().unwrap();
-        Page::read_all(&Vec::from_iter((0..NODES).map(address))).unwrap().total(&format!("felix_{metric}"))
+        Page::read_all(&Vec::from_iter((0..NODES).map(address))).unwrap().total(metric)
     }
 
     /// Kills the leader of a stream under load, and keeps it down until the load has recovered.
