@@ -65,8 +65,8 @@ pub use kafka::{
 };
 pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
-    AutoBalance, BalanceRequest, BrokerLoad, BrokerMove, ClusterLoad, CoreForecast, CoreLoad, CoreMove,
-    CorePlan, GroupLoad, GroupSample, LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport,
+    AutoBalance, BalancePlan, BalanceRequest, BrokerLoad, BrokerMove, ClusterLoad, CoreForecast, CoreLoad,
+    CoreMove, CorePlan, GroupLoad, GroupSample, LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport,
     PinRequest, Pool, PoolUse, ShardLoad, ShardSample, StreamLoad, Traffic,
 };
 pub use machine::{

@@ -176,14 +176,14 @@ def test_physical_cores_leave_out_smt_siblings(small_broker, host):
 def test_on_several_numa_nodes_each_core_keeps_its_memory_local(small_broker, host):
     broker = small_broker(env=host(topology((0, "0"), (1, "1"))), cores="auto", pin="true")
     threads = pathlib.Path(f"/proc/{broker.process.pid}/task").iterdir()
-    policies = {(own / "numa_maps").read_text().split()[1] for own in threads if "core" in (own / "comm").read_text()}
-    assert policies == {"local"}
+    local = {(own / "comm").read_text() for own in threads if (own / "numa_maps").read_text().split()[1] == "local"}
+    assert all(any(name.startswith(f"felix-core-{core}") for name in local) for core in range(2))
 
 
 def test_the_doctor_checks_the_queues_and_interrupts_of_an_interface(host):
     nic = "sys/class/net/ens5"
     files = {"proc/net/route": "Iface Destination\nens5 00000000", f"{nic}/mtu": "9001"}
-    files[f"{nic}/device/numa_node"] = "-1"
+    files |= {"proc/net/ipv6_route": "", f"{nic}/device/numa_node": "-1"}
     for queue in range(2):
         files |= {f"{nic}/queues/{way}-{queue}/rps_cpus": "00,00000000\n" for way in ["rx", "tx"]}
         files |= {f"{nic}/device/msi_irqs/900{queue}": "", f"proc/irq/900{queue}/effective_affinity_list": "0"}

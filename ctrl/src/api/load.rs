@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Assignment, AssignmentKey, AutoBalance, BalanceRequest, BrokerMove, ClusterLoad, CoreMove,
-    CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, Object, ObjectKind, PinRequest, PlacementList,
+    Action, Assignment, AssignmentKey, AutoBalance, BalancePlan, BalanceRequest, BrokerMove, ClusterLoad,
+    CoreMove, CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, Object, ObjectKind, PinRequest,
     ResourceKind,
 };
 
@@ -133,7 +133,7 @@ async fn balance(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     body: Deferred<BalanceRequest>,
-) -> Result<Json<PlacementList<BrokerMove>>, ApiError> {
+) -> Result<Json<BalancePlan>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let BalanceRequest { dry_run } = body.raw().await?.parse(&[])?;
     let planned = plane.with_loads(|loads, supervisor, now| {
@@ -161,7 +161,7 @@ async fn balance(
         plane.reported.notify_one();
         items.retain(|item| written.iter().any(|decision| decision.row.key == item.key));
     }
-    Ok(Json(PlacementList { paused, items }))
+    Ok(Json(BalancePlan { paused, items }))
 }
 
 async fn auto_balance(

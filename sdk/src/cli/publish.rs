@@ -64,10 +64,10 @@ pub struct PubArgs {
     #[command(flatten)]
     metadata: MetadataArgs,
     /// Spread records without a key over all shards, a batch at a time. They then have no order
-    #[arg(long, conflicts_with = "shard")]
+    #[arg(long, conflicts_with_all = ["shard", "key", "key_column", "key_field"])]
     spread: bool,
     /// The shard for records without a key [default: 0]
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["key", "key_column", "key_field"])]
     shard: Option<u32>,
     /// Maximum records per batch
     #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -236,11 +236,6 @@ impl PubArgs {
                 let wait = pace.as_mut().map_or(Duration::ZERO, |pace| pace.wait(started.elapsed()));
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
-                }
-                if record.key.is_some() && (self.spread || self.shard.is_some()) {
-                    return Err(Failure::usage(
-                        "a key selects its record's shard, so --spread and --shard cannot be used with keys",
-                    ));
                 }
                 summary.has_keys |= record.key.is_some();
                 let bytes = record.payload.len() as u64;

@@ -164,7 +164,7 @@ impl DeliveriesBuilder {
             options: self,
             buffer: Arc::clone(&buffer),
             stopped,
-            order,
+            order: order.clone(),
             polled: Arc::clone(&polled),
         };
         shards.into_iter().for_each(|shard| unleased.poll(shard, errors.clone()));
@@ -172,7 +172,7 @@ impl DeliveriesBuilder {
             tokio::spawn(unleased.poll_new_shards(count, errors.downgrade()));
         }
         let mut deliveries = Deliveries::new(buffer, failed, stopping);
-        deliveries.polled = polled;
+        (deliveries.polled, deliveries.order) = (polled, order);
         Ok(deliveries)
     }
 
@@ -256,6 +256,7 @@ pub struct Deliveries {
     keeper: JoinSet<()>,
     /// The number of shards that a consumer without leases polls.
     polled: Arc<AtomicUsize>,
+    order: Option<Arc<Order>>,
     stopping: watch::Sender<bool>,
     /// Signals a leased consumer to leave the group; `None` without leases.
     leaving: Option<watch::Sender<bool>>,
@@ -273,6 +274,7 @@ impl Deliveries {
             recreated: false,
             keeper: JoinSet::new(),
             polled: Arc::default(),
+            order: None,
             stopping,
             leaving: None,
         }
@@ -352,6 +354,12 @@ impl Deliveries {
     /// per shard.
     pub(crate) fn is_drained(&self) -> bool {
         self.buffer.change(|prefetch| prefetch.drained_shards()) >= self.polled.load(Ordering::Acquire)
+    }
+
+    /// The first shard that waits for older records, if every shard before it is drained.
+    pub(crate) fn held_back(&self) -> Option<u32> {
+        let open = self.order.as_ref()?.open_count();
+        (self.buffer.change(|prefetch| prefetch.drained_shards()) >= open as usize).then_some(open)
     }
 
     /// Returns a function that stops polling and releases all claims from another task.

@@ -27,6 +27,12 @@ impl Order {
         Arc::new(Self { open: watch::Sender::new(shards), reading: Mutex::default() })
     }
 
+    /// How many shards may be polled.
+    #[cfg(feature = "cli")]
+    pub(crate) fn open_count(&self) -> u32 {
+        *self.open.borrow()
+    }
+
     /// Completes once the shard may be polled.
     pub(crate) async fn opened(&self, group: &Group, shard: u32) {
         let mut changes = self.open.subscribe();

@@ -329,5 +329,5 @@ impl Table {
 }
 
 fn no_shard(shard: u32, shards: u32) -> PublishError {
-    Error::config(format!("there is no shard {shard}; the stream has {shards} shards")).into()
+    Error::config(format!("there is no shard {shard}; {shards} shards of the stream accept records")).into()
 }

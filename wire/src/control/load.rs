@@ -346,3 +346,12 @@ pub struct BrokerMove {
     /// Its estimated share of the leader's core over the last few seconds.
     pub busy_percent: f64,
 }
+
+/// The response of `POST /v1/placement/balance`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancePlan {
+    /// Whether placement is paused.
+    pub paused: bool,
+    pub items: Vec<BrokerMove>,
+}

@@ -117,7 +117,7 @@ impl AdviseArgs {
         commands.sort();
         commands.dedup();
         if context.format == Format::Table && !commands.is_empty() {
-            remark("to act on this:");
+            remark("next steps:");
             commands.iter().try_for_each(|command| print_line(command))?;
         }
         Ok(())

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    AssignmentKey, BalanceRequest, BrokerMove, ClusterLoad, CoreMove, CorePlan, PinRequest, PlacementList,
-    ShardLoad,
+    AssignmentKey, BalancePlan, BalanceRequest, ClusterLoad, CoreMove, CorePlan, PinRequest, ShardLoad,
 };
 
 use super::placement::ShardArgs;
@@ -20,14 +19,15 @@ const MOVE_POLL: Duration = Duration::from_millis(200);
 const MOVE_GAP: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Args)]
+#[command(group = clap::ArgGroup::new("level").args(["cores", "leaders"]).required(true))]
 pub struct BalanceArgs {
     /// Balance the cores of each broker, by pinning shards
-    #[arg(long, required_unless_present = "leaders")]
+    #[arg(long)]
     cores: bool,
     /// Balance the brokers, by handing shards to their followers or, if that cannot help, by copying one
-    #[arg(long, conflicts_with_all = ["cores", "node"])]
+    #[arg(long, conflicts_with = "node")]
     leaders: bool,
-    /// Only move shards that this broker holds
+    /// With --cores, only move shards that this broker holds
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Show the plan and change nothing
@@ -78,8 +78,7 @@ impl BalanceArgs {
 }
 
 fn balance_brokers(context: &Context, api: &Api, dry_run: bool) -> Outcome {
-    let plan: PlacementList<BrokerMove> =
-        api.post(&["v1", "placement", "balance"], &BalanceRequest { dry_run })?.document;
+    let plan: BalancePlan = api.post(&["v1", "placement", "balance"], &BalanceRequest { dry_run })?.document;
     if context.format == Format::Json {
         return context.format.one(&plan);
     } else if plan.items.is_empty() {

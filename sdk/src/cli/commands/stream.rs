@@ -381,6 +381,7 @@ impl Verb {
                 let mut view: StreamView = api.patch(&path, &patch)?;
                 if let Some(shards) = args.shards {
                     view = grow::follow(&api, &path, view, shards, args.no_wait)?;
+                    grow::extend_groups(&context.settings, &held.stream, &view.stream);
                 }
                 context.format.one(&details(context.format, &view))
             }

@@ -36,6 +36,8 @@ const ACK_DELAY_MAX: Duration = Duration::from_millis(100);
 const ABANDON_AFTER: Duration = Duration::from_secs(10);
 /// How often `--until-empty` checks whether the shards are drained.
 const DRAINED_CHECK: Duration = Duration::from_millis(20);
+/// How long `--until-empty` waits for shards that were added to open.
+const HELD_BACK_WAIT: Duration = Duration::from_secs(3);
 
 /// How a record is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -320,6 +322,13 @@ impl Consumer<'_> {
                 return Ok(None);
             }
             let waited = began.elapsed();
+            if let Some(shard) = deliveries.held_back().filter(|_| waited >= quiet + HELD_BACK_WAIT) {
+                remark(&format!(
+                    "warning: the shards from {shard} on were not read, because records from before they were added \
+                     are unfinished; see `felix group describe`"
+                ));
+                return Ok(None);
+            }
             if waited.saturating_sub(quiet) >= RETRY_IDEMPOTENT {
                 return Err(RequestError::Unavailable(Error::TimedOut { what: "group_poll", waited }).into());
             }

@@ -1,11 +1,16 @@
-//! Waits for the shards that `felix stream set --shards` adds.
+//! Waits for the shards that `felix stream set --shards` adds, and extends the groups to them.
 
 use std::time::{Duration, Instant};
 
 use felix_wire::control::{Stream, StreamView};
 
+use super::positions::with_client;
+use crate::SeekTo;
 use crate::cli::api::Api;
 use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::output::remark;
+use crate::cli::settings::Settings;
+use crate::group::listing::GroupSummary;
 
 const WAIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
@@ -41,6 +46,28 @@ pub(super) fn follow(
         }
     }
     Ok(view)
+}
+
+/// Gives the existing groups a position in the new shards. Without one, a group's lag and losses there are not counted
+/// until it has polled them.
+pub(super) fn extend_groups(settings: &Settings, before: &Stream, after: &Stream) {
+    let (stream, added) = (after.stream.as_str(), before.shards..after.open_shards());
+    if !after.durable || added.is_empty() {
+        return;
+    }
+    let extended = with_client(settings, async |client| {
+        let mut groups = client.groups(stream)?;
+        while let Some(GroupSummary { name, .. }) = groups.next().await? {
+            let group = client.group(stream, &name)?;
+            for shard in added.clone() {
+                group.seek_to(shard, SeekTo::Earliest, true).await?;
+            }
+        }
+        Ok(())
+    });
+    if let Err(failure) = extended {
+        remark(&format!("warning: groups will join the new shards at their next poll: {}", failure.message));
+    }
 }
 
 /// The shard counts that a stream has had, such as `2 -> 5 -> 16`.
