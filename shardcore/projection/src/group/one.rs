@@ -197,7 +197,8 @@ impl Group {
     ) {
         self.lease = Some(lease);
         for run in self.claims.under_other_leases(lease) {
-            let then = State::Ready { reclaimed: true };
+            // They must not overtake the records that the earlier holder has already released.
+            let then = State::Ready { reclaimed: false };
             match run.slot.state {
                 // The holder is alive and has only rejoined, as it does after every broker restart.
                 State::Claimed { connection, .. } if connection == by => self.release(run, then),

@@ -612,6 +612,14 @@ fn a_later_lease_gets_what_is_claimed_under_those_before_it_which_poll_and_settl
 }
 
 #[test]
+fn a_new_lease_gets_records_in_order_while_its_predecessor_is_still_releasing_them() {
+    let mut shard = Shard::new(2, GroupSettings::default());
+    assert_eq!(shard.poll_under(10, None), Ok(Some(vec![(0, 1), (1, 1)])));
+    shard.nack(0, 1, Duration::ZERO).unwrap();
+    assert_eq!(shard.poll_under(11, None), Ok(Some(vec![(0, 2), (1, 2)])));
+}
+
+#[test]
 fn polls_of_an_earlier_lease_that_wait_or_are_read_for_get_nothing() {
     let mut shard = Shard::new(0, GroupSettings::default());
     let until = Some(shard.now + 60 * SECOND);
