@@ -11,6 +11,8 @@ import sys
 import tempfile
 import time
 
+import felix
+
 from processes import end
 from test_tuning import KINDS, repeating
 from tuned import Tuned
@@ -49,8 +51,14 @@ def growth_waits(cluster, name, flags):
 
     def publish(number):
         began = time.monotonic()
-        client.publish("main", "default", name, b"x" * 256, key=b"%d" % number)
-        return (time.monotonic() - began) * 1e3
+        while True:
+            try:
+                client.publish("main", "default", name, b"x" * 256, key=b"%d" % number)
+                return (time.monotonic() - began) * 1e3
+            except felix.FelixError as error:
+                # This client leaves the retry to the application.
+                if "shard count is out of date" not in str(error):
+                    raise
 
     with repeating(publish) as waits:
         time.sleep(WINDOW_S)
@@ -66,7 +74,7 @@ def growth():
     for kind, flags in KINDS.items():
         with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
             cluster.start(3 if kind == "replicated" else 1, slot_bytes="64MiB")
-            rounds = [growth_waits(cluster, f"s{number}", flags) for number in range(ROUNDS // 2)]
+            rounds = [growth_waits(cluster, f"s{number}", flags) for number in range(ROUNDS // 4)]
             for label, longest in zip(["while it grows", "afterwards"], zip(*rounds, strict=True), strict=True):
                 print(f"{kind}, {label}: median {statistics.median(longest):.1f} ms, worst {max(longest):.1f} ms")
 
