@@ -251,6 +251,8 @@ def test_growth_that_would_lose_or_reorder_something_is_refused(shared):
 def test_a_grown_stream_keeps_its_order_in_the_store_and_in_a_backup(shared):
     shared.run("stream", "create", "tiered", "--durable", "--shards=2", "--tier=default")
     publish(shared, "tiered", records(0, 300))
+    # A stream cannot grow until its history has been created.
+    shared.until_uploaded("tiered")
     shared.run("stream", "backup", "tiered", "--name=before")
     shared.run("stream", "set", "tiered", "--shards=5")
     publish(shared, "tiered", records(300, 600))

@@ -157,7 +157,9 @@ def test_the_advice_for_a_saturated_shard_works_as_printed(one):
     one.start(1).run("stream", "create", "hot", "--shards=1")
     with contextlib.ExitStack() as stack:
         start_hot_publishers(one, stack, ["a", "b"])
-        command = until("advice", lambda: one.json("shard", "advise", "hot")[0]["command"], 120)
+        # A shard's figure is an average, which takes a few seconds longer than its core's to show a new load.
+        until("the shard's load is known", lambda: one.shard("hot")["busy_percent"] > 70, 120)
+        command = one.json("shard", "advise", "hot")[0]["command"]
         assert command.startswith("felix stream set hot --shards ")
         one.run(*shlex.split(command)[1:])
     assert one.json("stream", "info", "hot")["shards"] > 1
