@@ -34,6 +34,11 @@ impl Outbox {
         has_room.then(|| self.push(to, mail)).is_some()
     }
 
+    /// The newest mail for a core.
+    pub fn last(&self, to: CoreId) -> Option<&Mail> {
+        self.queues.get(usize::from(to.0))?.back()
+    }
+
     pub fn pop(&mut self, to: CoreId) -> Option<Mail> {
         let queue = self.queues.get_mut(usize::from(to.0))?;
         if queue.len() <= 1 {

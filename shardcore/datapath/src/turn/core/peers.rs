@@ -46,7 +46,10 @@ impl Core {
     fn share_unreachable(&mut self, addr: SocketAddr) {
         let Context { env, outbox, .. } = &mut self.cx;
         for core in (0..env.cores).map(CoreId).filter(|core| *core != env.core) {
-            outbox.offer(core, Mail::Unreachable(addr));
+            // One burst of datagrams to a closed port causes many errors.
+            if !matches!(outbox.last(core), Some(Mail::Unreachable(last)) if *last == addr) {
+                outbox.offer(core, Mail::Unreachable(addr));
+            }
         }
     }
 
