@@ -100,7 +100,7 @@ pub fn adopt_orphan(
 }
 
 /// Assigns the shards that a stream gained after a restored catalog's state to the brokers that hold them. Any others are
-/// placed anew, but only if `all_reported`, because a broker that is down may have their records.
+/// placed as new shards, but only if `all_reported`, because a broker that is down may have their records.
 pub fn adopt_shards(
     tx: &mut Tx<'_>,
     stream: &Stream,

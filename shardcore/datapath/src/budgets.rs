@@ -26,7 +26,8 @@ pub enum Budget {
     CommitState,
 }
 
-/// What the cores of one process hold beyond their reserves.
+/// What the cores of one process hold beyond their reserves. It is shared, and atomic, because a core must admit or refuse
+/// a connection at once and cannot wait for mail from the others.
 #[derive(Debug)]
 pub struct Ledger {
     cores: Box<[Row]>,

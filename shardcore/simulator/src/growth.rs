@@ -114,8 +114,8 @@ impl GrowingStream {
         }
     }
 
-    /// Checks that whoever reads the older shards up to their boundaries first gets each key's records in order, and that
-    /// no publisher could add to an older shard once a key had gone on in a new one.
+    /// Checks that every record routed by an older count lies below its shard's boundary, and that none was stored if it
+    /// was sent after a new shard's first ack.
     pub fn check(&self, model: &Model) -> Result<(), String> {
         let sent = || model.sent().filter(|(shard, ..)| shard.0 == self.index);
         let logs = model.readers().filter(|(_, reader)| reader.shard.0 == self.index);

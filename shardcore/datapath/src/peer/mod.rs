@@ -92,7 +92,7 @@ pub struct Peers {
     report_due: bool,
     /// Addresses that have answered with ICMP errors since the last turn.
     unreachable: BTreeSet<SocketAddr>,
-    /// The peer addresses of the brokers whose cores' own ports have answered so.
+    /// The peer addresses of brokers that sent such an error for one of their ephemeral ports.
     closed_brokers: Vec<SocketAddr>,
     /// A reply has reached this core's own port.
     own_port_works: bool,
