@@ -73,6 +73,10 @@ impl Peers {
     pub(super) fn connected(&mut self, key: ConnKey, env: &Env) {
         let conn = self.conns.entry(key).or_default();
         if conn.stage == Stage::Dialling {
+            let link = conn.link.as_ref().and_then(|id| self.links.get_mut(id));
+            if link.is_some_and(Link::should_retry_own_port) {
+                return self.close(key, &Failure::new(Cause::Routine, "retrying from another port"), env);
+            }
             conn.stage = Stage::Greeting;
             // The frame stream and the ping stream.
             self.quic.open_bi(key);

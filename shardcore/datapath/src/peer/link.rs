@@ -66,6 +66,8 @@ pub(super) struct Link {
     /// The port of the last dial, and whether anything but silence has followed.
     pub port: Port,
     is_answered: bool,
+    /// A dial from the shared port has completed a handshake.
+    shared_port_works: bool,
 }
 
 /// An ICMP error that no reply has followed.
@@ -91,6 +93,7 @@ impl Link {
             unreachable: None,
             port: Port::Own,
             is_answered: true,
+            shared_port_works: false,
         }
     }
 
@@ -110,6 +113,12 @@ impl Link {
             if was_silent && !own_port_works && self.port == Port::Own { Port::Shared } else { Port::Own };
         self.next_dial = now + self.backoff;
         self.backoff = (self.backoff * 2).min(REDIAL_MAX);
+    }
+
+    /// A dial has completed its handshake. Returns whether to try the core's own port once more instead, since the
+    /// silence there may have been a partition that has just healed.
+    pub fn should_retry_own_port(&mut self) -> bool {
+        self.port == Port::Shared && !std::mem::replace(&mut self.shared_port_works, true)
     }
 
     /// The peer's process replied.

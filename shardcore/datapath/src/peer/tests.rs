@@ -267,6 +267,22 @@ fn a_one_way_partition_is_silence_at_both_ends_until_it_heals() {
 }
 
 #[test]
+fn a_partition_of_any_length_leaves_no_link_on_the_shared_port() {
+    for millis in (500..7_000).step_by(500) {
+        let mut pair = Pair::new();
+        pair.route(0, true);
+        pair.route(1, false);
+        pair.ends[1].state = State::Paused;
+        pair.run(millis);
+        pair.ends[1].socket.clear();
+        pair.ends[1].state = State::Running;
+        pair.run(3_000);
+        let link = pair.ends[0].link();
+        assert_eq!((link.health, link.port), (Some(Up), Port::Own), "{millis} ms");
+    }
+}
+
+#[test]
 fn a_peer_never_reached_is_silent_and_forgotten_with_the_last_shared_replica() {
     let mut pair = Pair::new();
     pair.ends[1].state = State::Paused;

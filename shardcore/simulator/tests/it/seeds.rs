@@ -305,7 +305,7 @@ mod slow {
 
     #[test]
     fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
-        run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, &[29, 49, 95]);
+        run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, &[29, 49, 95, 127]);
     }
 
     #[test]
