@@ -3,6 +3,8 @@
 //! validate.
 //! Not here: which bytes a checksum covers (each format defines that).
 
+pub use felix_runtime::crc::extend;
+
 /// A random number that identifies one use of a file. A recycled file gets a new epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Epoch(pub u64);
@@ -11,12 +13,6 @@ impl Epoch {
     /// The initial value of checksums in this epoch.
     #[must_use]
     pub fn seed(self) -> u32 {
-        crc32c::crc32c(&self.0.to_le_bytes())
+        extend(0, &self.0.to_le_bytes())
     }
-}
-
-/// Continues `crc` over `bytes`.
-#[must_use]
-pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc, bytes)
 }

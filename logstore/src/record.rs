@@ -8,6 +8,7 @@ mod decode;
 mod encode;
 
 use bytes::Bytes;
+use felix_runtime::crc::Input;
 use felix_wire::client::Entry;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
@@ -222,6 +223,13 @@ pub struct RecordRef<'a> {
 #[must_use]
 pub fn encoded_len(records: usize, payload_bytes: usize) -> usize {
     (BATCH_HEAD_BYTES + records * RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
+}
+
+/// What the checksum of a record covers: its length, its time delta and its payload.
+#[inline]
+fn checksummed(delta: i32, payload: &[u8]) -> Input<'_> {
+    let header = u64::from(payload.len() as u32) | u64::from(delta.cast_unsigned()) << 32;
+    Input { header: header.to_le_bytes(), payload }
 }
 
 #[cfg(test)]

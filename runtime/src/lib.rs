@@ -5,6 +5,7 @@
 
 pub mod clock;
 pub mod counters;
+pub mod crc;
 pub mod executor;
 pub mod failpoint;
 pub mod file;

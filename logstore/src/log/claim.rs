@@ -136,11 +136,10 @@ impl Log {
         let head = self.head_of(&claim, meta);
         let mut encoder = Encoder::new(head, claim.epoch, claim.payload_bytes);
         let (mut newest_ms, mut event_ms) = (meta.timestamp_ms, 0);
-        for (timestamp_ms, payload) in records {
+        encoder.push_all(records.inspect(|&(timestamp_ms, payload)| {
             newest_ms = newest_ms.max(timestamp_ms);
             event_ms = event_ms.max(head.event_time_ms(timestamp_ms, payload));
-            encoder.push(timestamp_ms, payload);
-        }
+        }));
         let (batch, blocks) = encoder.finish_blocks();
         assert_eq!(batch.bytes().len(), claim.len, "a batch has the bytes it claimed");
         self.appended = head.end();

@@ -3,11 +3,14 @@
 //! Not here: writing it (`encode`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::ops::Range;
+
+use felix_runtime::crc::{self, Input, LANES};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::{
     BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, Batch, BatchHead, BatchKind,
-    RECORD_HEAD_BYTES, Record, RecordRef, flag,
+    RECORD_HEAD_BYTES, Record, RecordRef, checksummed, flag,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::Fields;
@@ -139,14 +142,8 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     let mut fields = Fields::new(body);
     let records = if raw.head.kind == BatchKind::Skip { 0 } else { raw.head.count };
     let mut used = 0;
-    for record in 0..records {
-        let RawRecord { len, checksum, delta, payload } = record_at(&mut fields)?;
-        let own = extend(extend(seed, [len.to_le_bytes(), delta].as_flattened()), payload);
-        if own != checksum {
-            return Err(BatchFault::RecordChecksum { record });
-        }
-        crc = extend(crc, &checksum.to_le_bytes());
-        used += RECORD_HEAD_BYTES + payload.len();
+    for first in (0..records).step_by(LANES) {
+        used += verify_group(&mut fields, first..records, seed, &mut crc)?;
     }
     if used != raw.stored || !body.get(used..).unwrap_or_default().iter().all(|byte| *byte == 0) {
         return Err(BatchFault::Malformed("trailing bytes after the last record"));
@@ -157,9 +154,32 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     Ok(Found { head: raw.head, len: raw.total, checksum: raw.checksum })
 }
 
+/// Verifies the next few of `records` together, and continues `batch_crc` over their checksums. Returns their length.
+fn verify_group(
+    fields: &mut Fields<'_>,
+    records: Range<u32>,
+    seed: u32,
+    batch_crc: &mut u32,
+) -> Result<usize, BatchFault> {
+    let (mut stored, mut inputs, mut count, mut used) = ([[0; 4]; LANES], [Input::default(); LANES], 0, 0);
+    let parsed = stored.iter_mut().zip(&mut inputs).take(records.len()).try_for_each(|(stored, input)| {
+        let RawRecord { checksum, delta, payload } = record_at(fields)?;
+        (*stored, *input) = (checksum.to_le_bytes(), checksummed(i32::from_le_bytes(delta), payload));
+        (count, used) = (count + 1, used + RECORD_HEAD_BYTES + payload.len());
+        Ok(())
+    });
+    let stored = stored.get(..count).unwrap_or_default();
+    *batch_crc = extend(*batch_crc, stored.as_flattened());
+    // A damaged length makes the next record malformed, so the checksums are judged first.
+    let mut checksums = records.zip(stored.iter().zip(crc::of_each(seed, &inputs)));
+    match checksums.find(|(_, (stored, computed))| **stored != computed.to_le_bytes()) {
+        Some((record, _)) => Err(BatchFault::RecordChecksum { record }),
+        None => parsed.map(|()| used),
+    }
+}
+
 /// A parsed record that has not been verified yet.
 struct RawRecord<'a> {
-    len: u32,
     checksum: u32,
     delta: [u8; 4],
     payload: &'a [u8],
@@ -171,7 +191,7 @@ fn record_at<'a>(fields: &mut Fields<'a>) -> Result<RawRecord<'a>, BatchFault> {
     let checksum = fields.u32().ok_or(short)?;
     let delta = fields.bytes(4).and_then(|delta| delta.try_into().ok()).ok_or(short)?;
     let payload = fields.bytes(len as usize).ok_or(short)?;
-    Ok(RawRecord { len, checksum, delta, payload })
+    Ok(RawRecord { checksum, delta, payload })
 }
 
 /// The records of a batch, in order.

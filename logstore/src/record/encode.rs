@@ -1,13 +1,15 @@
 //! Encodes a batch. Scope: one [`Encoder`] per batch, with a fixed or growing number of records.
-//! Invariants: each payload byte is copied once and checksummed right after, while it is in the cache.
+//! Invariants: each payload byte is copied once and checksummed during the copy or right after it.
 //! Not here: reading it back (`decode`).
 
 use bytes::Bytes;
+use felix_runtime::crc::{self, Input, LANES};
 use felix_runtime::file::BLOCK_BYTES;
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, RECORD_HEAD_BYTES, encoded_len, flag,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, RECORD_HEAD_BYTES, checksummed,
+    encoded_len, flag,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::{Writer, patch_u32};
@@ -28,7 +30,7 @@ pub struct Encoder {
     aligned_at: Option<usize>,
     pushed: u32,
     /// The record checksums so far, which the header's checksum will cover.
-    record_checksums: SmallVec<[u8; 64]>,
+    record_checksums: SmallVec<[[u8; 4]; 16]>,
 }
 
 impl Encoder {
@@ -55,7 +57,7 @@ impl Encoder {
             out,
             aligned_at,
             pushed: 0,
-            record_checksums: SmallVec::with_capacity(records * 4),
+            record_checksums: SmallVec::with_capacity(records),
         }
     }
 
@@ -96,20 +98,57 @@ impl Encoder {
 
     /// Adds a record. Its time is stored as a delta from the batch's time, clamped to about 24 days.
     pub fn push(&mut self, timestamp_ms: u64, payload: &[u8]) {
-        let delta = i128::from(timestamp_ms) - i128::from(self.head.timestamp_ms);
-        let delta = delta.clamp(i128::from(i32::MIN), i128::from(i32::MAX)) as i32;
-        let (len, delta) = ((payload.len() as u32).to_le_bytes(), delta.to_le_bytes());
-        let begin = self.out.len();
-        // The checksum's field holds the length for now, so that the bytes it covers are contiguous.
-        let (first, rest) = payload.split_at(payload.len().min(PASS_BYTES));
-        Writer::new(&mut self.out).bytes([len, len, delta].as_flattened()).bytes(first);
-        let mut crc = extend(self.seed, &self.out[begin + 4..]);
-        for part in rest.chunks(PASS_BYTES) {
+        self.push_input(self.input(timestamp_ms, payload));
+    }
+
+    /// Adds records as [`Encoder::push`] does, but faster. `records` yields each time and payload.
+    pub fn push_all<'a>(&mut self, records: impl Iterator<Item = (u64, &'a [u8])>) {
+        let (mut inputs, mut count) = ([Input::default(); LANES], 0);
+        for (timestamp_ms, payload) in records {
+            inputs[count] = self.input(timestamp_ms, payload);
+            count += 1;
+            if count == LANES {
+                self.push_group(&inputs);
+                count = 0;
+            }
+        }
+        inputs[..count].iter().for_each(|input| self.push_input(*input));
+    }
+
+    fn push_input(&mut self, input: Input<'_>) {
+        let (begin, mut crc) = (self.out.len(), extend(self.seed, &input.header));
+        self.out.extend_from_slice(&[0; RECORD_HEAD_BYTES]);
+        for part in input.payload.chunks(PASS_BYTES) {
             self.out.extend_from_slice(part);
             crc = extend(crc, part);
         }
-        patch_u32(&mut self.out, begin + 4, crc);
-        self.record_checksums.extend_from_slice(&crc.to_le_bytes());
+        self.finish_record(begin, input.header, crc);
+    }
+
+    fn push_group(&mut self, inputs: &[Input<'_>; LANES]) {
+        let mut begin = self.out.len();
+        let crcs = crc::append_each::<RECORD_HEAD_BYTES>(&mut self.out, self.seed, inputs);
+        for lane in 0..LANES {
+            self.finish_record(begin, inputs[lane].header, crcs[lane]);
+            begin += RECORD_HEAD_BYTES + inputs[lane].payload.len();
+        }
+    }
+
+    #[inline]
+    fn input<'a>(&self, timestamp_ms: u64, payload: &'a [u8]) -> Input<'a> {
+        let delta = timestamp_ms.checked_signed_diff(self.head.timestamp_ms);
+        let delta = delta.unwrap_or(if timestamp_ms > self.head.timestamp_ms { i64::MAX } else { i64::MIN });
+        checksummed(delta.clamp(i32::MIN.into(), i32::MAX.into()) as i32, payload)
+    }
+
+    /// Fills in the header of the record at `begin`.
+    #[inline]
+    fn finish_record(&mut self, begin: usize, fields: [u8; 8], crc: u32) {
+        let header = &mut self.out[begin..][..RECORD_HEAD_BYTES];
+        header[..4].copy_from_slice(&fields[..4]);
+        header[4..8].copy_from_slice(&crc.to_le_bytes());
+        header[8..].copy_from_slice(&fields[4..]);
+        self.record_checksums.push(crc.to_le_bytes());
         self.pushed += 1;
     }
 
@@ -129,7 +168,7 @@ impl Encoder {
         assert_eq!(self.pushed, records, "a batch has the records it claimed");
         let (start, total) = (self.aligned_at.unwrap_or(0), self.encoded_len());
         let head = head_bytes(&self.head, self.epoch, total, self.len() - BATCH_HEAD_BYTES);
-        let checksum = extend(extend(self.seed, &head), &self.record_checksums);
+        let checksum = extend(extend(self.seed, &head), self.record_checksums.as_flattened());
         self.out[start..][..BATCH_HEAD_BYTES].copy_from_slice(&head);
         patch_u32(&mut self.out, start + CHECKSUM_AT, checksum);
         if self.aligned_at.is_some() {

@@ -1,0 +1,223 @@
+//! CRC-32C of many short inputs. Scope: pure functions.
+//! Invariants: every result equals that of the `crc32c` crate, which is also the path on other processors.
+//!
+//! The CRC instruction takes three cycles, but one can start in each. So three inputs cost no more than one, and a copy
+//! made in the same loop is almost free.
+
+/// How many inputs are checksummed together.
+pub const LANES: usize = 3;
+
+/// Continues `crc` over `bytes`.
+#[must_use]
+#[inline]
+pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if bytes.len() < x86::SHORT_BYTES && is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has SSE 4.2.
+        return unsafe { x86::extend(crc, bytes) };
+    }
+    crc32c::crc32c_append(crc, bytes)
+}
+
+/// Bytes to checksum: eight of a header, then the payload.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Input<'a> {
+    pub header: [u8; 8],
+    pub payload: &'a [u8],
+}
+
+/// The checksum of each input, starting from `seed`.
+#[must_use]
+#[inline]
+pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has SSE 4.2.
+        return unsafe { x86::of_each(seed, inputs) };
+    }
+    portable(seed, inputs)
+}
+
+/// As [`of_each`], and appends each payload to `out`, after `GAP` zeros for its header.
+#[inline]
+pub fn append_each<const GAP: usize>(
+    out: &mut Vec<u8>,
+    seed: u32,
+    inputs: &[Input<'_>; LANES],
+) -> [u32; LANES] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has SSE 4.2.
+        return unsafe { x86::append_each::<GAP>(out, seed, inputs) };
+    }
+    append_portable::<GAP>(out, seed, inputs)
+}
+
+fn portable(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
+    inputs.map(|input| crc32c::crc32c_append(crc32c::crc32c_append(seed, &input.header), input.payload))
+}
+
+fn append_portable<const GAP: usize>(
+    out: &mut Vec<u8>,
+    seed: u32,
+    inputs: &[Input<'_>; LANES],
+) -> [u32; LANES] {
+    for input in inputs {
+        out.extend_from_slice(&[0; GAP]);
+        out.extend_from_slice(input.payload);
+    }
+    portable(seed, inputs)
+}
+
+/// A *state* is the inverted checksum. The inputs advance together as far as the shortest reaches. Closures are avoided,
+/// because they inherit the target feature and so are not inlined into their generic callers.
+#[cfg(target_arch = "x86_64")]
+mod x86 {
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
+    use std::mem::MaybeUninit;
+
+    use super::{Input, LANES};
+
+    /// From this length on, the `crc32c` crate splits an input into three.
+    pub const SHORT_BYTES: usize = 768;
+    const STEP: usize = 32;
+    type Step = [u8; STEP];
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    pub fn extend(crc: u32, mut bytes: &[u8]) -> u32 {
+        let mut state = u64::from(!crc);
+        while let Some((word, rest)) = bytes.split_first_chunk() {
+            (state, bytes) = (_mm_crc32_u64(state, u64::from_le_bytes(*word)), rest);
+        }
+        let mut state = state as u32;
+        if let Some((word, rest)) = bytes.split_first_chunk() {
+            (state, bytes) = (_mm_crc32_u32(state, u32::from_le_bytes(*word)), rest);
+        }
+        for byte in bytes {
+            state = _mm_crc32_u8(state, *byte);
+        }
+        !state
+    }
+
+    #[target_feature(enable = "sse4.2")]
+    pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
+        let ([a, b, c], [mut x, mut y, mut z]) = (steps(inputs), begin(seed, inputs));
+        for at in 0..a.len() {
+            (x, y, z) = (step(x, &a[at]), step(y, &b[at]), step(z, &c[at]));
+        }
+        finish([x, y, z], inputs, a.len() * STEP)
+    }
+
+    #[target_feature(enable = "sse4.2")]
+    pub fn append_each<const GAP: usize>(
+        out: &mut Vec<u8>,
+        seed: u32,
+        inputs: &[Input<'_>; LANES],
+    ) -> [u32; LANES] {
+        let ([a, b, c], [mut x, mut y, mut z]) = (steps(inputs), begin(seed, inputs));
+        let len = LANES * GAP + inputs[0].payload.len() + inputs[1].payload.len() + inputs[2].payload.len();
+        out.reserve(len);
+        let room = &mut out.spare_capacity_mut();
+        let to_a = place::<GAP>(room, inputs[0].payload, a.len());
+        let to_b = place::<GAP>(room, inputs[1].payload, a.len());
+        let to_c = place::<GAP>(room, inputs[2].payload, a.len());
+        for at in 0..a.len() {
+            (x, y, z) = (step(x, &a[at]), step(y, &b[at]), step(z, &c[at]));
+            (to_a[at], to_b[at], to_c[at]) = (uninit(a[at]), uninit(b[at]), uninit(c[at]));
+        }
+        // SAFETY: `place` and the loop have written this much of the capacity between them.
+        unsafe { out.set_len(out.len() + len) };
+        finish([x, y, z], inputs, a.len() * STEP)
+    }
+
+    /// Takes room for a gap and a payload, and fills it except for the first `steps`, which it returns.
+    #[inline]
+    fn place<'a, const GAP: usize>(
+        room: &mut &'a mut [MaybeUninit<u8>],
+        payload: &[u8],
+        steps: usize,
+    ) -> &'a mut [[MaybeUninit<u8>; STEP]] {
+        let (gap, rest) = std::mem::take(room).split_at_mut(GAP);
+        let (copy, rest) = rest.split_at_mut(payload.len());
+        let (front, back) = copy.split_at_mut(steps * STEP);
+        gap.write_copy_of_slice(&[0; GAP]);
+        if !back.is_empty() {
+            back.write_copy_of_slice(&payload[front.len()..]);
+        }
+        *room = rest;
+        &mut front.as_chunks_mut().0[..steps]
+    }
+
+    #[inline]
+    fn steps<'a>([a, b, c]: &[Input<'a>; LANES]) -> [&'a [Step]; LANES] {
+        let (a, b, c) = (a.payload.as_chunks().0, b.payload.as_chunks().0, c.payload.as_chunks().0);
+        let count = a.len().min(b.len()).min(c.len());
+        [&a[..count], &b[..count], &c[..count]]
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn begin(seed: u32, inputs: &[Input<'_>; LANES]) -> [u64; LANES] {
+        let mut states = [u64::from(!seed); LANES];
+        for lane in 0..LANES {
+            states[lane] = _mm_crc32_u64(states[lane], u64::from_le_bytes(inputs[lane].header));
+        }
+        states
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn step(state: u64, bytes: &Step) -> u64 {
+        // SAFETY: the sizes are equal, and any bytes are a valid integer.
+        let [a, b, c, d]: [u64; 4] = unsafe { std::mem::transmute(*bytes) };
+        _mm_crc32_u64(_mm_crc32_u64(_mm_crc32_u64(_mm_crc32_u64(state, a), b), c), d)
+    }
+
+    /// Continues each state over its payload from `done` on.
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn finish(states: [u64; LANES], inputs: &[Input<'_>; LANES], done: usize) -> [u32; LANES] {
+        let mut crcs = [0; LANES];
+        for lane in 0..LANES {
+            let (crc, rest) = (!(states[lane] as u32), &inputs[lane].payload[done..]);
+            crcs[lane] =
+                if rest.len() < SHORT_BYTES { extend(crc, rest) } else { crc32c::crc32c_append(crc, rest) };
+        }
+        crcs
+    }
+
+    #[inline]
+    fn uninit(bytes: Step) -> [MaybeUninit<u8>; STEP] {
+        // SAFETY: `MaybeUninit<u8>` has the layout of `u8`.
+        unsafe { std::mem::transmute(bytes) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_path_agrees_with_the_reference(
+            seed: u32,
+            headers: [[u8; 8]; LANES],
+            payloads in proptest::array::uniform3(prop_oneof![vec(any::<u8>(), 0..70), vec(any::<u8>(), 0..2_000)]),
+            before in vec(any::<u8>(), 0..9),
+        ) {
+            let inputs = [0, 1, 2].map(|lane| Input { header: headers[lane], payload: &payloads[lane] });
+            let whole = inputs.map(|input| [&input.header, input.payload].concat());
+            let expected = whole.each_ref().map(|bytes| crc32c::crc32c_append(seed, bytes));
+            prop_assert_eq!((extend(seed, &whole[0]), of_each(seed, &inputs)), (expected[0], expected));
+            for append in [append_each::<5>, append_portable::<5>] {
+                let mut out = before.clone();
+                prop_assert_eq!(append(&mut out, seed, &inputs), expected);
+                prop_assert_eq!(out, [&before[..], &payloads[0], &payloads[1], &payloads[2]].join(&[0; 5][..]));
+            }
+        }
+    }
+}
