@@ -68,27 +68,33 @@ impl Engine {
         self.fit_pool(demand);
     }
 
-    /// Truncates one sealed segment that has unused space or, if there is none, sheds preallocation.
-    fn shrink_log(&mut self, log: LogId) {
-        let Some(shard) = self.logs.get(&log) else { return };
+    /// Truncates one sealed segment that has unused space. Returns false if there is none, and the log may shed space.
+    pub(super) fn trim_sealed(&mut self, log: LogId) -> bool {
+        let Some(shard) = self.logs.get(&log) else { return true };
         let leaving = shard.change.is_some() || self.closing != Closing::No;
         if shard.trimming || leaving || shard.log.stopped().is_some() {
-            return;
+            return true;
         }
         let oversized = shard.log.sealed().find_map(|sealed| {
             let len = trimmed_len(sealed.end.byte, sealed.size_bytes)?;
             // After a cut, a spill may still be writing past the new end.
             (!self.spill_uses(log, sealed.seq)).then_some((sealed.seq, len))
         });
-        let Some(shard) = self.logs.get_mut(&log) else { return };
-        if let Some((seq, len)) = oversized {
-            shard.trimming = true;
-            let (disk_queue, path) =
-                (self.disk_queue.clone(), names::segment(self.config.volume, shard.log.key(), seq));
-            self.scripts.start(async move {
-                Ended::Trimmed { log, seq, result: disk_queue.truncate(path, len).await.map(|()| len) }
-            });
-        } else if !shard.wants_room
+        let Some(((seq, len), shard)) = oversized.zip(self.logs.get_mut(&log)) else { return false };
+        shard.trimming = true;
+        let (disk_queue, path) =
+            (self.disk_queue.clone(), names::segment(self.config.volume, shard.log.key(), seq));
+        self.scripts.start(async move {
+            Ended::Trimmed { log, seq, result: disk_queue.truncate(path, len).await.map(|()| len) }
+        });
+        true
+    }
+
+    /// Truncates a sealed segment or, if none needs that, sheds preallocation.
+    fn shrink_log(&mut self, log: LogId) {
+        if !self.trim_sealed(log)
+            && let Some(shard) = self.logs.get_mut(&log)
+            && !shard.wants_room
             && !shard.creating_segment
             && let Some(spare) = shard.log.shed_preallocation()
         {

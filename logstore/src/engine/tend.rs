@@ -25,8 +25,10 @@ impl Engine {
             shard.log.roll();
         }
         shard.log.stamp(now);
+        let mut has_sealed = false;
         while shard.log.seal_front() {
             self.jobs.due.insert(log);
+            has_sealed = true;
         }
         let syncs = shard.sync_to.is_some();
         if shard.log.roll_needs_flush() && !shard.flushing {
@@ -34,6 +36,10 @@ impl Engine {
         }
         if syncs {
             self.tend_sync(log);
+        }
+        if has_sealed {
+            // Large batches leave small segments half empty, and that space would keep the next ones from growing.
+            self.trim_sealed(log);
         }
         self.write_head(log);
         self.make_segments(log);

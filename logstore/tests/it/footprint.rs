@@ -170,6 +170,15 @@ fn a_growing_log_stays_within_the_bound_at_every_step() {
 }
 
 #[test]
+fn segments_grow_under_batches_that_fill_only_half_of_one() {
+    let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
+    let log = open(&mut world, LogConfig::default());
+    (0..64).for_each(|_| write(&mut world, log, 260 << 10));
+    let segments = world.engine.log(log).expect("open").sealed().count();
+    assert!(segments <= 16, "{segments} segments for 16 MiB");
+}
+
+#[test]
 fn a_size_limit_bounds_the_log_and_deleting_it_empties_the_pool() {
     let mut world = World::empty(1);
     let retention = Retention { bytes: Some(MIB), age_ms: None };
