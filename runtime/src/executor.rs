@@ -6,7 +6,9 @@
 //! process instead).
 //! Not here: what a turn does, and in which order cores are stopped.
 
+mod buffers;
 mod poller;
+mod sockets;
 #[cfg(test)]
 mod tests;
 mod wait;
@@ -14,7 +16,6 @@ mod wait;
 use std::any::Any;
 use std::future::Future;
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use crate::clock::{Clock, Tick};
 use crate::udp::{PortSocket, UdpIo};
 use crate::waker::CoreWaker;
 pub use poller::{Interest, WatchKey};
+pub(crate) use sockets::TCP_OPERATION;
 use wait::Wait;
 pub use wait::Wake;
 
@@ -203,7 +205,7 @@ fn run_without_executor<T>(cpu: Option<usize>, task: impl Future<Output = io::Re
 
 fn open(spec: CoreSpec, socket: PortSocket) -> io::Result<CoreIo> {
     let udp = UdpIo::new(socket, spec.pinned_bytes);
-    let wait = Wait::new(spec.spin, udp.as_fd(), spec.waker.open_event()?);
+    let wait = Wait::new(spec.spin, spec.waker.open_event()?);
     Ok(CoreIo { index: spec.index, udp, clock: spec.clock, waker: spec.waker, wait })
 }
 

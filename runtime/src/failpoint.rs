@@ -26,6 +26,13 @@ pub fn enter(_phase: Phase) {}
 #[inline]
 pub fn hit(_place: &str) {}
 
+/// Whether a test has armed a failpoint.
+#[cfg(not(debug_assertions))]
+#[inline]
+pub fn is_armed() -> bool {
+    false
+}
+
 /// Milliseconds that a test adds to this process's wall clock, from the file named by `FELIX_FAILPOINT_CLOCK`.
 #[inline]
 pub(crate) fn clock_offset_ms() -> i64 {

@@ -1,9 +1,11 @@
 //! The TCP connections of a core, with optional TLS. Scope: one [`Tcp`] per core, used only on its thread.
-//! Owns: the listener, the sockets, and the edge-triggered epoll instance through which the core waits for all of them.
-//! Invariants: nothing blocks; a socket is read only on request, so TCP's window is the backpressure; keys are never reused.
+//! Owns: the listener, the sockets, and an edge-triggered epoll instance to wait for them without the core's ring.
+//! Invariants: nothing blocks; a socket is read on request or a few KiB ahead, so TCP's window is the backpressure; keys are never reused.
 //! Not here: what the bytes mean, limits on connections.
 
 mod bind;
+mod pipe;
+mod ring;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -11,7 +13,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 
 pub use bind::bind;
+use pipe::Input;
 use socket::Socket;
 
 const LISTENER: u64 = 0;
@@ -63,7 +66,7 @@ pub trait Streams {
     fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool;
     /// Appends received bytes to `out`: at most `max`, plus one TLS record.
     fn read(&mut self, key: TcpKey, out: &mut BytesMut, max: usize) -> Flow;
-    /// Sends from the front of `chunks` and removes what was sent. `Open` means that everything has reached the kernel.
+    /// Sends from the front of `chunks` and removes what was sent. `Open` means that everything was taken.
     fn write(&mut self, key: TcpKey, chunks: &mut VecDeque<Bytes>) -> Flow;
     /// The client's certificate chain, which the handshake has verified.
     fn peer_certificates(&self, key: TcpKey) -> Vec<CertificateDer<'static>>;
@@ -76,6 +79,7 @@ pub struct Tcp {
     /// The listener's backlog may hold connections.
     acceptable: bool,
     epoll: Arc<OwnedFd>,
+    ring: Option<ring::OnRing>,
     tls: Option<Arc<ServerConfig>>,
     sockets: HashMap<TcpKey, Socket>,
     last_key: u64,
@@ -95,6 +99,7 @@ impl Tcp {
             listener,
             acceptable: false,
             epoll: Arc::new(epoll),
+            ring: None,
             tls: tls.map(without_alpn),
             sockets: HashMap::default(),
             last_key: LISTENER,
@@ -115,16 +120,17 @@ impl Tcp {
     fn accept(&mut self) -> io::Result<(TcpKey, TcpEvent)> {
         let (stream, remote) = self.listener.accept()?;
         self.last_key += 1;
-        let interest =
-            epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
-        epoll::add(&self.epoll, &stream, epoll::EventData::new_u64(self.last_key), interest)?;
-        self.sockets.insert(TcpKey(self.last_key), Socket::new(stream, self.tls.clone())?);
-        Ok((TcpKey(self.last_key), TcpEvent::Accepted(remote)))
+        let key = TcpKey(self.last_key);
+        match &mut self.ring {
+            Some(ring) => ring.touched.push(key),
+            None => register(&self.epoll, &stream, key)?,
+        }
+        self.sockets.insert(key, Socket::new(stream, self.tls.clone(), self.ring.is_some())?);
+        Ok((key, TcpEvent::Accepted(remote)))
     }
-}
 
-impl Streams for Tcp {
-    fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool {
+    /// Returns whether more events are waiting.
+    fn poll_epoll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool {
         let mut buffer = [MaybeUninit::uninit(); EVENTS_MAX];
         let Ok((ready, _)) = epoll::wait(&self.epoll, &mut buffer, Some(&Timespec::default())) else {
             return true;
@@ -144,6 +150,15 @@ impl Streams for Tcp {
                 events.push((key, TcpEvent::Writable));
             }
         }
+        ready.len() == EVENTS_MAX
+    }
+}
+
+impl Streams for Tcp {
+    fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool {
+        self.ring.iter_mut().for_each(|ring| events.append(&mut ring.events));
+        let more = self.ring.as_mut().is_none_or(|ring| std::mem::take(&mut ring.is_epoll_due))
+            && self.poll_epoll(events);
         for _ in 0..if self.acceptable { ACCEPTS_MAX } else { 0 } {
             match self.accept() {
                 Ok(accepted) => events.push(accepted),
@@ -157,18 +172,24 @@ impl Streams for Tcp {
                 }
             }
         }
-        self.acceptable || ready.len() == EVENTS_MAX
+        self.acceptable || more
     }
 
     fn read(&mut self, key: TcpKey, out: &mut BytesMut, max: usize) -> Flow {
         let scratch = &mut self.scratch[..max.clamp(1, RECEIVE_BYTES)];
-        self.sockets.get_mut(&key).map_or(Flow::Closed, |socket| flow(socket.read(scratch, out)))
+        let Some(socket) = self.sockets.get_mut(&key) else { return Flow::Closed };
+        let flow = flow(socket.read(scratch, out));
+        if flow == Flow::Blocked && socket.pipe.input == Input::Readable {
+            socket.pipe.input = Input::Empty;
+        }
+        self.ring.iter_mut().for_each(|ring| ring.touched.push(key));
+        flow
     }
 
     fn write(&mut self, key: TcpKey, chunks: &mut VecDeque<Bytes>) -> Flow {
-        self.sockets
-            .get_mut(&key)
-            .map_or(Flow::Closed, |socket| flow(socket.write(chunks).map(|()| Flow::Open)))
+        let Some(socket) = self.sockets.get_mut(&key) else { return Flow::Closed };
+        self.ring.iter_mut().for_each(|ring| ring.touched.push(key));
+        flow(socket.write(chunks).map(|()| Flow::Open))
     }
 
     fn peer_certificates(&self, key: TcpKey) -> Vec<CertificateDer<'static>> {
@@ -178,8 +199,15 @@ impl Streams for Tcp {
     fn close(&mut self, key: TcpKey) {
         if let Some(socket) = self.sockets.remove(&key) {
             socket.close();
+            self.ring.iter_mut().for_each(|ring| ring.cancel(key));
         }
     }
+}
+
+fn register(epoll: &OwnedFd, stream: &TcpStream, key: TcpKey) -> rustix::io::Result<()> {
+    let interest =
+        epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
+    epoll::add(epoll, stream, epoll::EventData::new_u64(key.0), interest)
 }
 
 fn without_alpn(tls: &ServerConfig) -> Arc<ServerConfig> {

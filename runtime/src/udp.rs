@@ -11,6 +11,7 @@ mod chunk;
 mod cmsg;
 mod errors;
 mod recv;
+mod ring;
 mod send;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ pub(crate) use bind::grantable;
 pub use bind::{BindError, BufferSizes, PortSocket, ReusePortGroup, Steering, host_has_ipv6};
 pub use chunk::{DEFAULT_PINNED_BYTES, RECV_CHUNK_BYTES};
 pub use recv::RecvOutcome;
+pub(crate) use ring::RECEIVE_PREFIX_BYTES;
 pub use send::SendOutcome;
 
 use chunk::Chunks;
@@ -79,6 +81,7 @@ pub struct UdpIo {
     chunks: Chunks,
     control: cmsg::ControlBuffer,
     trains: Trains,
+    ring: ring::OnRing,
     blocked: bool,
     /// A call failed, so the error queue may hold something.
     failed: Cell<bool>,
@@ -98,6 +101,7 @@ impl UdpIo {
             chunks: Chunks::new(pinned_bytes),
             control: cmsg::ControlBuffer::new(),
             trains: Trains::new(),
+            ring: ring::OnRing::default(),
             blocked: false,
             failed: Cell::new(false),
             counts: UdpCounts::default(),

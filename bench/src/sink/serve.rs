@@ -74,6 +74,7 @@ pub trait Serves {
 /// Serves until `ending` is set and the core is woken.
 pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Result<SinkCounts, SinkError> {
     let mut batch = Transmits::new(TRANSMITS);
+    io.use_ring();
     loop {
         let now = io.now();
         let quic = server.quic();
@@ -92,6 +93,7 @@ pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Re
         }
         server.after_send();
         if more || !drained {
+            io.exchange();
             continue;
         }
         // If datagrams are left over, the wait returns soon anyway.

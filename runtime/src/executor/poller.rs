@@ -4,19 +4,26 @@
 //! calls, so a sleep takes one system call and idle descriptors cost nothing. Keys are never reused.
 //! Not here: what the descriptors mean (`wait`).
 
+use std::collections::VecDeque;
 use std::io;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
+
+use super::buffers::Buffers;
 
 /// Keeps each of the ring's two mappings within a page. It bounds one submission, not the number of watches.
 const ENTRIES: u32 = 64;
 /// Longer sleeps are split, so that a deadline cannot overflow the kernel's clock.
 const SLEEP_MAX: Duration = Duration::from_secs(86_400);
+/// Entries name memory and descriptors that may go away, so the ring is abandoned rather than left with any queued.
+const SUBMIT_TRIES: u32 = 2 * ENTRIES;
 /// The key of cancellations, whose completions are ignored.
 const NO_WATCH: u64 = 0;
+/// Set in the tag of every entry that is not a poll.
+pub(super) const OPERATION: u64 = 1 << 63;
 
 /// Identifies one watch of a descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,10 +59,64 @@ impl Poller {
         }
     }
 
+    pub fn next_key(&mut self) -> u64 {
+        self.last_key += 1;
+        self.last_key
+    }
+
+    pub fn register_buffers(&mut self) -> io::Result<()> {
+        let ring = self.ring.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        ring.buffers = Some(Buffers::register(&ring.ring)?);
+        Ok(())
+    }
+
+    pub fn has_ring(&self) -> bool {
+        self.ring.is_some()
+    }
+
+    /// Lends out the bytes that an operation has received, which may be none, and frees their buffer.
+    pub fn read_buffer(&mut self, done: &cqueue::Entry, read: impl FnOnce(&[u8])) {
+        let buffers = self.ring.as_mut().and_then(|ring| ring.buffers.as_mut());
+        match buffers.zip(cqueue::buffer_select(done.flags())) {
+            Some((buffers, id)) => buffers.take(id, done.result().max(0) as usize, read),
+            None => read(&[]),
+        }
+    }
+
+    /// The last operation completes during its submission, and that should not end a sleep.
+    pub fn expect_completion(&mut self) {
+        self.ring.iter_mut().for_each(|ring| ring.expected += 1);
+    }
+
+    /// Queues an operation for the next call that enters the kernel. `tag` must include [`OPERATION`].
+    ///
+    /// # Safety
+    /// The memory that `entry` points to must stay valid for as long as the kernel uses it.
+    pub unsafe fn push(&mut self, entry: squeue::Entry, tag: u64) {
+        let Some(ring) = &mut self.ring else { return };
+        if let Err(error) = ring.push(&entry.user_data(tag), &mut self.unarmed) {
+            self.abandon_ring(&error);
+        }
+    }
+
+    /// Submits the queued entries and collects completions, with a system call only if one is needed.
+    pub fn submit(&mut self) {
+        let Some(ring) = &mut self.ring else { return };
+        let is_due = !ring.ring.submission().is_empty() || ring.ring.submission().taskrun();
+        let fired = &mut self.unarmed;
+        if let Err(error) = if is_due { ring.enter(Some(Duration::ZERO), fired) } else { ring.reap(fired) } {
+            self.abandon_ring(&error);
+        }
+    }
+
+    /// The next completion of an operation.
+    pub fn take_completion(&mut self) -> Option<cqueue::Entry> {
+        self.ring.as_mut()?.completions.pop_front()
+    }
+
     /// Watches `fd`, which must stay open until it is removed.
     pub fn add(&mut self, fd: RawFd, interest: Interest) -> WatchKey {
-        self.last_key += 1;
-        let key = WatchKey(self.last_key);
+        let key = WatchKey(self.next_key());
         let events = match interest {
             Interest::Read => libc::POLLIN,
             Interest::Write => libc::POLLOUT,
@@ -76,7 +137,7 @@ impl Poller {
         }
     }
 
-    /// Sleeps until a watch is ready, `timeout` has passed or a signal arrives. Returns the ready watches.
+    /// Sleeps until a watch is ready, an operation completes, `timeout` has passed or a signal arrives. Returns the ready watches.
     pub fn poll(&mut self, timeout: Option<Duration>) -> &[WatchKey] {
         if let Err(error) = self.poll_ring(timeout) {
             self.abandon_ring(&error);
@@ -97,7 +158,8 @@ impl Poller {
             let poll = opcode::PollAdd::new(types::Fd(watch.fd), watch.events as u32);
             ring.push(&poll.build().user_data(key.0), &mut self.unarmed)?;
         }
-        ring.enter(if self.unarmed.is_empty() { timeout } else { Some(Duration::ZERO) }, &mut self.unarmed)?;
+        let is_idle = self.unarmed.is_empty() && ring.completions.is_empty();
+        ring.enter(if is_idle { timeout } else { Some(Duration::ZERO) }, &mut self.unarmed)?;
         self.unarmed.retain(|key| self.watches.contains_key(key));
         Ok(())
     }
@@ -133,6 +195,17 @@ impl Drop for Poller {
 struct SleepRing {
     ring: IoUring,
     flags: EnterFlags,
+    buffers: Option<Buffers>,
+    /// Queued entries that will complete at once.
+    expected: u32,
+    /// Those of operations other than polls.
+    completions: VecDeque<cqueue::Entry>,
+}
+
+impl Drop for SleepRing {
+    fn drop(&mut self) {
+        self.buffers.take().into_iter().for_each(|buffers| buffers.unregister(&self.ring));
+    }
 }
 
 impl SleepRing {
@@ -144,40 +217,53 @@ impl SleepRing {
         // Without NO_IOWAIT an idle core is accounted as waiting for I/O. Kernels before 6.15 reject the flag.
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
-        Ok(SleepRing { ring, flags })
+        Ok(SleepRing { ring, flags, buffers: None, expected: 0, completions: VecDeque::new() })
     }
 
     fn push(&mut self, entry: &squeue::Entry, fired: &mut Vec<WatchKey>) -> io::Result<()> {
-        // SAFETY: polls and their cancellations point to no memory.
+        // SAFETY: polls point to no memory, and the callers of `Poller::push` vouch for the other entries.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
             self.enter(Some(Duration::ZERO), fired)?;
         }
         Ok(())
     }
 
-    /// Submits the queued entries and waits up to `timeout` for a completion.
-    fn enter(&mut self, timeout: Option<Duration>, fired: &mut Vec<WatchKey>) -> io::Result<()> {
-        let queued = self.ring.submission().len() as u32;
-        let wanted = u32::from(timeout != Some(Duration::ZERO));
-        let time = types::Timespec::from(timeout.unwrap_or(SLEEP_MAX).min(SLEEP_MAX));
-        let args = types::SubmitArgs::new().timespec(&time);
-        // SAFETY: `SubmitArgs` is the `io_uring_getevents_arg` that EXT_ARG announces; it and `time` outlive the call.
-        match unsafe { self.ring.submitter().enter(queued, wanted, self.flags.bits(), Some(&args)) } {
-            Err(error)
-                if !matches!(
+    /// Submits every queued entry and waits up to `timeout` for a completion.
+    fn enter(&mut self, mut timeout: Option<Duration>, fired: &mut Vec<WatchKey>) -> io::Result<()> {
+        for _ in 0..SUBMIT_TRIES {
+            let (queued, expected) =
+                (self.ring.submission().len() as u32, std::mem::take(&mut self.expected));
+            let wanted = if timeout == Some(Duration::ZERO) { 0 } else { 1 + expected };
+            let time = types::Timespec::from(timeout.unwrap_or(SLEEP_MAX).min(SLEEP_MAX));
+            let args = types::SubmitArgs::new().timespec(&time);
+            // SAFETY: `SubmitArgs` is the `io_uring_getevents_arg` that EXT_ARG announces; it and `time` outlive the call.
+            let entered =
+                unsafe { self.ring.submitter().enter(queued, wanted, self.flags.bits(), Some(&args)) };
+            if let Err(error) = entered
+                && !matches!(
                     error.raw_os_error(),
                     Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)
-                ) =>
+                )
             {
-                Err(error)
+                return Err(error);
             }
-            _ => self.reap(fired),
+            self.reap(fired)?;
+            if self.ring.submission().is_empty() {
+                return Ok(());
+            }
+            timeout = Some(Duration::ZERO);
         }
+        Err(io::Error::other("the kernel accepts no entries"))
     }
 
     fn reap(&mut self, fired: &mut Vec<WatchKey>) -> io::Result<()> {
         loop {
-            fired.extend(self.ring.completion().map(|done| WatchKey(done.user_data())));
+            for done in self.ring.completion() {
+                match done.user_data() {
+                    tag if tag & OPERATION != 0 => self.completions.push_back(done),
+                    key => fired.push(WatchKey(key)),
+                }
+            }
             if !self.ring.submission().cq_overflow() {
                 return Ok(());
             }

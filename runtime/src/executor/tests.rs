@@ -6,7 +6,7 @@ use super::*;
 use crate::file::ring::Answering;
 use crate::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 
-fn core(spin: Duration) -> (CoreSpec, PortSocket) {
+pub(super) fn core(spin: Duration) -> (CoreSpec, PortSocket) {
     let group =
         ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).expect("a free port");
     let spec = CoreSpec {

@@ -11,15 +11,17 @@ use foldhash::HashMap;
 
 use super::CoreIo;
 use super::poller::{Interest, Poller, WatchKey};
+use super::sockets::Listening;
 use crate::clock::Tick;
 use crate::file::ring::Answering;
 use crate::quic::Port;
+use crate::tcp::Tcp;
 use crate::udp::UdpIo;
 
 /// What ended a wait. Only a hint: several sources may be ready, so check them all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
-    /// The socket has something to read.
+    /// A socket has something to read.
     Datagram,
     /// The socket has room again after a blocked send.
     Writable,
@@ -35,20 +37,24 @@ pub enum Wake {
 
 pub(super) struct Wait {
     spin: Duration,
-    poller: Poller,
-    datagram: WatchKey,
+    pub poller: Poller,
+    /// For the clients' socket.
+    pub listening: Listening,
     event: WatchKey,
     /// Watched only while a send is blocked.
     writable: Option<WatchKey>,
     disks: Option<Disks>,
     /// Empty, or in the order of [`Port`].
-    peers: Vec<PeerSocket>,
+    pub peers: Vec<PeerSocket>,
+    pub tcp: Option<Tcp>,
+    /// Present while the TCP sockets use epoll.
+    pub tcp_watch: Option<WatchKey>,
     others: HashMap<WatchKey, Rc<dyn AsFd>>,
 }
 
-struct PeerSocket {
-    udp: UdpIo,
-    key: WatchKey,
+pub(super) struct PeerSocket {
+    pub udp: UdpIo,
+    pub listening: Listening,
 }
 
 struct Disks {
@@ -57,18 +63,20 @@ struct Disks {
 }
 
 impl Wait {
-    pub(super) fn new(spin: Duration, socket: BorrowedFd<'_>, event: BorrowedFd<'_>) -> Wait {
+    pub(super) fn new(spin: Duration, event: BorrowedFd<'_>) -> Wait {
         let mut poller = Poller::new();
-        let datagram = poller.add(socket.as_raw_fd(), Interest::Read);
+        let listening = Listening::new(&mut poller);
         let event = poller.add(event.as_raw_fd(), Interest::Read);
         Wait {
             spin,
             poller,
-            datagram,
+            listening,
             event,
             writable: None,
             disks: None,
             peers: Vec::new(),
+            tcp: None,
+            tcp_watch: None,
             others: HashMap::default(),
         }
     }
@@ -89,16 +97,24 @@ impl CoreIo {
     /// Spins for up to the configured time before it sleeps, unless a disk is busy: the kernel's I/O threads may need
     /// this CPU.
     pub fn wait(&mut self, until: Option<Tick>) -> Wake {
-        self.look_around(until).unwrap_or_else(|| self.sleep(until))
+        let wake = self.look_around(until).unwrap_or_else(|| self.sleep(until));
+        self.exchange();
+        wake
+    }
+
+    /// Whether a wait would spin before it sleeps.
+    pub fn will_spin(&self) -> bool {
+        !self.wait.spin.is_zero() && !self.wait.disks_are_busy()
     }
 
     /// Adds, replaces or closes the sockets for other brokers, given in the order of [`Port`]. Their datagrams end a wait
     /// too.
     pub fn set_peer_udp(&mut self, sockets: Option<[UdpIo; 2]>) {
         let Wait { poller, peers, .. } = &mut self.wait;
-        peers.drain(..).for_each(|old| poller.remove(old.key));
-        let watch = |udp: UdpIo| PeerSocket { key: poller.add(udp.as_fd().as_raw_fd(), Interest::Read), udp };
-        peers.extend(sockets.into_iter().flatten().map(watch));
+        peers.drain(..).for_each(|mut old| old.listening.close(&mut old.udp, poller));
+        peers.extend(
+            sockets.into_iter().flatten().map(|udp| PeerSocket { udp, listening: Listening::new(poller) }),
+        );
     }
 
     /// A socket for other brokers.
@@ -135,12 +151,21 @@ impl CoreIo {
         }
     }
 
-    /// Polls once, then repeatedly for the spin time.
+    /// Polls for the spin time.
     fn look_around(&mut self, until: Option<Tick>) -> Option<Wake> {
-        let spin = if self.wait.disks_are_busy() { Duration::ZERO } else { self.wait.spin };
-        let started = self.now();
+        if self.wait.disks_have_answers() {
+            return Some(Wake::Answer);
+        }
+        if !self.will_spin() {
+            return None;
+        }
+        let (spin, started) = (self.wait.spin, self.now());
         let mut now = started;
+        self.listen();
         loop {
+            if self.exchange_now() {
+                return Some(Wake::Datagram);
+            }
             if self.waker.take() {
                 return Some(Wake::Rung);
             }
@@ -179,13 +204,21 @@ impl CoreIo {
             if left == Some(Duration::ZERO) {
                 return Wake::Deadline;
             }
-            let Wait { poller, datagram, event, writable, others, peers, .. } = &mut self.wait;
+            if self.udp.has_received()
+                || self.wait.peers.iter().any(|peer| peer.udp.has_received())
+                || self.wait.tcp.as_ref().is_some_and(Tcp::has_events)
+            {
+                return Wake::Datagram;
+            }
+            self.listen();
+            self.push_operations();
+            let Wait { poller, listening, event, writable, others, peers, .. } = &mut self.wait;
             let mut wake = None;
             self.waker.sleep(|| {
                 let ready = poller.poll(left);
                 wake = ready.iter().find_map(|key| match key {
-                    _ if key == datagram => Some(Wake::Datagram),
-                    _ if peers.iter().any(|peer| peer.key == *key) => Some(Wake::Datagram),
+                    _ if Some(*key) == listening.watch => Some(Wake::Datagram),
+                    _ if peers.iter().any(|peer| peer.listening.watch == Some(*key)) => Some(Wake::Datagram),
                     _ if Some(*key) == *writable => Some(Wake::Writable),
                     _ if key == event => None,
                     _ if others.contains_key(key) => Some(Wake::Watched),
@@ -193,6 +226,9 @@ impl CoreIo {
                 });
                 ready.contains(event)
             });
+            // The waker may have prevented the sleep, and with it the submission.
+            self.wait.poller.submit();
+            let wake = self.complete().then_some(Wake::Datagram).or(wake);
             if let Some(wake) = wake.or_else(|| self.wait.disks_have_answers().then_some(Wake::Answer)) {
                 return wake;
             }

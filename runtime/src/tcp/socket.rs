@@ -11,12 +11,13 @@ use rustls::{ServerConfig, ServerConnection};
 use smallvec::SmallVec;
 
 use super::Flow;
+use super::pipe::Pipe;
 
 /// Chunks per write.
 const CHUNKS_MAX: usize = 16;
 
 pub(super) struct Socket {
-    stream: TcpStream,
+    pub pipe: Pipe,
     tls: Option<Box<ServerConnection>>,
     /// The peer has closed its side. No further event will come, so a short read does not mean "blocked".
     pub hung_up: bool,
@@ -25,16 +26,21 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, tls: Option<Arc<ServerConfig>>) -> io::Result<Socket> {
+    pub fn new(stream: TcpStream, tls: Option<Arc<ServerConfig>>, is_on_ring: bool) -> io::Result<Socket> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
         let tls = tls.map(ServerConnection::new).transpose().map_err(io::Error::other)?;
-        Ok(Socket { stream, tls: tls.map(Box::new), hung_up: false, blocked: false })
+        Ok(Socket {
+            pipe: Pipe::new(stream, is_on_ring),
+            tls: tls.map(Box::new),
+            hung_up: false,
+            blocked: false,
+        })
     }
 
     /// Receives once, through `scratch`, because rustls would read the socket 4 KiB at a time.
     pub fn read(&mut self, scratch: &mut [u8], out: &mut BytesMut) -> io::Result<Flow> {
-        let len = self.stream.read(scratch)?;
+        let len = self.pipe.read(scratch)?;
         let flow = match len {
             0 => return Ok(Flow::Closed),
             _ if len == scratch.len() || self.hung_up => Flow::Open,
@@ -82,14 +88,15 @@ impl Socket {
     pub fn close(mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
-            let _ = tls.write_tls(&mut self.stream);
+            let _ = tls.write_tls(&mut self.pipe);
         }
+        let _ = self.pipe.send_queued();
     }
 
     fn send(&mut self, chunks: &mut VecDeque<Bytes>) -> io::Result<()> {
         loop {
             while let Some(tls) = self.tls.as_mut().filter(|tls| tls.wants_write()) {
-                tls.write_tls(&mut self.stream)?;
+                tls.write_tls(&mut self.pipe)?;
             }
             if chunks.is_empty() {
                 return Ok(());
@@ -98,7 +105,7 @@ impl Socket {
                 chunks.iter().take(CHUNKS_MAX).map(|chunk| IoSlice::new(chunk)).collect();
             let mut sent = match &mut self.tls {
                 Some(tls) => tls.writer().write_vectored(&slices)?,
-                None => self.stream.write_vectored(&slices)?,
+                None => self.pipe.write_vectored(&slices)?,
             };
             drop(slices);
             if sent == 0 {

@@ -9,7 +9,7 @@ use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Room for every message requested on receive (packet info, TOS, GRO size, ICMP error) or used on send.
-const CONTROL_BYTES: usize = 192;
+pub(super) const CONTROL_BYTES: usize = 192;
 const HEADER_BYTES: usize = 16;
 const ALIGN: usize = 8;
 const _: () =

@@ -28,6 +28,15 @@ pub struct RecvOutcome {
     pub drained: bool,
 }
 
+/// Datagrams that the kernel has received as one.
+pub(super) struct Train {
+    pub remote: SocketAddr,
+    pub control: cmsg::RecvControl,
+    pub data: BytesMut,
+    /// `data` is scratch memory, which the datagrams must not share.
+    pub copy: bool,
+}
+
 impl UdpIo {
     /// Passes the available datagrams to `sink`, until the socket is empty or about `max_bytes` have been read. Never
     /// waits.
@@ -39,9 +48,10 @@ impl UdpIo {
         let mut charged = 0;
         self.chunks.rewind();
         while charged < max_bytes {
-            match self.recv_once(&mut sink) {
-                Ok(Some((datagrams, bytes))) => {
-                    outcome.datagrams += datagrams;
+            match self.next_train() {
+                Ok(Some(train)) => {
+                    let bytes = train.data.len();
+                    outcome.datagrams += self.deliver(train, &mut sink);
                     outcome.bytes += bytes;
                     charged += bytes.max(CHARGE_MIN_BYTES);
                 }
@@ -61,11 +71,15 @@ impl UdpIo {
                 },
             }
         }
+        self.ring.note_received(outcome.bytes);
         Ok(outcome)
     }
 
     /// Whether a receive would find something, an error included.
     pub(crate) fn is_readable(&self) -> bool {
+        if self.has_received() || self.ring.is_receiving {
+            return self.has_received();
+        }
         let mut byte = [MaybeUninit::uninit(); 1];
         let peeked = self.socket.recv_with_flags(&mut byte, libc::MSG_PEEK | libc::MSG_DONTWAIT);
         match peeked {
@@ -76,8 +90,13 @@ impl UdpIo {
         true
     }
 
-    /// One `recvmsg`. Returns the datagrams and bytes delivered, or `None` if the data was dropped.
-    fn recv_once(&mut self, sink: &mut impl FnMut(RecvDatagram)) -> io::Result<Option<(usize, usize)>> {
+    /// What the ring has received, or else one `recvmsg`. Returns `None` if the data was dropped.
+    fn next_train(&mut self) -> io::Result<Option<Train>> {
+        match self.ring.received.pop_front() {
+            None if self.ring.is_receiving => return Err(io::Error::from_raw_os_error(libc::EAGAIN)),
+            None => {}
+            train => return Ok(train),
+        }
         let UdpIo { socket, chunks, control, counts, .. } = self;
         let Room { buffer, copy } = chunks.room();
         let mut remote = empty_address();
@@ -89,18 +108,23 @@ impl UdpIo {
         let len = socket.recvmsg(&mut header, libc::MSG_DONTWAIT)?;
         let truncated = header.flags().is_truncated();
         let control_len = header.control_len();
-        let found = cmsg::parse(control.filled(control_len));
+        let control = cmsg::parse(control.filled(control_len));
         counts.recv_calls += 1;
 
-        let remote = remote.as_socket().map(canonical).filter(|remote| remote.port() != 0);
-        let Some(remote) = remote.filter(|_| !truncated) else {
+        let Some(remote) = remote.as_socket().and_then(usable).filter(|_| !truncated) else {
             counts.recv_dropped += 1;
             return Ok(None);
         };
         // SAFETY: recvmsg initialised the first `len` bytes of the spare capacity, and `len` is at most `room`; the buffer
         // was empty before.
         unsafe { buffer.set_len(len) };
-        let mut data = buffer.split_to(len);
+        Ok(Some(Train { remote, control, data: buffer.split_to(len), copy }))
+    }
+
+    /// Passes each datagram of a train to `sink`, and returns their number.
+    fn deliver(&mut self, train: Train, sink: &mut impl FnMut(RecvDatagram)) -> usize {
+        let Train { remote, control: found, mut data, copy } = train;
+        let (len, counts) = (data.len(), &mut self.counts);
         let stride = found.segment_size.unwrap_or(len).max(1);
         let mut datagrams = 0;
         loop {
@@ -115,8 +139,13 @@ impl UdpIo {
         counts.recv_datagrams += datagrams as u64;
         counts.recv_bytes += len as u64;
         counts.recv_copied += if copy { datagrams as u64 } else { 0 };
-        Ok(Some((datagrams, len)))
+        datagrams
     }
+}
+
+/// The sender's canonical address, unless it cannot be replied to.
+pub(super) fn usable(remote: SocketAddr) -> Option<SocketAddr> {
+    Some(canonical(remote)).filter(|remote| remote.port() != 0)
 }
 
 pub(super) fn empty_address() -> SockAddr {

@@ -63,6 +63,11 @@ impl Trains {
         Trains { segmented: true, strikes: 0, resume: None }
     }
 
+    /// Whether the kernel takes a transmit of less than [`TRAIN_BYTES_MAX`] in one send.
+    pub(super) fn is_one_send(&self, transmit: &Transmit<'_>) -> bool {
+        (1..=if self.segmented { SEGMENTS_MAX } else { 1 }).contains(&transmit.datagrams().count())
+    }
+
     /// Sends all of a transmit by calling `put` with one train (and its segment size) after the other. False when the
     /// socket buffer is full.
     fn send(
@@ -128,31 +133,20 @@ impl UdpIo {
     /// send the next call should start with the first transmit that was not taken; a transmit that went out in part
     /// is then continued, not repeated.
     pub fn send<'a>(&mut self, transmits: impl IntoIterator<Item = Transmit<'a>>) -> SendOutcome {
-        let UdpIo { socket, trains, ipv6, counts, failed, .. } = self;
         let mut outcome = SendOutcome::default();
         for transmit in transmits {
             if transmit.remote.port() == 0 {
                 outcome.failed += transmit.datagrams().count().max(1);
-                outcome.taken += 1;
-                continue;
-            }
-            let done = trains.send(&transmit, &mut outcome, |part, size| {
-                counts.send_calls += 1;
-                let send = || send_train(socket, *ipv6, &transmit, part, size);
-                let sent = send();
-                let Sent::Refused(errno) = sent else { return sent };
-                failed.set(true);
-                // Only a socket that queues errors sees these: an earlier datagram's ICMP error, or a full device queue.
-                match errno {
-                    libc::ECONNREFUSED | libc::EHOSTUNREACH => send(),
-                    libc::ENOBUFS => Sent::Yes,
-                    _ => sent,
+            } else if self.queue(&transmit) {
+                outcome.datagrams += transmit.datagrams().count();
+                outcome.bytes += transmit.contents.len();
+            } else {
+                self.send_queued();
+                if !self.send_now(&transmit, &mut outcome) {
+                    outcome.blocked = true;
+                    self.counts.send_blocked += 1;
+                    break;
                 }
-            });
-            if !done {
-                outcome.blocked = true;
-                counts.send_blocked += 1;
-                break;
             }
             outcome.taken += 1;
         }
@@ -162,6 +156,33 @@ impl UdpIo {
         self.counts.send_failed += outcome.failed as u64;
         self.counts.trains_refused += outcome.trains_refused as u64;
         outcome
+    }
+
+    /// Sends a transmit that was queued, and so is counted already.
+    pub(super) fn send_unqueued(&mut self, transmit: &Transmit<'_>) {
+        let (resume, mut outcome) = (self.trains.resume.take(), SendOutcome::default());
+        self.counts.send_blocked += u64::from(!self.send_now(transmit, &mut outcome));
+        self.counts.send_failed += outcome.failed as u64;
+        self.counts.trains_refused += outcome.trains_refused as u64;
+        self.trains.resume = resume;
+    }
+
+    /// Returns false if the socket buffer is full.
+    fn send_now(&mut self, transmit: &Transmit<'_>, outcome: &mut SendOutcome) -> bool {
+        let UdpIo { socket, trains, ipv6, counts, failed, .. } = self;
+        trains.send(transmit, outcome, |part, size| {
+            counts.send_calls += 1;
+            let send = || send_train(socket, *ipv6, transmit, part, size);
+            let sent = send();
+            let Sent::Refused(errno) = sent else { return sent };
+            failed.set(true);
+            // Only a socket that queues errors sees these: an earlier datagram's ICMP error, or a full device queue.
+            match errno {
+                libc::ECONNREFUSED | libc::EHOSTUNREACH => send(),
+                libc::ENOBUFS => Sent::Yes,
+                _ => sent,
+            }
+        })
     }
 
     /// Whether the last send left something with the caller.
@@ -175,14 +196,8 @@ impl UdpIo {
     }
 }
 
-/// One `sendmsg` of one datagram, or of several of `size` bytes.
-fn send_train(
-    socket: &Socket,
-    socket_is_ipv6: bool,
-    transmit: &Transmit<'_>,
-    part: &[u8],
-    size: usize,
-) -> Sent {
+/// The control messages for sending `len` bytes of a transmit as datagrams of `size` bytes.
+pub(super) fn control(transmit: &Transmit<'_>, len: usize, size: usize) -> cmsg::SendControl {
     let over_ipv4 = transmit.remote.ip().to_canonical().is_ipv4();
     let mut control = cmsg::SendControl::new();
     if let Some(bits) = transmit.ecn {
@@ -191,14 +206,30 @@ fn send_train(
     if let Some(ip) = transmit.local_ip {
         control.source(over_ipv4, ip);
     }
-    if part.len() > size {
+    if len > size {
         control.segment_size(u16::try_from(size).unwrap_or(u16::MAX));
     }
-    let remote = SockAddr::from(match transmit.remote {
-        // IPv4 peers of a dual-stack socket are reached by their mapped address.
+    control
+}
+
+/// IPv4 peers of a dual-stack socket are reached by their mapped address.
+pub(super) fn destination(socket_is_ipv6: bool, remote: SocketAddr) -> SockAddr {
+    SockAddr::from(match remote {
         SocketAddr::V4(v4) if socket_is_ipv6 => SocketAddr::from((v4.ip().to_ipv6_mapped(), v4.port())),
         other => other,
-    });
+    })
+}
+
+/// One `sendmsg` of one datagram, or of several of `size` bytes.
+fn send_train(
+    socket: &Socket,
+    socket_is_ipv6: bool,
+    transmit: &Transmit<'_>,
+    part: &[u8],
+    size: usize,
+) -> Sent {
+    let (control, remote) =
+        (control(transmit, part.len(), size), destination(socket_is_ipv6, transmit.remote));
     let buffers = [IoSlice::new(part)];
     let mut header = MsgHdr::new().with_addr(&remote).with_buffers(&buffers);
     if !control.as_slice().is_empty() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use felix_runtime::clock::{Clock, Tick, Timeline};
 use felix_runtime::counters::CounterWriter;
-use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, Interest, spawn_core};
+use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, spawn_core};
 use felix_runtime::failpoint::{self, Phase};
 use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
 use felix_runtime::probe::topology;
@@ -141,7 +141,6 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         core: args.core,
         tier: args.tier,
         unsent_to_tier: None,
-        kafka,
         ready: Some(FromCore::Ready { core: args.core, addr }),
     };
     let core = args.core;
@@ -168,11 +167,15 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
             io.set_peer_udp(Some(sockets.map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES))));
             core.enable_peers(parts);
         }
+        if kafka.is_some() {
+            io.set_tcp(kafka);
+            core.enable_kafka();
+        }
         run(core, io, links, disks);
     })?)
 }
 
-/// The core's ends of everything that is not a UDP socket.
+/// The core's ends of everything that is not a socket.
 struct Links {
     mailboxes: Mailboxes<Mail>,
     from_admin: CoreReceiver<ToCore>,
@@ -181,7 +184,6 @@ struct Links {
     core: CoreId,
     tier: TierLanes,
     unsent_to_tier: Option<ToTier>,
-    kafka: Option<Tcp>,
     /// Sent once the core has loaded its shards.
     ready: Option<FromCore>,
 }
@@ -215,7 +217,7 @@ impl Links {
                 }
                 continue;
             }
-            if let (ToCore::Tls(tls), Some(kafka)) = (&message, &mut self.kafka) {
+            if let (ToCore::Tls(tls), Some(kafka)) = (&message, io.tcp()) {
                 kafka.replace_tls(tls);
             }
             if !core.handle_admin(now, message) {
@@ -261,10 +263,7 @@ impl Links {
 fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
     let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
     let mut waiting_since = None;
-    if let Some(kafka) = &links.kafka {
-        io.watch(kafka.events(), Interest::Read);
-        core.enable_kafka();
-    }
+    io.use_ring();
     loop {
         let now = io.now();
         waiting_since.take().into_iter().for_each(|since| core.count_wait(now.saturating_since(since)));
@@ -280,20 +279,26 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         let mut lap = timed.then_some(now);
         time(Stage::Receive, &mut lap, &mut core, &io);
         let goes_on = links.receive(&mut core, &mut io, &mut disks, now);
-        let mut more = links.kafka.as_mut().is_some_and(|kafka| core.receive_kafka(now, kafka));
+        let mut more = io.tcp().is_some_and(|kafka| core.receive_kafka(now, kafka));
         more |= turn(&mut core, &mut io, &mut disks);
         time(Stage::Process, &mut lap, &mut core, &io);
         let sent_all = transmit(&mut core, &mut io, &mut batch);
-        more |= links.kafka.as_mut().is_some_and(|kafka| core.send_kafka(kafka));
+        more |= io.tcp().is_some_and(|kafka| core.send_kafka(kafka));
+        if io.will_spin() {
+            // The wait would make the same system call, but later.
+            io.exchange();
+        }
         time(Stage::Send, &mut lap, &mut core, &io);
         links.send(&mut core);
         if !goes_on {
             transmit(&mut core, &mut io, &mut batch);
+            io.exchange();
             io.set_peer_udp(None);
-            links.kafka = None;
+            io.set_tcp(None);
             return close(core, io, disks);
         }
         if more || !drained {
+            io.exchange();
             continue;
         }
         let mut until = core.next_timeout();
