@@ -373,20 +373,20 @@ impl Session {
         }
     }
 
-    /// Reads about `budget` bytes from a stream, frame by frame, unless backpressure stops it earlier.
-    pub fn pump(&mut self, id: StreamId, budget: usize, cx: &mut Cx<'_>) -> Pumped {
+    /// Reads about `budget` bytes from a stream, and at most `limit`, frame by frame, unless backpressure stops it earlier.
+    pub fn pump(&mut self, id: StreamId, budget: usize, limit: usize, cx: &mut Cx<'_>) -> Pumped {
         let mut bytes = 0;
         let again = loop {
             if !self.take_frames(id, cx) {
                 break false;
             }
-            if bytes >= budget {
+            if bytes >= budget.min(limit) {
                 break true;
             }
             if !self.may_grow(id, cx) {
                 break false;
             }
-            let (read, end) = self.read_more(id, cx);
+            let (read, end) = self.read_more(id, limit - bytes, cx);
             bytes += read;
             let Some(end) = end else { continue };
             if read > 0 {
@@ -578,14 +578,14 @@ impl Session {
     }
 
     /// Reads one packet's bytes, or those of many packets within a frame. Also returns why no more can be read, if so.
-    fn read_more(&mut self, id: StreamId, cx: &mut Cx<'_>) -> (usize, Option<ReadOutcome>) {
+    fn read_more(&mut self, id: StreamId, limit: usize, cx: &mut Cx<'_>) -> (usize, Option<ReadOutcome>) {
         let Some(stream) = self.streams.get_mut(&id) else { return (0, Some(ReadOutcome::Gone)) };
         let (bytes_max, chunks_max) = match stream.reader.missing_bytes() {
             0 => (READ_BYTES_MAX, 1),
             missing => (missing.min(READ_BYTES_MAX), READ_CHUNKS_MAX),
         };
         let (before, mut read) = (stream.reader.buffered_bytes(), 0);
-        let end = cx.quic.read_chunks(self.key, id, bytes_max, chunks_max, |chunk| {
+        let end = cx.quic.read_chunks(self.key, id, bytes_max.min(limit), chunks_max, |chunk| {
             read += chunk.len();
             stream.reader.push(chunk);
         });

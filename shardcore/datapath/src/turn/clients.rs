@@ -126,11 +126,11 @@ impl Clients {
         }
     }
 
-    /// Reads the next ready stream. Carry out the actions, then call `finish_read`.
-    pub fn read(&mut self, hosts: &mut Hosts, env: &Env) -> Option<Read> {
+    /// Reads up to `limit` bytes of the next ready stream. Carry out the actions, then call `finish_read`.
+    pub fn read(&mut self, limit: usize, hosts: &mut Hosts, env: &Env) -> Option<Read> {
         loop {
             let ((conn, stream), budget) = self.ready.pop()?;
-            let Some(pumped) = self.enter(conn, hosts, env, |s, cx| s.pump(stream, budget, cx)) else {
+            let Some(pumped) = self.enter(conn, hosts, env, |s, cx| s.pump(stream, budget, limit, cx)) else {
                 continue;
             };
             self.ready.charge(self.sessions.get(&conn).and_then(|s| s.tenant_of(stream)), pumped.bytes);

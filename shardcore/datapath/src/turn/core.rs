@@ -11,6 +11,7 @@ mod held;
 mod kafka;
 mod load;
 mod moves;
+mod overlap;
 mod peers;
 mod storage;
 
@@ -39,6 +40,7 @@ use crate::snapshot::CoreLimits;
 use drain::Drain;
 use load::Meter;
 use moves::Moves;
+use overlap::Overlap;
 
 pub use super::context::{Datagram, Mail};
 
@@ -61,6 +63,7 @@ pub struct Core {
     drain: Drain,
     moves: Moves,
     meter: Meter,
+    overlap: Overlap,
 }
 
 /// The inputs for building a core.
@@ -103,6 +106,7 @@ impl Core {
             drain: Drain::No,
             moves: Moves::default(),
             meter: Meter::default(),
+            overlap: Overlap::default(),
         }
     }
 
@@ -190,17 +194,22 @@ impl Core {
         if !self.drain.takes_requests() {
             return self.cx.clients.skip_reads();
         }
-        let mut bytes = 0;
-        while bytes < TURN_BYTES
-            && let Some(mut read) = self.cx.clients.read(&mut self.cx.hosts, &self.cx.env)
+        let (mut charged, mut bytes, frames) = (0, 0, self.cx.env.counters.get(Counter::FramesIn));
+        let limit = self.overlap.take_limit().unwrap_or(usize::MAX);
+        while charged < TURN_BYTES
+            && bytes < limit
+            && let Some(mut read) = self.cx.clients.read(limit - bytes, &mut self.cx.hosts, &self.cx.env)
         {
-            bytes += read.pumped.bytes.max(READ_BYTES_MIN);
+            charged += read.pumped.bytes.max(READ_BYTES_MIN);
+            bytes += read.pumped.bytes;
             for action in read.actions.drain(..) {
                 self.carry_out(read.conn, action);
                 self.deliver();
             }
             self.cx.clients.finish_read(read, &mut self.cx.hosts, &self.cx.env);
         }
+        let frames = self.cx.env.counters.get(Counter::FramesIn) - frames;
+        self.overlap.note_turn(frames, bytes, self.publishes.len() + self.requests.len() == 0);
     }
 
     /// Retries everything that waits for a shard to be served.

@@ -20,9 +20,10 @@ pub(super) struct Meter {
 }
 
 impl Core {
-    /// Counts time in which the driver had nothing to do.
+    /// Notes that the driver had nothing to do for this long.
     pub fn count_wait(&mut self, waited: Duration) {
         self.meter.waited += waited;
+        self.overlap.note_wait();
     }
 
     /// Takes the kernel's total of datagrams dropped at the core's sockets.

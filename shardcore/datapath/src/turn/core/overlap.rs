@@ -1,0 +1,60 @@
+//! Lets a client with a window of small requests work at the same time as the core. Sans-io. Scope: one per core.
+//! Invariants: a core that never waits reads as much as it can; reading is cut short at most once for each wait.
+//!
+//! If the core replies to a whole window at once, the client sends the next one at once, and each side idles while the
+//! other works. So after a wait the core replies to the first requests early. From then on the window travels in parts.
+
+/// The requests of the first turn after a wait. Smaller parts cost more in sends than the overlap gains.
+const FIRST_FRAMES: u64 = 32;
+/// Larger requests arrive in several trains anyway.
+const FRAME_BYTES_MAX: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(super) struct Overlap {
+    has_waited: bool,
+    /// The mean size of the last turn's requests, if they were small and many, and were answered in that turn.
+    frame_bytes: Option<usize>,
+}
+
+impl Overlap {
+    pub fn note_wait(&mut self) {
+        self.has_waited = true;
+    }
+
+    /// The most bytes that this turn should read from clients, if it should stop early.
+    pub fn take_limit(&mut self) -> Option<usize> {
+        let frame_bytes = self.frame_bytes.filter(|_| std::mem::take(&mut self.has_waited))?;
+        // The extra half lets a turn with exactly that many requests find the end of its stream.
+        Some(FIRST_FRAMES as usize * frame_bytes + frame_bytes / 2)
+    }
+
+    /// Notes what a turn has read. Splitting requests that wait for a disk would only cost more writes.
+    pub fn note_turn(&mut self, frames: u64, bytes: usize, are_answered: bool) {
+        if let Some(mean) = bytes.checked_div(frames as usize) {
+            let applies = are_answered && frames >= FIRST_FRAMES / 2 && mean <= FRAME_BYTES_MAX;
+            *self = Overlap { has_waited: false, frame_bytes: applies.then_some(mean) };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_turn_after_a_wait_is_short_and_only_for_many_small_requests_that_need_no_disk() {
+        for (frames, bytes, are_answered, limit) in [
+            (64, 64 * 300, true, Some(32 * 300 + 150)),
+            (64, 64 * 300, false, None),
+            (64, 64 * 2_000, true, None),
+            (1, 300, true, None),
+        ] {
+            let mut overlap = Overlap::default();
+            overlap.note_turn(frames, bytes, are_answered);
+            assert_eq!(overlap.take_limit(), None, "the core is busy");
+            overlap.note_turn(0, 0, true);
+            overlap.note_wait();
+            assert_eq!([overlap.take_limit(), overlap.take_limit()], [limit, None]);
+        }
+    }
+}
