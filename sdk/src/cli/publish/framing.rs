@@ -1,8 +1,10 @@
-//! Splits bytes into records: lines, whole files, or length-prefixed records. Sans-io. Scope: per source.
+//! Splits bytes into records: lines, whole files, or length-prefixed records. Scope: per source.
 //! Owns: the bytes of the record that is not complete yet.
 //! Invariants: what `felix sub` writes as `text` or `raw` comes out as the same records; never more than one record
-//! plus one push is held.
+//! plus one read is held.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
+
+use std::io::{self, Read};
 
 use bytes::{Buf, Bytes, BytesMut};
 use felix_wire::limits::RECORD_LEN_MAX;
@@ -35,6 +37,8 @@ pub enum FramingError {
 pub struct Framer {
     framing: Framing,
     held: BytesMut,
+    /// The memory after `held`, for the next read.
+    room: BytesMut,
     /// Bytes of `held` that hold no newline.
     searched: usize,
     /// Number of the next record, from 1.
@@ -43,15 +47,27 @@ pub struct Framer {
 
 impl Framer {
     pub fn new(framing: Framing) -> Framer {
-        Framer { framing, held: BytesMut::new(), searched: 0, record: 1 }
+        Framer { framing, held: BytesMut::new(), room: BytesMut::new(), searched: 0, record: 1 }
     }
 
-    /// Takes the next bytes of the source.
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.held.extend_from_slice(bytes);
+    /// Reads once, up to `bytes_max`, into the memory that the records will share. Returns 0 at the end of the source.
+    ///
+    /// # Errors
+    /// The source's.
+    pub fn read_from(&mut self, source: &mut impl Read, bytes_max: usize) -> io::Result<usize> {
+        // What a short read left over is zeroed already.
+        if self.room.len() < bytes_max.div_ceil(4) {
+            let len = self.held.len();
+            self.held.unsplit(std::mem::take(&mut self.room));
+            self.held.resize(len + bytes_max, 0);
+            self.room = self.held.split_off(len);
+        }
+        let count = source.read(&mut self.room)?;
+        self.held.unsplit(self.room.split_to(count));
+        Ok(count)
     }
 
-    /// The next complete record; `None` until more bytes are pushed.
+    /// The next complete record; `None` until more bytes are read.
     ///
     /// # Errors
     /// [`FramingError::TooLong`]; nothing after it can be found.
@@ -113,12 +129,12 @@ impl Framer {
 mod tests {
     use super::*;
 
-    /// All records of `input`, pushed `step` bytes at a time.
+    /// All records of `input`, read `step` bytes at a time.
     fn cut(framing: Framing, input: &[u8], step: usize) -> Result<Vec<Vec<u8>>, FramingError> {
         let mut framer = Framer::new(framing);
         let mut records = Vec::new();
-        for part in input.chunks(step) {
-            framer.push(part);
+        let mut input = input;
+        while framer.read_from(&mut Read::take(&mut input, step as u64), step.max(16)).unwrap() > 0 {
             while let Some(record) = framer.next_record()? {
                 records.push(record.to_vec());
             }

@@ -18,7 +18,7 @@ use super::table;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::remark;
 
-pub const READ_BYTES: usize = 128 << 10;
+pub const READ_BYTES: usize = 256 << 10;
 /// Chunks of records read ahead of the publisher.
 const CHUNKS_AHEAD: usize = 2;
 pub const BOM: &[u8] = b"\xef\xbb\xbf";
@@ -175,16 +175,12 @@ impl Source<'_> {
             Ok(())
         };
         let mut framer = Framer::new(framing);
-        let mut buffer = vec![0; READ_BYTES];
-        loop {
-            match self.read(&mut buffer)? {
-                0 => return framer.finish()?.map_or(Ok(()), |record| accept(self, record)),
-                count => framer.push(&buffer[..count]),
-            }
+        while framer.read_from(self, READ_BYTES)? > 0 {
             while let Some(record) = framer.next_record()? {
                 accept(self, record)?;
             }
         }
+        framer.finish()?.map_or(Ok(()), |record| accept(self, record))
     }
 
     fn emit_line(&mut self, line: Bytes, number: u64, keys: &KeySource) -> Result<(), InputError> {
