@@ -67,6 +67,8 @@ pub enum Arm {
     Sdk(Shape),
     /// `felix pub` with a file of lines as long as the shape's records, to the broker in memory.
     Pub(Shape),
+    /// Cache gets of values as long as the shape's records.
+    Get(Shape),
     /// An echo, with one request in flight.
     Echo(EchoMode),
     /// The raw disk: one write per batch in flight, each the size of a batch in the log, then one sync for all of them.
@@ -87,6 +89,7 @@ impl fmt::Display for Arm {
             Arm::Load { server, shape } => write!(f, "{}: {}", server.name(), words(shape)),
             Arm::Sdk(shape) => write!(f, "SDK: {}", words(shape)),
             Arm::Pub(shape) => write!(f, "felix pub: lines of {} B", shape.record_bytes),
+            Arm::Get(shape) => write!(f, "cache gets: {}", words(shape)),
             Arm::Echo(mode) => write!(f, "echo, {}", mode.name()),
             Arm::Raw(shape) => write!(f, "raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
             Arm::Peer { system, shape } => write!(f, "{system}: {}", words(shape)),
@@ -131,6 +134,8 @@ pub enum Figure {
     P50,
     P99,
     P999,
+    /// p99.9 over the median.
+    Tail,
     IdleConnectionBytes,
 }
 
@@ -147,6 +152,7 @@ impl Figure {
             Figure::P50 => figures.p50_us,
             Figure::P99 => figures.p99_us,
             Figure::P999 => figures.p999_us,
+            Figure::Tail => figures.p999_us / figures.p50_us,
             Figure::IdleConnectionBytes => figures.idle_connection_bytes?,
         };
         (value.is_finite() && value > 0.0).then_some(value)
@@ -162,7 +168,10 @@ impl Figure {
     #[must_use]
     pub fn is_of_time(self) -> bool {
         self.is_rate()
-            || matches!(self, Figure::ClientBytesPerSecond | Figure::P50 | Figure::P99 | Figure::P999)
+            || matches!(
+                self,
+                Figure::ClientBytesPerSecond | Figure::P50 | Figure::P99 | Figure::P999 | Figure::Tail
+            )
     }
 
     #[must_use]
@@ -176,6 +185,7 @@ impl Figure {
             Figure::P50 => "ack p50",
             Figure::P99 => "ack p99",
             Figure::P999 => "ack p99.9",
+            Figure::Tail => "ack p99.9 over p50",
             Figure::IdleConnectionBytes => "bytes per idle connection",
         }
     }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::arm::Arm;
 use super::memory::PeakMemory;
 use super::rows::Row;
-use super::verdict::{BUSY_COST_RATIO, Judged, Round};
+use super::verdict::{Judged, Round};
 use crate::engine::{Bound, Figures, Outcome, Report};
 
 /// An arm with its figures, one for each round that counts.
@@ -38,10 +38,6 @@ pub struct RowReport {
 impl RowReport {
     pub fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
         let bound = |bound: Option<Bound>| bound.map_or("-".to_owned(), |bound| bound.to_string());
-        let mut must = bound(row.criteria.must);
-        if row.in_memory.is_some() {
-            must += &format!(" or core > 95 % at {BUSY_COST_RATIO} x in-memory CPU");
-        }
         let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Figures>| {
             arm.map(|arm| Side { arm: arm.to_string(), trials: rounds.iter().filter_map(of).collect() })
         };
@@ -49,7 +45,7 @@ impl RowReport {
             name: row.name,
             about: row.about,
             figure: row.criteria.figure.name(),
-            must,
+            must: bound(row.criteria.must),
             aim: bound(row.criteria.aim),
             of: side(Some(&row.of), |round| Some(round.of)),
             against: side(row.against.as_ref(), |round| round.against),

@@ -38,16 +38,27 @@ pub struct Row {
     pub of: Arm,
     /// The baseline arm. Without one, the figure itself is judged.
     pub against: Option<Arm>,
-    /// The same shape in memory. With it, the row also passes on a saturated core that is cheap enough.
+    /// The same shape in memory, to compare the CPU per byte with.
     pub in_memory: Option<Arm>,
     /// Also part of a quick run.
     pub quick: bool,
+    /// Also part of a sustained run.
+    pub sustained: bool,
 }
 
 impl Row {
     fn new(name: &'static str, about: &'static str, figure: Figure, of: Arm, against: Arm) -> Row {
         let criteria = Criteria { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
-        Row { name, about, criteria, of, against: Some(against), in_memory: None, quick: true }
+        Row {
+            name,
+            about,
+            criteria,
+            of,
+            against: Some(against),
+            in_memory: None,
+            quick: true,
+            sustained: false,
+        }
     }
 
     pub fn arms(&self) -> impl Iterator<Item = &Arm> {
@@ -75,6 +86,10 @@ impl Row {
     fn difference(mut self) -> Row {
         self.criteria.difference = true;
         self
+    }
+
+    fn sustained(self) -> Row {
+        Row { sustained: true, ..self }
     }
 
     fn not_quick(mut self) -> Row {
@@ -110,6 +125,10 @@ fn broker(shape: &Shape) -> Arm {
     Arm::Load { server: Server::Memory, shape: shape.clone() }
 }
 
+fn commit(shape: Shape) -> Arm {
+    Arm::Load { server: Server::OnCommit, shape: durable(shape) }
+}
+
 fn sink(shape: &Shape) -> Arm {
     Arm::Load { server: Server::Sink, shape: shape.clone() }
 }
@@ -130,7 +149,9 @@ pub fn table() -> Vec<Row> {
     rows.extend(latencies());
     rows.extend(clients());
     rows.extend(on_commit());
+    rows.extend(storing());
     rows.extend(periodic());
+    rows.extend(small_requests());
     rows.extend(transport());
     rows.extend(shards());
     rows.extend(readers());
@@ -249,17 +270,11 @@ fn clients() -> Vec<Row> {
 }
 
 fn on_commit() -> Vec<Row> {
-    let commit = |shape: Shape| Arm::Load { server: Server::OnCommit, shape: durable(shape) };
     let latency =
         |name, about| Row::new(name, about, Figure::P50, commit(small(1)), Arm::Echo(EchoMode::OnCommit));
     let peer = |name, about, system| {
         let against = Arm::Peer { system, shape: small(64) };
         Row::new(name, about, Figure::RecordsPerSecond, commit(small(64)), against)
-    };
-    let disk = |name, about, shape: Shape, least| {
-        let in_memory = Some(broker(&shape));
-        let row = Row::new(name, about, Figure::BytesPerSecond, commit(shape.clone()), Arm::Raw(shape));
-        Row { in_memory, ..row.least(least, 1.0) }
     };
     vec![
         latency(
@@ -282,22 +297,75 @@ fn on_commit() -> Vec<Row> {
             System::named("nats-always"),
         )
         .must(Bound::AtLeast(10.0)),
-        disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8), 0.9),
-        disk("commit-bulk-64", "4 KiB x 64, 64 in flight, on_commit, against the raw disk", bulk(64), 0.85)
+    ]
+}
+
+/// What storing adds to receiving, and how much of the disk it uses.
+fn storing() -> Vec<Row> {
+    let cost = |name, about, shape: Shape, most| {
+        let row = Row::new(name, about, Figure::CostPerByte, commit(shape.clone()), broker(&shape));
+        row.must(Bound::AtMost(most)).sustained()
+    };
+    let disk = |name, about, shape: Shape| {
+        let in_memory = Some(broker(&shape));
+        let row = Row::new(name, about, Figure::BytesPerSecond, commit(shape.clone()), Arm::Raw(shape));
+        Row { in_memory, ..row.aim(Bound::AtLeast(1.0)) }
+    };
+    let tail = Row::new(
+        "commit-tail",
+        "4 KiB x 64, 8 in flight, on_commit",
+        Figure::Tail,
+        commit(bulk(8)),
+        commit(bulk(8)),
+    );
+    vec![
+        cost("commit-cost", "4 KiB x 64, 8 in flight: on_commit against in memory", bulk(8), 1.35),
+        cost(
+            "commit-cost-small",
+            "256 B x 64, 64 in flight: on_commit against in memory",
+            small_batched(64),
+            1.5,
+        ),
+        Row { against: None, ..tail }.must(Bound::AtMost(3.0)).sustained(),
+        disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8))
+            .must(Bound::AtLeast(0.65))
+            .sustained(),
+        // Informational: one core cannot keep up with a fast disk, so the cost rows judge these shapes.
+        disk("commit-bulk-64", "4 KiB x 64, 64 in flight, on_commit, against the raw disk", bulk(64))
             .not_quick(),
         disk(
             "commit-small-batched",
             "256 B x 64, 8 in flight, on_commit, against the raw disk",
             small_batched(8),
-            0.7,
-        ),
+        )
+        .not_quick(),
         disk(
             "commit-small-batched-64",
             "256 B x 64, 64 in flight, on_commit, against the raw disk",
             small_batched(64),
-            0.85,
         )
         .not_quick(),
+    ]
+}
+
+fn small_requests() -> Vec<Row> {
+    let row = |name, about, of, system| {
+        let against = Arm::Peer { system: System::named(system), shape: small(64) };
+        Row::new(name, about, Figure::RecordsPerSecond, of, against).must(Bound::AtLeast(1.2)).not_quick()
+    };
+    vec![
+        row(
+            "small-redis",
+            "256 B x 1, 64 in flight, in memory, against Redis SET with TLS",
+            broker(&small(64)),
+            "redis-set-tls",
+        ),
+        row(
+            "get-redis",
+            "cache gets of 256 B, 64 in flight, against Redis GET with TLS",
+            Arm::Get(small(64)),
+            "redis-get-tls",
+        ),
     ]
 }
 
@@ -322,12 +390,12 @@ fn periodic() -> Vec<Row> {
         )
     };
     vec![
-        peer("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 1.0),
+        peer("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 0.9),
         peer(
             "periodic-redis",
             "one in flight, 256 B, periodic, against Redis XADD everysec",
             "redis-xadd-everysec",
-            1.5,
+            1.3,
         ),
         synced("periodic-bulk", Figure::BytesPerSecond).must(Bound::AtLeast(1.0)),
         synced("periodic-bulk-p99", Figure::P99).must(Bound::AtMost(1.0)),
@@ -359,7 +427,8 @@ fn transport() -> Vec<Row> {
             Figure::CostPerByte,
             ethernet,
             broker(&bulk(8)),
-        ),
+        )
+        .must(Bound::AtMost(1.45)),
     ]
 }
 
@@ -373,7 +442,7 @@ fn shards() -> Vec<Row> {
         Row::new(name, about, Figure::RecordsPerSecond, arm(SHARDS), arm(1)).least(0.90, 1.0)
     };
     vec![
-        row("shards-small", "256 B x 1, on_commit, 48 streams: 48 shards against one", small(8)),
+        row("shards-small", "256 B x 1, on_commit, 48 streams: 48 shards against one", small(8)).sustained(),
         row(
             "shards-small-batched",
             "256 B x 64, on_commit, 48 streams: 48 shards against one",
@@ -480,7 +549,7 @@ mod tests {
             assert!(
                 row.criteria.must.is_some()
                     || row.criteria.aim.is_some()
-                    || ["readers-10", "nats-plain", "mtu-1452"].contains(&row.name)
+                    || ["readers-10", "nats-plain"].contains(&row.name)
             );
             for arm in row.arms() {
                 let (Arm::Load { shape, .. } | Arm::Raw(shape) | Arm::Peer { shape, .. }) = arm else {

@@ -26,6 +26,9 @@ const WHOLE: Lengths = Lengths {
 /// This confidence needs five rounds instead of six, which is what a quick run has time for.
 const QUICK: Lengths =
     Lengths { limit_s: 170, warmup_s: 0.1, duration_s: 0.25, kept_bytes: 128 << 20, confidence: 0.90 };
+/// Long enough for many segments to be created, retired and reused in each trial.
+const SUSTAINED: Lengths =
+    Lengths { limit_s: 20 * 60, warmup_s: 0.5, duration_s: 15.0, kept_bytes: 1 << 30, confidence: 0.90 };
 /// What a trial may take besides its windows, to start a server and to wait for batches in flight.
 const TRIAL_SLACK: Duration = Duration::from_secs(2);
 const DIR_HELP: &str =
@@ -47,13 +50,16 @@ pub struct Gate {
     /// Finish within 3 minutes by using shorter windows and skipping the heaviest rows.
     #[arg(long)]
     quick: bool,
+    /// Run only the main durable rows, with 15 s for each trial, in up to 20 minutes.
+    #[arg(long, conflicts_with = "quick")]
+    sustained: bool,
     /// Run only this row; may be repeated.
     #[arg(long = "row", value_name = "NAME")]
     rows: Vec<String>,
-    /// Seconds to measure in each trial [default: 0.5, quick: 0.25].
+    /// Seconds to measure in each trial [default: 0.5, quick: 0.25, sustained: 15].
     #[arg(long, value_parser = seconds)]
     seconds: Option<f64>,
-    /// Rounds after which a row without a verdict is inconclusive. A verdict takes at least 6, or 5 with --quick.
+    /// Rounds after which a row without a verdict is inconclusive. A verdict takes at least 6, or 5 with --quick or --sustained.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(5..=1_000))]
     max_rounds: u32,
     #[command(flatten)]
@@ -66,7 +72,7 @@ pub struct Gate {
 impl Gate {
     /// An arm that fails affects only its own rows.
     pub fn run(&self) -> Result<Report, Error> {
-        if !self.quick && self.max_rounds < 6 {
+        if !self.quick && !self.sustained && self.max_rounds < 6 {
             return Err(Error::Usage("a verdict takes at least 6 rounds; raise --max-rounds or add --quick"));
         }
         let (rows, disk, lengths) = (self.selected()?, self.rig.disk()?, self.lengths());
@@ -94,6 +100,7 @@ impl Gate {
         report::write(&mut report, &reports, &memory);
         let settings = Settings {
             quick: self.quick,
+            sustained: self.sustained,
             rounds_max: self.max_rounds,
             lengths,
             rig: &self.rig,
@@ -105,7 +112,13 @@ impl Gate {
     }
 
     pub(super) fn lengths(&self) -> Lengths {
-        let lengths = if self.quick { QUICK } else { WHOLE };
+        let lengths = if self.quick {
+            QUICK
+        } else if self.sustained {
+            SUSTAINED
+        } else {
+            WHOLE
+        };
         Lengths { duration_s: self.seconds.unwrap_or(lengths.duration_s), ..lengths }
     }
 
@@ -126,7 +139,9 @@ impl Gate {
         if let Some(name) = self.rows.iter().find(|name| !known.contains(&name.as_str())) {
             return Err(Error::Unknown { what: "row", name: name.clone(), known: known.join(", ") });
         }
-        table.retain(|row| self.selects(row.name));
+        table.retain(|row| {
+            self.selects(row.name) && (row.sustained || !self.sustained || !self.rows.is_empty())
+        });
         table.iter_mut().for_each(|row| row.criteria.confidence = self.lengths().confidence);
         Ok(table)
     }
@@ -166,6 +181,7 @@ impl Gate {
 #[derive(serde::Serialize)]
 struct Settings<'g> {
     quick: bool,
+    sustained: bool,
     rounds_max: u32,
     #[serde(flatten)]
     lengths: Lengths,
@@ -208,7 +224,7 @@ mod exclusive {
             only.iter().map(|name| (*name).to_owned()).collect(),
             Rig::temporary(Cpus { client: 1, server: 0 }),
         );
-        Gate { quick, rows, seconds: None, max_rounds: 40, rig, output: Output::Text }
+        Gate { quick, sustained: false, rows, seconds: None, max_rounds: 40, rig, output: Output::Text }
     }
 
     fn row(name: &str) -> Row {
@@ -235,6 +251,14 @@ mod exclusive {
         assert!(error.contains("bulky") && error.contains("small-batched"), "{error}");
         assert!(!plan(&[], true).includes(&row("bulk-64")) && plan(&[], false).includes(&row("bulk-64")));
         assert!(plan(&["bulk-64"], true).includes(&row("bulk-64")), "it was asked for by name");
+    }
+
+    #[test]
+    fn a_sustained_run_has_long_trials_of_the_durable_rows() {
+        let gate = Gate { sustained: true, ..plan(&[], false) };
+        let names: Vec<&str> = gate.selected().unwrap().iter().map(|row| row.name).collect();
+        assert_eq!(names, ["commit-cost", "commit-cost-small", "commit-tail", "commit-bulk", "shards-small"]);
+        assert!(gate.timed(&Shape::canonical()).duration_s >= 15.0);
     }
 
     #[test]

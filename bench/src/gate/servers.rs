@@ -75,6 +75,17 @@ impl<'g> Servers<'g> {
         Ok(held.ready().clone())
     }
 
+    /// The same for a cache of one shard, on the broker in memory.
+    pub fn ready_cache(&mut self, cache: &str) -> Result<Ready, Error> {
+        let (server, key) = (Server::Memory, (Server::Memory, cache.to_owned()));
+        let ready = self.ready(server, "gate-1", 1)?;
+        if let Some(broker) = self.broker(server).filter(|_| !self.streams.contains(&key)) {
+            broker.create_cache(cache, 1)?;
+            self.streams.push(key);
+        }
+        Ok(ready)
+    }
+
     /// The ready file of a broker that has been started.
     pub fn ready_file(&self, server: Server) -> Option<&Path> {
         self.broker(server).map(DevBroker::ready_file)

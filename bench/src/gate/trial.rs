@@ -6,6 +6,8 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use felix_wire::client::Form;
+
 use super::Gate;
 use super::arm::{Arm, Server};
 use super::rows::{bulk, small};
@@ -16,12 +18,14 @@ use crate::engine::{Error, Figures, concurrently};
 use crate::load::{self, LoadError, LoadPlan};
 use crate::measure::MB;
 use crate::raw_disk::{RawKind, RawPlan};
+use crate::requests::{self, RequestKind, RequestPlan};
 use crate::scrape::{self, Page};
 use crate::shape::{Acks, Shape};
 use crate::target::Target;
 
 /// The stream with one shard.
 const STREAM: &str = "gate-1";
+const CACHE: &str = "gate-cache";
 /// The stream of the background load in `beside`: another shard of the same core.
 const BESIDE: &str = "gate-beside";
 /// How long a background load runs before and after the measured load.
@@ -48,6 +52,12 @@ pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures,
             rig.on_client("SDK", || load::run_sdk(&plan)).map(Figures::from)
         }
         Arm::Pub(shape) => felix_pub(gate, servers, shape),
+        Arm::Get(shape) => {
+            let target = Target::from_ready(&servers.ready_cache(CACHE)?, CACHE)?;
+            let (name, kind, shape) = ("gate".to_owned(), RequestKind::CacheGet, gate.timed(shape));
+            let plan = RequestPlan { name, target, kind, keys: requests::KEYS, form: Form::Binary, shape };
+            rig.on_client("cache gets", || requests::run(&plan)).map(Figures::from)
+        }
         Arm::Echo(mode) => rig.ping(&servers.ready(Server::Echo(*mode), STREAM, 1)?, &gate.timed(&small(1))),
         Arm::Raw(shape) => {
             let (depth, op_bytes) = (shape.inflight as usize, logged_bytes(shape) as usize);

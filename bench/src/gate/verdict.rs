@@ -13,9 +13,6 @@ use crate::measure::{Spread, median, median_interval};
 /// A core that is busier than this, in percent, is saturated.
 pub const BUSY_PERCENT: f64 = 95.0;
 
-/// A saturated core passes instead of a rate if its CPU per byte is at most this multiple of the in-memory cost.
-pub const BUSY_COST_RATIO: f64 = 1.4;
-
 /// If the hypervisor steals this many percent more CPU from one side than from the other, rates and latencies measure
 /// the host instead.
 const STOLEN_PERCENT: f64 = 3.0;
@@ -37,7 +34,7 @@ pub struct Criteria {
 pub struct Round {
     pub of: Figures,
     pub against: Option<Figures>,
-    /// The same shape in memory, if the row may pass on a saturated core.
+    /// The same shape in memory, for `cpu_ratio`.
     pub in_memory: Option<Figures>,
 }
 
@@ -139,9 +136,6 @@ fn outcome(criteria: &Criteria, rounds: &[Round], measured: usize) -> (Outcome, 
     if criteria.must.is_none() {
         return (Outcome::Stated, None);
     }
-    if alternative(criteria, rounds) == Some(true) {
-        return (Outcome::Holds, Some("the core is saturated at a low enough cost".to_owned()));
-    }
     let Some(holds) = decide(criteria, rounds) else {
         return not_judged(format!("the interval includes a bound after {measured} rounds"));
     };
@@ -172,28 +166,14 @@ fn interval(criteria: &Criteria, rounds: &[Round]) -> Option<(f64, f64)> {
     median_interval(&ratios(criteria, rounds), criteria.confidence)
 }
 
-/// Whether the row meets its bound or its alternative; `None` while that is uncertain.
+/// Whether the row meets its bound; `None` while that is uncertain.
 fn decide(criteria: &Criteria, rounds: &[Round]) -> Option<bool> {
-    match (criteria.must?.decide(interval(criteria, rounds)?), alternative(criteria, rounds)) {
-        (Some(true), _) | (_, Some(true)) => Some(true),
-        (Some(false), Some(false)) => Some(false),
-        _ => None,
-    }
+    criteria.must?.decide(interval(criteria, rounds)?)
 }
 
 /// Each round's CPU per byte relative to the same shape in memory.
 fn cpu_ratios(rounds: &[Round]) -> impl Iterator<Item = f64> {
     rounds.iter().filter_map(|round| Some(round.of.s_per_gb? / round.in_memory?.s_per_gb?))
-}
-
-/// Whether the core is saturated at a low enough cost per byte; `None` while that is uncertain.
-fn alternative(criteria: &Criteria, rounds: &[Round]) -> Option<bool> {
-    let busy = medians(rounds.iter().map(|round| round.of.core_busy_percent));
-    let ratios: Vec<f64> = cpu_ratios(rounds).collect();
-    if ratios.is_empty() || busy? <= BUSY_PERCENT {
-        return Some(false);
-    }
-    Bound::AtMost(BUSY_COST_RATIO).decide(median_interval(&ratios, criteria.confidence)?)
 }
 
 /// How busy the server's core was, if the load generator's CPU was saturated.
@@ -351,21 +331,12 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_core_that_is_cheap_holds_without_the_disk() {
-        let must = rates(Bound::AtLeast(0.9));
+    fn a_row_against_the_disk_also_states_its_cost() {
         let disk = Figures { mb_per_s: 5_000.0, clean: true, ..Figures::default() };
-        let rounds = |ratio: f64, busy: f64| {
-            let of = Figures { s_per_gb: Some(ratio / 2.0), ..rate(2_000.0, busy, 60.0) };
-            vec![Round { in_memory: Some(cost(0.5)), ..pair(of, disk) }; 6]
-        };
-        let judged = judge(&must, &rounds(1.4, 97.0), None);
-        assert_eq!(judged.outcome, Outcome::Holds);
-        assert!(judged.why.unwrap().contains("saturated"));
-        assert_eq!(judge(&must, &rounds(1.41, 97.0), None).outcome, Outcome::FallsShort);
-        let idle = judge(&must, &rounds(1.25, 95.0), None);
-        assert_eq!((idle.outcome, idle.cpu_ratio), (Outcome::FallsShort, Some(1.25)));
-        let either = [rounds(1.39, 97.0), rounds(1.41, 97.0)].concat();
-        assert_eq!(judge(&must, &either, None).outcome, Outcome::NotJudged);
+        let of = Figures { s_per_gb: Some(0.625), ..rate(2_000.0, 97.0, 60.0) };
+        let rounds = [Round { in_memory: Some(cost(0.5)), ..pair(of, disk) }; 6];
+        let judged = judge(&rates(Bound::AtLeast(0.65)), &rounds, None);
+        assert_eq!((judged.outcome, judged.cpu_ratio), (Outcome::FallsShort, Some(1.25)));
     }
 
     #[test]

@@ -12,6 +12,8 @@ use crate::measure::LoadReport;
 use crate::shape::{Shape, Storage};
 
 const STREAM: &str = "peers";
+const TOUCHED_BYTES_PER_S: f64 = 1e9;
+const TOUCHED_BYTES_MAX: usize = 1 << 30;
 
 /// What an ack guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,6 +235,9 @@ impl System {
     /// Starts a server in an empty directory, loads it and stops it.
     pub(crate) fn run(self, rig: &Rig, shape: &Shape) -> Result<LoadReport, Error> {
         self.find()?;
+        if self.uses_tcp() && self.about.promise != Promise::Read {
+            touch_memory(shape);
+        }
         let name = self.to_string();
         let pipeline = |server: PeerServer, command| {
             rig.on_client(&name, || pipeline::run(&name, &server.listener, shape, command))
@@ -257,6 +262,14 @@ impl System {
             }
         }
     }
+}
+
+/// Writes to as much memory as a trial can fill, and frees it. A hypervisor may take idle pages back, and the first write
+/// to such a page would slow down a peer that stores in memory or in the page cache.
+fn touch_memory(shape: &Shape) {
+    let bytes = ((shape.warmup_s + shape.duration_s) * TOUCHED_BYTES_PER_S) as usize;
+    // Without it the trial is only less fair.
+    drop(memmap2::MmapOptions::new().len(bytes.min(TOUCHED_BYTES_MAX)).populate().map_anon());
 }
 
 impl fmt::Display for System {

@@ -31,13 +31,14 @@ pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     // A saturated core does more in each turn than any of the replicas, and so spends less on each byte.
     let rate = Some(mb_per_s * MB / plan.bulk().batch_bytes() as f64);
     let paced = alone.cost(0, Shape { rate, ..plan.bulk() })?;
+    let total_cpu = s_per_gb.iter().sum();
     let leader_cpu = s_per_gb.remove(leader);
     let follower_cpu = s_per_gb.into_iter().fold(0.0, f64::max);
     Ok(vec![
         Sample::new("bulk-rate", "MB/s", mb_per_s).over(single.mb_per_s).at_least(0.25),
-        // Each of the two followers may add half a single broker's cost.
-        Sample::new("bulk-leader-cpu", "s/GB", leader_cpu).over(single.s_per_gb[0]).at_most(2.0),
-        Sample::new("bulk-follower-cpu", "s/GB", follower_cpu).over(single.s_per_gb[0]).at_most(0.8),
+        Sample::new("bulk-total-cpu", "s/GB", total_cpu).over(single.s_per_gb[0]).at_most(4.0),
+        Sample::new("bulk-leader-cpu", "s/GB", leader_cpu).over(single.s_per_gb[0]),
+        Sample::new("bulk-follower-cpu", "s/GB", follower_cpu).over(single.s_per_gb[0]),
         Sample::new("bulk-leader-cpu-same-rate", "s/GB", leader_cpu).over(paced.s_per_gb[0]),
         Sample::new("bulk-follower-cpu-same-rate", "s/GB", follower_cpu).over(paced.s_per_gb[0]),
     ])

@@ -64,9 +64,9 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
 /// `redis-benchmark` is missing, exits with an error, or prints unrecognized output.
 pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
-    let first = run_benchmark(&program, server, shape, (FIRST_REQUESTS, cpu))?;
+    let first = run_benchmark(&program, server, shape, (whole_pipelines(FIRST_REQUESTS, shape), cpu))?;
     let pipelines = (first.requests_per_s * shape.duration_s) as u64;
-    let requests = pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX);
+    let requests = whole_pipelines(pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX), shape);
     let sample = || {
         CpuSample::of(server.pid.unwrap_or_default())
             .map_err(|error| Error::Program { name: name.to_owned(), why: error.to_string() })
@@ -111,6 +111,11 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<L
         idle_connection_bytes: None,
         shape,
     })
+}
+
+/// If it has finished more requests than it was asked for, `redis-benchmark` can abort with "All clients disconnected".
+fn whole_pipelines(requests: u64, shape: &Shape) -> u64 {
+    requests.next_multiple_of(depth(shape).max(1).into())
 }
 
 /// Commands of one pipeline.
