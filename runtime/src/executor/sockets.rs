@@ -114,6 +114,9 @@ impl CoreIo {
     }
 
     pub(super) fn push_operations(&mut self) {
+        if !self.wait.poller.has_ring() {
+            return;
+        }
         self.each_socket(|udp, listening, poller| {
             // SAFETY: the sends stay in place until `complete`, which follows their submission.
             udp.submit_sends(|index, entry| unsafe { poller.push(entry, listening.tag | index as u64) });
