@@ -229,12 +229,18 @@ fn a_log_that_shrinks_returns_its_prepared_segments_and_an_idle_pool_empties() {
 fn recovery_truncates_oversized_segments_and_survives_a_power_loss_at_any_step() {
     let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
     let log = open(&mut world, LogConfig { segment_bytes_first: 2 * MIB, ..LogConfig::default() });
+    // Keeps the engine from truncating them itself.
+    world
+        .disk
+        .sim()
+        .choose_faults(|op| (op.kind == OpKind::SetLen).then_some(Fault::Error(DiskError::Denied)));
     for _ in 0..3 {
         world.engine.roll(log);
         write(&mut world, log, 100);
     }
     assert!(bytes_in(&mut world, "shards/") >= 6 * MIB);
     let mut disk = world.disk;
+    disk.sim().choose_faults(|_| None);
     for steps in (1..).step_by(3) {
         disk.sim().crash(&mut SimRng::new(steps));
         if recover_some(&mut disk, 2, Some(steps)).is_some() {

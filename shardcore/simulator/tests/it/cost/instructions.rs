@@ -30,14 +30,14 @@ pub(crate) const FLOOR: f64 = 0.75;
 /// counts. Valgrind presents the same CPU everywhere, so the CPU-specific functions of OpenSSL and the C library vary
 /// little; compilers vary more.
 const CEILINGS: [(u32, bool, f64, f64); 4] = [
-    // Measured: 3,084.
-    (1, false, 3_400.0, 3_400.0),
+    // Measured: 3,143.
+    (1, false, 3_360.0, 3_360.0),
     // Measured: 92,019 and 1,446.
     (128, false, 97_000.0, 1_530.0),
-    // Measured: 9,601.
+    // Measured: 9,633.
     (1, true, 10_300.0, 10_300.0),
-    // Measured: 141,634 and 2,206.
-    (128, true, 152_000.0, 2_360.0),
+    // Measured: 138,067 and 2,150.
+    (128, true, 147_500.0, 2_300.0),
 ];
 
 /// Runs `work` while callgrind collects instructions. Callgrind finds this function by name.
