@@ -30,20 +30,25 @@ pub struct Args {
 impl Args {
     pub fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Args, clap::Error> {
         let mut words = Vec::from_iter(words.into_iter().map(Into::into));
-        // `felix` spells `--json` in these ways.
-        while let Some(at) = words
-            .windows(2)
-            .position(|pair: &[OsString]| (pair[0] == "-o" || pair[0] == "--output") && pair[1] == "json")
+        let command = Args::command();
+        let subcommand = words.get(1).and_then(|name: &OsString| command.find_subcommand(name));
+        if subcommand.is_some_and(|command| command.get_arguments().any(|arg| arg.get_long() == Some("json")))
         {
-            words.splice(at..at + 2, ["--json".into()]);
+            respell_json(&mut words);
         }
-        for word in words.iter_mut().filter(|word| ["-ojson", "--output=json"].iter().any(|own| *word == own))
-        {
-            *word = "--json".into();
-        }
-        Args::from_arg_matches(
-            &felix_wire::input::command::lenient(Args::command()).try_get_matches_from(words)?,
-        )
+        Args::from_arg_matches(&felix_wire::input::command::lenient(command).try_get_matches_from(words)?)
+    }
+}
+
+/// Replaces the ways in which `felix` spells `--json`.
+fn respell_json(words: &mut Vec<OsString>) {
+    while let Some(at) =
+        words.windows(2).position(|pair| (pair[0] == "-o" || pair[0] == "--output") && pair[1] == "json")
+    {
+        words.splice(at..at + 2, ["--json".into()]);
+    }
+    for word in words.iter_mut().filter(|word| ["-ojson", "--output=json"].iter().any(|own| *word == own)) {
+        *word = "--json".into();
     }
 }
 
@@ -345,6 +350,9 @@ mod tests {
             panic!("not a load")
         };
         assert!(load.json && load.addr.is_some() && load.ca.is_some());
+        for line in ["felix-bench gate --output json", "felix-bench drift --output=json"] {
+            Args::read(line.split(' ')).unwrap();
+        }
     }
 
     #[test]

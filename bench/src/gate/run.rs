@@ -50,7 +50,7 @@ pub struct Gate {
     /// Finish within 3 minutes by using shorter windows and skipping the heaviest rows.
     #[arg(long)]
     quick: bool,
-    /// Run only the main durable rows, with 15 s for each trial, in up to 20 minutes.
+    /// Measure for 15 s in each trial, in up to 20 minutes. Without --row, runs only the main durable rows.
     #[arg(long, conflicts_with = "quick")]
     sustained: bool,
     /// Run only this row; may be repeated.
