@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -21,6 +22,7 @@ use crate::cli::output::remark;
 pub const READ_BYTES: usize = 256 << 10;
 /// Chunks of records read ahead of the publisher.
 const CHUNKS_AHEAD: usize = 2;
+const RETRY: Duration = Duration::from_millis(2);
 pub const BOM: &[u8] = b"\xef\xbb\xbf";
 
 pub struct Record {
@@ -49,7 +51,9 @@ pub fn read(files: Vec<PathBuf>, layout: Layout, progress: ProgressBar) -> Recor
     // A runtime thread would block the exit while it waits for a terminal.
     std::thread::spawn(move || {
         let files = if files.is_empty() { vec![PathBuf::from("-")] } else { files };
-        let outcome = files.iter().try_for_each(|path| {
+        // Running the command again after a typo would otherwise publish the earlier files twice.
+        let missing = files.iter().filter(|path| !path.exists()).try_for_each(|path| open(path).map(drop));
+        let read = |path: &PathBuf| {
             let (name, reader) = open(path)?;
             Source {
                 name,
@@ -61,8 +65,8 @@ pub fn read(files: Vec<PathBuf>, layout: Layout, progress: ProgressBar) -> Recor
                 warned: Vec::new(),
             }
             .run()
-        });
-        if let Err(failure) = outcome {
+        };
+        if let Err(failure) = missing.and_then(|()| files.iter().try_for_each(read)) {
             // A publisher that has already stopped reports its own error.
             let _ = records.blocking_send(Err(failure));
         }
@@ -213,6 +217,8 @@ impl Read for Source<'_> {
         loop {
             match self.reader.read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // The parent process may have left standard input non-blocking.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY),
                 result => return result,
             }
         }
@@ -228,4 +234,42 @@ pub fn without_line_ends(mut bytes: &[u8]) -> &[u8] {
         bytes = rest;
     }
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines() -> Layout {
+        let syntax = Syntax::Framed { framing: Framing::Line, key: KeySource::None };
+        Layout { syntax, key: None, skip_header: false }
+    }
+
+    #[test]
+    fn a_missing_file_is_reported_before_anything_is_published() {
+        let files = [concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"), "no such file"].map(PathBuf::from);
+        assert!(read(files.into(), lines(), ProgressBar::hidden()).blocking_recv().unwrap().is_err());
+    }
+
+    #[test]
+    fn input_that_is_non_blocking_is_waited_for() {
+        struct Late(bool);
+        impl Read for Late {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                if std::mem::take(&mut self.0) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(0) }
+            }
+        }
+        let (records, mut out) = mpsc::channel(1);
+        let source = Source {
+            name: String::new(),
+            reader: Box::new(Late(true).chain(&b"x\n"[..])),
+            layout: &lines(),
+            records: &records,
+            progress: &ProgressBar::hidden(),
+            pending: Vec::new(),
+            warned: Vec::new(),
+        };
+        assert!(source.run().is_ok());
+        assert!(out.try_recv().unwrap().is_ok_and(|records| records[0].payload == "x"));
+    }
 }
