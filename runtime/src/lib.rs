@@ -10,6 +10,7 @@ pub mod executor;
 pub mod failpoint;
 pub mod file;
 pub mod mailbox;
+pub mod overlap;
 pub mod planted;
 pub mod probe;
 pub mod quic;

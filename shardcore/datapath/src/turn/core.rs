@@ -11,7 +11,6 @@ mod held;
 mod kafka;
 mod load;
 mod moves;
-mod overlap;
 mod peers;
 mod storage;
 
@@ -20,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_runtime::clock::{Tick, Timeline};
+use felix_runtime::overlap::Overlap;
 use felix_runtime::quic::Quic;
 use felix_wire::id::CoreId;
 
@@ -40,7 +40,6 @@ use crate::snapshot::CoreLimits;
 use drain::Drain;
 use load::Meter;
 use moves::Moves;
-use overlap::Overlap;
 
 pub use super::context::{Datagram, Mail};
 
