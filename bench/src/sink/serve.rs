@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use felix_runtime::Tick;
 use felix_runtime::executor::CoreIo;
+use felix_runtime::overlap::Overlap;
 use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, Transmits, VarInt};
 
 use super::connection::{Answer, SinkStream};
@@ -55,6 +56,7 @@ pub struct Server {
     streams: HashMap<StreamKey, SinkStream, foldhash::fast::RandomState>,
     /// Streams with something to read.
     ready: VecDeque<StreamKey>,
+    overlap: Overlap,
     /// Streams that are paused until the client reads their responses.
     held: VecDeque<StreamKey>,
     discard: Discard,
@@ -68,6 +70,7 @@ pub trait Serves {
     fn turn(&mut self, now: Tick) -> Result<bool, SinkError>;
     /// Called after sending, before the core may wait.
     fn after_send(&mut self) {}
+    fn after_wait(&mut self) {}
     fn counts(&self) -> SinkCounts;
 }
 
@@ -99,6 +102,7 @@ pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Re
         // If datagrams are left over, the wait returns soon anyway.
         let until = server.quic().next_timeout();
         io.wait(until);
+        server.after_wait();
     }
 }
 
@@ -112,12 +116,20 @@ impl Serves for Server {
         while let Some((key, event)) = self.quic.poll_event() {
             self.handle(key, event);
         }
-        let mut bytes = 0;
-        while bytes < TURN_BYTES {
+        let requests = |counts: &SinkCounts| counts.publishes + counts.requests;
+        let (mut charged, mut bytes, before) = (0, 0, requests(&self.counts));
+        let limit = self.overlap.take_limit().unwrap_or(usize::MAX);
+        while charged < TURN_BYTES && bytes < limit {
             let Some(stream) = self.ready.pop_front() else { break };
-            bytes += self.read(stream).max(1_024);
+            let read = self.read(stream, limit - bytes);
+            (charged, bytes) = (charged + read.max(1_024), bytes + read);
         }
+        self.overlap.note_turn(requests(&self.counts) - before, bytes, true);
         Ok(!self.ready.is_empty())
+    }
+
+    fn after_wait(&mut self) {
+        self.overlap.note_wait();
     }
 
     fn counts(&self) -> SinkCounts {
@@ -133,6 +145,7 @@ impl Server {
             answer,
             streams: HashMap::default(),
             ready: VecDeque::new(),
+            overlap: Overlap::default(),
             held: VecDeque::new(),
             discard: Discard::default(),
             counts: SinkCounts::default(),
@@ -167,8 +180,8 @@ impl Server {
         }
     }
 
-    /// Reads one stream up to its share and writes its pending responses.
-    fn read(&mut self, stream_key: StreamKey) -> usize {
+    /// Reads one stream up to its share or `limit`, and writes its pending responses.
+    fn read(&mut self, stream_key: StreamKey, limit: usize) -> usize {
         let (key, id) = stream_key;
         let Some(stream) = self.streams.get_mut(&stream_key) else { return 0 };
         let mut bytes = 0;
@@ -180,11 +193,11 @@ impl Server {
                 self.held.push_back(stream_key);
                 break false;
             }
-            if bytes >= STREAM_BYTES {
+            if bytes >= STREAM_BYTES.min(limit) {
                 self.ready.push_back(stream_key);
                 break false;
             }
-            match self.quic.read(key, id, READ_BYTES) {
+            match self.quic.read(key, id, READ_BYTES.min(limit - bytes)) {
                 ReadOutcome::Data(chunk) => {
                     bytes += chunk.len();
                     match stream.take(chunk, &mut self.discard, &mut self.counts) {
