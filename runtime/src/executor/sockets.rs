@@ -92,12 +92,8 @@ impl CoreIo {
     }
 
     /// Submits the queued sends and collects what has arrived, without waiting. Makes no system call if there is neither.
-    pub fn exchange(&mut self) {
-        self.exchange_now();
-    }
-
-    /// Returns whether a socket has something to read.
-    pub(super) fn exchange_now(&mut self) -> bool {
+    /// Returns whether a socket needs a turn, which a later wait may not report again.
+    pub fn exchange(&mut self) -> bool {
         self.push_operations();
         self.each_socket(|udp, listening, poller| {
             if !udp.prefers_ring() {

@@ -163,7 +163,7 @@ impl CoreIo {
         let mut now = started;
         self.listen();
         loop {
-            if self.exchange_now() {
+            if self.exchange() {
                 return Some(Wake::Datagram);
             }
             if self.waker.take() {

@@ -284,10 +284,8 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         time(Stage::Process, &mut lap, &mut core, &io);
         let sent_all = transmit(&mut core, &mut io, &mut batch);
         more |= io.tcp().is_some_and(|kafka| core.send_kafka(kafka));
-        if io.will_spin() {
-            // The wait would make the same system call, but later.
-            io.exchange();
-        }
+        // The wait would make the same system call, but later.
+        more |= io.will_spin() && io.exchange();
         time(Stage::Send, &mut lap, &mut core, &io);
         links.send(&mut core);
         if !goes_on {
