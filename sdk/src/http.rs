@@ -246,6 +246,10 @@ impl Http {
             Some(body) => {
                 self.run(request.header("Content-Type", "application/json").body(body)?, timeout)?
             }
+            // Without a length, ureq ends a chunked body in a second write, which a server that has replied may reset.
+            None if [Method::POST, Method::PUT, Method::PATCH].contains(call.method) => {
+                self.run(request.body(&b""[..])?, timeout)?
+            }
             None => self.run(request.body(())?, timeout)?,
         };
         if let Some((learned, header)) = self.learned.as_ref().zip(response.headers().get(ADDRESSES_HEADER))

@@ -20,6 +20,7 @@ fn scripted(line: &str, responses: Vec<(u16, Value)>) -> (Done, Vec<(String, Val
             let mut reader = BufReader::new(&stream);
             let head: Vec<String> =
                 reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+            assert!(!head.iter().any(|line| line.starts_with("transfer-encoding")), "{head:?}");
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
             let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
             reader.read_exact(&mut body).unwrap();
