@@ -82,7 +82,7 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
     (Defect::FailedWriteIgnored, Kind::Durable, 230..240),
     (Defect::LastRoundDropped, Kind::Durable, 10..20),
-    (Defect::CeilingIgnored, Kind::Durable, 0..10),
+    (Defect::CeilingIgnored, Kind::Durable, 10..20),
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
     (Defect::UnsettledServed, Kind::Durable, 0..20),
     (Defect::NamesakeLog, Kind::Durable, 0..20),
