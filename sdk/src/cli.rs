@@ -201,9 +201,7 @@ impl Command {
             Command::Inspect(args) => args.run(),
             Command::Pub(args) => {
                 let settings = settings()?;
-                // As a task it shares a thread with the publisher, and so need not wake one for each record.
-                let task = async { tokio::spawn(async move { args.run(&settings).await }).await };
-                on_runtime(async { task.await.map_err(|error| Failure::other(error.to_string()))? })
+                on_runtime(async move { args.run(&settings).await })
             }
             Command::Sub(args) => {
                 let settings = settings()?;

@@ -19,7 +19,7 @@ use super::table;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::remark;
 
-pub const READ_BYTES: usize = 256 << 10;
+pub const READ_BYTES: usize = 128 << 10;
 /// Chunks of records read ahead of the publisher.
 const CHUNKS_AHEAD: usize = 2;
 const RETRY: Duration = Duration::from_millis(2);
