@@ -32,6 +32,16 @@ fn wait(io: &mut CoreIo) {
     assert!(io.now() < until);
 }
 
+/// The teardown of a ring interrupts the thread that created it, and a read with a timeout is not restarted.
+fn retrying(mut read: impl FnMut() -> io::Result<usize>) -> usize {
+    loop {
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result.unwrap(),
+        }
+    }
+}
+
 fn abandon(io: &mut CoreIo) {
     io.wait.poller.abandon_ring(&io::Error::other("test"));
     io.exchange();
@@ -65,7 +75,7 @@ fn round_trips(addr: SocketAddr, bursts: &[Vec<Vec<u8>>]) {
     for burst in bursts {
         burst.iter().for_each(|datagram| _ = client.send_to(datagram, addr).unwrap());
         for datagram in burst {
-            let len = client.recv(&mut buffer).unwrap();
+            let len = retrying(|| client.recv(&mut buffer));
             assert!(buffer[..len] == datagram[..]);
         }
     }
@@ -123,7 +133,7 @@ fn a_closed_port_ends_the_wait_and_costs_no_other_datagram() {
             assert_eq!(reported, remotes[..1]);
         }
         open.set_read_timeout(Some(PATIENCE)).unwrap();
-        open.recv(&mut [0]).unwrap()
+        retrying(|| open.recv(&mut [0]))
     });
     assert_eq!(join.join().unwrap(), 1);
 }
@@ -181,7 +191,7 @@ fn tcp_bytes_survive_full_sockets_on_the_ring_and_new_connections_survive_its_lo
             if last_words.is_empty() {
                 stream.shutdown(std::net::Shutdown::Write).unwrap();
             }
-            assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+            assert_eq!(retrying(|| stream.read(&mut [0])), 0);
         }
         join.join().unwrap();
         assert!(connect().is_err());
