@@ -68,7 +68,8 @@ impl Engine {
         self.fit_pool(demand);
     }
 
-    /// Truncates one sealed segment that has unused space. Returns false if there is none, and the log may shed space.
+    /// Starts truncating one sealed segment that has unused space. Returns false if no segment needs that, and true if
+    /// a truncation is in flight or the log must not be changed now.
     pub(super) fn trim_sealed(&mut self, log: LogId) -> bool {
         let Some(shard) = self.logs.get(&log) else { return true };
         let leaving = shard.change.is_some() || self.closing != Closing::No;
