@@ -60,6 +60,14 @@ impl Chunks {
         if self.current.capacity() >= RECV_ROOM_BYTES || self.current.try_reclaim(RECV_CHUNK_BYTES) {
             return true;
         }
+        // The chunks that were filled last are still in the CPU cache.
+        let recent = self.filled.len().saturating_sub(LOOKED_AT)..self.filled.len();
+        if let Some(at) = recent.rev().find(|at| self.filled[*at].try_reclaim(RECV_CHUNK_BYTES))
+            && let Some(free) = self.filled.remove(at)
+        {
+            self.filled.push_back(std::mem::replace(&mut self.current, free));
+            return true;
+        }
         for _ in 0..self.filled.len().min(LOOKED_AT) {
             let Some(mut old) = self.filled.pop_front() else { break };
             let free = old.try_reclaim(RECV_CHUNK_BYTES);
@@ -105,6 +113,16 @@ mod tests {
             chunks.rewind();
             assert_eq!(fill(&mut chunks, 60_000).expect("room").as_ptr(), first);
         }
+    }
+
+    #[test]
+    fn after_a_burst_only_the_latest_chunks_are_used() {
+        let mut chunks = Chunks::new(DEFAULT_PINNED_BYTES);
+        let mut turn = |trains| (0..trains).map(|_| fill(&mut chunks, 65_536).unwrap()).collect::<Vec<_>>();
+        turn(400);
+        let used: std::collections::BTreeSet<_> =
+            (0..50).flat_map(|_| turn(8)).map(|piece| piece.as_ptr()).collect();
+        assert_eq!(used.len(), 8);
     }
 
     #[test]
