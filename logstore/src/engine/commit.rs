@@ -119,10 +119,10 @@ impl Engine {
     /// Writes the next piece of a log directly to its segment. Returns false if no buffer is available.
     fn write_direct(&mut self, log: LogId, now: Tick) -> bool {
         let Some(shard) = self.logs.get_mut(&log) else { return false };
-        // A large batch on its own needs no copy. Once the disk falls behind, fewer and larger writes matter more.
-        let keeps_up = shard.log.in_flight().0 < self.config.direct_depth / 2;
-        let max =
-            if keeps_up && shard.log.next_batch_len() >= DEEP_BYTES { DEEP_BYTES } else { PIECE_BYTES_MAX };
+        // A large batch on its own needs no copy. Once more of them wait than may be in flight, larger writes matter more.
+        let next = shard.log.next_batch_len();
+        let keeps_up = shard.log.submittable() <= self.config.direct_depth * next;
+        let max = if keeps_up && next >= DEEP_BYTES { DEEP_BYTES } else { PIECE_BYTES_MAX };
         let in_place = shard.log.next_piece_blocks(max).and_then(SharedBuf::from_blocks);
         let copied = if in_place.is_some() { 0 } else { shard.log.next_piece_len(max) };
         let Ok(mut buffer) = self.disk_queue.pool().take(copied) else { return false };
