@@ -6,6 +6,7 @@
 
 mod decode;
 mod encode;
+mod reseal;
 
 use bytes::Bytes;
 use felix_runtime::crc::Input;

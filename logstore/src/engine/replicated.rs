@@ -12,7 +12,7 @@ use super::space::Reserve;
 use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::{Mark, MarkKind, ReplicaState, VoterState};
-use crate::log::{ClaimError, Log};
+use crate::log::{Claim, ClaimError, Log};
 use crate::record::{Batch, BatchKind};
 
 impl Engine {
@@ -46,6 +46,14 @@ impl Engine {
     /// # Panics
     /// Unless `batch` starts at the end of the log.
     pub fn append_copy(&mut self, log: LogId, batch: &Batch) -> Result<Batch, ClaimError> {
+        self.claim_copy(log, batch).map(|claim| self.finish_copy(log, claim, batch.clone()))
+    }
+
+    /// The first half of [`Engine::append_copy`]. Call [`Engine::finish_copy`] next.
+    ///
+    /// # Errors
+    /// As [`Engine::append_copy`].
+    pub fn claim_copy(&mut self, log: LogId, batch: &Batch) -> Result<Claim, ClaimError> {
         let head = batch.head();
         let count = NonZeroU32::new(head.count).expect("no batch is empty");
         let payload_bytes = batch.record_refs().map(|record| record.payload.len()).sum();
@@ -59,8 +67,16 @@ impl Engine {
             // The last attempt to create a segment may have had no access to the reserve.
             shard.starved &= shard.copy_waits.is_none();
         }
-        let claim = claim?;
-        self.with(log, |log| log.append_copy(claim, batch)).ok_or(ClaimError::Unknown)
+        claim
+    }
+
+    /// The second half. A large batch is written from its own memory, if that is aligned to a block and not shared.
+    ///
+    /// # Panics
+    /// As [`Engine::append_copy`].
+    pub fn finish_copy(&mut self, log: LogId, claim: Claim, batch: Batch) -> Batch {
+        self.with(log, |log| log.append_copy(claim, batch))
+            .expect("a log that granted a claim takes its append")
     }
 
     /// Makes a log durable up to `end`, which it has claimed, regardless of its policy. `Event::Synced` follows.

@@ -72,6 +72,24 @@ pub struct AppendMeta {
     pub annotated: bool,
 }
 
+/// The latest times among the records of a batch.
+struct Newest {
+    appended_ms: u64,
+    event_ms: u64,
+}
+
+impl Newest {
+    fn new(head: &BatchHead) -> Newest {
+        Newest { appended_ms: head.timestamp_ms, event_ms: 0 }
+    }
+
+    #[inline]
+    fn note(&mut self, head: &BatchHead, timestamp_ms: u64, payload: &[u8]) {
+        self.appended_ms = self.appended_ms.max(timestamp_ms);
+        self.event_ms = self.event_ms.max(head.event_time_ms(timestamp_ms, payload));
+    }
+}
+
 impl Log {
     /// Claims the next `count` offsets for a batch of `count` records whose payloads total `payload_bytes`.
     ///
@@ -135,20 +153,48 @@ impl Log {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
         let head = self.head_of(&claim, meta);
         let mut encoder = Encoder::new(head, claim.epoch, claim.payload_bytes);
-        let (mut newest_ms, mut event_ms) = (meta.timestamp_ms, 0);
-        encoder.push_all(records.inspect(|&(timestamp_ms, payload)| {
-            newest_ms = newest_ms.max(timestamp_ms);
-            event_ms = event_ms.max(head.event_time_ms(timestamp_ms, payload));
-        }));
+        let mut newest = Newest::new(&head);
+        encoder
+            .push_all(records.inspect(|&(timestamp_ms, payload)| newest.note(&head, timestamp_ms, payload)));
         let (batch, blocks) = encoder.finish_blocks();
+        self.append_encoded(&claim, batch, blocks, newest)
+    }
+
+    /// As [`Log::append`] with the records of `batch`, whose memory it takes over if it can.
+    pub(super) fn append_batch(&mut self, claim: Claim, meta: AppendMeta, batch: Batch) -> Batch {
+        assert_eq!(claim.base, self.appended, "claims are appended in order");
+        let head = self.head_of(&claim, meta);
+        match batch.reseal(head, claim.epoch) {
+            Ok(resealed) => {
+                let mut newest = Newest::new(&head);
+                for record in resealed.batch.record_refs() {
+                    newest.note(&head, record.timestamp_ms, record.payload);
+                }
+                self.append_encoded(&claim, resealed.batch, Some(resealed.blocks), newest)
+            }
+            Err(batch) => self.append(
+                claim,
+                meta,
+                batch.record_refs().map(|record| (record.timestamp_ms, record.payload)),
+            ),
+        }
+    }
+
+    fn append_encoded(
+        &mut self,
+        claim: &Claim,
+        batch: Batch,
+        blocks: Option<Bytes>,
+        newest: Newest,
+    ) -> Batch {
         assert_eq!(batch.bytes().len(), claim.len, "a batch has the bytes it claimed");
-        self.appended = head.end();
+        self.appended = batch.head().end();
         if self.stop.is_some() {
             // Claimed before the log stopped: it will never settle.
             return batch;
         }
-        self.holes.note(&head);
-        self.queue(&claim, Waiting::Whole(batch.clone()), blocks, newest_ms, event_ms);
+        self.holes.note(batch.head());
+        self.queue(claim, Waiting::Whole(batch.clone()), blocks, newest.appended_ms, newest.event_ms);
         batch
     }
 

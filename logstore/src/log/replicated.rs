@@ -72,7 +72,7 @@ impl Log {
     }
 
     /// Appends another replica's batch under this log's epoch and lineage.
-    pub(crate) fn append_copy(&mut self, claim: Claim, batch: &Batch) -> Batch {
+    pub(crate) fn append_copy(&mut self, claim: Claim, batch: Batch) -> Batch {
         let head = batch.head();
         assert_eq!(claim.base(), head.base, "a copy keeps its offsets");
         if let Some(replication) = &mut self.replication {
@@ -84,7 +84,7 @@ impl Log {
             producer: head.producer,
             annotated: head.annotated,
         };
-        self.append(claim, meta, batch.record_refs().map(|record| (record.timestamp_ms, record.payload)))
+        self.append_batch(claim, meta, batch)
     }
 
     pub(crate) fn has_unshipped(&self) -> bool {

@@ -167,10 +167,7 @@ impl Encoder {
         let records = if self.head.kind == BatchKind::Skip { 0 } else { self.head.count };
         assert_eq!(self.pushed, records, "a batch has the records it claimed");
         let (start, total) = (self.aligned_at.unwrap_or(0), self.encoded_len());
-        let head = head_bytes(&self.head, self.epoch, total, self.len() - BATCH_HEAD_BYTES);
-        let checksum = extend(extend(self.seed, &head), self.record_checksums.as_flattened());
-        self.out[start..][..BATCH_HEAD_BYTES].copy_from_slice(&head);
-        patch_u32(&mut self.out, start + CHECKSUM_AT, checksum);
+        let checksum = seal(&mut self.out[start..], &self.head, self.epoch, &self.record_checksums);
         if self.aligned_at.is_some() {
             self.out.resize(start + total.next_multiple_of(BLOCK_BYTES), 0);
             let blocks = Bytes::from(self.out).slice(start..);
@@ -186,6 +183,16 @@ impl Encoder {
     fn len(&self) -> usize {
         self.out.len() - self.aligned_at.unwrap_or(0)
     }
+}
+
+/// Writes the header at the start of `batch`, which has no padding yet. Returns the header's checksum.
+pub(super) fn seal(batch: &mut [u8], head: &BatchHead, epoch: Epoch, record_checksums: &[[u8; 4]]) -> u32 {
+    let head =
+        head_bytes(head, epoch, batch.len().next_multiple_of(BATCH_ALIGN), batch.len() - BATCH_HEAD_BYTES);
+    let checksum = extend(extend(epoch.seed(), &head), record_checksums.as_flattened());
+    batch[..BATCH_HEAD_BYTES].copy_from_slice(&head);
+    patch_u32(batch, CHECKSUM_AT, checksum);
+    checksum
 }
 
 /// Encodes the header with a zero checksum.

@@ -105,6 +105,24 @@ fn a_skip_takes_offsets_and_has_no_records() {
 
 proptest! {
     #[test]
+    fn resealing_gives_the_bytes_that_encoding_would(
+        lengths in proptest::collection::vec(prop_oneof![0..100usize, 0..5_000usize, 16_380..16_390usize], 0..12),
+        epoch: u64,
+    ) {
+        let data: Vec<u8> = (0..65_536).map(|at| (at % 251) as u8).collect();
+        let payloads: Vec<&[u8]> = lengths.iter().map(|len| &data[7..7 + len]).chain([&data[..]]).collect();
+        let theirs = batch(&payloads);
+        let ours = BatchHead { lineage: Lineage(9), durable_end: Offset(5), ..*theirs.head() };
+        let mut encoder = Encoder::new(ours, Epoch(epoch), payloads.concat().len());
+        theirs.record_refs().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
+        let memory = theirs.bytes().as_ptr();
+        prop_assert!(theirs.clone().reseal(ours, Epoch(epoch)).is_err_and(|shared| shared == theirs));
+        let resealed = theirs.reseal(ours, Epoch(epoch)).unwrap();
+        prop_assert_eq!(resealed.blocks.as_ptr(), memory);
+        prop_assert!((resealed.batch, Some(resealed.blocks)) == encoder.finish_blocks());
+    }
+
+    #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), magic in any::<bool>()) {
         let mut bytes = bytes;
         if magic && bytes.len() > 96 {

@@ -381,9 +381,11 @@ impl ReplicaDisk {
         }
         let checked = batches::to_stored(&batch, self.identity.first_term)
             .map_err(|fault| Failure::Batch { base, fault })?;
-        match store.engine_for_work(at).append_copy(at.log, &checked) {
-            Ok(stored) => {
+        let engine = store.engine_for_work(at);
+        match engine.claim_copy(at.log, &checked) {
+            Ok(claim) => {
                 self.queued_bytes -= batches::size(&batch);
+                let stored = self.pages[log].replace(batch, || engine.finish_copy(at.log, claim, checked));
                 store.note_batch(stored.bytes().len());
                 Ok(Some(DiskEvent::Appended { log, batch: stored }))
             }

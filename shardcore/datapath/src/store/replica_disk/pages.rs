@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use felix_logstore::engine::ReadId;
 use felix_logstore::record;
-use felix_replica::{Batch, Read};
+use felix_replica::{Batch, Content, Read};
 use felix_wire::id::{Generation, Offset};
 
 use super::batches::{size, suffix, to_replica};
@@ -88,6 +88,21 @@ impl Pages {
         self.offsets.end = batch.offsets.end;
         self.tail_bytes += size(&batch);
         self.tail.push_back(batch);
+    }
+
+    /// Releases a received batch, so that `store` can take over its memory, and keeps the stored batch in its place.
+    pub fn replace(&mut self, received: Batch, store: impl FnOnce() -> record::Batch) -> record::Batch {
+        let at = self.tail.partition_point(|batch| batch.offsets.start < received.offsets.start);
+        // A queued cut may have removed it already, or put another term's batch there.
+        let is_same = |kept: &&mut Batch| kept.term == received.term && kept.offsets == received.offsets;
+        let Some(Batch { content: Content::Records(kept), .. }) = self.tail.get_mut(at).filter(is_same)
+        else {
+            return store();
+        };
+        drop((received, std::mem::take(kept)));
+        let stored = store();
+        *kept = stored.bytes().clone();
+        stored
     }
 
     pub fn cut(&mut self, end: Offset) {

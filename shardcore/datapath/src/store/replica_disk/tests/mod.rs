@@ -373,3 +373,31 @@ fn a_snapshot_survives_only_a_cut_at_or_above_it() {
         assert_eq!(world.snapshots, [survives.then_some(saved)]);
     }
 }
+
+#[test]
+fn a_large_batch_is_stored_from_the_memory_it_arrived_in() {
+    let mut world = World::new(Fsync::OnCommit);
+    let large = |term, base| records(term, base, 40_000);
+    let mut push = |op| world.replicas[0].push(op);
+    let batches = [large(1, 0), large(1, 2), large(2, 2)];
+    let memory =
+        batches.each_ref().map(|batch| batches::to_stored(batch, Generation(0)).unwrap().bytes().as_ptr());
+    let [first, cut, last] = batches.map(|batch| DiskOp::Append { log: 0, batch });
+    [first, cut, DiskOp::Truncate { log: 0, end: Offset(2) }, last].into_iter().for_each(&mut push);
+    world.poll(0);
+    let appended = |world: &World| -> Vec<_> {
+        let address = |event: &DiskEvent| match event {
+            DiskEvent::Appended { batch, .. } => Some(batch.bytes().as_ptr()),
+            _ => None,
+        };
+        world.events.iter().filter_map(address).collect()
+    };
+    let expected = [large(1, 0), large(2, 2)];
+    world.until(|world| appended(world).len() == 2);
+    assert!(world.read(0, Offset(0)) == expected, "before the cut");
+    world.settle();
+    assert_eq!([appended(&world)[0], appended(&world)[2]], [memory[0], memory[2]]);
+    let mut world = world.restart(2);
+    world.open(2).unwrap();
+    assert!(world.read(0, Offset(0)) == expected);
+}
