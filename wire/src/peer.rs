@@ -16,6 +16,9 @@ pub const FRAME_BYTES_MAX: usize = 48 << 20;
 const LENGTH_BYTES: usize = 4;
 /// Shorter byte strings are copied, since every chunk has a cost in the transport.
 const SHARE_BYTES_MIN: usize = 8 << 10;
+const PAGE_BYTES: usize = 4 << 10;
+/// Shorter frames are not worth the memory that aligning takes.
+const ALIGN_BYTES_MIN: usize = 64 << 10;
 
 /// Why a peer's bytes were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -108,10 +111,19 @@ impl Writer {
 pub struct Reader {
     /// The start of a length or, once that is known, of a frame.
     partial: Vec<u8>,
+    /// The bytes of `partial` that precede it.
+    padding: usize,
     length: Option<usize>,
+    aligned_at: Option<usize>,
 }
 
 impl Reader {
+    /// From now on, places byte `at` of each large frame on a page boundary, and leaves room to fill the last page. The
+    /// rest of the frame can then be written with direct I/O.
+    pub fn align(&mut self, at: usize) {
+        self.aligned_at = Some(at);
+    }
+
     /// Takes the next frame from `chunk`. Returns `None` once the chunk is used up.
     ///
     /// # Errors
@@ -134,9 +146,26 @@ impl Reader {
         if chunk.is_empty() {
             return None;
         }
-        let missing = bytes - self.partial.len();
-        self.partial.reserve_exact(missing);
-        self.partial.extend_from_slice(&chunk.split_to(missing.min(chunk.len())));
-        (self.partial.len() == bytes).then(|| std::mem::take(&mut self.partial).into())
+        if self.partial.is_empty() {
+            self.allocate(bytes);
+        }
+        let missing = self.padding + bytes - self.partial.len();
+        let part = chunk.get(..missing).unwrap_or(chunk);
+        self.partial.extend_from_slice(part);
+        let taken = part.len();
+        chunk.advance(taken);
+        (taken == missing).then(|| {
+            let mut whole = Bytes::from(std::mem::take(&mut self.partial));
+            whole.advance(self.padding);
+            whole
+        })
+    }
+
+    fn allocate(&mut self, bytes: usize) {
+        let aligned_at = self.aligned_at.filter(|_| bytes >= ALIGN_BYTES_MIN);
+        self.partial.reserve_exact(bytes + aligned_at.map_or(0, |_| 2 * PAGE_BYTES));
+        let start = self.partial.as_ptr().addr();
+        self.padding = aligned_at.map_or(0, |at| start.wrapping_add(at).wrapping_neg() % PAGE_BYTES);
+        self.partial.resize(self.padding, 0);
     }
 }

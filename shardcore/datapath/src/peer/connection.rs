@@ -5,7 +5,7 @@ use bytes::Bytes;
 use felix_runtime::quic::{ConnKey, Dir, Port, ReadOutcome, Side, StreamId, WriteState};
 use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer, decode};
 
-use super::frame::{HELLO_BYTES_MAX, Hello, Replicate};
+use super::frame::{APPENDED_BATCH_AT, HELLO_BYTES_MAX, Hello, Replicate};
 use super::lifecycle::{Cause, Failure};
 use super::link::{LinkId, Purpose, SILENT_PINGS};
 use super::{ForwardEvent, Peers};
@@ -125,7 +125,9 @@ impl Peers {
         let (bytes, end) = self.quic.read_into(key, stream, usize::MAX, &mut chunks);
         if stream == frame_stream() {
             env.counters.add(Counter::PeerReceivedBytes, bytes as u64);
-            chunks.drain(..).try_for_each(|chunk| self.take_frames(key, chunk, env))?;
+            // Dropping a chunk is a locked instruction, which waits for the copy before it. So all copies come first.
+            chunks.iter_mut().try_for_each(|chunk| self.take_frames(key, chunk, env))?;
+            chunks.clear();
         } else {
             chunks.drain(..).for_each(|chunk| self.take_pings(key, &chunk));
         }
@@ -151,11 +153,14 @@ impl Peers {
         }
     }
 
-    fn take_frames(&mut self, key: ConnKey, mut chunk: Bytes, env: &Env) -> Result<(), Failure> {
+    fn take_frames(&mut self, key: ConnKey, chunk: &mut Bytes, env: &Env) -> Result<(), Failure> {
         while let Some(conn) = self.conns.get_mut(&key) {
             let link = conn.link.as_ref().filter(|_| conn.stage == Stage::Up);
             let max = if link.is_some() { FRAME_BYTES_MAX } else { HELLO_BYTES_MAX };
-            let Some(mut frame) = conn.reader.next(&mut chunk, max)? else { break };
+            if link.is_some_and(|link| link.purpose == Purpose::Replication) {
+                conn.reader.align(APPENDED_BATCH_AT);
+            }
+            let Some(mut frame) = conn.reader.next(chunk, max)? else { break };
             conn.quiet = 0;
             match link {
                 None => {

@@ -10,6 +10,8 @@ use super::link::Purpose;
 /// The protocol versions that this release speaks.
 pub(super) const VERSIONS: Versions = Versions { oldest: 3, newest: 3 };
 pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
+/// Where the stored batch begins in a frame that appends it.
+pub(super) const APPENDED_BATCH_AT: usize = 82;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Versions {

@@ -40,6 +40,10 @@ pub use crate::snapshot::PeerTls;
 /// Unacknowledged bytes of a link's frames. The connection's windows are larger, which leaves room for pings.
 const STREAM_WINDOW: u64 = 4 << 20;
 
+/// Received bytes are taken out of QUIC in steps of this size, while they are in the CPU cache. A longer backlog would also
+/// be split and copied again; see [`felix_wire::quic::Backlog`].
+const UNREAD_BYTES_MAX: usize = 128 << 10;
+
 /// The settings of a core's peer endpoint, given those of its client endpoint.
 pub fn quic_settings(clients: QuicSettings) -> QuicSettings {
     QuicSettings {
@@ -100,6 +104,8 @@ pub struct Peers {
     next_rejection_log: Tick,
     /// A spare buffer for reads.
     chunks: Vec<Bytes>,
+    /// Bytes received since the streams were last read.
+    unread_bytes: usize,
 }
 
 impl Peers {
@@ -122,12 +128,21 @@ impl Peers {
             next_ping: None,
             next_rejection_log: Tick::ZERO,
             chunks: Vec::new(),
+            unread_bytes: 0,
         }
     }
 
     /// The endpoint, for its datagrams.
     pub fn quic(&mut self) -> &mut Quic {
         &mut self.quic
+    }
+
+    /// Call it before the endpoint takes a datagram of `bytes`. It may read frames, whose events wait for the next turn.
+    pub fn make_room(&mut self, bytes: usize, env: &Env) {
+        if self.unread_bytes >= UNREAD_BYTES_MAX {
+            self.handle_quic_events(env);
+        }
+        self.unread_bytes += bytes;
     }
 
     /// Uses other certificates for new connections.
@@ -183,6 +198,7 @@ impl Peers {
 
     /// Reads what has arrived, then pings and dials. Poll the events next, and `flush` at the end of the turn.
     pub fn run(&mut self, env: &Env) {
+        self.quic.handle_timeouts(env.now);
         self.handle_quic_events(env);
         while let Some(addr) = self.unreachable.pop_first() {
             self.close_unreachable(addr, env);
@@ -294,7 +310,7 @@ impl Peers {
     }
 
     fn handle_quic_events(&mut self, env: &Env) {
-        self.quic.handle_timeouts(env.now);
+        self.unread_bytes = 0;
         while let Some((key, event)) = self.quic.poll_event() {
             match event {
                 QuicEvent::Connected => self.connected(key, env),

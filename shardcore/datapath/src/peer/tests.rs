@@ -132,6 +132,7 @@ impl Pair {
             {
                 end.env.now = self.now;
                 for data in end.socket.drain(..) {
+                    end.peers.make_room(data.len(), &end.env);
                     end.peers.quic.handle_datagram(self.now, addr(1 - index), None, None, data);
                 }
                 end.peers.run(&end.env);
@@ -171,6 +172,36 @@ fn crossing_dials_leave_one_ordered_link_on_a_rough_network() {
             assert_eq!((&*end.take(), end.peers.conns.len()), ("0 1 2 3 4 5", 1), "seed {seed}");
         }
     }
+}
+
+#[test]
+fn large_batches_arrive_ready_for_direct_io_and_are_gathered_before_the_turn() {
+    let mut pair = Pair::connected();
+    // Opens the congestion window.
+    pair.send(0, 0, &vec![0; 4 << 20].into());
+    pair.run(200);
+    assert_eq!(pair.ends[1].take(), "0");
+    let sent: Bytes = (0..70_000).map(|at| (at % 251) as u8).collect();
+    (1..5).for_each(|number| pair.send(0, number, &sent));
+    pair.ends[1].state = State::Paused;
+    pair.run(5);
+    let End { peers, env, socket, .. } = &mut pair.ends[1];
+    for data in socket.drain(..) {
+        peers.make_room(data.len(), env);
+        peers.quic.handle_datagram(pair.now, addr(0), None, None, data);
+    }
+    let Some(LinkEvent::Message(Envelope { message, .. })) = peers.poll_event() else {
+        panic!("not gathered")
+    };
+    let Body::Append { batch: Batch { content: Content::Records(bytes), .. }, .. } = message.body else {
+        panic!()
+    };
+    let bytes = bytes.try_into_mut().expect("not shared");
+    assert!(bytes == sent && bytes.capacity() >= sent.len().next_multiple_of(4_096));
+    assert_eq!(bytes.as_ptr().addr() % 4_096, 0);
+    pair.ends[1].state = State::Running;
+    pair.run(20);
+    assert_eq!(pair.ends[1].take(), "2 3 4");
 }
 
 #[test]

@@ -24,6 +24,8 @@ impl Core {
             Quic::core_of_datagram(&datagram.data, env.cores).filter(|core| *core != env.core.0)
         else {
             let Datagram { remote, local_ip, ecn, data } = datagram;
+            env.now = now;
+            peers.make_room(data.len(), env);
             return peers.quic().handle_datagram(now, remote, local_ip, ecn, data);
         };
         env.counters.add(Counter::PeerStrayDatagrams, 1);
