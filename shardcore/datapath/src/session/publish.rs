@@ -259,7 +259,8 @@ pub(super) fn take_in_place(
         return 0;
     };
     let (tenant, max) = (identity.tenant, stream.reader.max_payload().min(IN_PLACE_BYTES_MAX));
-    let mut run = Run { stream: stream.id, tenant, place: None, parts: SmallVec::new() };
+    let logged_from = memo.granted.get().is_durable().then_some(&*piece);
+    let mut run = Run { stream: stream.id, tenant, logged_from, place: None, parts: SmallVec::new() };
     let (mut rest, mut taken): (&[u8], u64) = (piece, 0);
     while !is_full(stream, cx.limits)
         && let Some((flags, payload)) = whole_frame(rest, max)
@@ -272,24 +273,11 @@ pub(super) fn take_in_place(
         let ack = receive(stream, ack, publish.count, records.payload_bytes(), cx);
         stream.begin_publish(records.encoded_len());
         stream.paused = cx.tenants.quotas.charge(&identity.principal.tenant, records.payload_bytes());
-        if memo.granted.get().is_durable() && place.get().core != ELSEWHERE {
-            // A log copies what it takes, and stores each publish as its own batch.
-            let records = records.shared(piece);
-            cx.actions.push(Action::Publish(Publish {
-                stream: stream.id,
-                tenant,
-                place,
-                records,
-                producer: None,
-                ack,
-            }));
-        } else {
-            if run.place.is_some_and(|last| last.get() != place.get()) {
-                run.hand_on(cx.actions);
-            }
-            run.place = Some(place);
-            run.parts.push((records, ack));
+        if run.place.is_some_and(|last| last.get() != place.get()) {
+            run.hand_on(cx.actions);
         }
+        run.place = Some(place);
+        run.parts.push((records, ack));
         rest = &rest[HEADER_LEN + payload.len()..];
         taken += 1;
     }
@@ -304,10 +292,12 @@ pub(super) fn take_in_place(
     taken
 }
 
-/// Consecutive publishes to one shard that is in memory or on another broker. They are stored or forwarded as one batch.
+/// Consecutive publishes to one shard, which are stored or forwarded as one batch.
 struct Run<'p> {
     stream: StreamId,
     tenant: TenantSlot,
+    /// The receive buffer, if the stream is durable.
+    logged_from: Option<&'p Bytes>,
     place: Option<Granted<Place>>,
     parts: SmallVec<[(RecordRun<'p>, Option<AckSlot>); 24]>,
 }
@@ -317,7 +307,11 @@ impl Run<'_> {
     fn hand_on(&mut self, actions: &mut Vec<Action>) {
         let (stream, tenant) = (self.stream, self.tenant);
         let Some(place) = self.place.take() else { return };
-        let records = Records::joined(self.parts.iter().map(|(records, _)| *records));
+        let records = match (&self.parts[..], self.logged_from) {
+            // A log copies what it takes, so it keeps no receive buffer alive.
+            ([(records, _)], Some(piece)) if place.get().core != ELSEWHERE => records.shared(piece),
+            (parts, _) => Records::joined(parts.iter().map(|(records, _)| *records)),
+        };
         actions.push(match self.parts[..] {
             [(_, ack)] => Action::Publish(Publish { stream, tenant, place, records, producer: None, ack }),
             _ => {

@@ -41,12 +41,14 @@ pub struct Job {
     pub producer: Option<(ProducerId, Sequence)>,
     /// As in `Place`.
     pub routed_by: u32,
+    /// How many publishes were joined to form it.
+    pub publishes: u32,
 }
 
 impl Job {
     /// A batch whose shard was not chosen by key.
     pub fn new(token: JobToken, records: Records, producer: Option<(ProducerId, Sequence)>) -> Job {
-        Job { token, records, producer, routed_by: ANY_COUNT }
+        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1 }
     }
 }
 

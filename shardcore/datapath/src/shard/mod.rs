@@ -235,10 +235,12 @@ impl Shard {
             Checked::Wait => return self.bounce(from, job, cx.out),
             Checked::Answered => return,
         };
+        let joined = u64::from(job.publishes - 1);
         let base = match self.log.is_some() {
             true => self.append_logged(from, job, cx),
             false => self.append(from, job, cx),
         };
+        self.appended.requests += base.map_or(0, |_| joined);
         if let Some((idempotent, base)) = idempotent.zip(base) {
             self.numbers.claimed(&idempotent, base);
         }
@@ -263,6 +265,7 @@ impl Shard {
         match self.append_records(records, cx.free_bytes) {
             Ok(base) => {
                 sender_of(&mut self.senders, from).next = Some(run.end);
+                self.appended.requests += u64::from(run.end.seq.wrapping_sub(run.start.seq) - 1);
                 Served::Now(base)
             }
             Err(records) => Served::Later(records),

@@ -77,7 +77,7 @@ struct InFlight {
 enum Acks {
     None,
     One(AckSlot),
-    /// Publishes that were joined for forwarding.
+    /// Publishes that were joined into one batch.
     Run(Box<[Part]>),
     /// The broker that forwarded it, or the Kafka listener, owes the ack.
     Remote,
@@ -162,17 +162,20 @@ impl Publishes {
     pub fn publish_run(&mut self, conn: ConnKey, run: PublishRun, cx: &mut Context) {
         let PublishRun { stream, tenant, place, records, parts } = run;
         let receipt = Receipt { publishes: parts.len(), ..Receipt::new(conn, stream, tenant, &records) };
-        if place.get().core == ELSEWHERE
-            && parts.iter().all(|part| part.ack.is_some() == parts[0].ack.is_some())
-        {
-            let routed_by = routed_by(place.get(), parts[0].ack.is_some());
-            let acks = if parts[0].ack.is_some() { Acks::Run(parts.into()) } else { Acks::None };
-            let token = self.track(receipt, acks, true, cx);
-            return self.enqueue(place.get(), Job { token, records, producer: None, routed_by }, cx);
-        }
         let Served::Later(mut rest) = self.append_now(receipt, place.get(), records, &parts, cx) else {
             return;
         };
+        let is_acked = parts[0].ack.is_some();
+        if parts.iter().all(|part| part.ack.is_some() == is_acked) {
+            let (routed_by, publishes) = (routed_by(place.get(), is_acked), parts.len() as u32);
+            let token =
+                self.track(receipt, if is_acked { Acks::Run(parts.into()) } else { Acks::None }, true, cx);
+            return self.enqueue(
+                place.get(),
+                Job { routed_by, publishes, ..Job::new(token, rest, None) },
+                cx,
+            );
+        }
         for Part { records, ack } in parts {
             let (records, after) = rest.split_at_record(records);
             rest = after;
@@ -285,7 +288,8 @@ impl Publishes {
         let receipt = Receipt::new(conn, stream, tenant, &records);
         let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
         let producer = producer.map(|(id, sequence)| (id, native_sequence(sequence)));
-        let job = Job { token, records, producer, routed_by: routed_by(place.get(), ack.is_some()) };
+        let job =
+            Job { routed_by: routed_by(place.get(), ack.is_some()), ..Job::new(token, records, producer) };
         if producer.is_some() && place.get().core == ELSEWHERE {
             return self.redirect(place.get().shard, &job, cx);
         }

@@ -38,7 +38,7 @@ impl Publishes {
             return self.hand_back(token, cx);
         }
         let routed_by = routed_by(place.get(), acked);
-        self.enqueue(place.get(), Job { token, records, producer: None, routed_by }, cx);
+        self.enqueue(place.get(), Job { routed_by, ..Job::new(token, records, None) }, cx);
     }
 
     /// Takes the outcome of a forward, and resumes its lane.

@@ -153,10 +153,10 @@ const CEILINGS: [(u32, bool, f64, f64); 4] = [
     (1, false, 0.5, 430.0),
     // Measured: 5.85 and 493.
     (128, false, 6.5, 560.0),
-    // Measured: 6.17 and 9,358.
-    (1, true, 6.9, 10_300.0),
-    // Measured: 17.37 and 1,429.
-    (128, true, 18.2, 1_600.0),
+    // Measured: 1.65 and 5,897.
+    (1, true, 2.3, 6_500.0),
+    // Measured: 16.85 and 1,160.
+    (128, true, 17.7, 1_300.0),
 ];
 
 /// Returns true in a process where nothing else allocates. Otherwise runs the test `name` in such a process and returns

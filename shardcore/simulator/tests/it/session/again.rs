@@ -155,3 +155,12 @@ fn records_taken_in_place_do_not_keep_the_piece_they_came_in() {
     assert_eq!(copied.into_detached().bytes().as_ptr(), place, "and are not copied again");
     assert_ne!(run.clone().into_detached().bytes().as_ptr(), run.bytes().as_ptr());
 }
+
+#[test]
+fn joined_publishes_count_as_separate_requests() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let stream = pair.publisher();
+    pair.write(stream, &(0..10).flat_map(|request| publish(request, None, 20)).collect::<Bytes>());
+    assert_eq!(std::iter::from_fn(|| pair.next(stream)).count(), 10);
+    assert_eq!(pair.core.hosts_mut().streams().map(|shard| shard.appended.requests).sum::<u64>(), 10);
+}

@@ -25,12 +25,7 @@ fn a_publish_to_a_stalled_disk_has_an_unknown_outcome_but_is_stored() {
     world.publish(0, 2, None);
     world.publish(0, 3, number);
     world.run(Duration::from_secs(20));
-    let again = |token| Job {
-        routed_by: felix_shardcore::growth::ANY_COUNT,
-        token: JobToken(token),
-        records: Records::from_payloads([3u64.to_be_bytes()]),
-        producer: number,
-    };
+    let again = |token| Job::new(JobToken(token), Records::from_payloads([3u64.to_be_bytes()]), number);
     world.send(0, again(4));
     world.run(Duration::from_secs(39));
     assert_eq!(world.settled(), []);
