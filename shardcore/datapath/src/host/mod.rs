@@ -100,6 +100,8 @@ pub struct Hosts {
     members: Leases,
     compaction: Compaction,
     next_retention: Tick,
+    /// The bytes written to segments when retention last ran.
+    retained_at_bytes: u64,
     figures_at: Option<Tick>,
     next_idle_sweep: Tick,
     /// The last read error that was logged.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use felix_logstore::engine::Engine;
 use felix_logstore::log::Log;
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
@@ -19,6 +20,9 @@ use crate::shard::log::Timeouts;
 
 /// How often log statistics are added up, which visits every log.
 const FIGURES_EVERY: Duration = Duration::from_millis(250);
+/// Retention also runs once a core has written this much, so that old segments are reused one by one. A whole interval's
+/// worth would overflow the pool, and writes to new files are slower.
+const RETAIN_EVERY_BYTES: u64 = 128 << 20;
 /// Snapshots saved per sweep, so that their cost does not grow with the number of shards.
 const SNAPSHOTS_PER_SWEEP: usize = 2;
 
@@ -130,10 +134,19 @@ impl Hosts {
     fn sweep_logs(&mut self, figures_every: Duration, env: &Env) {
         let Some(store) = &mut self.shared.store else { return };
         let figures_due = self.figures_at.is_none_or(|at| env.now >= at + figures_every);
-        let check_all = env.now >= self.next_retention;
-        if check_all {
+        let written: u64 = store
+            .engines()
+            .map(Engine::counts)
+            .map(|counts| counts.direct_bytes + counts.spilled_bytes)
+            .sum();
+        let is_time = env.now >= self.next_retention;
+        let check_all = is_time || written - self.retained_at_bytes >= RETAIN_EVERY_BYTES;
+        if is_time {
             self.next_retention = env.now + store.settings().retain_every;
             self.shared.retention_ms = env.unix_ms.min(env.steady_ms);
+        }
+        if check_all {
+            self.retained_at_bytes = written;
         } else if !figures_due {
             return;
         }

@@ -480,3 +480,59 @@ fn a_subscriber_that_arrives_during_a_write_gets_its_records_live() {
     });
     assert_eq!(live.map(|slot| (slot.base, slot.records.bytes())), Some((Offset(1), records.bytes())));
 }
+
+#[test]
+fn a_busy_core_applies_retention_before_its_interval_ends() {
+    let retention = Retention { bytes: Some(100 * MIB), age_ms: None };
+    let settings =
+        || StoreSettings { retention, retain_every: Duration::from_secs(60), ..settings(Fsync::OnCommit) };
+    let disk = SimDisk::new(1, &[512 * MIB], DiskFaults::none(Duration::from_micros(100)));
+    let (mut world, _) = World::over_with(disk, &settings, 1);
+    world.serve(0, LogSource::New);
+    let records = Records::from_payloads([vec![0; 250_000]]);
+    let mut retired_after = |batches| {
+        for token in 0..batches {
+            world.send(0, Job::new(JobToken(token), records.clone(), None));
+            world.run(5 * MS);
+        }
+        counts(&mut world).retired_bytes / MIB
+    };
+    assert_eq!(retired_after(500), 0);
+    assert!((25..35).contains(&retired_after(100)));
+}
+
+fn counts(world: &mut World) -> felix_logstore::engine::Counts {
+    world.cores[0].hosts_mut().store().unwrap().engines().next().unwrap().counts()
+}
+
+#[test]
+fn large_batches_are_merged_only_when_more_wait_than_may_be_in_flight() {
+    let settings = || StoreSettings {
+        segment_bytes_first: 16 * MIB,
+        segment_bytes_max: 16 * MIB,
+        ..settings(Fsync::OnCommit)
+    };
+    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
+    let (mut world, _) = World::over_with(disk, &settings, 1);
+    world.serve(0, LogSource::New);
+    let records = Records::from_payloads([vec![0; 250_000]]);
+    let writes = [8, 20].map(|batches| {
+        let before = counts(&mut world).direct;
+        (0..batches).for_each(|token| world.send(0, Job::new(JobToken(token), records.clone(), None)));
+        world.run(50 * MS);
+        counts(&mut world).direct - before
+    });
+    assert_eq!(writes, [8, 3 + 8]);
+}
+
+#[test]
+fn joined_publishes_count_once_each_even_if_they_wait_for_room() {
+    let mut world = world(0);
+    world.send(
+        0,
+        Job { publishes: 3, ..Job::new(JobToken(0), Records::from_payloads(["a", "b", "c"]), None) },
+    );
+    world.run(20 * MS);
+    assert_eq!(world.settled(), [(0, Some(0))]);
+    assert_eq!(world.cores[0].stream(SHARD).unwrap().appended.requests, 3);
+}
