@@ -1,10 +1,12 @@
-//! Host settings that cost speed or distort measurements: the CPU frequency governor and the clock source.
+//! Host settings that cost speed or distort measurements: the frequency governor, the clock source and huge pages.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use super::{Finding, Severity, finding};
+
+const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
 
 /// The frequency governors in use; empty where the kernel has none.
 pub fn governors() -> Vec<String> {
@@ -38,6 +40,23 @@ pub fn check_clock_source(source: &str) -> Option<Finding> {
     )
 }
 
+/// The kernel's choices for transparent huge pages, with the current one in brackets.
+pub fn huge_pages() -> Option<String> {
+    word(Path::new(HUGE_PAGES))
+}
+
+/// Warns if the allocator gets no huge pages. A direct write must then pin and transfer each 4 KiB page separately.
+pub fn check_huge_pages(choices: &str) -> Option<Finding> {
+    if !choices.contains("[never]") {
+        return None;
+    }
+    finding(
+        Severity::Warning,
+        "transparent huge pages are disabled, which slows large durable writes".to_owned(),
+        format!("write `madvise` to {HUGE_PAGES}"),
+    )
+}
+
 pub(super) fn word(path: &Path) -> Option<String> {
     let text = fs::read_to_string(path).ok()?;
     let text = text.trim();
@@ -49,4 +68,15 @@ fn governors_in(cpus: &Path) -> Vec<String> {
     let found: BTreeSet<String> =
         directories.filter_map(|cpu| word(&cpu.path().join("cpufreq/scaling_governor"))).collect();
     found.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_disabled_huge_pages_are_reported() {
+        let choices = ["[always] madvise never", "always [madvise] never", "always madvise [never]"];
+        assert_eq!(choices.map(|choices| check_huge_pages(choices).is_some()), [false, false, true]);
+    }
 }

@@ -29,6 +29,10 @@ pub fn check(settings: &Settings, configured: bool) -> Vec<Row> {
         tuning::clock_source()
             .map(|source| minor(Row::of("clock", tuning::check_clock_source(&source), source))),
     );
+    rows.extend(
+        tuning::huge_pages()
+            .map(|choices| minor(Row::of("huge_pages", tuning::check_huge_pages(&choices), "available"))),
+    );
     let locate = |cpus| topology::read(Path::new("/sys"), cpus);
     let pinned = locate(&needs.cpus);
     rows.push(placement(&pinned, &locate(&facts.cpus_allowed)));
