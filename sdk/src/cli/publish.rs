@@ -9,6 +9,7 @@ mod key;
 mod layout;
 mod metadata;
 mod pace;
+mod receipts;
 mod source;
 mod table;
 
@@ -18,15 +19,15 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use self::framing::Framing;
 use self::layout::{Layout, LayoutArgs, Syntax};
 use self::metadata::MetadataArgs;
 use self::pace::Pace;
+use self::receipts::{Receipts, Settled, abandoned};
 use super::connect::connect_with;
-use super::failure::{Failure, Kind, Outcome};
+use super::failure::{Failure, Outcome};
 use super::interrupt::{self, Interrupt};
 use super::named::Named;
 use super::output::{Format, OutputArgs, remark};
@@ -35,8 +36,6 @@ use crate::error::PublishError;
 use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt, Unkeyed};
 use crate::{Client, CongestionControl, Record};
 
-/// The most receipts waiting to be checked.
-const RECEIPTS_AHEAD: usize = 4_096;
 /// From this many unkeyed records on, the summary mentions `--spread`.
 const SPREAD_HINT_RECORDS: u64 = 100;
 /// Waits shorter than this are not worth a timer.
@@ -139,10 +138,9 @@ impl PubArgs {
         let template = self.metadata.template(&client).await?;
         let started = Instant::now();
         let progress = self.progress();
-        let (receipts, settled) = mpsc::channel(RECEIPTS_AHEAD);
         let (failing, failed) = watch::channel(false);
         let interrupt = interrupt::first()?;
-        let settling = tokio::spawn(settle(settled, failing, interrupt.clone()));
+        let (receipts, settling) = Receipts::start(failing, interrupt.clone());
         let mut summary = Summary::default();
         let input = Input { layout, template, progress: progress.clone(), interrupted: interrupt.clone() };
         let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
@@ -206,7 +204,7 @@ impl PubArgs {
     async fn send_all(
         &self,
         publisher: &Publisher,
-        receipts: mpsc::Sender<Receipt>,
+        receipts: Receipts,
         mut failed: watch::Receiver<bool>,
         Input { layout, mut template, progress, mut interrupted }: Input,
         summary: &mut Summary,
@@ -218,6 +216,8 @@ impl PubArgs {
         };
         let started = Instant::now();
         let mut pace = self.rate.map(Pace::new);
+        // One send for many records saves a receipt and a thread wakeup for each.
+        let joins = self.metadata.is_empty() && pace.is_none() && self.batch.is_none() && !self.spread;
         let mut records = source::read(self.files.clone(), layout, progress.clone());
         loop {
             let chunk = tokio::select! {
@@ -226,7 +226,9 @@ impl PubArgs {
                 () = interrupted.wait() => None,
             };
             let Some(chunk) = chunk else { break };
-            for record in chunk? {
+            let mut chunk = chunk?;
+            let mut rest = &mut chunk[..];
+            while let Some(run) = rest.split_off_mut(..if joins { source::joinable(rest) } else { 1 }) {
                 if *failed.borrow() {
                     return Ok(());
                 }
@@ -237,14 +239,15 @@ impl PubArgs {
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
                 }
-                summary.has_keys |= record.key.is_some();
-                let bytes = record.payload.len() as u64;
-                let receipt = self.send(publisher, record, template.as_mut(), &mut failed).await?;
-                summary.sent += 1;
+                summary.has_keys |= run[0].key.is_some();
+                let (count, bytes) =
+                    (run.len() as u64, run.iter().map(|record| record.payload.len() as u64).sum::<u64>());
+                let receipt = self.send(publisher, run, template.as_mut(), &mut failed).await?;
+                summary.sent += count;
                 summary.bytes += if self.metadata.null { 0 } else { bytes };
-                progress.inc(bytes + framing_bytes);
+                progress.inc(bytes + count * framing_bytes);
                 match receipt {
-                    Some(receipt) => wait_for_room(publisher, &receipts, receipt).await,
+                    Some(receipt) => receipts.push(publisher, receipt, count as u32).await,
                     None => return Ok(()),
                 }
             }
@@ -252,15 +255,21 @@ impl PubArgs {
         if interrupted.happened() { Err(Failure::other("interrupted")) } else { Ok(()) }
     }
 
-    /// `None` when an earlier record failed while this one waited for room.
+    /// Sends one record, or several without keys or metadata. Returns `None` if an earlier record failed while they waited for room.
     async fn send(
         &self,
         publisher: &Publisher,
-        source::Record { payload, key }: source::Record,
+        run: &mut [source::Record],
         template: Option<&mut Record>,
         failed: &mut watch::Receiver<bool>,
     ) -> Outcome<Option<Receipt>> {
         let send = async {
+            let (key, take) =
+                (run[0].key.take(), |record: &mut source::Record| std::mem::take(&mut record.payload));
+            let payload = match run {
+                [record] => take(record),
+                _ => return publisher.send_batch(run.iter_mut().map(take).collect(), key).await,
+            };
             let Some(record) = template else { return publisher.send(payload, key).await };
             (record.value, record.key) = ((!self.metadata.null).then_some(payload), key);
             publisher.send_record(record).await
@@ -324,26 +333,6 @@ impl PubArgs {
     }
 }
 
-/// Queues the receipt. Sending stops while the queue is full, so lingering is disabled meanwhile.
-async fn wait_for_room(publisher: &Publisher, receipts: &mpsc::Sender<Receipt>, receipt: Receipt) {
-    if let Err(TrySendError::Full(receipt)) = receipts.try_send(receipt) {
-        let _hurry = publisher.hurry();
-        // The receiver lives until this sender is gone.
-        drop(receipts.send(receipt).await);
-    }
-}
-
-/// The outcomes of the records.
-#[derive(Debug, Default)]
-struct Settled {
-    acknowledged: u64,
-    unknown: u64,
-    failed: u64,
-    first_unacknowledged: Option<u64>,
-    /// What to report.
-    worst: Option<Failure>,
-}
-
 impl Summary {
     /// `unconfirmed`: records were sent without acks and some may be lost, so none of them is certain.
     fn count(&mut self, settled: &Settled, unconfirmed: bool) {
@@ -355,51 +344,6 @@ impl Summary {
             self.unknown += std::mem::take(&mut self.acknowledged);
         }
         self.failed = settled.failed;
-    }
-}
-
-/// Counts every receipt, and signals the first failure. Those still pending when an interrupt is overdue count as unknown.
-async fn settle(
-    mut receipts: mpsc::Receiver<Receipt>,
-    failing: watch::Sender<bool>,
-    interrupt: Interrupt,
-) -> Settled {
-    let mut settled = Settled::default();
-    let (mut overdue, mut waits) = (std::pin::pin!(interrupt.overdue()), true);
-    while let Some(receipt) = receipts.recv().await {
-        let outcome = tokio::select! {
-            biased;
-            outcome = tokio::task::coop::unconstrained(receipt) => Some(outcome),
-            () = std::future::ready(()), if !waits => None,
-            () = &mut overdue, if waits => None,
-        };
-        waits &= outcome.is_some();
-        let (count, failure) = match outcome {
-            Some(Ok(_)) => {
-                settled.acknowledged += 1;
-                continue;
-            }
-            Some(Err(error)) if error.is_outcome_unknown() => (&mut settled.unknown, error.into()),
-            Some(Err(error)) => (&mut settled.failed, error.into()),
-            None => (&mut settled.unknown, abandoned()),
-        };
-        *count += 1;
-        settled.first_unacknowledged.get_or_insert(settled.acknowledged + 1);
-        settled.worst = Some(worse(settled.worst, failure));
-        failing.send_replace(true);
-    }
-    settled
-}
-
-fn abandoned() -> Failure {
-    Failure::new(Kind::OutcomeUnknown, "interrupted with records in flight; they may still be stored")
-}
-
-/// An unknown outcome takes precedence; otherwise the first failure wins.
-fn worse(held: Option<Failure>, error: Failure) -> Failure {
-    match held {
-        Some(held) if held.kind == Kind::OutcomeUnknown || error.kind != Kind::OutcomeUnknown => held,
-        _ => error,
     }
 }
 

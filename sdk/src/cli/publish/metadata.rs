@@ -25,6 +25,10 @@ pub struct MetadataArgs {
 }
 
 impl MetadataArgs {
+    pub fn is_empty(&self) -> bool {
+        self.headers.is_empty() && self.event_time.is_none() && !self.null
+    }
+
     /// The metadata that all records share, or `None` if the cluster cannot store any. Keys then only select shards.
     ///
     /// # Errors
@@ -34,7 +38,7 @@ impl MetadataArgs {
             let (headers, event_time) = (self.headers.clone(), self.event_time);
             return Ok(Some(Record { headers, event_time, ..Record::null() }));
         }
-        if self.headers.is_empty() && self.event_time.is_none() && !self.null {
+        if self.is_empty() {
             return Ok(None);
         }
         Err(Failure::new(

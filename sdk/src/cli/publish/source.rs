@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_wire::client::RECORD_PREFIX_LEN;
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
@@ -18,6 +19,7 @@ use super::layout::{Layout, Syntax};
 use super::table;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::remark;
+use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 
 pub const READ_BYTES: usize = 128 << 10;
 /// Chunks of records read ahead of the publisher.
@@ -72,6 +74,16 @@ pub fn read(files: Vec<PathBuf>, layout: Layout, progress: ProgressBar) -> Recor
         }
     });
     out
+}
+
+/// How many of the first records have no key and fit one frame. At least 1.
+pub fn joinable(records: &[Record]) -> usize {
+    let mut bytes = 0;
+    let joins = |record: &&Record| {
+        bytes += RECORD_PREFIX_LEN + record.payload.len();
+        bytes <= BATCH_BYTES_MAX && record.key.is_none()
+    };
+    records.iter().take(BATCH_RECORDS_MAX).take_while(joins).count().max(1)
 }
 
 /// The combined size of the files, if they are all regular files.
@@ -243,6 +255,17 @@ mod tests {
     fn lines() -> Layout {
         let syntax = Syntax::Framed { framing: Framing::Line, key: KeySource::None };
         Layout { syntax, key: None, skip_header: false }
+    }
+
+    #[test]
+    fn unkeyed_records_are_joined_up_to_one_frame() {
+        let plain = |bytes| Record { payload: vec![0; bytes].into(), key: None };
+        let keyed = || Record { key: Some("k".into()), ..plain(1) };
+        assert_eq!(joinable(&[plain(1), plain(0), keyed(), plain(1)]), 2);
+        assert_eq!(joinable(&[keyed(), keyed()]), 1);
+        assert_eq!(joinable(&[plain(1), plain(BATCH_BYTES_MAX)]), 1);
+        assert_eq!(joinable(&[plain(BATCH_BYTES_MAX), plain(1)]), 1);
+        assert_eq!(joinable(&(0..5_000).map(|_| plain(0)).collect::<Vec<_>>()), BATCH_RECORDS_MAX);
     }
 
     #[test]
