@@ -186,8 +186,12 @@ fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<
 /// Explains the result if the hypervisor stole CPU from the worse side but not from the other.
 fn taken_by_host(criteria: &Criteria, rounds: &[Round], holds: bool) -> Option<String> {
     let of = medians(rounds.iter().map(|Round { of, .. }| of.stolen_percent))?;
-    let against =
-        medians(rounds.iter().filter_map(|Round { against, .. }| Some(against.as_ref()?.stolen_percent)))?;
+    let Some(against) =
+        medians(rounds.iter().filter_map(|Round { against, .. }| Some(against.as_ref()?.stolen_percent)))
+    else {
+        let bent = criteria.figure.is_of_time() && !holds && of > STOLEN_PERCENT;
+        return bent.then(|| format!("the host took {of:.0} % of the CPUs"));
+    };
     let (more, less, side) = if holds { (against, of, "the baseline") } else { (of, against, "the broker") };
     let bent = criteria.figure.is_of_time() && more - less > STOLEN_PERCENT;
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
@@ -328,6 +332,18 @@ mod tests {
         assert_eq!(outcome(of(90.0, 18.0), of(100.0, 1.0)), Outcome::Holds, "even so");
         let cost = judge(&criteria(Bound::AtMost(1.2)), &[pair(of(50.0, 18.0), of(50.0, 0.0)); 6], None);
         assert_eq!(cost.outcome, Outcome::Holds, "what is used does not grow when it stands still");
+    }
+
+    #[test]
+    fn a_long_tail_is_inconclusive_only_if_the_host_paused_the_machine() {
+        let must = Criteria { figure: Figure::Tail, ..criteria(Bound::AtMost(3.0)) };
+        let outcome = |p999_us, stolen_percent| {
+            let of = Figures { p50_us: 1.0, p999_us, stolen_percent, ..rate(50.0, 70.0, 70.0) };
+            judge(&must, &[Round { against: None, ..pair(of, of) }; 6], None).outcome
+        };
+        assert_eq!(outcome(8.0, 10.0), Outcome::NotJudged);
+        assert_eq!(outcome(8.0, 1.0), Outcome::FallsShort);
+        assert_eq!(outcome(2.0, 10.0), Outcome::Holds);
     }
 
     #[test]
