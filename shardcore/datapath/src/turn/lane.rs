@@ -207,7 +207,12 @@ impl Lane {
         self.queue.is_empty() && self.returned.is_empty() && self.outstanding == 0
     }
 
-    /// Publishes not sent (returned ones included once the epoch has settled).
+    /// The publishes in the jobs that [`Lane::queued`] counts. Visits each job.
+    pub fn queued_publishes(&self) -> u64 {
+        self.queue.iter().chain(&self.returned).map(|job| u64::from(job.publishes)).sum()
+    }
+
+    /// Jobs not sent (returned ones included once the epoch has settled).
     pub fn queued(&self) -> usize {
         self.queue.len() + self.returned.len()
     }

@@ -232,9 +232,9 @@ impl Publishes {
             } else {
                 self.run_lane(shard, cx);
             }
-            parked += self.lanes.get(&shard).map_or(0, Lane::queued);
+            parked += self.lanes.get(&shard).map_or(0, Lane::queued_publishes);
         }
-        cx.env.counters.set(Counter::PublishesParked, parked as u64);
+        cx.env.counters.set(Counter::PublishesParked, parked);
         self.lanes.retain(|_, lane| !lane.is_idle());
     }
 
@@ -348,13 +348,13 @@ impl Publishes {
             return Sent::NoCredit;
         }
         let Some((at, job)) = lane.send() else { return Sent::Nothing };
-        let token = job.token;
+        let Job { token, publishes, .. } = job;
         if cx.hosts.timings().is_due(Stage::Queue) {
             time(Stage::Queue, self.in_flight[token.0 as usize].deadline, cx);
         }
         let to = ToShard { shard, generation: lane.generation, what: ShardInput::Publish { at, job } };
         if remote {
-            cx.env.counters.add(Counter::CrossCorePublishes, 1);
+            cx.env.counters.add(Counter::CrossCorePublishes, publishes.into());
             self.in_flight[token.0 as usize].credit_of = Some(lane.owner);
             cx.post(lane.owner, Mail::ToShard(to));
         } else if let Served::Now(reply) = cx.hosts.publish(to, &cx.env) {
@@ -386,7 +386,7 @@ impl Publishes {
             }
             ShardOutput::Unknown { token, why } => self.doubt(token, Refusal::outcome_unknown(why), cx),
             ShardOutput::Bounced { job, why } => {
-                cx.env.counters.add(Counter::PublishesBounced, 1);
+                cx.env.counters.add(Counter::PublishesBounced, job.publishes.into());
                 self.return_credit(job.token);
                 return match self.lanes.get_mut(&reply.shard) {
                     Some(lane) => lane.bounced(job, why, cx.env.now),

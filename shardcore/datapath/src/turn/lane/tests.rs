@@ -266,3 +266,11 @@ fn forwards_that_are_handed_back_in_any_order_are_resent_in_submit_order() {
     let resent: Vec<u64> = std::iter::from_fn(|| lane.send()).map(|(_, job)| job.token.0).collect();
     assert_eq!(resent, [1, 2, 3]);
 }
+
+#[test]
+fn the_queue_depth_counts_each_joined_publish() {
+    let mut lane = lane();
+    lane.submit(job(0));
+    lane.submit(Job { publishes: 3, ..job(1) });
+    assert_eq!((lane.queued(), lane.queued_publishes()), (2, 4));
+}

@@ -195,3 +195,16 @@ fn a_publish_allocates_no_more_than_its_ceiling() {
         assert!(cost.bytes_per_record <= bytes_max, "{bytes_max}: {cost:?}");
     }
 }
+
+#[test]
+fn joined_publishes_each_count_as_crossing_cores() {
+    let mut plan = Plan { cores: 2, shards: vec![1], ..plan(1, false) };
+    plan.clients[0].ours = false;
+    let mut runs = (1..20).map(|seed| {
+        let (world, _) = warm_up(Plan { seed, ..plan.clone() }, 500);
+        [Counter::CrossCorePublishes, Counter::PublishesWritten]
+            .map(|counter| world.scenarios[0].brokers[0].count(counter))
+    });
+    let [crossed, written] = runs.find(|[crossed, _]| *crossed > 0).unwrap();
+    assert!(crossed >= written, "{crossed} of {written}");
+}
