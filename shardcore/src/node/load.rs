@@ -57,6 +57,7 @@ impl SharedTotals {
 #[derive(Default)]
 pub struct LoadReporter {
     pub totals: SharedTotals,
+    pub probes: storage::DriveProbes,
     process: RandomId,
     labels_max: usize,
     /// The measurement in progress, by core.
@@ -189,6 +190,7 @@ impl LoadReporter {
         });
         self.keep_moving_shards(&mut samples);
         self.update_volumes(&samples);
+        self.mark_dead_drives(&mut samples);
         self.add_up(&samples, routes);
         self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
         let measured = samples.into_iter().flat_map(|sample| sample.shards);
@@ -264,6 +266,21 @@ impl LoadReporter {
             volume.low_bytes = views().map(|view| view.low_bytes).max().unwrap_or(0);
             volume.fault = views().filter_map(|view| view.fault).min();
             volume.failed |= views().any(|view| view.failed);
+        }
+    }
+
+    /// A core learns of a dead drive only from its own writes, so it reports idle logs there as sound.
+    fn mark_dead_drives(&mut self, samples: &mut [CoreSample]) {
+        let kind = StorageFault::Unwritable;
+        for (volume, at) in
+            self.volumes.iter_mut().zip(0u16..).filter(|(_, at)| self.probes.is_dead((*at).into()))
+        {
+            (volume.failed, volume.fault) = (true, Some(kind));
+            let shards = samples.iter_mut().flat_map(|core| &mut core.shards).map(|work| &mut work.sample);
+            for shard in shards.filter(|shard| shard.volume == Some(at)) {
+                let worse = shard.fault.filter(|fault| fault.kind <= StorageFault::Stopped);
+                shard.fault = worse.or(Some(ShardFault { kind, volume: Some(at) }));
+            }
         }
     }
 

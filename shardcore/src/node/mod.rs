@@ -215,7 +215,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
     let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
-    let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier } = started;
+    let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier, probes } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
@@ -227,6 +227,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let public = http::public_settings(settings);
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     agent.use_volumes(volumes, &roots, &failed);
+    agent.load.probes = probes;
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
         clock,

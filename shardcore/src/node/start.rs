@@ -24,6 +24,7 @@ use self::clock_file::ClockFile;
 use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
+use super::storage::DriveProbes;
 use super::tier::TierLink;
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
@@ -158,6 +159,7 @@ pub struct StartedCores {
     /// The id of this process.
     pub boot: u64,
     pub tier: TierLink,
+    pub probes: DriveProbes,
 }
 
 impl Cores<'_> {
@@ -205,7 +207,7 @@ impl Cores<'_> {
         report(self.roots.iter().filter_map(|root| probe_volume(root)))?;
         let data_dir = self.settings.data_dir.as_ref().map(PathBuf::from);
         let directories = if self.roots.is_empty() { data_dir.as_slice() } else { self.roots };
-        let timeline = ClockFile::start(directories, self.kernel_boot, self.clock)
+        let (timeline, probes) = ClockFile::start(directories, self.kernel_boot, self.clock)
             .map_err(NodeError::io("clock thread"))?;
         let cores = self.machine.cores();
         let slots = sizing::mailbox_slots(cores, self.settings.memory_budget(self.machine.memory_bytes));
@@ -266,6 +268,7 @@ impl Cores<'_> {
             joins,
             boot,
             tier,
+            probes,
         })
     }
 }

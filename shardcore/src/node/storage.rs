@@ -1,6 +1,9 @@
 //! What the operating system reports about the storage directories, and their creation. Scope: functions.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 
 use felix_wire::storage::VolumeSample;
 use rustix::io::Errno;
@@ -52,6 +55,31 @@ pub fn make_roots(dirs: &[PathBuf], may_skip: bool) -> Result<Roots, String> {
     Ok(roots)
 }
 
+/// How many periodic writes in a row each volume's drive has failed. Shared by the clock thread and the admin thread.
+#[derive(Clone, Debug, Default)]
+pub struct DriveProbes(Arc<[AtomicU8]>);
+
+impl DriveProbes {
+    /// A single failed write does not condemn a drive.
+    const DEAD_AFTER: u8 = 2;
+
+    pub fn new(volumes: usize) -> DriveProbes {
+        DriveProbes((0..volumes).map(|_| AtomicU8::new(0)).collect())
+    }
+
+    /// Records the result of a write. A file system that turns read-only under a running broker has failed too.
+    pub fn record(&self, volume: usize, error: Option<&std::io::Error>) {
+        let failed = error
+            .is_some_and(|error| is_drive_fault(error) || Errno::from_io_error(error) == Some(Errno::ROFS));
+        let count = &self.0[volume];
+        count.store(if failed { count.load(Relaxed).saturating_add(1) } else { 0 }, Relaxed);
+    }
+
+    pub fn is_dead(&self, volume: usize) -> bool {
+        self.0.get(volume).is_some_and(|count| count.load(Relaxed) >= Self::DEAD_AFTER)
+    }
+}
+
 /// Writes a scratch file. Later checks have better messages for errors that are not the drive's.
 fn probe(root: &Path) -> std::io::Result<()> {
     let path = root.join(".felix-start");
@@ -62,4 +90,21 @@ fn probe(root: &Path) -> std::io::Result<()> {
 /// A read-only file system does not count, because that is also what a service's sandbox looks like.
 fn is_drive_fault(error: &std::io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::NXIO | Errno::NODEV | Errno::UCLEAN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_drive_faults_make_a_drive_dead() {
+        let probes = DriveProbes::new(2);
+        let [io, full, read_only] = [Errno::IO, Errno::NOSPC, Errno::ROFS].map(Some);
+        let steps =
+            [(io, false), (None, false), (full, false), (io, false), (read_only, true), (None, false)];
+        for (errno, dead) in steps {
+            probes.record(1, errno.map(Into::into).as_ref());
+            assert_eq!((probes.is_dead(0), probes.is_dead(1)), (false, dead), "{errno:?}");
+        }
+    }
 }

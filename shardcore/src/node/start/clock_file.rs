@@ -2,6 +2,8 @@
 //!
 //! The file is one sector, overwritten in place, so an update is atomic and needs no free space. It is optional: without
 //! it, steady time starts at the wall clock's time.
+//!
+//! Each save also probes the drive, so a dead drive is noticed even if its logs are idle.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -10,6 +12,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use felix_runtime::clock::{Clock, Timeline};
+
+use crate::node::storage::DriveProbes;
 
 const NAME: &str = ".felix-clock";
 const FILE_BYTES: usize = 512;
@@ -26,11 +30,16 @@ pub struct ClockFile {
     timeline: Timeline,
     saved_ms: u64,
     failing: bool,
+    probes: DriveProbes,
 }
 
 impl ClockFile {
     /// Resumes the timeline saved in `directories`, and keeps saving it there until the process exits.
-    pub fn start(directories: &[PathBuf], boot_id: [u8; 16], clock: Clock) -> io::Result<Timeline> {
+    pub fn start(
+        directories: &[PathBuf],
+        boot_id: [u8; 16],
+        clock: Clock,
+    ) -> io::Result<(Timeline, DriveProbes)> {
         let paths: Vec<_> = directories.iter().map(|directory| directory.join(NAME)).collect();
         let (boot_id, now) = (u128::from_be_bytes(boot_id), clock.reading());
         let resume = |path: &PathBuf| {
@@ -41,8 +50,16 @@ impl ClockFile {
             resumed
         };
         let timeline = paths.iter().find_map(resume).unwrap_or_else(|| Timeline::new(now));
-        let mut file =
-            ClockFile { paths, boot_id, clock, timeline: timeline.clone(), saved_ms: 0, failing: false };
+        let probes = DriveProbes::new(paths.len());
+        let mut file = ClockFile {
+            paths,
+            boot_id,
+            clock,
+            timeline: timeline.clone(),
+            saved_ms: 0,
+            failing: false,
+            probes: probes.clone(),
+        };
         file.poll();
         std::thread::Builder::new().name("felix-clock".to_owned()).spawn(move || {
             loop {
@@ -50,7 +67,7 @@ impl ClockFile {
                 file.poll();
             }
         })?;
-        Ok(timeline)
+        Ok((timeline, probes))
     }
 
     fn poll(&mut self) {
@@ -80,8 +97,10 @@ impl ClockFile {
             .mode(0o600)
             .custom_flags(libc::O_DSYNC | libc::O_NOFOLLOW);
         let reported = std::mem::take(&mut self.failing);
-        for path in &self.paths {
-            if let Err(error) = options.open(path).and_then(|file| file.write_all_at(sector.as_bytes(), 0)) {
+        for (volume, path) in self.paths.iter().enumerate() {
+            let written = options.open(path).and_then(|file| file.write_all_at(sector.as_bytes(), 0));
+            self.probes.record(volume, written.as_ref().err());
+            if let Err(error) = written {
                 self.failing = true;
                 if !reported {
                     tracing::warn!(path = %path.display(), %error, "cannot save the clock file; retrying");

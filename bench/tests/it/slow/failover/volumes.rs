@@ -9,7 +9,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{Cluster, NODES, until};
+use super::cluster::{Cluster, NODES, SHARDS, until};
+use super::health::PROBES;
 use super::load::Load;
 use super::network::{self, run};
 
@@ -122,6 +123,11 @@ async fn restart(cluster: &Cluster, node: usize, signal: Signal) {
     cluster.heal().await;
 }
 
+/// Whether the failed volume is the only finding left.
+fn rebuilt(health: &felix_wire::control::ClusterHealth) -> Option<()> {
+    health.findings.iter().map(|finding| &*finding.code).eq(["disk_failed"]).then_some(())
+}
+
 mod privileged_mount {
     use super::*;
 
@@ -156,9 +162,6 @@ mod privileged_mount {
         cluster.felix(&format!("volume drain dev-0 0{drained}/log --wait --timeout 60s")).unwrap();
         drives.until_state(&cluster, 0, drained, "drained", "replicas").await;
         drives.until_state(&cluster, 2, failed, "failed", "replicas").await;
-        let rebuilt = |health: &felix_wire::control::ClusterHealth| {
-            health.findings.iter().map(|finding| &*finding.code).eq(["disk_failed"]).then_some(())
-        };
         cluster.health().until("only the failed volume", rebuilt).await;
         load.advance("the rebuild").await;
         let before = cluster.node(2).pid;
@@ -180,6 +183,30 @@ mod privileged_mount {
         assert!(drives.row(&cluster, 1, "e")["replicas"].as_u64() > Some(0));
         cluster.settle().await;
         load.check().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_replicas_leave_a_dead_drive() {
+        let Some(_namespace) = network::isolate() else { return };
+        let drives = Drives::new();
+        let cluster = drives.start().await;
+        cluster.settle().await;
+        let node = cluster.leader("plain");
+        // Only the health watch writes. Volume `a` gets none of its shards, but an idle leader and idle followers.
+        for (stream, to) in [(PROBES, "b"), ("plain", "a")] {
+            for shard in 0..SHARDS {
+                let flags = format!("--node dev-{node} --to {node}{to}/log --wait --timeout 60s");
+                cluster.felix(&format!("volume move {stream} {shard} {flags}")).unwrap();
+            }
+        }
+        cluster.settle().await;
+        until("a leader on the drive", async || {
+            drives.row(&cluster, node, "a")["leaders"].as_u64() > Some(0)
+        })
+        .await;
+        run("python3", &["-c", SHUT_DOWN, &drives.path(node, "a")]);
+        drives.until_state(&cluster, node, "a", "failed", "replicas").await;
+        cluster.health().until("only the failed volume", rebuilt).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
