@@ -182,6 +182,24 @@ def test_quotas_limit_streams_shards_and_reserved_bytes(d):
     d.run(*create, "c")
 
 
+def test_a_quota_does_not_lower_the_default_replication_factor(tmp_path):
+    with Secured(tmp_path) as d:
+        d.ctrl()
+        d.broker()
+        d.run("tenant", "quota", "main", "--stored-bytes=200MB")
+        early = [("stream", "create", "early", "--durable", "--retention-bytes=70MB"), ("cache", "create", "keys")]
+        for command in early:
+            d.run(*command)
+        d.broker(name="broker-2")
+        d.broker(name="broker-3")
+        until("the new default", lambda: d.http("GET", "/v1/system/info")[1].get("suggested_replication_factor"))
+        # Repeating a command still succeeds after the cluster has grown.
+        assert [d.json(*command)["replication_factor"] for command in early] == [1, 1]
+        create = "stream", "create", "late", "--durable"
+        d.refused("stored bytes", *create, "--retention-bytes=70MB")
+        assert d.json(*create, "--retention-bytes=40MB")["replication_factor"] == 3
+
+
 def test_the_connection_quota_refuses_new_connections_of_that_tenant(d, orders):
     few = tenant(d, "few")
     stream = d.stream(*few)

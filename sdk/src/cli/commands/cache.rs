@@ -248,7 +248,7 @@ impl CreateArgs {
         let CreateArgs { replication_factor, consistency, .. } = *self;
         let requested =
             Requested { replication_factor, consistency: consistency.map(Into::into), durable: true };
-        requested.create(api, |replication_factor, consistency| {
+        requested.create(api, &[route, &[&self.cache]].concat(), |replication_factor, consistency| {
             let body = CacheCreate {
                 cache: self.cache.clone(),
                 display_name: self.cache.clone(),

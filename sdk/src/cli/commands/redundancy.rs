@@ -13,10 +13,11 @@ pub(super) struct Requested {
 }
 
 impl Requested {
-    /// Calls `create` with the cluster's defaults filled in.
+    /// Calls `create` with the cluster's defaults filled in. `path` is the route of the new stream or cache.
     pub fn create<T>(
         self,
         api: &Api,
+        path: &[&str],
         create: impl Fn(u32, Consistency) -> Outcome<Answer<T>>,
     ) -> Outcome<Answer<T>> {
         let single = (self.replication_factor.unwrap_or(1), self.consistency.unwrap_or(Consistency::Leader));
@@ -32,7 +33,13 @@ impl Requested {
         }
         match create(chosen.0, chosen.1) {
             // The same command may have created it while the cluster was smaller, and must still succeed.
-            Err(failure) if failure.kind == Kind::Conflict && chosen != single => create(single.0, single.1),
+            // An exceeded quota is a conflict too, and must not select a single replica.
+            Err(failure) if failure.kind == Kind::Conflict && chosen != single => {
+                match api.get::<serde_json::Value>(path) {
+                    Err(lookup) if lookup.kind == Kind::NotFound => Err(failure),
+                    found => found.and_then(|_| create(single.0, single.1)),
+                }
+            }
             Ok(answer) if answer.created && chosen != single => {
                 let consistency = format!("{:?}", chosen.1).to_lowercase();
                 remark(&format!("using {} replicas and {consistency} consistency", chosen.0));

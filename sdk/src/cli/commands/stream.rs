@@ -360,7 +360,8 @@ impl Verb {
                 };
                 let create =
                     |factor, consistency| api.post::<StreamView>(&all, &args.body(factor, consistency));
-                let response = requested.create(&api, create).map_err(no_namespace)?;
+                let path = [&all[..], &[&args.stream]].concat();
+                let response = requested.create(&api, &path, create).map_err(no_namespace)?;
                 warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);

@@ -435,7 +435,8 @@ impl RestoreArgs {
         let create = |replication_factor, consistency| {
             api.post(streams, &StreamCreate { replication_factor, consistency, ..body.clone() })
         };
-        Ok(Requested { replication_factor, consistency, durable: true }.create(api, create)?.document)
+        let path = [streams, &[&body.stream]].concat();
+        Ok(Requested { replication_factor, consistency, durable: true }.create(api, &path, create)?.document)
     }
 
     /// Waits until a broker has copied and verified the records. It ignores reports of damage for the time of `grace`.
