@@ -7,11 +7,13 @@ import subprocess
 
 import pytest
 
-from deployment import Deployment
+from tuned import Tuned
 from waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.install]
 
+# `felixctl bench` runs `felix-loadgen`, which publishes this many unreported records before each stream scenario.
+READINESS_RECORDS = 50
 # Each command, and what its output must contain.
 STEPS = """
 context ls | local
@@ -66,27 +68,32 @@ completions bash | felixctl
 """
 
 
-def test_every_felixctl_command_family_works(tmp_path):
+def connect(cluster):
+    """Returns a function that runs a `felixctl` command line as the cluster's administrator."""
+
     def felixctl(line, check=True):
         command = [os.environ["FELIXCTL"], *shlex.split(line)]
-        result = subprocess.run(command, env=cluster.env, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+        result = subprocess.run(
+            command, env=cluster.env, cwd=cluster.directory, capture_output=True, text=True, timeout=60
+        )
         assert not check or result.returncode == 0, (line, result.stderr)
         return result
 
-    def leader():
-        return cluster.http("GET", "/v1/shard-assignments", token=token)[1]["items"][-1]["leader"]
+    felixctl(
+        f"context add local --brokers {cluster.brokers[0].ready['broker_addr']} --tenant main "
+        f"--token {cluster.admin_token('felix-broker')} --ca-file cluster/ca.pem --controlplane-url {cluster.url} "
+        f"--controlplane-token {cluster.admin} --controlplane-ca-file cluster/controlplane-ca.pem"
+    )
+    felixctl("context use local")
+    return felixctl
 
-    with Deployment(tmp_path) as cluster:
-        cluster.ctrl()
-        address = cluster.broker().ready["broker_addr"]
-        cluster.broker(name="broker-2")
-        token = cluster.admin_token()
-        felixctl(
-            f"context add local --brokers {address} --tenant main --token {cluster.admin_token('felix-broker')} "
-            f"--controlplane-url {cluster.url} --controlplane-token {token} --ca-file cluster/ca.pem "
-            "--controlplane-ca-file cluster/controlplane-ca.pem"
-        )
-        felixctl("context use local")
+
+def test_every_felixctl_command_family_works(tmp_path):
+    def leader():
+        return cluster.http("GET", "/v1/shard-assignments", token=cluster.admin)[1]["items"][-1]["leader"]
+
+    with Tuned(tmp_path) as cluster:
+        felixctl = connect(cluster.start(2))
         felixctl("cache create sessions")
         felixctl("stream create orders --shards 1 --durable true")
         until("the stream is served", lambda: felixctl("inspect shard orders", check=False).returncode == 0)
@@ -100,3 +107,37 @@ def test_every_felixctl_command_family_works(tmp_path):
         felixctl("node drain broker-2 --yes")
         felixctl("node deregister broker-2 --yes")
         assert json.loads(felixctl("node info broker-2 --json").stdout)["node"]["status"]["lifecycle"] == "left"
+
+
+def test_the_counts_of_each_loadgen_scenario_match_the_brokers(tmp_path):
+    def bench(line):
+        return json.loads(felixctl(f"bench {line} --json").stdout)["result"]
+
+    def stored(stream):
+        records = cluster.out("sub", stream, "--from=earliest", "--until-end", "--output=json")
+        return len(records.splitlines()) - READINESS_RECORDS
+
+    def until_metric(name, count):
+        until(f"{name} is {count}", lambda: cluster.metric(name) == count)
+
+    with Tuned(tmp_path) as cluster:
+        felixctl = connect(cluster.start(1))
+        cluster.run("cache", "create", "keys")
+        result = bench("cache keys --total 400 --warmup 0")
+        assert result["put"]["n"] == result["get"]["n"] == 400
+        until_metric("felix_cache_keys", 400)
+        until_metric("felix_stream_requests_total", 800)
+
+        delivered = 0
+        for scenario, flags, subscribers in ("latency", "", 1), ("fanout", "--fanout 5", 5):
+            cluster.run("stream", "create", scenario, "--durable")
+            result = bench(f"{scenario} {scenario} --total 450 --warmup 50 {flags}")
+            assert (result["received"], result["unaccounted"], result["publish_retries"]) == (500 * subscribers, 0, 0)
+            delivered += result["received"]
+            until_metric("felix_tenant_delivered_messages_total", delivered)
+        # Reading a stream back adds to the deliveries, so it comes after their check.
+        assert stored("latency") == stored("fanout") == 500
+
+        cluster.run("stream", "create", "ingest", "--durable", "--shards=4")
+        result = bench("ingest ingest --total 20000 --keys 16")
+        assert result["published"] == result["acked_records"] == stored("ingest") == 20000
