@@ -107,12 +107,7 @@ pub fn usual_shape() -> Shape {
 /// The shape has more than one stream or record, or the server cannot be reached, does not support the encoding, went
 /// away or answered wrongly. Refused requests are not errors: the report counts them.
 pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
-    plan.shape.check()?;
-    talk::check(&plan.shape)?;
-    match plan.kind {
-        RequestKind::GroupPage => talk::run(plan, groups::Pages::new(plan)),
-        _ => talk::run(plan, keyed::Keyed::new(plan)),
-    }
+    fill_and_run(plan, if plan.kind == RequestKind::CacheGet { plan.keys } else { 0 })
 }
 
 /// The same without the initial writes, for a server that stores nothing.
@@ -120,10 +115,19 @@ pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
 /// # Errors
 /// As `run`.
 pub fn run_unprepared(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
-    plan.shape.check()?;
-    talk::check(&plan.shape)?;
+    fill_and_run(plan, 0)
+}
+
+/// Puts `to_fill` keys before the window.
+fn fill_and_run(plan: &RequestPlan, to_fill: usize) -> Result<LoadReport, LoadError> {
+    let shape = &plan.shape;
+    shape.check()?;
+    if shape.lanes() != 1 || shape.batch_records != 1 || shape.rate.is_some() || shape.subscribers > 0 {
+        let rule = "request workloads need one stream, a batch size of 1, no subscribers and no rate";
+        return Err(shape.breaks(rule).into());
+    }
     match plan.kind {
         RequestKind::GroupPage => talk::run(plan, groups::Pages::new(plan)),
-        _ => talk::run(plan, keyed::Keyed::unprepared(plan)),
+        _ => talk::run(plan, keyed::Keyed::new(plan, to_fill)),
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::load::HistoryReport;
-use crate::measure::{GB, LoadReport, median};
+use crate::measure::{GB, LoadReport, MB, median};
 use crate::raw_disk::RawRate;
 
 /// The figures of one trial of an arm. Those that do not apply are 0 or absent.
@@ -75,7 +75,7 @@ impl Figures {
         let (server, bytes) = (replay.server.clone().unwrap_or_default(), replay.payload_bytes as f64);
         Figures {
             records_per_s: bytes / f64::from(record_bytes.max(1)) / replay.seconds,
-            mb_per_s: replay.mb_per_s(),
+            mb_per_s: bytes / MB / replay.seconds,
             s_per_gb: Some(ratio(server.seconds, bytes / GB)),
             core_busy_percent: server.core_busy_percent,
             core_waited_percent: server.core_waited_percent,

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{Error, Figures};
 use crate::cluster::{DevBroker, SinkProcess};
-use crate::load::{self, HistoryPlan, HistoryReport, LoadError, LoadPlan};
+use crate::load::{self, HistoryReport, LoadError, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::LoadReport;
 use crate::peers::echo;
@@ -254,14 +254,7 @@ impl Rig {
     /// Replays shard 0 over and over, with the windows and MTU of `shape`.
     pub fn replay(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<HistoryReport, Error> {
         let target = Target::from_ready(ready, stream)?;
-        let plan = HistoryPlan {
-            target,
-            shard: 0,
-            warmup: shape.warmup(),
-            duration: shape.duration(),
-            mtu: shape.mtu,
-        };
-        self.on_client(stream, || load::read_history(&plan))
+        self.on_client(stream, || load::read_history(&target, shape))
     }
 
     /// Publishes until every shard of `shape`, each keeping `kept_bytes`, reuses its blocks.

@@ -11,8 +11,8 @@ use felix_wire::features::Features;
 use felix_wire::id::RequestId;
 use felix_wire::routing::{KeyMapping, shard_for};
 
-use super::LoadError;
 use super::dialog::Dialog;
+use super::{LoadError, auth_frame};
 use crate::endpoint::Endpoint;
 use crate::target::{Route, Routing, Target};
 
@@ -37,6 +37,19 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// A layout whose placement is unknown.
+    pub fn new(width: u32, mapping: KeyMapping) -> Layout {
+        Layout { width, mapping, cores: Vec::new(), leaders: Vec::new() }
+    }
+
+    /// Fails if `stream` has fewer than `wanted` shards.
+    pub fn require(&self, stream: &str, wanted: u32) -> Result<(), LoadError> {
+        if self.width < wanted {
+            return Err(LoadError::TooFewShards { stream: stream.to_owned(), width: self.width, wanted });
+        }
+        Ok(())
+    }
+
     /// The core of the server that owns a shard.
     #[must_use]
     pub fn core_of(&self, shard: u32) -> Option<u16> {
@@ -100,14 +113,15 @@ pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadEr
 }
 
 fn layout_at(endpoint: &mut Endpoint, target: &Target, address: SocketAddr) -> Result<Layout, LoadError> {
-    let mut dialog = Dialog::start(endpoint, target, address, DEADLINE)?;
+    let key = endpoint.connect(target, address, None)?;
+    let mut dialog = Dialog::open(endpoint, key, DEADLINE)?;
     let outcome = await_layout(&mut dialog, target);
     dialog.close();
     outcome
 }
 
 fn await_layout(dialog: &mut Dialog<'_>, target: &Target) -> Result<Layout, LoadError> {
-    let hello = dialog.authenticate(target)?;
+    let hello = dialog.authenticate(auth_frame(target))?;
     if !hello.features().contains(Features::STREAM_SHARDS | Features::SHARD_OWNERS) {
         let cores = vec![hello.core.map(|core| core.0)];
         return Ok(Layout { width: 1, mapping: KeyMapping::Modulo, cores, leaders: Vec::new() });
@@ -130,41 +144,33 @@ fn request_layout(
     target: &Target,
     request: u64,
 ) -> Result<Option<Layout>, LoadError> {
-    dialog.send(&Message::StreamShards(StreamShards {
+    let shards = Message::StreamShards(StreamShards {
         tenant_id: target.tenant.as_str().into(),
         namespace: target.namespace.as_str().into(),
         stream: target.stream.as_str().into(),
         request_id: RequestId(request),
-    }))?;
-    let (width, mapping) = dialog.receive("stream_shards", |message| match message {
+    });
+    let (width, mapping) = dialog.call("stream_shards", &shards, |message| match message {
         Message::StreamShardsView(view) => Some((view.shards, view.routing)),
         _ => None,
     })?;
     if width == 0 {
         return Ok(None);
     }
-    dialog.send(&Message::ShardOwners(ShardOwners {
+    let owners = Message::ShardOwners(ShardOwners {
         tenant_id: target.tenant.as_str().into(),
         namespace: target.namespace.as_str().into(),
         name: target.stream.as_str().into(),
         kind: ShardKind::Stream,
         request_id: RequestId(request + 1),
-    }))?;
-    dialog.receive("shard_owners", |message| {
+    });
+    dialog.call("shard_owners", &owners, |message| {
         let Message::ShardOwnersView(view) = message else { return None };
         let cores = view.owners.iter().map(|owner| owner.core.map(|core| core.0)).collect();
         let leaders = view.owners.iter().map(|owner| owner.node_id.as_deref().map(str::to_owned)).collect();
         let served = view.owners.iter().all(|owner| owner.unavailable.is_none());
         Some(served.then_some(Layout { width, mapping, cores, leaders }))
     })
-}
-
-/// The error for an unexpected response.
-pub fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
-    match message {
-        Message::Error(error) => LoadError::Refused { what, message: error.message.to_string() },
-        other => LoadError::Protocol(format!("{} in response to {what}", other.type_name())),
-    }
 }
 
 #[cfg(test)]
@@ -188,16 +194,12 @@ mod tests {
     #[test]
     fn a_key_routes_to_the_requested_shard() {
         for mapping in [KeyMapping::Modulo, KeyMapping::JumpHash] {
-            let layout = Layout { width: 48, mapping, cores: Vec::new(), leaders: Vec::new() };
+            let layout = Layout::new(48, mapping);
             for shard in 0..48 {
                 let key = layout.key_for(shard).unwrap();
                 assert_eq!(shard_for(Some(&key), 48, mapping).get(), shard);
             }
         }
-        assert_eq!(
-            Layout { width: 1, mapping: KeyMapping::Modulo, cores: Vec::new(), leaders: Vec::new() }
-                .key_for(0),
-            None
-        );
+        assert_eq!(Layout::new(1, KeyMapping::Modulo).key_for(0), None);
     }
 }

@@ -1,144 +1,132 @@
 //! Blocking requests and responses on one stream of a new connection. Scope: one connection.
 //! Invariants: every wait has a deadline. Dropping a dialog sends nothing to the server.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_runtime::Tick;
-use felix_runtime::quic::{ConnKey, QuicEvent, ReadOutcome, StreamId, VarInt, WriteState};
-use felix_wire::client::{AuthOk, Message};
-use felix_wire::frame::FrameReader;
-use felix_wire::limits::FRAME_PAYLOAD_MAX;
+use felix_runtime::quic::{ConnKey, Dir, QuicEvent, StreamId, VarInt};
+use felix_wire::client::{AuthOk, Message, Subscribed};
+use felix_wire::frame::Frame;
 
-use super::ask::unexpected;
-use super::{LoadError, auth_frame};
+use super::channel::{Channel, auth_ok};
+use super::{LoadError, encode};
 use crate::endpoint::Endpoint;
-use crate::target::Target;
 
 pub struct Dialog<'e> {
-    endpoint: &'e mut Endpoint,
-    key: ConnKey,
-    connected: bool,
-    stream: Option<StreamId>,
-    reader: FrameReader,
+    pub endpoint: &'e mut Endpoint,
+    pub channel: Channel,
+    /// The stream that the server has opened for a subscription.
+    pub event_stream: Option<StreamId>,
     /// The limit of each wait.
-    patience: Duration,
+    pub patience: Duration,
 }
 
 impl<'e> Dialog<'e> {
-    /// Sends the first datagram of the handshake.
-    pub fn start(
+    /// Waits for the handshake of the new connection `key`, and opens the stream.
+    pub fn open(
         endpoint: &'e mut Endpoint,
-        target: &Target,
-        address: SocketAddr,
+        key: ConnKey,
         patience: Duration,
     ) -> Result<Dialog<'e>, LoadError> {
-        let key = endpoint.connect(target, address, None)?;
-        endpoint.transmit();
-        let reader = FrameReader::new(FRAME_PAYLOAD_MAX);
-        Ok(Dialog { endpoint, key, connected: false, stream: None, reader, patience })
-    }
-
-    /// Waits for the handshake and opens the stream, unless that has already happened.
-    pub fn stream(&mut self) -> Result<StreamId, LoadError> {
-        self.until("connecting", None, |dialog| {
-            if dialog.connected && dialog.stream.is_none() {
-                dialog.stream = dialog.endpoint.quic.open_bi(dialog.key);
+        let (deadline, mut connected) = (endpoint.now() + patience, false);
+        while endpoint.now() < deadline {
+            endpoint.transmit();
+            endpoint.wait(Some(deadline))?;
+            receive(endpoint, key, |event| connected |= matches!(event, QuicEvent::Connected))?;
+            if connected && let Some(channel) = Channel::open(&mut endpoint.quic, key, &Bytes::new()) {
+                return Ok(Dialog { endpoint, channel, event_stream: None, patience });
             }
-            Ok(dialog.stream)
-        })
+        }
+        Err(LoadError::TimedOut { what: "connecting", waited_s: patience.as_secs() })
     }
 
-    pub fn authenticate(&mut self, target: &Target) -> Result<AuthOk, LoadError> {
-        self.write(auth_frame(target))?;
-        self.receive("auth", |message| match message {
-            Message::AuthOk(hello) => Some(hello.clone()),
-            Message::Ok => Some(AuthOk::default()),
-            _ => None,
-        })
+    pub fn authenticate(&mut self, auth: Bytes) -> Result<AuthOk, LoadError> {
+        auth_ok(&self.exchange(auth)?)
     }
 
-    pub fn send(&mut self, message: &Message<'_>) -> Result<(), LoadError> {
-        let mut out = BytesMut::new();
-        message.encode_frame(&mut out);
-        self.write(out.freeze())
-    }
-
-    /// A request is small enough to fit the window of a new stream.
-    pub fn write(&mut self, mut bytes: Bytes) -> Result<(), LoadError> {
-        let stream = self.stream()?;
-        let state = self.endpoint.quic.write(self.key, stream, &mut bytes).state;
-        self.endpoint.transmit();
-        match state {
-            WriteState::All => Ok(()),
-            state => Err(LoadError::Closed(format!("cannot send a request: {state:?}"))),
+    pub fn subscribe(&mut self, request: Bytes) -> Result<Subscribed, LoadError> {
+        match Message::decode_frame(&self.exchange(request)?)? {
+            Message::Subscribed(subscribed) => Ok(subscribed),
+            other => Err(LoadError::unexpected("subscribe", &other)),
         }
     }
 
-    /// Reads the response to `what`. It is an error unless `expected` accepts it.
-    pub fn receive<T>(
+    /// Sends the request `what`. Its response is an error unless `expected` accepts it.
+    pub fn call<T>(
         &mut self,
         what: &'static str,
+        request: &Message<'_>,
         expected: impl FnOnce(&Message<'_>) -> Option<T>,
     ) -> Result<T, LoadError> {
-        let stream = self.stream()?;
-        let frame = self.until("a response", None, |dialog| {
-            loop {
-                if let Some(frame) = dialog.reader.next().map_err(LoadError::protocol)? {
-                    return Ok(Some(frame));
-                }
-                match dialog.endpoint.quic.read(dialog.key, stream, usize::MAX) {
-                    ReadOutcome::Data(chunk) => dialog.reader.push(chunk),
-                    ReadOutcome::Blocked => return Ok(None),
-                    end => return Err(LoadError::Closed(format!("{what} got no response: {end:?}"))),
-                }
-            }
-        })?;
-        let message = Message::decode_frame(&frame).map_err(LoadError::protocol)?;
-        expected(&message).ok_or_else(|| unexpected(what, &message))
+        let frame = self.exchange(encode(request))?;
+        let message = Message::decode_frame(&frame)?;
+        expected(&message).ok_or_else(|| LoadError::unexpected(what, &message))
+    }
+
+    /// Writes as much as QUIC accepts, and leaves the rest in `bytes`. Returns true if nothing is left.
+    pub fn write(&mut self, bytes: &mut Bytes) -> Result<bool, LoadError> {
+        Ok(bytes.is_empty() || self.channel.write(&mut self.endpoint.quic, std::slice::from_mut(bytes))?)
+    }
+
+    /// The next response, if it has arrived.
+    pub fn next_frame(&mut self) -> Result<Option<Frame>, LoadError> {
+        self.channel.next_frame(&mut self.endpoint.quic)
+    }
+
+    /// Sends, waits for a datagram or until `wake`, receives, and returns the time. Fails if the caller has been waiting
+    /// for `what` too long, counting from `since`.
+    pub fn turn(&mut self, what: &'static str, since: Tick, wake: Option<Tick>) -> Result<Tick, LoadError> {
+        let deadline = since + self.patience;
+        self.endpoint.transmit();
+        if self.endpoint.now() >= deadline {
+            return Err(LoadError::TimedOut { what, waited_s: self.patience.as_secs() });
+        }
+        self.endpoint.wait(Some(wake.map_or(deadline, |wake| wake.min(deadline))))?;
+        receive(self.endpoint, self.channel.key, |event| match event {
+            QuicEvent::Readable { stream } if stream.dir() == Dir::Uni => self.event_stream = Some(stream),
+            _ => {}
+        })
     }
 
     /// Keeps the connection alive for `time`.
     pub fn pause(&mut self, time: Duration) -> Result<(), LoadError> {
         let end = self.endpoint.now() + time;
-        self.until("a pause", Some(end), |dialog| Ok((dialog.endpoint.now() >= end).then_some(())))
+        while self.turn("a pause", end, Some(end))? < end {}
+        Ok(())
     }
 
     pub fn close(self) {
         let now = self.endpoint.now();
-        self.endpoint.quic.close(now, self.key, VarInt::from_u32(0), Bytes::new());
+        self.endpoint.quic.close(now, self.channel.key, VarInt::from_u32(0), Bytes::new());
         self.endpoint.transmit();
     }
 
-    /// Drives the connection until `done` returns a value. It is called after every datagram, and at `wake`.
-    fn until<T>(
-        &mut self,
-        what: &'static str,
-        wake: Option<Tick>,
-        mut done: impl FnMut(&mut Self) -> Result<Option<T>, LoadError>,
-    ) -> Result<T, LoadError> {
-        let deadline = self.endpoint.now() + self.patience;
+    fn exchange(&mut self, mut request: Bytes) -> Result<Frame, LoadError> {
+        let begun = self.endpoint.now();
         loop {
-            let now = self.endpoint.receive()?;
-            while let Some((key, event)) = self.endpoint.quic.poll_event() {
-                match event {
-                    QuicEvent::Connected if key == self.key => self.connected = true,
-                    QuicEvent::Closed { reason } if key == self.key => {
-                        return Err(LoadError::Closed(format!("{reason:?}")));
-                    }
-                    _ => {}
-                }
+            self.write(&mut request)?;
+            self.turn("a response", begun, None)?;
+            if let Some(frame) = self.next_frame()? {
+                return Ok(frame);
             }
-            let value = done(self)?;
-            self.endpoint.transmit();
-            if let Some(value) = value {
-                return Ok(value);
-            }
-            if now >= deadline {
-                return Err(LoadError::TimedOut { what, waited_s: self.patience.as_secs() });
-            }
-            self.endpoint.wait(wake.or(Some(deadline)))?;
         }
     }
+}
+
+/// Receives, and passes the events of connection `key` to `handle`. Fails if the connection has ended.
+fn receive(
+    endpoint: &mut Endpoint,
+    key: ConnKey,
+    mut handle: impl FnMut(QuicEvent),
+) -> Result<Tick, LoadError> {
+    let now = endpoint.receive()?;
+    while let Some((from, event)) = endpoint.quic.poll_event() {
+        match event {
+            _ if from != key => {}
+            QuicEvent::Closed { reason } => return Err(LoadError::Closed(format!("{reason:?}"))),
+            event => handle(event),
+        }
+    }
+    Ok(now)
 }

@@ -9,6 +9,8 @@ use felix_wire::client::{AckMode, EncodeError, PublishHead, RECORD_PREFIX_LEN, e
 use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::RequestId;
 
+use crate::shape::Shape;
+
 /// Stream number, record number, the moment the batch was due.
 pub const STAMP_BYTES: usize = 4 + 8 + 8;
 /// Runs up to this size are copied after their header, because one chunk is cheaper to send than two.
@@ -51,25 +53,11 @@ impl Stamp {
     }
 }
 
-/// Where a stream's batches go and what they look like.
-#[derive(Debug, Clone)]
-pub struct FrameSpec<'a> {
-    pub tenant: &'a str,
-    pub namespace: &'a str,
-    pub stream: &'a str,
-    pub key: Option<&'a [u8]>,
-    pub acked: bool,
-    pub record_bytes: u32,
-    pub batch_records: u32,
-    /// Number of the publishing stream when its records are stamped.
-    pub stamp_lane: Option<u32>,
-}
-
 /// The frames of one stream.
 #[derive(Debug)]
 pub struct Frames {
     head: Bytes,
-    /// The header with room for a request id, for the last batch of an unacked stream.
+    /// The header with room for a request id.
     acked_head: Bytes,
     run: Bytes,
     stride: usize,
@@ -79,38 +67,38 @@ pub struct Frames {
 }
 
 impl Frames {
+    /// The batches of publishing stream number `lane`. Records are stamped if the shape has readers.
+    ///
     /// # Errors
     /// A name or key that no frame can carry.
-    pub fn new(spec: &FrameSpec<'_>) -> Result<Frames, EncodeError> {
-        let stride = RECORD_PREFIX_LEN + spec.record_bytes as usize;
-        let mut run = BytesMut::with_capacity(stride * spec.batch_records as usize);
-        let (len, count) = (spec.record_bytes as usize, spec.batch_records as usize);
+    pub fn new(
+        [tenant, namespace, stream]: [&str; 3],
+        key: Option<&[u8]>,
+        shape: &Shape,
+        lane: u32,
+    ) -> Result<Frames, EncodeError> {
+        let (len, count) = (shape.record_bytes as usize, shape.batch_records as usize);
+        let stride = RECORD_PREFIX_LEN + len;
+        let mut run = BytesMut::with_capacity(stride * count);
         let payloads = noise(len * count);
         for record in 0..count {
-            run.put_u32(spec.record_bytes);
+            run.put_u32(shape.record_bytes);
             run.put_slice(&payloads[record * len..][..len]);
         }
-        let head = |acked: bool| {
-            let head = PublishHead {
-                tenant: spec.tenant,
-                namespace: spec.namespace,
-                stream: spec.stream,
-                key: spec.key,
-                acked: acked.then_some((RequestId(0), AckMode::PerBatch)),
-                producer: None,
-            };
+        let head = |acked| {
+            let head = PublishHead { tenant, namespace, stream, key, acked, producer: None };
             let mut out = BytesMut::new();
-            encode_publish_head(&head, spec.batch_records, run.len(), &mut out)?;
+            encode_publish_head(&head, shape.batch_records, run.len(), &mut out)?;
             // The encoder makes room for the run as well.
             Ok(Bytes::copy_from_slice(&out))
         };
         Ok(Frames {
-            head: head(spec.acked)?,
-            acked_head: head(true)?,
+            head: head(None)?,
+            acked_head: head(Some((RequestId(0), AckMode::PerBatch)))?,
             run: run.freeze(),
             stride,
-            batch_records: spec.batch_records,
-            stamp_lane: spec.stamp_lane,
+            batch_records: shape.batch_records,
+            stamp_lane: (shape.subscribers > 0).then_some(lane),
             block: BytesMut::new(),
         })
     }
@@ -164,17 +152,6 @@ mod tests {
 
     use super::*;
 
-    const SPEC: FrameSpec<'static> = FrameSpec {
-        tenant: "t",
-        namespace: "n",
-        stream: "s",
-        key: Some(b"k1"),
-        acked: false,
-        record_bytes: 100,
-        batch_records: 3,
-        stamp_lane: None,
-    };
-
     fn decode(pieces: [Bytes; 2]) -> (u16, Bytes) {
         let mut reader = FrameReader::new(1 << 20);
         pieces.into_iter().for_each(|piece| reader.push(piece));
@@ -185,8 +162,9 @@ mod tests {
 
     #[test]
     fn a_batch_is_the_frame_the_protocol_describes() {
-        for (record_bytes, stamp_lane) in [(100, None), (4_096, None), (100, Some(3)), (4_096, Some(3))] {
-            let mut frames = Frames::new(&FrameSpec { record_bytes, stamp_lane, ..SPEC }).unwrap();
+        for (record_bytes, subscribers) in [(100, 0), (4_096, 0), (100, 1), (4_096, 1)] {
+            let shape = Shape { record_bytes, batch_records: 3, subscribers, ..Shape::canonical() };
+            let mut frames = Frames::new(["t", "n", "s"], Some(b"k1"), &shape, 3).unwrap();
             for request in [None, Some(RequestId(77)), None] {
                 let (flags, payload) = decode(frames.batch(request, 30, Tick(9)));
                 let publish = BinaryPublish::decode(flags, &payload).unwrap();
@@ -196,7 +174,7 @@ mod tests {
                 assert_eq!(publish.records.payload_bytes(), 3 * record_bytes as usize);
                 for (index, record) in publish.records.iter().enumerate() {
                     let stamp = Stamp { lane: 3, number: 30 + index as u64, due: Tick(9) };
-                    assert!(stamp_lane.is_none() || Stamp::read(record) == Some(stamp));
+                    assert!(subscribers == 0 || Stamp::read(record) == Some(stamp));
                 }
             }
         }

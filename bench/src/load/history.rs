@@ -8,45 +8,29 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use felix_runtime::Tick;
-use felix_runtime::quic::{ConnKey, Dir, QuicEvent, ReadOutcome, StreamId, VarInt};
+use felix_runtime::quic::ReadOutcome;
 use felix_wire::client::{EventBatch, Message, StartPosition, Subscribed};
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 use felix_wire::id::Offset;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
-use super::ask::{self, Layout, unexpected};
-use super::reader::subscribe_frame;
+use super::dialog::Dialog;
+use super::reader::READ_BYTES;
 use super::window::Window;
-use super::{LoadError, auth_frame};
+use super::{LoadError, ask, auth_frame, subscribe_frame};
 use crate::endpoint::Endpoint;
-use crate::measure::{CpuUse, MB};
+use crate::measure::CpuUse;
+use crate::shape::Shape;
 use crate::target::Target;
 
-/// From a connection's start to its first event.
+/// For each step from connecting to subscribing.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 /// A replay that is silent for this long has ended prematurely.
 const SILENCE_DEADLINE: Duration = Duration::from_secs(15);
-/// Bytes of events taken at once.
-const READ_BYTES: usize = 1 << 20;
-
-/// The parameters of a replay.
-#[derive(Debug, Clone)]
-pub struct HistoryPlan {
-    pub target: Target,
-    pub shard: u32,
-    /// From the first event to the first that is counted.
-    pub warmup: Duration,
-    /// The length of the measured window.
-    pub duration: Duration,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
-    pub mtu: u16,
-}
 
 /// The result of a replay.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct HistoryReport {
     /// Length of the steady window, seconds.
     pub seconds: f64,
@@ -62,206 +46,81 @@ pub struct HistoryReport {
     pub server: Option<CpuUse>,
 }
 
-impl HistoryReport {
-    /// Payload megabytes (10^6) per second.
-    #[must_use]
-    pub fn mb_per_s(&self) -> f64 {
-        self.payload_bytes as f64 / MB / self.seconds
-    }
-}
-
-/// Reads on the calling thread.
+/// Replays shard 0 on the calling thread, with the windows and MTU of `shape`.
 ///
 /// # Errors
 /// The server cannot be reached, refuses, breaks the protocol, has no history in that shard, or stops sending it.
-pub fn read_history(plan: &HistoryPlan) -> Result<HistoryReport, LoadError> {
-    let mut endpoint = Endpoint::open(plan.target.address, plan.mtu)?;
-    let layout = ask::layout(&mut endpoint, &plan.target)?;
-    let auth = auth_frame(&plan.target);
-    let mut history = History {
-        plan,
-        endpoint,
-        layout,
-        auth,
-        lap: None,
-        window: None,
-        chunks: Vec::new(),
-        records: 0,
-        laps: 0,
-        missing_records: 0,
-        heard: Tick::ZERO,
-    };
-    history.run()
-}
-
-/// One pass over the history.
-struct Lap {
-    key: ConnKey,
-    request_stream: Option<StreamId>,
-    answers: FrameReader,
-    /// Set once the event stream is open. It is read only after the server has reported where the history ends.
-    events_on: Option<StreamId>,
-    events: FrameReader,
-    progress: Progress,
-    deadline: Tick,
-}
-
-/// The progress of a pass.
-#[derive(Debug, Clone, Copy)]
-struct Progress {
-    next: Offset,
-    /// One past the last offset of the history; `None` until the server has reported it.
-    until: Option<Offset>,
-}
-
-/// The state of a replay, across all its passes.
-struct History<'p> {
-    plan: &'p HistoryPlan,
-    endpoint: Endpoint,
-    layout: Layout,
-    auth: Bytes,
-    lap: Option<Lap>,
-    window: Option<Window>,
-    chunks: Vec<Bytes>,
-    records: u64,
-    laps: u64,
-    missing_records: u64,
-    /// When the last event came.
-    heard: Tick,
-}
-
-impl History<'_> {
-    fn run(&mut self) -> Result<HistoryReport, LoadError> {
-        loop {
-            let now = self.endpoint.receive()?;
-            if self.lap.is_none() {
-                self.begin_lap(now)?;
-            }
-            while let Some((key, event)) = self.endpoint.quic.poll_event() {
-                self.handle(now, key, event)?;
-            }
-            if self.window.as_mut().is_some_and(|window| window.advance(now)) {
-                return self.end();
-            }
-            let deadline = match (&self.lap, &self.window) {
-                (Some(lap), _) if lap.progress.until.is_none() => lap.deadline,
-                (_, Some(_)) => self.heard + SILENCE_DEADLINE,
-                (lap, None) => lap.as_ref().map_or(now + START_DEADLINE, |lap| lap.deadline),
-            };
-            if deadline <= now {
-                let waited_s = SILENCE_DEADLINE.as_secs();
-                return Err(LoadError::TimedOut { what: "the next replayed record", waited_s });
-            }
-            self.endpoint.transmit();
-            if self.lap.is_none() {
-                continue;
-            }
-            let change = self.window.as_ref().and_then(Window::next_change);
-            self.endpoint.wait(change.into_iter().chain([deadline]).min())?;
+pub fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, LoadError> {
+    let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
+    let core = ask::layout(&mut endpoint, target)?.core_of(0);
+    let (mut report, mut window) = (HistoryReport::default(), None);
+    loop {
+        let key = endpoint.connect(target, target.address, core)?;
+        let mut dialog = Dialog::open(&mut endpoint, key, START_DEADLINE)?;
+        dialog.authenticate(auth_frame(target))?;
+        let progress =
+            Progress::new(&dialog.subscribe(subscribe_frame(target, 0, StartPosition::Earliest))?)?;
+        dialog.endpoint.quic.finish(key, dialog.channel.stream);
+        report.records = progress.remaining();
+        let now = dialog.endpoint.now();
+        let window = window
+            .get_or_insert_with(|| Window::new(now, shape.warmup(), shape.duration(), target.server_pid));
+        dialog.patience = SILENCE_DEADLINE;
+        read_lap(&mut dialog, progress, window, &mut report)?;
+        dialog.close();
+        if let Some(measured) = window.measured() {
+            (report.seconds, report.server) = (measured.length.as_secs_f64(), measured.server.clone());
+            return Ok(report);
         }
     }
+}
 
-    fn begin_lap(&mut self, now: Tick) -> Result<(), LoadError> {
-        let target = &self.plan.target;
-        let key = self.endpoint.connect(target, target.address, self.layout.core_of(self.plan.shard))?;
-        self.lap = Some(Lap::new(key, now + START_DEADLINE));
-        Ok(())
-    }
-
-    fn handle(&mut self, now: Tick, key: ConnKey, event: QuicEvent) -> Result<(), LoadError> {
-        let Some(lap) = self.lap.as_mut().filter(|lap| lap.key == key) else { return Ok(()) };
-        match event {
-            QuicEvent::Connected if lap.request_stream.is_none() => {
-                let Some(stream) = self.endpoint.quic.open_bi(key) else {
-                    return Err(LoadError::Closed("the server did not allow another stream".to_owned()));
-                };
-                let mut auth = self.auth.clone();
-                self.endpoint.quic.write(key, stream, &mut auth);
-                lap.request_stream = Some(stream);
-                Ok(())
+/// Reads until the history or the window ends.
+fn read_lap(
+    dialog: &mut Dialog<'_>,
+    mut progress: Progress,
+    window: &mut Window,
+    report: &mut HistoryReport,
+) -> Result<(), LoadError> {
+    let (mut frames, mut chunks) = (FrameReader::new(FRAME_PAYLOAD_MAX), Vec::new());
+    let mut now = dialog.endpoint.now();
+    let mut heard = now;
+    while !window.advance(now) {
+        while let Some(stream) = dialog.event_stream {
+            let (bytes, end) =
+                dialog.endpoint.quic.read_into(dialog.channel.key, stream, READ_BYTES, &mut chunks);
+            if bytes > 0 {
+                heard = now;
             }
-            QuicEvent::Readable { stream } if stream.dir() == Dir::Bi => {
-                self.read_answers(stream)?;
-                self.read_events(now)
-            }
-            QuicEvent::Readable { stream } => {
-                lap.events_on = Some(stream);
-                self.read_events(now)
-            }
-            QuicEvent::Closed { reason } => Err(LoadError::Closed(format!("{reason:?}"))),
-            _ => Ok(()),
-        }
-    }
-
-    fn read_answers(&mut self, stream: StreamId) -> Result<(), LoadError> {
-        let Some(lap) = &mut self.lap else { return Ok(()) };
-        loop {
-            while let Some(frame) = lap.answers.next().map_err(LoadError::protocol)? {
-                match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
-                    Message::AuthOk(_) | Message::Ok => {
-                        let mut question =
-                            subscribe_frame(&self.plan.target, self.plan.shard, StartPosition::Earliest);
-                        self.endpoint.quic.write(lap.key, stream, &mut question);
-                        self.endpoint.quic.finish(lap.key, stream);
-                    }
-                    Message::Subscribed(answer) => self.records = lap.progress.subscribed(&answer)?,
-                    other => return Err(unexpected("subscribe", &other)),
+            chunks.drain(..).for_each(|chunk| frames.push(chunk));
+            while let Some(frame) = frames.next()? {
+                let came = progress.take(&frame)?;
+                report.missing_records += came.missing;
+                if window.is_open() {
+                    report.payload_bytes += came.payload_bytes;
                 }
             }
-            match self.endpoint.quic.read(lap.key, stream, READ_BYTES) {
-                ReadOutcome::Data(chunk) => lap.answers.push(chunk),
-                _ => return Ok(()),
-            }
-        }
-    }
-
-    fn read_events(&mut self, now: Tick) -> Result<(), LoadError> {
-        let ready =
-            self.lap.as_ref().filter(|lap| lap.progress.until.is_some()).and_then(|lap| lap.events_on);
-        let Some(stream) = ready else { return Ok(()) };
-        self.heard = now;
-        self.window.get_or_insert_with(|| {
-            Window::new(now, self.plan.warmup, self.plan.duration, self.plan.target.server_pid)
-        });
-        loop {
-            let Some(lap) = &mut self.lap else { return Ok(()) };
-            let (_, end) = self.endpoint.quic.read_into(lap.key, stream, READ_BYTES, &mut self.chunks);
-            self.chunks.drain(..).for_each(|chunk| lap.events.push(chunk));
-            while let Some(frame) = lap.events.next().map_err(LoadError::protocol)? {
-                let came = lap.progress.take(&frame)?;
-                self.missing_records += came.missing;
-                if let Some(window) = self.window.as_mut().filter(|window| window.is_open()) {
-                    window.payload_bytes += came.payload_bytes;
-                }
-            }
-            if lap.progress.is_done() {
-                let key = lap.key;
-                self.laps += 1;
-                self.lap = None;
-                self.endpoint.quic.close(now, key, VarInt::from_u32(0), Bytes::new());
+            if progress.remaining() == 0 {
+                report.laps += 1;
                 return Ok(());
             }
             match end {
                 None => {}
-                Some(ReadOutcome::Blocked) => return Ok(()),
+                Some(ReadOutcome::Blocked) => break,
                 Some(end) => return Err(LoadError::Closed(format!("an event stream: {end:?}"))),
             }
         }
+        now = dialog.turn("the next replayed record", heard, window.next_change())?;
     }
+    Ok(())
+}
 
-    fn end(&mut self) -> Result<HistoryReport, LoadError> {
-        self.endpoint.close();
-        let window = self.window.as_ref().ok_or(LoadError::NO_WINDOW)?;
-        let measured = window.measured().ok_or(LoadError::NO_WINDOW)?;
-        Ok(HistoryReport {
-            seconds: measured.length.as_secs_f64(),
-            payload_bytes: window.payload_bytes,
-            records: self.records,
-            laps: self.laps,
-            missing_records: self.missing_records,
-            server: measured.server.clone(),
-        })
-    }
+/// The progress of one pass over the history.
+#[derive(Debug, Clone, Copy)]
+struct Progress {
+    next: Offset,
+    /// One past the last offset of the history.
+    end: Offset,
 }
 
 /// The counts from one frame.
@@ -271,27 +130,8 @@ struct Came {
     missing: u64,
 }
 
-impl Lap {
-    fn new(key: ConnKey, deadline: Tick) -> Lap {
-        Lap {
-            key,
-            request_stream: None,
-            answers: FrameReader::new(FRAME_PAYLOAD_MAX),
-            events_on: None,
-            events: FrameReader::new(FRAME_PAYLOAD_MAX),
-            progress: Progress { next: Offset(0), until: None },
-            deadline,
-        }
-    }
-}
-
 impl Progress {
-    fn is_done(self) -> bool {
-        self.until.is_some_and(|until| self.next >= until)
-    }
-
-    /// Returns the number of offsets to replay.
-    fn subscribed(&mut self, answer: &Subscribed) -> Result<u64, LoadError> {
+    fn new(answer: &Subscribed) -> Result<Progress, LoadError> {
         let (Some(start), Some(end)) = (answer.start_offset, answer.live_offset) else {
             return Err(LoadError::Protocol("no offsets: the stream is not durable".to_owned()));
         };
@@ -299,20 +139,21 @@ impl Progress {
             let message = format!("no records below offset {}", end.0);
             return Err(LoadError::Refused { what: "a history", message });
         }
-        self.next = start;
-        self.until = Some(end);
-        Ok(end.0 - start.0)
+        Ok(Progress { next: start, end })
+    }
+
+    fn remaining(self) -> u64 {
+        self.end.0.saturating_sub(self.next.0)
     }
 
     fn take(&mut self, frame: &Frame) -> Result<Came, LoadError> {
         if !Flags(frame.flags).intersects(Flags::EVENT_BATCH | Flags::EVENT_BATCH_SHARED) {
-            return match Message::decode(&frame.payload) {
-                Ok(Message::EventStreamHello(_)) => Ok(Came::default()),
-                Ok(other) => Err(unexpected("replaying the stream", &other)),
-                Err(error) => Err(LoadError::Protocol(error.to_string())),
+            return match Message::decode(&frame.payload)? {
+                Message::EventStreamHello(_) => Ok(Came::default()),
+                other => Err(LoadError::unexpected("replaying the stream", &other)),
             };
         }
-        let batch = EventBatch::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
+        let batch = EventBatch::decode(frame.flags, &frame.payload)?;
         let Some(base) = batch.base_offset else {
             return Err(LoadError::Protocol("events without offsets".to_owned()));
         };
@@ -340,7 +181,6 @@ mod tests {
 
     /// The progress of a pass that has learned where its history begins and ends.
     fn subscribed_progress(start: u64, end: u64) -> Result<Progress, LoadError> {
-        let mut progress = Progress { next: Offset(0), until: None };
         let answer = Subscribed {
             subscription_id: SubscriptionId(1),
             start_offset: Some(Offset(start)),
@@ -348,8 +188,8 @@ mod tests {
             queue_capacity: None,
             boot: None,
         };
-        assert!(!progress.is_done());
-        assert_eq!(progress.subscribed(&answer)?, end - start);
+        let progress = Progress::new(&answer)?;
+        assert_eq!(progress.remaining(), end - start);
         Ok(progress)
     }
 
@@ -371,9 +211,9 @@ mod tests {
         let came = |missing| Came { payload_bytes: 30, missing };
         assert_eq!(reading.take(&frame(Some(5), 0)).unwrap(), came(0));
         assert_eq!(reading.take(&frame(Some(10), 2)).unwrap(), came(0));
-        assert!(!reading.is_done());
+        assert_eq!(reading.remaining(), 10);
         assert_eq!(reading.take(&frame(Some(20), 3)).unwrap(), came(4));
-        assert!(reading.is_done());
+        assert_eq!(reading.remaining(), 0);
     }
 
     #[test]

@@ -8,20 +8,18 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use felix_runtime::Tick;
-use felix_runtime::quic::{ConnKey, Quic, ReadOutcome, StreamId, WriteState};
+use felix_runtime::quic::Quic;
 use felix_wire::client::{AckOutcome, Message, PublishAck};
 use felix_wire::flags::Flags;
-use felix_wire::frame::{Frame, FrameReader};
+use felix_wire::frame::Frame;
 use felix_wire::id::RequestId;
-use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::LoadError;
-use super::ask::unexpected;
+use super::channel::{Channel, auth_ok};
 use super::frames::Frames;
 use super::window::Window;
+use crate::shape::{Acks, Shape};
 
-/// Bytes of acks read at once.
-const READ_BYTES: usize = 64 << 10;
 /// Bytes written in one pump before the socket is polled again.
 const PUMP_BYTES: usize = 256 << 10;
 /// The limit on batches that are due but not started. An open loop this far behind schedule has already shown its
@@ -54,36 +52,17 @@ pub struct LaneCounts {
     pub forgotten: u64,
 }
 
-/// The result of a pump.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pumped {
-    /// Nothing more until an ack, a `Writable` or the next due batch.
-    Idle,
-    /// There is more to write at once.
-    Again,
-}
-
-/// The parameters of a lane.
-#[derive(Debug)]
-pub struct LaneSpec {
-    pub key: ConnKey,
-    pub frames: Frames,
-    pub acked: bool,
-    pub inflight: usize,
-    /// Open loop: batches follow a schedule instead of each other.
-    pub scheduled: bool,
-    /// Payload bytes of a batch and records in it.
-    pub batch_bytes: u64,
-    pub batch_records: u64,
-}
-
 /// One publishing stream and its batches in flight.
 #[derive(Debug)]
-pub struct Lane {
-    spec: LaneSpec,
-    stream: Option<StreamId>,
+pub struct Lane<'s> {
+    shape: &'s Shape,
+    frames: Frames,
+    acked: bool,
+    /// The shape's limit, or the server's if that is lower.
+    inflight: usize,
+    /// Set once the stream is open and `auth` is written.
+    pub channel: Option<Channel>,
     state: State,
-    reader: FrameReader,
     writing: [Bytes; 2],
     unanswered: VecDeque<Unanswered>,
     due: VecDeque<Tick>,
@@ -93,14 +72,16 @@ pub struct Lane {
     pub counts: LaneCounts,
 }
 
-impl Lane {
+impl<'s> Lane<'s> {
     #[must_use]
-    pub fn new(spec: LaneSpec) -> Lane {
+    pub fn new(shape: &'s Shape, frames: Frames) -> Lane<'s> {
         Lane {
-            spec,
-            stream: None,
+            shape,
+            frames,
+            acked: shape.acks == Acks::Batch,
+            inflight: shape.inflight as usize,
+            channel: None,
             state: State::Authenticating,
-            reader: FrameReader::new(FRAME_PAYLOAD_MAX),
             writing: [Bytes::new(), Bytes::new()],
             unanswered: VecDeque::new(),
             due: VecDeque::new(),
@@ -108,13 +89,6 @@ impl Lane {
             closed_off: false,
             counts: LaneCounts::default(),
         }
-    }
-
-    /// Authenticates on the newly opened stream.
-    pub fn opened(&mut self, stream: StreamId, auth: Bytes, quic: &mut Quic) {
-        self.stream = Some(stream);
-        self.writing = [auth, Bytes::new()];
-        self.write(quic);
     }
 
     #[must_use]
@@ -140,7 +114,7 @@ impl Lane {
     /// Everything is written and answered.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.is_written() && self.unanswered.is_empty() && (self.spec.acked || self.closed_off)
+        self.is_written() && self.unanswered.is_empty() && (self.acked || self.closed_off)
     }
 
     /// Batches that wait for an ack.
@@ -152,7 +126,7 @@ impl Lane {
     /// Records of batches that were sent and not refused.
     #[must_use]
     pub fn records(&self) -> u64 {
-        (self.counts.sent - self.counts.refused) * self.spec.batch_records
+        (self.counts.sent - self.counts.refused) * u64::from(self.shape.batch_records)
     }
 
     /// Reads acks. True when the stream may write again or has just authenticated.
@@ -160,40 +134,35 @@ impl Lane {
     /// # Errors
     /// The stream ended, or a response matches no pending batch.
     pub fn read(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<bool, LoadError> {
-        let Some(stream) = self.stream else { return Ok(false) };
         let mut progress = false;
-        loop {
-            while let Some(frame) = self.reader.next().map_err(LoadError::protocol)? {
-                self.take(&frame, now, window)?;
-                progress = true;
-            }
-            match quic.read(self.spec.key, stream, READ_BYTES) {
-                ReadOutcome::Data(chunk) => self.reader.push(chunk),
-                ReadOutcome::Blocked => return Ok(progress),
-                end => return Err(LoadError::Closed(format!("a publishing stream: {end:?}"))),
-            }
+        while let Some(channel) = &mut self.channel
+            && let Some(frame) = channel.next_frame(quic)?
+        {
+            self.take(&frame, now, window)?;
+            progress = true;
         }
+        Ok(progress)
     }
 
-    /// Starts and writes as many batches as allowed.
+    /// Starts and writes as many batches as allowed. Returns true if there is more to write at once.
     ///
     /// # Errors
     /// The server has stopped the stream.
-    pub fn pump(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<Pumped, LoadError> {
+    pub fn pump(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<bool, LoadError> {
         let mut written = 0;
         loop {
-            if !self.is_written() {
-                match self.write(quic) {
-                    WriteState::All if self.is_ready() => self.finish_batch(window),
-                    WriteState::All => {}
-                    WriteState::Blocked => return Ok(Pumped::Idle),
-                    state => return Err(LoadError::Closed(format!("a publishing stream: {state:?}"))),
+            if !self.is_written()
+                && let Some(channel) = &self.channel
+            {
+                if !channel.write(quic, &mut self.writing)? {
+                    return Ok(false);
                 }
+                self.finish_batch(window);
             }
             if written >= PUMP_BYTES {
-                return Ok(Pumped::Again);
+                return Ok(true);
             }
-            let Some((due, answered)) = self.next_batch(now) else { return Ok(Pumped::Idle) };
+            let Some((due, answered)) = self.next_batch(now) else { return Ok(false) };
             self.begin_batch(due, answered, now);
             written += self.writing.iter().map(Bytes::len).sum::<usize>();
         }
@@ -201,14 +170,14 @@ impl Lane {
 
     /// When the next batch was due, and whether it needs an ack.
     fn next_batch(&mut self, now: Tick) -> Option<(Tick, bool)> {
-        if self.unanswered.len() >= self.spec.inflight {
+        if self.unanswered.len() >= self.inflight {
             return None;
         }
         match self.state {
             State::Authenticating => None,
-            State::Publishing if self.spec.scheduled => Some((self.due.pop_front()?, self.spec.acked)),
-            State::Publishing => Some((now, self.spec.acked)),
-            State::Stopping if self.spec.acked || self.closed_off => None,
+            State::Publishing if self.shape.rate.is_some() => Some((self.due.pop_front()?, self.acked)),
+            State::Publishing => Some((now, self.acked)),
+            State::Stopping if self.acked || self.closed_off => None,
             State::Stopping => {
                 self.closed_off = true;
                 Some((now, true))
@@ -217,12 +186,12 @@ impl Lane {
     }
 
     fn begin_batch(&mut self, due: Tick, answered: bool, now: Tick) {
-        let first = self.counts.sent * self.spec.batch_records;
+        let first = self.counts.sent * u64::from(self.shape.batch_records);
         let request = answered.then(|| {
             self.requests += 1;
             RequestId(self.requests)
         });
-        self.writing = self.spec.frames.batch(request, first, due);
+        self.writing = self.frames.batch(request, first, due);
         self.counts.sent += 1;
         if let Some(request) = request {
             self.unanswered.push_back(Unanswered { request, due, begun: now });
@@ -231,9 +200,9 @@ impl Lane {
 
     /// Records that the transport has accepted a whole batch. Without acks, nothing more is known about it.
     fn finish_batch(&mut self, window: &mut Window) {
-        if !self.spec.acked && window.is_open() {
+        if !self.acked && window.is_open() {
             window.batches += 1;
-            window.payload_bytes += self.spec.batch_bytes;
+            window.payload_bytes += self.shape.batch_bytes();
         }
     }
 
@@ -241,33 +210,21 @@ impl Lane {
         self.writing.iter().all(Bytes::is_empty)
     }
 
-    fn write(&mut self, quic: &mut Quic) -> WriteState {
-        let Some(stream) = self.stream else { return WriteState::Gone };
-        quic.write_chunks(self.spec.key, stream, &mut self.writing).state
-    }
-
     fn take(&mut self, frame: &Frame, now: Tick, window: &mut Window) -> Result<(), LoadError> {
-        if self.state == State::Authenticating || frame.flags == 0 {
-            let message = Message::decode(&frame.payload).map_err(LoadError::protocol)?;
-            return match message {
-                Message::AuthOk(hello) if self.state == State::Authenticating => {
-                    if let Some(granted) = hello.publish_window {
-                        self.spec.inflight = self.spec.inflight.min(granted.max(1) as usize);
-                    }
-                    self.state = State::Publishing;
-                    Ok(())
-                }
-                Message::Ok if self.state == State::Authenticating => {
-                    self.state = State::Publishing;
-                    Ok(())
-                }
-                other => Err(unexpected("publishing", &other)),
-            };
+        if self.state == State::Authenticating {
+            if let Some(granted) = auth_ok(frame)?.publish_window {
+                self.inflight = self.inflight.min(granted.max(1) as usize);
+            }
+            self.state = State::Publishing;
+            return Ok(());
+        }
+        if frame.flags == 0 {
+            return Err(LoadError::unexpected("publishing", &Message::decode(&frame.payload)?));
         }
         if !Flags(frame.flags).contains(Flags::PUBLISH_ACK) {
             return Err(LoadError::Protocol(format!("flags {:#06x} on a publishing stream", frame.flags)));
         }
-        let ack = PublishAck::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
+        let ack = PublishAck::decode(frame.flags, &frame.payload)?;
         self.answered(&ack, now, window)
     }
 
@@ -278,12 +235,12 @@ impl Lane {
         };
         match &ack.outcome {
             AckOutcome::Error { .. } => self.counts.refused += 1,
-            AckOutcome::Ok { .. } if self.spec.acked && window.is_open() => {
+            AckOutcome::Ok { .. } if self.acked && window.is_open() => {
                 window.batches += 1;
-                window.payload_bytes += self.spec.batch_bytes;
+                window.payload_bytes += self.shape.batch_bytes();
                 window.latencies.ack.record(now.saturating_since(waiting.due));
                 window.latencies.service.record(now.saturating_since(waiting.begun));
-                if self.spec.scheduled {
+                if self.shape.rate.is_some() {
                     window.latencies.queueing.record(waiting.begun.saturating_since(waiting.due));
                 }
             }

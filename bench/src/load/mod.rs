@@ -4,12 +4,12 @@
 //! Not here: starting the server (`cluster`, `sink`), results (`measure`).
 
 mod ask;
+mod channel;
 pub(crate) mod dialog;
 #[cfg(test)]
 mod exclusive;
 mod frames;
 mod history;
-mod idle;
 mod lane;
 mod pace;
 mod reader;
@@ -20,9 +20,11 @@ pub(crate) mod window;
 use std::time::SystemTime;
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{Auth, Message};
+use felix_wire::client::{Auth, Message, StartPosition, Subscribe};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
+use felix_wire::frame::DecodeError;
+use felix_wire::id::ShardIndex;
 
 use crate::measure::LoadReport;
 use crate::shape::Shape;
@@ -30,7 +32,7 @@ use crate::target::Target;
 
 pub use frames::STAMP_BYTES;
 pub(crate) use frames::noise;
-pub use history::{HistoryPlan, HistoryReport, read_history};
+pub use history::{HistoryReport, read_history};
 pub use sdk::run_sdk;
 
 /// Flag bits the generator reads.
@@ -96,6 +98,20 @@ impl LoadError {
     pub(crate) fn connect(error: impl ToString) -> LoadError {
         LoadError::Connect(error.to_string())
     }
+
+    /// The error for an unexpected response to `what`.
+    fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
+        match message {
+            Message::Error(error) => LoadError::Refused { what, message: error.message.to_string() },
+            other => LoadError::Protocol(format!("{} in response to {what}", other.type_name())),
+        }
+    }
+}
+
+impl From<DecodeError> for LoadError {
+    fn from(error: DecodeError) -> LoadError {
+        LoadError::protocol(error)
+    }
 }
 
 /// Runs the plan on the calling thread, which should stay on a CPU of its own.
@@ -104,7 +120,6 @@ impl LoadError {
 /// The run could not start, or the server broke the protocol or went away. Refused or unanswered publishes and lost
 /// records are not errors: the report counts them.
 pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
-    plan.shape.check()?;
     run::Run::begin(plan, None)?.finish()
 }
 
@@ -113,21 +128,40 @@ pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
 /// # Errors
 /// As `run`; `Late` when the connections were not ready by then.
 pub fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
-    plan.shape.check()?;
     run::Run::begin(plan, Some(start))?.finish()
 }
 
 /// The first frame of every stream.
 pub(crate) fn auth_frame(target: &Target) -> Bytes {
-    let (lo, hi) = CLIENT_FEATURES.words(true);
-    let mut out = BytesMut::new();
-    Message::Auth(Auth {
+    auth_frame_with(target, CLIENT_FLAGS, CLIENT_FEATURES)
+}
+
+pub(crate) fn auth_frame_with(target: &Target, flags: Flags, features: Features) -> Bytes {
+    let (lo, hi) = features.words(true);
+    encode(&Message::Auth(Auth {
         tenant_id: target.tenant.as_str().into(),
         token: target.token.as_str().into(),
-        client_flags: Some(CLIENT_FLAGS),
+        client_flags: Some(flags),
         client_features: Some(lo),
         client_features_hi: hi,
-    })
-    .encode_frame(&mut out);
+    }))
+}
+
+/// The request for one shard from `start` on.
+pub(crate) fn subscribe_frame(target: &Target, shard: u32, start: StartPosition) -> Bytes {
+    encode(&Message::Subscribe(Subscribe {
+        tenant_id: target.tenant.as_str().into(),
+        namespace: target.namespace.as_str().into(),
+        stream: target.stream.as_str().into(),
+        subscription_id: None,
+        start: Some(start),
+        shard: (shard > 0).then_some(ShardIndex(shard)),
+        queue_capacity: None,
+    }))
+}
+
+fn encode(message: &Message<'_>) -> Bytes {
+    let mut out = BytesMut::new();
+    message.encode_frame(&mut out);
     out.freeze()
 }

@@ -7,25 +7,25 @@
 
 use std::collections::HashMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_runtime::Tick;
 use felix_runtime::quic::{ConnKey, Quic, ReadOutcome, StreamId};
-use felix_wire::client::{EventBatch, Message, StartPosition, Subscribe};
+use felix_wire::client::{EventBatch, Message, StartPosition};
 use felix_wire::flags::Flags;
 use felix_wire::frame::FrameReader;
-use felix_wire::id::ShardIndex;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
-use super::LoadError;
-use super::ask::unexpected;
+use super::channel::Channel;
 use super::frames::Stamp;
 use super::window::Window;
+use super::{LoadError, subscribe_frame};
+use crate::measure::ReadReport;
 use crate::target::Target;
 
 /// Bytes of events taken at once.
-const READ_BYTES: usize = 1 << 20;
+pub const READ_BYTES: usize = 1 << 20;
 
-/// What a reader saw in the whole run.
+/// What the readers saw in the whole run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReaderCounts {
     pub delivered: u64,
@@ -45,11 +45,10 @@ pub struct Reader {
     /// Subscriptions established so far; below `wanted` during setup.
     subscribed: u32,
     /// The stream that carries the pending subscribe request.
-    request_stream: Option<(StreamId, FrameReader)>,
+    request_stream: Option<Channel>,
     events: HashMap<StreamId, Events, foldhash::fast::RandomState>,
     lanes: usize,
     chunks: Vec<Bytes>,
-    pub counts: ReaderCounts,
 }
 
 /// The event stream of one subscription.
@@ -73,7 +72,6 @@ impl Reader {
             events: HashMap::default(),
             lanes: lanes as usize,
             chunks: Vec::new(),
-            counts: ReaderCounts::default(),
         }
     }
 
@@ -82,82 +80,60 @@ impl Reader {
         self.subscribed == self.wanted
     }
 
-    /// Records that were delivered or skipped.
-    #[must_use]
-    pub fn accounted(&self) -> u64 {
-        self.counts.delivered + self.counts.missing
-    }
-
     /// Opens a stream for the next subscription, if one is needed and the server allows it. Call it again when more
     /// streams become available.
     pub fn subscribe_next(&mut self, quic: &mut Quic, auth: &Bytes) {
-        if self.request_stream.is_some() || self.is_subscribed() {
-            return;
+        if self.request_stream.is_none() && !self.is_subscribed() {
+            self.request_stream = Channel::open(quic, self.key, auth);
         }
-        let Some(stream) = quic.open_bi(self.key) else { return };
-        let mut auth = auth.clone();
-        // A fresh stream has room for one small frame.
-        quic.write(self.key, stream, &mut auth);
-        self.request_stream = Some((stream, FrameReader::new(FRAME_PAYLOAD_MAX)));
     }
 
-    /// Reads a stream of this connection.
+    /// Reads a stream that this reader opened.
     ///
     /// # Errors
-    /// A subscription was refused, or a frame is not an event of this run.
-    pub fn read(
+    /// A subscription was refused.
+    pub fn read_answers(
         &mut self,
         stream: StreamId,
-        (quic, now): (&mut Quic, Tick),
-        (target, auth): (&Target, &Bytes),
-        window: &mut Window,
+        quic: &mut Quic,
+        target: &Target,
+        auth: &Bytes,
     ) -> Result<(), LoadError> {
-        if self.request_stream.as_ref().is_some_and(|(request_stream, _)| *request_stream == stream) {
-            return self.read_answers(quic, target, auth);
-        }
-        if stream.dir() == felix_runtime::quic::Dir::Bi {
+        let Some(channel) = self.request_stream.as_mut().filter(|channel| channel.stream == stream) else {
             // Drain the end of a stream whose subscribe request has been answered.
             while let ReadOutcome::Data(_) = quic.read(self.key, stream, READ_BYTES) {}
             return Ok(());
-        }
-        self.read_events(stream, quic, now, window)
-    }
-
-    fn read_answers(&mut self, quic: &mut Quic, target: &Target, auth: &Bytes) -> Result<(), LoadError> {
-        while let Some((stream, reader)) = &mut self.request_stream {
-            let stream = *stream;
-            if let Some(frame) = reader.next().map_err(LoadError::protocol)? {
-                match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
-                    Message::AuthOk(_) | Message::Ok => {
-                        let mut question =
-                            subscribe_frame(target, self.subscribed % self.shards, StartPosition::Latest);
-                        quic.write(self.key, stream, &mut question);
-                        quic.finish(self.key, stream);
-                    }
-                    Message::Subscribed(_) => {
-                        self.subscribed += 1;
-                        self.request_stream = None;
-                        self.subscribe_next(quic, auth);
-                    }
-                    other => return Err(unexpected("subscribe", &other)),
+        };
+        while let Some(frame) = channel.next_frame(quic)? {
+            match Message::decode(&frame.payload)? {
+                Message::AuthOk(_) | Message::Ok => {
+                    let shard = self.subscribed % self.shards;
+                    channel.write(quic, &mut [subscribe_frame(target, shard, StartPosition::Latest)])?;
+                    quic.finish(self.key, stream);
                 }
-                continue;
-            }
-            match quic.read(self.key, stream, READ_BYTES) {
-                ReadOutcome::Data(chunk) => reader.push(chunk),
-                ReadOutcome::Blocked => return Ok(()),
-                end => return Err(LoadError::Closed(format!("a subscription was not answered: {end:?}"))),
+                Message::Subscribed(_) => {
+                    self.subscribed += 1;
+                    self.request_stream = None;
+                    self.subscribe_next(quic, auth);
+                    break;
+                }
+                other => return Err(LoadError::unexpected("subscribe", &other)),
             }
         }
         Ok(())
     }
 
-    fn read_events(
+    /// Reads the event stream of a subscription.
+    ///
+    /// # Errors
+    /// A frame is not an event of this run.
+    pub fn read_events(
         &mut self,
         stream: StreamId,
         quic: &mut Quic,
         now: Tick,
         window: &mut Window,
+        counts: &mut ReaderCounts,
     ) -> Result<(), LoadError> {
         loop {
             let (_, end) = quic.read_into(self.key, stream, READ_BYTES, &mut self.chunks);
@@ -167,15 +143,14 @@ impl Reader {
                 next: vec![0; lanes],
             });
             self.chunks.drain(..).for_each(|chunk| events.frames.push(chunk));
-            while let Some(frame) = events.frames.next().map_err(LoadError::protocol)? {
+            while let Some(frame) = events.frames.next()? {
                 if Flags(frame.flags).intersects(Flags::EVENT_BATCH | Flags::EVENT_BATCH_SHARED) {
-                    let batch =
-                        EventBatch::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
+                    let batch = EventBatch::decode(frame.flags, &frame.payload)?;
                     for event in batch.iter() {
-                        self.counts.count(&event.payload, &mut events.next, now, window)?;
+                        counts.count(&event.payload, &mut events.next, now, window)?;
                     }
                 } else if !matches!(Message::decode(&frame.payload), Ok(Message::EventStreamHello(_))) {
-                    self.counts.ended += 1;
+                    counts.ended += 1;
                 }
             }
             match end {
@@ -191,6 +166,22 @@ impl Reader {
 }
 
 impl ReaderCounts {
+    /// Records that were delivered or skipped.
+    pub fn accounted(self) -> u64 {
+        self.delivered + self.missing
+    }
+
+    pub fn report(self, expected_records: u64, window: &Window) -> ReadReport {
+        ReadReport {
+            expected_records,
+            delivered_records: self.delivered,
+            missing_records: self.missing,
+            repeated_records: self.repeated,
+            ended: self.ended,
+            delivery_latency: window.latencies.delivery.summary(),
+        }
+    }
+
     /// Compares a record with `next`, the number that is expected of each publishing stream.
     pub fn count(
         &mut self,
@@ -215,22 +206,6 @@ impl ReaderCounts {
         }
         Ok(())
     }
-}
-
-/// The request for one shard from `start` on.
-pub(super) fn subscribe_frame(target: &Target, shard: u32, start: StartPosition) -> Bytes {
-    let mut out = BytesMut::new();
-    Message::Subscribe(Subscribe {
-        tenant_id: target.tenant.as_str().into(),
-        namespace: target.namespace.as_str().into(),
-        stream: target.stream.as_str().into(),
-        subscription_id: None,
-        start: Some(start),
-        shard: (shard > 0).then_some(ShardIndex(shard)),
-        queue_capacity: None,
-    })
-    .encode_frame(&mut out);
-    out.freeze()
 }
 
 #[cfg(test)]

@@ -12,17 +12,17 @@ use felix_runtime::Tick;
 use felix_runtime::quic::{ConnKey, Dir, QuicEvent, StreamId};
 
 use super::ask::{self, Layout};
-use super::frames::{FrameSpec, Frames};
-use super::idle::Idle;
-use super::lane::{Lane, LaneSpec, Pumped};
+use super::channel::{Channel, auth_ok};
+use super::frames::Frames;
+use super::lane::Lane;
 use super::pace::Schedule;
-use super::reader::Reader;
+use super::reader::{Reader, ReaderCounts};
 use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, auth_frame};
 use crate::endpoint::Endpoint;
-use crate::measure::{LoadReport, ReadReport};
+use crate::measure::LoadReport;
 use crate::proc;
-use crate::shape::{Acks, Keys, Landing, Shape};
+use crate::shape::{Keys, Landing, Shape};
 use crate::target::Route;
 
 /// Until every stream is authenticated and every reader subscribed.
@@ -52,7 +52,11 @@ enum Conn {
         authenticated: bool,
     },
     Reader(usize),
-    Idle(Idle),
+    /// It authenticates on one stream and never publishes.
+    Idle {
+        channel: Option<Channel>,
+        authenticated: bool,
+    },
 }
 
 /// Idle connections that are opened concurrently. Each one that becomes ready makes room for the next.
@@ -66,9 +70,10 @@ pub struct Run<'p> {
     endpoint: Endpoint,
     auth: Bytes,
     conns: Map<ConnKey, Conn>,
-    lanes: Vec<Lane>,
+    lanes: Vec<Lane<'p>>,
     lane_of: Map<(ConnKey, StreamId), usize>,
     readers: Vec<Reader>,
+    read: ReaderCounts,
     /// Idle connections started, and those that are ready.
     idle: (u32, u32),
     /// The server's resident memory before the first connection and once all are ready. Measured only with idle
@@ -87,12 +92,10 @@ impl<'p> Run<'p> {
     /// is ready.
     pub fn begin(plan: &'p LoadPlan, start: Option<SystemTime>) -> Result<Run<'p>, LoadError> {
         let LoadPlan { target, shape, .. } = plan;
+        shape.check()?;
         let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
         let layout = ask::layout(&mut endpoint, target)?;
-        if layout.width < shape.shards {
-            let stream = target.stream.clone();
-            return Err(LoadError::TooFewShards { stream, width: layout.width, wanted: shape.shards });
-        }
+        layout.require(&target.stream, shape.shards)?;
         let now = endpoint.now();
         let start = start.map(|at| now + at.duration_since(SystemTime::now()).unwrap_or_default());
         let mut run = Run {
@@ -104,6 +107,7 @@ impl<'p> Run<'p> {
             lanes: Vec::new(),
             lane_of: Map::default(),
             readers: Vec::new(),
+            read: ReaderCounts::default(),
             idle: (0, 0),
             memory_bytes: (None, None),
             ready: VecDeque::new(),
@@ -133,7 +137,7 @@ impl<'p> Run<'p> {
         }
         self.idle.0 += 1;
         let key = self.endpoint.connect(target, target.address, None)?;
-        self.conns.insert(key, Conn::Idle(Idle::new(key)));
+        self.conns.insert(key, Conn::Idle { channel: None, authenticated: false });
         Ok(())
     }
 
@@ -189,18 +193,9 @@ impl<'p> Run<'p> {
                 let keyed = shape.keys != Keys::Plain;
                 let routing_key =
                     keyed.then(|| layout.key_for(shard_of(shape, connection, stream))).flatten();
-                let frames = Frames::new(&FrameSpec {
-                    tenant: &target.tenant,
-                    namespace: &target.namespace,
-                    stream: &target.stream,
-                    key: routing_key.as_deref(),
-                    acked: shape.acks == Acks::Batch,
-                    record_bytes: shape.record_bytes,
-                    batch_records: shape.batch_records,
-                    stamp_lane: (shape.subscribers > 0).then_some(number),
-                })
-                .map_err(LoadError::protocol)?;
-                self.lanes.push(Lane::new(lane_spec(shape, key, frames)));
+                let names = [&*target.tenant, &target.namespace, &target.stream];
+                let frames = Frames::new(names, routing_key.as_deref(), shape, number);
+                self.lanes.push(Lane::new(shape, frames.map_err(LoadError::protocol)?));
             }
             let unopened = (first..self.lanes.len()).collect();
             self.conns.insert(key, Conn::Publisher { unopened, opened: false, authenticated: false });
@@ -210,25 +205,31 @@ impl<'p> Run<'p> {
 
     fn handle(&mut self, now: Tick, key: ConnKey, event: QuicEvent) -> Result<(), LoadError> {
         let Some(conn) = self.conns.get_mut(&key) else { return Ok(()) };
+        let quic = &mut self.endpoint.quic;
         match event {
             QuicEvent::Connected | QuicEvent::StreamsAvailable { dir: Dir::Bi } => match conn {
-                Conn::Reader(index) => {
-                    self.readers[*index].subscribe_next(&mut self.endpoint.quic, &self.auth)
-                }
+                Conn::Reader(index) => self.readers[*index].subscribe_next(quic, &self.auth),
                 Conn::Publisher { .. } => self.open_lanes(key),
-                Conn::Idle(idle) => idle.open(&mut self.endpoint.quic, &self.auth),
+                Conn::Idle { channel: channel @ None, .. } => *channel = Channel::open(quic, key, &self.auth),
+                Conn::Idle { .. } => {}
             },
             QuicEvent::Readable { stream } => match conn {
+                Conn::Reader(index) if stream.dir() == Dir::Bi => {
+                    self.readers[*index].read_answers(stream, quic, &self.plan.target, &self.auth)?;
+                }
                 Conn::Reader(index) => {
-                    let io = (&mut self.endpoint.quic, now);
-                    let who = (&self.plan.target, &self.auth);
-                    self.readers[*index].read(stream, io, who, &mut self.window)?;
+                    self.readers[*index].read_events(stream, quic, now, &mut self.window, &mut self.read)?;
                 }
                 Conn::Publisher { .. } => self.read_lane(now, key, stream)?,
-                Conn::Idle(idle) => {
-                    if idle.read(stream, &mut self.endpoint.quic)? {
-                        self.idle.1 += 1;
-                        self.connect_idle()?;
+                Conn::Idle { channel, authenticated } => {
+                    while let Some(channel) = channel
+                        && let Some(frame) = channel.next_frame(quic)?
+                    {
+                        if !std::mem::replace(authenticated, true) {
+                            auth_ok(&frame)?;
+                            self.idle.1 += 1;
+                            return self.connect_idle();
+                        }
                     }
                 }
             },
@@ -256,11 +257,11 @@ impl<'p> Run<'p> {
         };
         while *authenticated || !*opened {
             let Some(lane) = unopened.front().copied() else { return };
-            let Some(stream) = self.endpoint.quic.open_bi(key) else { return };
+            let Some(channel) = Channel::open(&mut self.endpoint.quic, key, &self.auth) else { return };
             unopened.pop_front();
             *opened = true;
-            self.lane_of.insert((key, stream), lane);
-            self.lanes[lane].opened(stream, self.auth.clone(), &mut self.endpoint.quic);
+            self.lane_of.insert((key, channel.stream), lane);
+            self.lanes[lane].channel = Some(channel);
         }
     }
 
@@ -308,7 +309,7 @@ impl<'p> Run<'p> {
                 }
             }
             Phase::Settling { until, quiet_since, accounted } => {
-                let seen = self.readers.iter().map(Reader::accounted).sum();
+                let seen = self.read.accounted();
                 let quiet_since = if seen > accounted { now } else { quiet_since };
                 let settled = self.lanes.iter().all(Lane::is_settled);
                 let read = seen >= self.expected() || quiet_since + READ_PATIENCE <= now;
@@ -351,8 +352,7 @@ impl<'p> Run<'p> {
             let Some(index) = self.ready.pop_front() else { break };
             self.queued[index] = false;
             let now = self.endpoint.now();
-            let pumped = self.lanes[index].pump(&mut self.endpoint.quic, now, &mut self.window)?;
-            if pumped == Pumped::Again {
+            if self.lanes[index].pump(&mut self.endpoint.quic, now, &mut self.window)? {
                 enqueue(&mut self.ready, &mut self.queued, index);
             }
         }
@@ -384,7 +384,7 @@ impl<'p> Run<'p> {
             .filter(|(_, conn)| matches!(conn, Conn::Publisher { .. }))
             .filter_map(|(key, _)| self.endpoint.quic.stats(*key))
             .collect();
-        let sum = |of: fn(&Lane) -> u64| self.lanes.iter().map(of).sum();
+        let sum = |of: fn(&Lane<'p>) -> u64| self.lanes.iter().map(of).sum();
         let sent = Sent {
             batches: sum(|lane| lane.counts.sent),
             refused: sum(|lane| lane.counts.refused + lane.counts.forgotten),
@@ -395,7 +395,7 @@ impl<'p> Run<'p> {
             packets: paths
                 .iter()
                 .fold((0, 0), |sum, path| (sum.0 + path.sent_packets, sum.1 + path.lost_packets)),
-            read: (!self.readers.is_empty()).then(|| self.read_report()),
+            read: (!self.readers.is_empty()).then(|| self.read.report(self.expected(), &self.window)),
             idle_connection_bytes: self.idle_connection_bytes(),
             ..self.window.report(&self.plan.name, &self.plan.shape, sent)?
         })
@@ -404,18 +404,6 @@ impl<'p> Run<'p> {
     fn idle_connection_bytes(&self) -> Option<f64> {
         let (before, after) = (self.memory_bytes.0?, self.memory_bytes.1?);
         Some(after.saturating_sub(before) as f64 / f64::from(self.plan.shape.idle))
-    }
-
-    fn read_report(&self) -> ReadReport {
-        let sum = |of: fn(&Reader) -> u64| self.readers.iter().map(of).sum();
-        ReadReport {
-            expected_records: self.expected(),
-            delivered_records: sum(|reader| reader.counts.delivered),
-            missing_records: sum(|reader| reader.counts.missing),
-            repeated_records: sum(|reader| reader.counts.repeated),
-            ended: sum(|reader| reader.counts.ended),
-            delivery_latency: self.window.latencies.delivery.summary(),
-        }
     }
 }
 
@@ -449,18 +437,6 @@ fn landing(shape: &Shape, layout: &Layout, connection: u32) -> Result<Option<u16
     }
 }
 
-fn lane_spec(shape: &Shape, key: ConnKey, frames: Frames) -> LaneSpec {
-    LaneSpec {
-        key,
-        frames,
-        acked: shape.acks == Acks::Batch,
-        inflight: shape.inflight as usize,
-        scheduled: shape.rate.is_some(),
-        batch_bytes: shape.batch_bytes(),
-        batch_records: u64::from(shape.batch_records),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use felix_wire::routing::KeyMapping;
@@ -469,12 +445,8 @@ mod tests {
 
     #[test]
     fn a_connection_lands_where_its_shard_is_or_where_it_is_not() {
-        let layout = |cores: &[Option<u16>]| Layout {
-            width: 2,
-            mapping: KeyMapping::Modulo,
-            cores: cores.to_vec(),
-            leaders: Vec::new(),
-        };
+        let layout =
+            |cores: &[Option<u16>]| Layout { cores: cores.to_vec(), ..Layout::new(2, KeyMapping::Modulo) };
         let right = Shape { connections: 2, shards: 2, ..Shape::canonical() };
         let wrong = Shape { landing: Landing::Wrong, ..right.clone() };
         let two = layout(&[Some(4), Some(7)]);

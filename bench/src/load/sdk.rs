@@ -20,8 +20,8 @@ use super::reader::ReaderCounts;
 use super::run::{READ_PATIENCE, SETTLE_DEADLINE, shard_of};
 use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, STAMP_BYTES};
-use crate::measure::{LoadReport, ReadReport};
-use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
+use crate::measure::LoadReport;
+use crate::shape::{Acks, Keys, Landing, Shape};
 use crate::target::Target;
 
 /// What the tasks of a run share.
@@ -53,9 +53,8 @@ pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     let shape = &plan.shape;
     shape.check()?;
     if shape.idle > 0 || shape.landing == Landing::Wrong {
-        let rule = "the SDK manages its own connections, so it cannot leave them idle or use the wrong core"
-            .to_owned();
-        return Err(ShapeError::Rule { shape: shape.name.clone(), rule }.into());
+        let rule = "the SDK manages its own connections, so it cannot leave them idle or use the wrong core";
+        return Err(shape.breaks(rule).into());
     }
     block_on(async {
         let mut clients = Vec::new();
@@ -111,15 +110,8 @@ pub async fn connect(target: &Target) -> Result<Client, LoadError> {
 async fn open_lanes(plan: &LoadPlan, clients: &[Client]) -> Result<Vec<Lane>, LoadError> {
     let (shape, stream) = (&plan.shape, plan.target.stream.as_str());
     let found = clients[0].stream_shards(stream).await.map_err(refused)?;
-    if found.shards < shape.shards {
-        return Err(LoadError::TooFewShards {
-            stream: stream.to_owned(),
-            width: found.shards,
-            wanted: shape.shards,
-        });
-    }
-    let layout =
-        Layout { width: found.shards, mapping: found.mapping, cores: Vec::new(), leaders: Vec::new() };
+    let layout = Layout::new(found.shards, found.mapping);
+    layout.require(stream, shape.shards)?;
     // Without acks, only the budget limits what is in flight. With them it must not limit the shape.
     let wanted =
         if shape.acks == Acks::None { 0 } else { 2 * shape.batch_bytes() * u64::from(shape.inflight) };
@@ -162,20 +154,13 @@ async fn measure(
     let (mut seen, mut since) = (0, clock.now());
     while seen < expected_records && clock.now() < since + READ_PATIENCE {
         sleep(Duration::from_millis(10)).await;
-        let ReaderCounts { delivered, missing, .. } = run.tally.borrow().read;
-        if delivered + missing > seen {
-            (seen, since) = (delivered + missing, clock.now());
+        let accounted = run.tally.borrow().read.accounted();
+        if accounted > seen {
+            (seen, since) = (accounted, clock.now());
         }
     }
     let Tally { window, read, .. } = &*run.tally.borrow();
-    let read = (shape.subscribers > 0).then(|| ReadReport {
-        expected_records,
-        delivered_records: read.delivered,
-        missing_records: read.missing,
-        repeated_records: read.repeated,
-        ended: read.ended,
-        delivery_latency: window.latencies.delivery.summary(),
-    });
+    let read = (shape.subscribers > 0).then(|| read.report(expected_records, window));
     Ok(LoadReport { read, histograms: window.latencies.clone(), ..report })
 }
 

@@ -13,11 +13,9 @@ use super::{RequestKind, RequestPlan};
 use crate::target::Target;
 
 /// The key workload: gets, puts or counter adds.
-pub struct Keyed {
-    target: Target,
-    kind: RequestKind,
-    /// The number of keys, and the current key.
-    keys: usize,
+pub struct Keyed<'p> {
+    plan: &'p RequestPlan,
+    /// The current key.
     key: String,
     value: Bytes,
     /// Puts that must be sent, and acknowledged, before values can be read.
@@ -26,56 +24,34 @@ pub struct Keyed {
     next: usize,
 }
 
-impl Keyed {
-    pub fn new(plan: &RequestPlan) -> Keyed {
-        let to_fill = if plan.kind == RequestKind::CacheGet { plan.keys } else { 0 };
-        Keyed {
-            target: plan.target.clone(),
-            kind: plan.kind,
-            keys: plan.keys,
-            key: String::new(),
-            value: crate::load::noise(plan.shape.record_bytes as usize).into(),
-            to_fill,
-            unfilled: to_fill,
-            next: 0,
-        }
-    }
-
-    /// Skips the initial puts, for a server that returns values without storing any.
-    pub fn unprepared(plan: &RequestPlan) -> Keyed {
-        Keyed { to_fill: 0, unfilled: 0, ..Keyed::new(plan) }
+impl Keyed<'_> {
+    pub fn new(plan: &RequestPlan, to_fill: usize) -> Keyed<'_> {
+        let value = crate::load::noise(plan.shape.record_bytes as usize).into();
+        Keyed { plan, key: String::new(), value, to_fill, unfilled: to_fill, next: 0 }
     }
 }
 
-fn write_key(out: &mut String, number: usize) -> std::fmt::Result {
-    write!(out, "key-{number:04}")
-}
-
-/// The name of a key.
-pub(super) fn key_of(number: usize) -> String {
-    let mut key = String::new();
+/// Replaces `key` with the name of key `number`.
+pub fn set_key(key: &mut String, number: usize) {
+    key.clear();
     // Writing to a `String` cannot fail.
-    let _ = write_key(&mut key, number);
-    key
+    let _ = write!(key, "key-{number:04}");
 }
 
-impl Work for Keyed {
+impl Work for Keyed<'_> {
     fn write_request(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool {
         let fills = self.to_fill > 0;
         if !fills && self.unfilled > 0 {
             return false;
         }
-        self.key.clear();
-        if write_key(&mut self.key, self.next).is_err() {
-            return false;
-        }
-        let Target { tenant, namespace, stream: cache, .. } = &self.target;
+        set_key(&mut self.key, self.next);
+        let Target { tenant, namespace, stream: cache, .. } = &self.plan.target;
         let (tenant_id, namespace, cache) =
             (tenant.as_str().into(), namespace.as_str().into(), cache.as_str().into());
         let key = self.key.as_str().into();
-        self.next = (self.next + 1) % self.keys;
+        self.next = (self.next + 1) % self.plan.keys;
         self.to_fill -= usize::from(fills);
-        let kind = if fills { RequestKind::CachePut } else { self.kind };
+        let kind = if fills { RequestKind::CachePut } else { self.plan.kind };
         let message = match kind {
             RequestKind::CachePut => Message::CachePut(CachePut {
                 tenant_id,
@@ -112,14 +88,14 @@ impl Work for Keyed {
                 Some((ok.request_id, Done::Aside))
             }
             // A sink's response to any request that returns no value.
-            Message::CacheOk(ok) if self.kind != RequestKind::CacheGet => {
+            Message::CacheOk(ok) if self.plan.kind != RequestKind::CacheGet => {
                 Some((ok.request_id, Done::Counted { times: 1, bytes }))
             }
-            Message::CacheValue(found) if self.kind == RequestKind::CacheGet && self.unfilled == 0 => {
+            Message::CacheValue(found) if self.plan.kind == RequestKind::CacheGet && self.unfilled == 0 => {
                 let whole = found.value.as_ref().is_some_and(|value| value.len() as u64 == bytes);
                 found.request_id.filter(|_| whole).map(|id| (id, Done::Counted { times: 1, bytes }))
             }
-            Message::CounterValue(sum) if self.kind == RequestKind::CounterAdd => {
+            Message::CounterValue(sum) if self.plan.kind == RequestKind::CounterAdd => {
                 sum.value.map(|_| (sum.request_id, Done::Counted { times: 1, bytes: 8 }))
             }
             _ => None,

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::{DevBroker, end_by_id, noun_command};
 use crate::engine::{Error, Output, Report, Rig, Settings};
+use crate::load::LoadError;
 use crate::measure::LoadReport;
 use crate::proc::resident_bytes;
 use crate::shape::{Shape, Storage};
@@ -69,7 +70,7 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     noun_command("cache", broker.ready_file(), &["put", CACHE, "first", "v"])?;
     let resident_empty = resident(&broker);
     let began = Instant::now();
-    let loaded = gets(plan, &broker, Fill::All)?;
+    let loaded = gets(plan, &broker, super::run)?;
     let load_s = (began.elapsed().as_secs_f64() - loaded.seconds).max(0.0);
     eprintln!("{} keys in {load_s:.1} s", plan.keys);
     stop(broker)?;
@@ -79,14 +80,14 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     let after_stop_s = answers(&broker, plan.keys, began)?;
     let resident_after_stop = resident(&broker);
     eprintln!("ready {after_stop_s:.2} s after a graceful restart");
-    let stopped = gets(plan, &broker, Fill::Nothing)?;
+    let stopped = gets(plan, &broker, super::run_unprepared)?;
     let began = Instant::now();
     end_by_id(broker.ready().pids.broker, "felix-");
     let after_kill_s = answers(&broker, plan.keys, began)?;
     broker.reread()?;
     let resident_after_kill = resident(&broker);
     eprintln!("ready {after_kill_s:.2} s after a kill");
-    let killed = gets(plan, &broker, Fill::Nothing)?;
+    let killed = gets(plan, &broker, super::run_unprepared)?;
     stop(broker)?;
     let gets_per_s = (stopped.batches_per_s(), killed.batches_per_s());
     // This includes the values that the broker has read since it started.
@@ -148,15 +149,10 @@ fn resident(broker: &DevBroker) -> u64 {
     resident_bytes(broker.ready().pids.broker).unwrap_or(0)
 }
 
-/// Whether the keys have to be written first.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fill {
-    All,
-    Nothing,
-}
+type Load = fn(&RequestPlan) -> Result<LoadReport, LoadError>;
 
 /// Reads values for some seconds.
-fn gets(plan: &Restart, broker: &DevBroker, fill: Fill) -> Result<LoadReport, Error> {
+fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Error> {
     let name = format!("gets of {} keys", plan.keys);
     let shape = Shape { record_bytes: plan.size, mtu: plan.mtu, name, ..usual_shape() };
     let requests = RequestPlan {
@@ -167,15 +163,13 @@ fn gets(plan: &Restart, broker: &DevBroker, fill: Fill) -> Result<LoadReport, Er
         form: Form::Binary,
         shape,
     };
-    plan.rig.on_client("gets", move || match fill {
-        Fill::All => super::run(&requests),
-        Fill::Nothing => super::run_unprepared(&requests),
-    })
+    plan.rig.on_client("gets", || load(&requests))
 }
 
 /// Waits until the last key can be read as a user would read it. Returns the seconds since `began`.
 fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
-    let key = super::keyed::key_of(keys.saturating_sub(1) as usize);
+    let mut key = String::new();
+    super::keyed::set_key(&mut key, keys.saturating_sub(1) as usize);
     loop {
         let response = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
         match response {

@@ -9,24 +9,21 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use felix_runtime::Tick;
-use felix_runtime::quic::{ConnKey, QuicEvent, ReadOutcome, StreamId, WriteState};
-use felix_wire::client::{Auth, AuthOk, Form, Message};
+use felix_wire::client::{Form, Message};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
-use felix_wire::frame::{Frame, FrameReader};
+use felix_wire::frame::Frame;
 use felix_wire::id::RequestId;
-use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::{RequestKind, RequestPlan};
 use crate::endpoint::Endpoint;
-use crate::load::LoadError;
+use crate::load::dialog::Dialog;
 use crate::load::window::{Sent, Window};
+use crate::load::{LoadError, auth_frame_with};
 use crate::measure::LoadReport;
-use crate::shape::{Shape, ShapeError};
 
 /// The run fails after this long without a response.
 const DEADLINE: Duration = Duration::from_secs(10);
-const READ_BYTES: usize = 64 << 10;
 /// Bytes written before the socket is polled again.
 const PUMP_BYTES: usize = 256 << 10;
 
@@ -52,29 +49,17 @@ pub trait Work {
     fn is_prepared(&self) -> bool;
 }
 
-/// # Errors
-/// More than one stream, or batches.
-pub fn check(shape: &Shape) -> Result<(), ShapeError> {
-    if shape.lanes() == 1 && shape.batch_records == 1 && shape.rate.is_none() && shape.subscribers == 0 {
-        return Ok(());
-    }
-    let rule = "request workloads need one stream, a batch size of 1, no subscribers and no rate".to_owned();
-    Err(ShapeError::Rule { shape: shape.name.clone(), rule })
-}
-
 /// Runs the plan with the workload `work`.
 pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError> {
     let RequestPlan { target, shape, .. } = plan;
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
-    let (now, key) = (endpoint.now(), endpoint.connect(target, target.address, None)?);
+    let key = endpoint.connect(target, target.address, None)?;
+    let mut dialog = Dialog::open(&mut endpoint, key, DEADLINE)?;
+    authenticate(&mut dialog, plan)?;
     let mut talk = Talk {
         plan,
         work,
-        endpoint,
-        key,
-        stream: None,
-        authenticated: false,
-        reader: FrameReader::new(FRAME_PAYLOAD_MAX),
+        dialog,
         out: BytesMut::new(),
         front: Bytes::new(),
         unanswered: VecDeque::new(),
@@ -82,10 +67,9 @@ pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError>
         refused: 0,
         window: None,
         stopping: false,
-        heard: now,
     };
     talk.finish()?;
-    talk.endpoint.close();
+    talk.dialog.close();
     let sent = Sent { batches: talk.last, refused: talk.refused, unanswered: talk.unanswered.len() as u64 };
     talk.window.ok_or(LoadError::NO_WINDOW)?.report(&plan.name, shape, sent)
 }
@@ -94,11 +78,7 @@ pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError>
 struct Talk<'p, W> {
     plan: &'p RequestPlan,
     work: W,
-    endpoint: Endpoint,
-    key: ConnKey,
-    stream: Option<StreamId>,
-    authenticated: bool,
-    reader: FrameReader,
+    dialog: Dialog<'p>,
     out: BytesMut,
     front: Bytes,
     /// The ids of the requests in flight, and when each was written.
@@ -108,49 +88,30 @@ struct Talk<'p, W> {
     /// Starts when setup is complete.
     window: Option<Window>,
     stopping: bool,
-    /// When the last response arrived.
-    heard: Tick,
 }
 
 impl<W: Work> Talk<'_, W> {
     /// Runs until the window is over and every request has its response.
     fn finish(&mut self) -> Result<(), LoadError> {
-        loop {
-            let now = self.endpoint.receive()?;
-            while let Some((key, event)) = self.endpoint.quic.poll_event() {
-                match event {
-                    QuicEvent::Connected if key == self.key => {
-                        self.stream = self.endpoint.quic.open_bi(key);
-                        self.out = auth_frame(self.plan);
-                    }
-                    QuicEvent::Stopped { .. } => {
-                        return Err(LoadError::Closed("the server stopped the stream".to_owned()));
-                    }
-                    QuicEvent::Closed { reason } => return Err(LoadError::Closed(format!("{reason:?}"))),
-                    _ => {}
-                }
-            }
-            self.read(now)?;
-            self.advance(now);
-            if self.stopping && self.unanswered.is_empty() {
-                return Ok(());
-            }
-            if now >= self.heard + DEADLINE {
-                return Err(LoadError::TimedOut { what: "a response", waited_s: DEADLINE.as_secs() });
-            }
+        let mut heard = self.dialog.endpoint.now();
+        self.advance(heard);
+        while !(self.stopping && self.unanswered.is_empty()) {
             let more = self.pump()?;
-            self.endpoint.transmit();
-            if !more {
-                let change = self.window.as_ref().and_then(Window::next_change);
-                let until = change.into_iter().chain([self.heard + DEADLINE]).min();
-                self.endpoint.wait(until)?;
+            let wake =
+                if more { Some(Tick::ZERO) } else { self.window.as_ref().and_then(Window::next_change) };
+            let now = self.dialog.turn("a response", heard, wake)?;
+            while let Some(frame) = self.dialog.next_frame()? {
+                self.take(&frame, now)?;
+                heard = now;
             }
+            self.advance(now);
         }
+        Ok(())
     }
 
     fn advance(&mut self, now: Tick) {
         let shape = &self.plan.shape;
-        if self.window.is_none() && self.authenticated && self.work.is_prepared() {
+        if self.window.is_none() && self.work.is_prepared() {
             let pid = self.plan.target.server_pid;
             self.window = Some(Window::new(now, shape.warmup(), shape.duration(), pid));
         }
@@ -159,12 +120,10 @@ impl<W: Work> Talk<'_, W> {
 
     /// Builds and writes as many requests as allowed. Returns true if more can be written at once.
     fn pump(&mut self) -> Result<bool, LoadError> {
-        let Some(stream) = self.stream else { return Ok(false) };
         let mut written = 0;
-        loop {
-            let now = self.endpoint.now();
-            while self.authenticated
-                && !self.stopping
+        while written < PUMP_BYTES {
+            let now = self.dialog.endpoint.now();
+            while !self.stopping
                 && self.out.len() < PUMP_BYTES
                 && self.unanswered.len() < self.plan.shape.inflight as usize
             {
@@ -178,47 +137,16 @@ impl<W: Work> Talk<'_, W> {
             if self.front.is_empty() {
                 self.front = self.out.split().freeze();
             }
-            if self.front.is_empty() {
+            written += self.front.len();
+            if self.front.is_empty() || !self.dialog.write(&mut self.front)? {
                 return Ok(false);
             }
-            written += self.front.len();
-            match self.endpoint.quic.write(self.key, stream, &mut self.front).state {
-                WriteState::All if written < PUMP_BYTES => {}
-                WriteState::All => return Ok(true),
-                WriteState::Blocked => return Ok(false),
-                state => return Err(LoadError::Closed(format!("the stream: {state:?}"))),
-            }
         }
-    }
-
-    fn read(&mut self, now: Tick) -> Result<(), LoadError> {
-        let Some(stream) = self.stream else { return Ok(()) };
-        loop {
-            while let Some(frame) = self.reader.next().map_err(LoadError::protocol)? {
-                self.take(&frame, now)?;
-            }
-            match self.endpoint.quic.read(self.key, stream, READ_BYTES) {
-                ReadOutcome::Data(chunk) => self.reader.push(chunk),
-                ReadOutcome::Blocked => return Ok(()),
-                end => {
-                    return Err(LoadError::Closed(format!("the stream ended before the response: {end:?}")));
-                }
-            }
-        }
+        Ok(true)
     }
 
     fn take(&mut self, frame: &Frame, now: Tick) -> Result<(), LoadError> {
-        let message = Message::decode_frame(frame).map_err(LoadError::protocol)?;
-        self.heard = now;
-        if !self.authenticated {
-            return match message {
-                Message::AuthOk(hello) => self.welcomed(&hello),
-                Message::Error(error) => {
-                    Err(LoadError::Refused { what: "auth", message: error.message.to_string() })
-                }
-                other => Err(LoadError::Protocol(format!("{} in response to auth", other.type_name()))),
-            };
-        }
+        let message = Message::decode_frame(frame)?;
         let Some((expected_id, at)) = self.unanswered.pop_front() else {
             return Err(LoadError::Protocol("an unsolicited response".to_owned()));
         };
@@ -245,50 +173,27 @@ impl<W: Work> Talk<'_, W> {
             None => Err(LoadError::Protocol(format!("{} in response to a {kind}", message.type_name()))),
         }
     }
-
-    fn welcomed(&mut self, hello: &AuthOk) -> Result<(), LoadError> {
-        let needed = match self.plan.form {
-            Form::Binary => Features::ORDERED_ANSWERS | Features::BINARY_MESSAGES,
-            Form::Json => Features::ORDERED_ANSWERS,
-        };
-        if !hello.features().contains(needed) {
-            let message = "the server does not support ordered responses or this encoding".to_owned();
-            return Err(LoadError::Refused { what: "the request encoding", message });
-        }
-        let ranges =
-            self.plan.kind != RequestKind::GroupPage || hello.features().contains(Features::GROUP_RANGES);
-        if !ranges {
-            let message = "the server does not support range acks".to_owned();
-            return Err(LoadError::Refused { what: "acks", message });
-        }
-        if self.plan.form == Form::Binary {
-            self.reader.take_binary_messages();
-        }
-        self.authenticated = true;
-        Ok(())
-    }
 }
 
-fn auth_frame(plan: &RequestPlan) -> BytesMut {
-    let features = Features::ERROR_CODES
-        .union(Features::COUNTERS)
-        .union(Features::CONSUMER_GROUP)
-        .union(Features::GROUP_ADMIN)
-        .union(Features::GROUP_RANGES)
-        .union(Features::ORDERED_ANSWERS);
-    let features = match plan.form {
-        Form::Binary => features.union(Features::BINARY_MESSAGES),
-        Form::Json => features,
+/// Authenticates, and checks that the server supports the plan.
+fn authenticate(dialog: &mut Dialog<'_>, plan: &RequestPlan) -> Result<(), LoadError> {
+    let needed = match plan.form {
+        Form::Binary => Features::ORDERED_ANSWERS | Features::BINARY_MESSAGES,
+        Form::Json => Features::ORDERED_ANSWERS,
     };
-    let (lo, hi) = features.words(true);
-    let mut out = BytesMut::new();
-    Message::Auth(Auth {
-        tenant_id: plan.target.tenant.as_str().into(),
-        token: plan.target.token.as_str().into(),
-        client_flags: Some(Flags::UNANNOUNCED),
-        client_features: Some(lo),
-        client_features_hi: hi,
-    })
-    .encode_frame(&mut out);
-    out
+    let groups = Features::CONSUMER_GROUP | Features::GROUP_ADMIN | Features::GROUP_RANGES;
+    let offered = needed | groups | Features::ERROR_CODES | Features::COUNTERS;
+    let hello = dialog.authenticate(auth_frame_with(&plan.target, Flags::UNANNOUNCED, offered))?;
+    if !hello.features().contains(needed) {
+        let message = "the server does not support ordered responses or this encoding".to_owned();
+        return Err(LoadError::Refused { what: "the request encoding", message });
+    }
+    if plan.kind == RequestKind::GroupPage && !hello.features().contains(Features::GROUP_RANGES) {
+        let message = "the server does not support range acks".to_owned();
+        return Err(LoadError::Refused { what: "acks", message });
+    }
+    if plan.form == Form::Binary {
+        dialog.channel.frames.take_binary_messages();
+    }
+    Ok(())
 }

@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use felix_wire::client::{Message, StartPosition, Subscribe};
+use felix_wire::client::StartPosition;
 
 use crate::endpoint::Endpoint;
-use crate::load::LoadError;
 use crate::load::dialog::Dialog;
+use crate::load::{LoadError, auth_frame, subscribe_frame};
 use crate::target::Target;
 
 /// For each step.
@@ -18,7 +17,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 const MTU: u16 = 1_452;
 
 /// The stage at which the client stops.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Until {
     /// The first datagram is sent.
     Hello,
@@ -36,37 +35,19 @@ pub enum Until {
 /// A step timed out or was refused.
 pub fn start(target: &Target, until: Until) -> Result<Endpoint, LoadError> {
     let mut endpoint = Endpoint::open(target.address, MTU)?;
-    let mut dialog = Dialog::start(&mut endpoint, target, target.address, DEADLINE)?;
-    let subscribe = subscribe_frame(target);
-    match until {
-        Until::Hello => {}
-        Until::Connected => dialog.stream().map(drop)?,
-        Until::HalfFrame => {
-            dialog.authenticate(target)?;
-            dialog.write(subscribe.slice(..subscribe.len() / 2))?;
-        }
-        Until::Subscribed => {
-            dialog.authenticate(target)?;
-            dialog.write(subscribe)?;
-            dialog.receive("the subscription", |message| {
-                matches!(message, Message::Subscribed(_)).then_some(())
-            })?;
+    let key = endpoint.connect(target, target.address, None)?;
+    if until > Until::Hello {
+        let mut dialog = Dialog::open(&mut endpoint, key, DEADLINE)?;
+        if until > Until::Connected {
+            dialog.authenticate(auth_frame(target))?;
+            let request = subscribe_frame(target, 0, StartPosition::Latest);
+            if until == Until::HalfFrame {
+                dialog.write(&mut request.slice(..request.len() / 2))?;
+            } else {
+                dialog.subscribe(request)?;
+            }
         }
     }
+    endpoint.transmit();
     Ok(endpoint)
-}
-
-fn subscribe_frame(target: &Target) -> Bytes {
-    let mut out = bytes::BytesMut::new();
-    Message::Subscribe(Subscribe {
-        tenant_id: target.tenant.as_str().into(),
-        namespace: target.namespace.as_str().into(),
-        stream: target.stream.as_str().into(),
-        subscription_id: None,
-        start: Some(StartPosition::Latest),
-        shard: None,
-        queue_capacity: None,
-    })
-    .encode_frame(&mut out);
-    out.freeze()
 }
