@@ -13,7 +13,7 @@ use bytes::Bytes;
 use felix_runtime::quic::{
     CLIENT_ALPN, ConnKey, KEY_BYTES, Quic, QuicSettings, Transmits, VarInt, client_tls,
 };
-use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup, UdpIo};
+use felix_runtime::udp::{BindError, BufferSizes, DEFAULT_PINNED_BYTES, PortSocket, ReusePortGroup, UdpIo};
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -53,8 +53,7 @@ impl Endpoint {
         };
         // The default timer slack of 50 us would add to every open-loop latency. If the call fails, the default stays.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
-        let group = ReusePortGroup::bind(local, 1, BufferSizes::default()).map_err(io::Error::other)?;
-        let socket = group.sockets.into_iter().next().ok_or_else(|| io::Error::other("no socket"))?;
+        let (socket, _) = bind(local).map_err(io::Error::other)?;
         let clock = Clock::start();
         let settings = QuicSettings {
             mtu_upper_bound: mtu,
@@ -116,21 +115,7 @@ impl Endpoint {
 
     /// Sends until nothing is left or the socket is full.
     pub fn transmit(&mut self) {
-        self.blocked = false;
-        loop {
-            if self.batch.is_empty() {
-                self.quic.poll_transmit(self.clock.now(), &mut self.batch);
-            }
-            if self.batch.is_empty() {
-                return;
-            }
-            let outcome = self.udp.send(self.batch.iter());
-            self.batch.advance(outcome.taken);
-            if outcome.blocked {
-                self.blocked = true;
-                return;
-            }
-        }
+        self.blocked = transmit(&mut self.quic, self.clock, &mut self.udp, &mut self.batch);
     }
 
     /// Waits for a datagram, for room to send when the socket was full, for the machine's next deadline, or for
@@ -154,6 +139,29 @@ impl Endpoint {
         match poll(&mut [PollFd::new(&self.udp, flags)], Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Binds the socket of a single core, and returns it with its address.
+pub(crate) fn bind(address: SocketAddr) -> Result<(PortSocket, SocketAddr), BindError> {
+    let group = ReusePortGroup::bind(address, 1, BufferSizes::default())?;
+    Ok((group.sockets.into_iter().next().ok_or(BindError::NoCores)?, group.local_addr))
+}
+
+/// Sends until nothing is left or the socket is full. Returns true if it is full.
+pub(crate) fn transmit(quic: &mut Quic, clock: Clock, udp: &mut UdpIo, batch: &mut Transmits) -> bool {
+    loop {
+        if batch.is_empty() {
+            quic.poll_transmit(clock.now(), batch);
+        }
+        if batch.is_empty() {
+            return false;
+        }
+        let outcome = udp.send(batch.iter());
+        batch.advance(outcome.taken);
+        if outcome.blocked {
+            return true;
         }
     }
 }

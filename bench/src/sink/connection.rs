@@ -5,7 +5,6 @@
 //! Not here: when a stream is read (`serve`).
 
 use bytes::{Bytes, BytesMut};
-use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt};
 use felix_wire::client::{AuthOk, BinaryPublish, CacheOk, CacheValue, Form, Message, encode_ok};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -19,15 +18,16 @@ use super::serve::SinkCounts;
 use super::split::{Discard, Ended, Splitter};
 
 /// The limit on unsent response bytes, the same as the broker's.
-pub const OUT_BYTES_MAX: usize = 256 << 10;
+const OUT_BYTES_MAX: usize = 256 << 10;
 /// Acked publishes a stream may have unanswered; the broker's default.
 const PUBLISH_WINDOW: u32 = 256;
 /// Flag bits announced.
 const FLAGS: Flags = Flags(0x1eff);
 /// Feature bits announced: ordered acks, and nothing that would prompt further requests from a client.
-pub const FEATURES: Features = Features::PUBLISH_PIPELINE.union(Features::STREAM_PUBLISH_WINDOW);
+const FEATURES: Features = Features::PUBLISH_PIPELINE.union(Features::STREAM_PUBLISH_WINDOW);
 /// The additional feature bits of a sink that serves requests.
 const WITH_REQUESTS: Features = Features::ORDERED_ANSWERS.union(Features::BINARY_MESSAGES);
+const NOT_SERVED: DecodeError = DecodeError::Malformed("a request the sink does not serve");
 
 #[derive(Debug)]
 enum Frames {
@@ -38,19 +38,13 @@ enum Frames {
 /// One client stream of the sink.
 #[derive(Debug)]
 pub struct SinkStream {
-    key: ConnKey,
-    id: StreamId,
     frames: Frames,
-    answer: Option<Answer>,
-    /// Requests that were answered.
-    requests: u64,
-    authenticated: bool,
-    outbox: Outbox,
+    pub session: Session,
 }
 
 impl SinkStream {
     #[must_use]
-    pub fn new(key: ConnKey, id: StreamId, framing: Framing, answer: Option<Answer>) -> SinkStream {
+    pub fn new(framing: Framing, answer: Option<Answer>) -> SinkStream {
         let frames = match framing {
             Framing::Stream => Frames::Stream(Splitter::default()),
             Framing::Whole => {
@@ -59,13 +53,7 @@ impl SinkStream {
                 Frames::Whole(reader)
             }
         };
-        SinkStream { key, id, frames, answer, requests: 0, authenticated: false, outbox: Outbox::default() }
-    }
-
-    /// Whether too many responses are unsent.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.outbox.waiting_bytes() >= OUT_BYTES_MAX
+        SinkStream { frames, session: Session { answer, ..Session::default() } }
     }
 
     /// Consumes the next bytes. True when the stream has just authenticated.
@@ -78,24 +66,13 @@ impl SinkStream {
         discard: &mut Discard,
         counts: &mut SinkCounts,
     ) -> Result<bool, DecodeError> {
-        let SinkStream { frames, authenticated, outbox: Outbox { out, .. }, answer, requests, .. } = self;
-        let before = *authenticated;
-        let mut outcome = Ok(());
-        let features = if answer.is_some() { FEATURES.union(WITH_REQUESTS) } else { FEATURES };
-        let mut serve = |ended| match (ended, &*answer) {
-            (Ended::Request, Some(answer)) if *authenticated => {
-                *requests += 1;
-                counts.requests += 1;
-                answer.write(RequestId(*requests), out);
-                Ok(())
-            }
-            (ended, _) => handle(ended, authenticated, out, (counts, features)),
-        };
+        let SinkStream { frames, session } = self;
+        let (before, mut outcome) = (session.authenticated, Ok(()));
         match frames {
             Frames::Stream(splitter) => {
                 splitter.push(&chunk, discard, |ended| {
                     if outcome.is_ok() {
-                        outcome = serve(ended);
+                        outcome = session.serve(ended, counts);
                     }
                 })?;
             }
@@ -113,22 +90,72 @@ impl SinkStream {
                         discard.take(publish.records.bytes());
                         Ended::Publish(publish.acked.map(|(request, _)| request))
                     };
-                    serve(ended)?;
+                    session.serve(ended, counts)?;
                 }
             }
         }
-        outcome.map(|()| *authenticated && !before)
+        outcome.map(|()| session.authenticated && !before)
+    }
+}
+
+/// The responses on one stream of a sink or a relay.
+#[derive(Debug, Default)]
+pub struct Session {
+    answer: Option<Answer>,
+    /// Requests that were answered.
+    requests: u64,
+    pub authenticated: bool,
+    pub outbox: Outbox,
+}
+
+impl Session {
+    /// Whether too many responses are unsent.
+    pub fn is_full(&self) -> bool {
+        self.outbox.waiting_bytes() >= OUT_BYTES_MAX
     }
 
-    /// Writes as many responses as QUIC accepts.
-    pub fn flush(&mut self, quic: &mut Quic) {
-        self.outbox.flush(quic, (self.key, self.id));
+    /// Queues the response to a frame.
+    ///
+    /// # Errors
+    /// The frame is not allowed now. The stream is then unusable.
+    #[inline]
+    pub fn serve(&mut self, ended: Ended, counts: &mut SinkCounts) -> Result<(), DecodeError> {
+        match (ended, &self.answer) {
+            (Ended::Publish(request), _) if self.authenticated => {
+                counts.publishes += 1;
+                if let Some(request) = request {
+                    counts.answered += 1;
+                    encode_ok(request, None, &mut self.outbox.out);
+                }
+            }
+            (Ended::Request, Some(answer)) if self.authenticated => {
+                self.requests += 1;
+                counts.requests += 1;
+                answer.write(RequestId(self.requests), &mut self.outbox.out);
+            }
+            (Ended::Json(text), _) => self.authenticate(&Message::decode(&text)?)?,
+            _ => return Err(NOT_SERVED),
+        }
+        Ok(())
     }
 
-    /// Resets the stream after a protocol violation.
-    pub fn give_up(&mut self, quic: &mut Quic) {
-        quic.stop_sending(self.key, self.id, VarInt::from_u32(1));
-        quic.reset(self.key, self.id, VarInt::from_u32(1));
+    /// Accepts `message` if it is the stream's first `auth`.
+    pub fn authenticate(&mut self, message: &Message<'_>) -> Result<(), DecodeError> {
+        if self.authenticated || !matches!(message, Message::Auth(_)) {
+            return Err(NOT_SERVED);
+        }
+        self.authenticated = true;
+        let features = if self.answer.is_some() { FEATURES.union(WITH_REQUESTS) } else { FEATURES };
+        let (lo, hi) = features.words(true);
+        Message::AuthOk(AuthOk {
+            server_flags: FLAGS,
+            server_features: Some(lo),
+            server_features_hi: hi,
+            publish_window: Some(PUBLISH_WINDOW),
+            ..AuthOk::default()
+        })
+        .encode_frame(&mut self.outbox.out);
+        Ok(())
     }
 }
 
@@ -170,51 +197,6 @@ impl Answer {
         let at = out.len() + self.number_at;
         out.extend_from_slice(&self.frame);
         out[at..at + 8].copy_from_slice(&number.to_le_bytes());
-    }
-}
-
-/// Appends the response to `auth` to `out`.
-pub fn hello(out: &mut BytesMut, features: Features) {
-    let (lo, hi) = features.words(true);
-    Message::AuthOk(AuthOk {
-        server_flags: FLAGS,
-        server_features: Some(lo),
-        server_features_hi: hi,
-        publish_window: Some(PUBLISH_WINDOW),
-        ..AuthOk::default()
-    })
-    .encode_frame(out);
-}
-
-/// Appends the response to a frame to `out`.
-///
-/// # Errors
-/// The frame is not allowed now. The stream is then unusable.
-pub fn handle(
-    ended: Ended,
-    authenticated: &mut bool,
-    out: &mut BytesMut,
-    (counts, features): (&mut SinkCounts, Features),
-) -> Result<(), DecodeError> {
-    match ended {
-        Ended::Request => Err(DecodeError::Malformed("unsupported request")),
-        Ended::Publish(_) if !*authenticated => Err(DecodeError::Malformed("a publish before auth")),
-        Ended::Publish(request) => {
-            counts.publishes += 1;
-            if let Some(request) = request {
-                counts.answered += 1;
-                encode_ok(request, None, out);
-            }
-            Ok(())
-        }
-        Ended::Json(text) => match Message::decode(&text)? {
-            Message::Auth(_) if !*authenticated => {
-                *authenticated = true;
-                hello(out, features);
-                Ok(())
-            }
-            _ => Err(DecodeError::Malformed("a request the sink does not serve")),
-        },
     }
 }
 

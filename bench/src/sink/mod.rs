@@ -21,7 +21,7 @@ use std::time::Duration;
 use felix_runtime::executor::{CoreIo, CoreSpec, ExecutorError, spawn_core};
 use felix_runtime::file::DiskError;
 use felix_runtime::quic::{KEY_BYTES, Quic, QuicError, QuicSettings, server_tls};
-use felix_runtime::udp::{BindError, BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
+use felix_runtime::udp::{BindError, DEFAULT_PINNED_BYTES};
 use felix_runtime::waker::CoreWaker;
 use felix_runtime::{Clock, Tick};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
@@ -136,9 +136,9 @@ impl Sink {
         let answer = options.value_bytes.map(connection::Answer::new);
         Sink::on_core("felix-sink", options, move |io, quic, ending| {
             if relays {
-                serve::run(io, &mut relay::Relay::new(quic), ending)
+                serve::run(io, quic, &mut relay::Relay::default(), ending)
             } else {
-                serve::run(io, &mut serve::Server::new(quic, framing, answer), ending)
+                serve::run(io, quic, &mut serve::Server::new(framing, answer), ending)
             }
         })
     }
@@ -150,7 +150,7 @@ impl Sink {
         serve: impl FnOnce(&mut CoreIo, Quic, &AtomicBool) -> Result<SinkCounts, SinkError> + Send + 'static,
     ) -> Result<Sink, SinkError> {
         let (certificate_pem, tls) = certificate()?;
-        let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
+        let (socket, address) = crate::endpoint::bind(options.address)?;
         let (clock, waker, ending) = (Clock::start(), CoreWaker::new(), Arc::new(AtomicBool::new(false)));
         let quic = Quic::new(settings(options.mtu), Some(tls), clock.instant(Tick::ZERO))?;
         let spec = CoreSpec {
@@ -162,19 +162,13 @@ impl Sink {
             clock,
             waker: waker.clone(),
         };
-        let (socket, seen) =
-            (group.sockets.into_iter().next().ok_or(BindError::NoCores)?, Arc::clone(&ending));
+        let seen = Arc::clone(&ending);
         let core = spawn_core(spec, socket, move |mut io| async move { serve(&mut io, quic, &seen) })?;
         let signal_stop = Box::new(move || {
             ending.store(true, Ordering::Release);
             waker.wake();
         });
-        Ok(Sink {
-            address: group.local_addr,
-            certificate_pem,
-            signal_stop,
-            join: Some(Box::new(|| core.join()?)),
-        })
+        Ok(Sink { address, certificate_pem, signal_stop, join: Some(Box::new(|| core.join()?)) })
     }
 
     #[must_use]

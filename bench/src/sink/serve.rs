@@ -7,7 +7,6 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use felix_runtime::Tick;
 use felix_runtime::executor::CoreIo;
 use felix_runtime::overlap::Overlap;
 use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, Transmits, VarInt};
@@ -15,6 +14,7 @@ use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, 
 use super::connection::{Answer, SinkStream};
 use super::split::Discard;
 use super::{Framing, SinkError};
+use crate::endpoint::transmit;
 
 /// The broker's flow-control windows.
 pub const STREAM_WINDOW: u64 = 4 << 20;
@@ -49,198 +49,188 @@ pub struct SinkCounts {
 
 pub type StreamKey = (ConnKey, StreamId);
 
-pub struct Server {
-    quic: Quic,
-    framing: Framing,
-    answer: Option<Answer>,
-    streams: HashMap<StreamKey, SinkStream, foldhash::fast::RandomState>,
+/// The connections of a sink, a relay or an echo, with state `S` for each stream that a client opened.
+pub struct Clients<S> {
+    pub quic: Quic,
+    pub streams: HashMap<StreamKey, S, foldhash::fast::RandomState>,
     /// Streams with something to read.
-    ready: VecDeque<StreamKey>,
-    overlap: Overlap,
-    /// Streams that are paused until the client reads their responses.
-    held: VecDeque<StreamKey>,
-    discard: Discard,
-    counts: SinkCounts,
+    pub ready: VecDeque<StreamKey>,
+    pub counts: SinkCounts,
 }
 
-/// What a core of a sink does between receiving and sending.
-pub trait Serves {
-    fn quic(&mut self) -> &mut Quic;
-    /// True when there is more to do at once.
-    fn turn(&mut self, now: Tick) -> Result<bool, SinkError>;
+impl<S> Clients<S> {
+    /// Resets a stream after a protocol violation.
+    pub fn give_up(&mut self, (key, stream): StreamKey) {
+        self.counts.broken_streams += 1;
+        self.quic.stop_sending(key, stream, VarInt::from_u32(1));
+        self.quic.reset(key, stream, VarInt::from_u32(1));
+        self.streams.remove(&(key, stream));
+    }
+
+    /// Drops a stream if the client has ended it.
+    pub fn end_read(&mut self, (key, stream): StreamKey, outcome: &ReadOutcome) {
+        if matches!(outcome, ReadOutcome::Finished) {
+            self.quic.finish(key, stream);
+        }
+        if !matches!(outcome, ReadOutcome::Blocked | ReadOutcome::Data(_)) {
+            self.streams.remove(&(key, stream));
+        }
+    }
+
+    fn handle_events(&mut self, server: &mut impl Serves<S>) {
+        while let Some((key, event)) = self.quic.poll_event() {
+            match event {
+                QuicEvent::Connected => self.counts.connections += 1,
+                QuicEvent::StreamOpened { stream, dir: Dir::Bi } => {
+                    self.streams.insert((key, stream), server.accept());
+                }
+                QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
+                    self.quic.stop_sending(key, stream, VarInt::from_u32(1));
+                }
+                QuicEvent::Readable { stream } => self.ready.push_back((key, stream)),
+                QuicEvent::Stopped { stream, .. } => drop(self.streams.remove(&(key, stream))),
+                QuicEvent::Closed { .. } => self.streams.retain(|(conn, _), _| *conn != key),
+                _ => {}
+            }
+            server.handle(self, key, event);
+        }
+    }
+}
+
+/// What a server does between receiving and sending.
+pub trait Serves<S> {
+    /// The state of a new stream.
+    fn accept(&self) -> S;
+    /// Called for every event, after `clients` has been updated.
+    fn handle(&mut self, clients: &mut Clients<S>, key: ConnKey, event: QuicEvent);
+    /// Reads ready streams. The core does not wait while any are left.
+    fn turn(&mut self, clients: &mut Clients<S>) -> Result<(), SinkError>;
     /// Called after sending, before the core may wait.
     fn after_send(&mut self) {}
     fn after_wait(&mut self) {}
-    fn counts(&self) -> SinkCounts;
 }
 
 /// Serves until `ending` is set and the core is woken.
-pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Result<SinkCounts, SinkError> {
+pub fn run<S>(
+    io: &mut CoreIo,
+    quic: Quic,
+    server: &mut impl Serves<S>,
+    ending: &AtomicBool,
+) -> Result<SinkCounts, SinkError> {
+    let mut clients =
+        Clients { quic, streams: HashMap::default(), ready: VecDeque::new(), counts: SinkCounts::default() };
     let mut batch = Transmits::new(TRANSMITS);
     io.use_ring();
     loop {
         let now = io.now();
-        let quic = server.quic();
+        let quic = &mut clients.quic;
         let received = io.udp.recv(RECV_BYTES, |datagram| {
             quic.handle_datagram(now, datagram.remote, datagram.local_ip, datagram.ecn, datagram.data);
         });
         let drained = received.map_or(true, |received| received.drained);
         let ends = ending.load(Ordering::Acquire);
-        let more = server.turn(now)?;
+        quic.handle_timeouts(now);
+        clients.handle_events(server);
+        server.turn(&mut clients)?;
         if ends {
-            server.quic().close_all(now, VarInt::from_u32(0), &Bytes::new());
+            clients.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
         }
-        transmit(server.quic(), io, &mut batch);
+        transmit(&mut clients.quic, io.clock(), &mut io.udp, &mut batch);
         if ends {
-            return Ok(server.counts());
+            return Ok(clients.counts);
         }
         server.after_send();
-        if more || !drained {
+        if !clients.ready.is_empty() || !drained {
             io.exchange();
             continue;
         }
         // If datagrams are left over, the wait returns soon anyway.
-        let until = server.quic().next_timeout();
+        let until = clients.quic.next_timeout();
         io.wait(until);
         server.after_wait();
     }
 }
 
-impl Serves for Server {
-    fn quic(&mut self) -> &mut Quic {
-        &mut self.quic
+#[derive(Default)]
+pub struct Server {
+    framing: Framing,
+    answer: Option<Answer>,
+    overlap: Overlap,
+    /// Streams that are paused until the client reads their responses.
+    held: VecDeque<StreamKey>,
+    discard: Discard,
+}
+
+impl Serves<SinkStream> for Server {
+    fn accept(&self) -> SinkStream {
+        SinkStream::new(self.framing, self.answer.clone())
     }
 
-    fn turn(&mut self, now: Tick) -> Result<bool, SinkError> {
-        self.quic.handle_timeouts(now);
-        while let Some((key, event)) = self.quic.poll_event() {
-            self.handle(key, event);
+    fn handle(&mut self, clients: &mut Clients<SinkStream>, key: ConnKey, event: QuicEvent) {
+        let QuicEvent::Writable { stream } = event else { return };
+        if let Some(found) = clients.streams.get_mut(&(key, stream)) {
+            found.session.outbox.flush(&mut clients.quic, (key, stream));
         }
+        if let Some(at) = self.held.iter().position(|held| *held == (key, stream)) {
+            clients.ready.extend(self.held.remove(at));
+        }
+    }
+
+    fn turn(&mut self, clients: &mut Clients<SinkStream>) -> Result<(), SinkError> {
         let requests = |counts: &SinkCounts| counts.publishes + counts.requests;
-        let (mut charged, mut bytes, before) = (0, 0, requests(&self.counts));
+        let (mut charged, mut bytes, before) = (0, 0, requests(&clients.counts));
         let limit = self.overlap.take_limit().unwrap_or(usize::MAX);
         while charged < TURN_BYTES && bytes < limit {
-            let Some(stream) = self.ready.pop_front() else { break };
-            let read = self.read(stream, limit - bytes);
+            let Some(stream) = clients.ready.pop_front() else { break };
+            let read = self.read(clients, stream, limit - bytes);
             (charged, bytes) = (charged + read.max(1_024), bytes + read);
         }
-        self.overlap.note_turn(requests(&self.counts) - before, bytes, true);
-        Ok(!self.ready.is_empty())
+        self.overlap.note_turn(requests(&clients.counts) - before, bytes, true);
+        clients.counts.bytes = self.discard.bytes;
+        Ok(())
     }
 
     fn after_wait(&mut self) {
         self.overlap.note_wait();
     }
-
-    fn counts(&self) -> SinkCounts {
-        SinkCounts { bytes: self.discard.bytes, ..self.counts }
-    }
 }
 
 impl Server {
-    pub fn new(quic: Quic, framing: Framing, answer: Option<Answer>) -> Server {
-        Server {
-            quic,
-            framing,
-            answer,
-            streams: HashMap::default(),
-            ready: VecDeque::new(),
-            overlap: Overlap::default(),
-            held: VecDeque::new(),
-            discard: Discard::default(),
-            counts: SinkCounts::default(),
-        }
-    }
-
-    fn handle(&mut self, key: ConnKey, event: QuicEvent) {
-        match event {
-            QuicEvent::Connected => self.counts.connections += 1,
-            QuicEvent::StreamOpened { stream, dir: Dir::Bi } => {
-                self.streams
-                    .insert((key, stream), SinkStream::new(key, stream, self.framing, self.answer.clone()));
-            }
-            QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
-                self.quic.stop_sending(key, stream, VarInt::from_u32(1));
-            }
-            QuicEvent::Readable { stream } => self.ready.push_back((key, stream)),
-            QuicEvent::Writable { stream } => {
-                if let Some(found) = self.streams.get_mut(&(key, stream)) {
-                    found.flush(&mut self.quic);
-                }
-                if let Some(at) = self.held.iter().position(|held| *held == (key, stream)) {
-                    self.held.remove(at);
-                    self.ready.push_back((key, stream));
-                }
-            }
-            QuicEvent::Stopped { stream, .. } => {
-                self.streams.remove(&(key, stream));
-            }
-            QuicEvent::Closed { .. } => self.streams.retain(|(conn, _), _| *conn != key),
-            QuicEvent::Finished { .. } | QuicEvent::StreamsAvailable { .. } => {}
-        }
+    pub fn new(framing: Framing, answer: Option<Answer>) -> Server {
+        Server { framing, answer, ..Server::default() }
     }
 
     /// Reads one stream up to its share or `limit`, and writes its pending responses.
-    fn read(&mut self, stream_key: StreamKey, limit: usize) -> usize {
-        let (key, id) = stream_key;
-        let Some(stream) = self.streams.get_mut(&stream_key) else { return 0 };
-        let mut bytes = 0;
-        let ended = loop {
-            if stream.is_full() {
-                stream.flush(&mut self.quic);
+    fn read(&mut self, clients: &mut Clients<SinkStream>, at: StreamKey, limit: usize) -> usize {
+        let Some(stream) = clients.streams.get_mut(&at) else { return 0 };
+        let (quic, mut bytes) = (&mut clients.quic, 0);
+        let end = loop {
+            if stream.session.is_full() {
+                stream.session.outbox.flush(quic, at);
             }
-            if stream.is_full() {
-                self.held.push_back(stream_key);
-                break false;
+            if stream.session.is_full() {
+                self.held.push_back(at);
+                break ReadOutcome::Blocked;
             }
             if bytes >= STREAM_BYTES.min(limit) {
-                self.ready.push_back(stream_key);
-                break false;
+                clients.ready.push_back(at);
+                break ReadOutcome::Blocked;
             }
-            match self.quic.read(key, id, READ_BYTES.min(limit - bytes)) {
-                ReadOutcome::Data(chunk) => {
-                    bytes += chunk.len();
-                    match stream.take(chunk, &mut self.discard, &mut self.counts) {
-                        Ok(true) => self.quic.set_receive_window(key, CONN_WINDOW),
-                        Ok(false) => {}
-                        Err(_) => {
-                            self.counts.broken_streams += 1;
-                            stream.give_up(&mut self.quic);
-                            break true;
-                        }
-                    }
-                }
-                ReadOutcome::Blocked => break false,
-                ReadOutcome::Finished => {
-                    stream.flush(&mut self.quic);
-                    self.quic.finish(key, id);
-                    break true;
-                }
-                ReadOutcome::Reset(_) | ReadOutcome::Gone => break true,
+            let chunk = match quic.read(at.0, at.1, READ_BYTES.min(limit - bytes)) {
+                ReadOutcome::Data(chunk) => chunk,
+                end => break end,
+            };
+            bytes += chunk.len();
+            let Ok(authenticated) = stream.take(chunk, &mut self.discard, &mut clients.counts) else {
+                clients.give_up(at);
+                return bytes;
+            };
+            if authenticated {
+                quic.set_receive_window(at.0, CONN_WINDOW);
             }
         };
-        if ended {
-            self.streams.remove(&stream_key);
-        } else {
-            stream.flush(&mut self.quic);
-        }
+        stream.session.outbox.flush(quic, at);
+        clients.end_read(at, &end);
         bytes
-    }
-}
-
-/// Sends until nothing is left or the socket is full.
-fn transmit(quic: &mut Quic, io: &mut CoreIo, batch: &mut Transmits) {
-    loop {
-        if batch.is_empty() {
-            quic.poll_transmit(io.now(), batch);
-        }
-        if batch.is_empty() {
-            return;
-        }
-        let outcome = io.udp.send(batch.iter());
-        batch.advance(outcome.taken);
-        if outcome.blocked {
-            return;
-        }
     }
 }

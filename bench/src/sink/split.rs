@@ -172,7 +172,7 @@ fn begin(header: [u8; HEADER_LEN]) -> Result<State, DecodeError> {
 }
 
 /// Fills the rest of `target` from `bytes`.
-fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
+pub fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
     let room = target.get_mut(*have..).unwrap_or_default();
     let (now, later) = bytes.split_at(room.len().min(bytes.len()));
     let (room, _) = room.split_at_mut(now.len());
@@ -182,7 +182,7 @@ fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
 }
 
 /// Takes up to `left` bytes off the front.
-fn split_front<'a>(bytes: &mut &'a [u8], left: &mut usize) -> &'a [u8] {
+pub fn split_front<'a>(bytes: &mut &'a [u8], left: &mut usize) -> &'a [u8] {
     let (now, later) = bytes.split_at((*left).min(bytes.len()));
     *left -= now.len();
     *bytes = later;

@@ -4,8 +4,10 @@
 //! Not here: when a stream is read or written (`serve`, `load`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+use crate::sink::split::{fill, split_front};
+
 /// The length in front of a request.
-pub const HEAD_BYTES: usize = 4;
+const HEAD_BYTES: usize = 4;
 /// The largest request, without its length.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// The size of a response.
@@ -34,9 +36,7 @@ impl Requests {
         let mut ended = 0;
         loop {
             if let Some(left) = &mut self.left {
-                let now = bytes.len().min(*left);
-                *left -= now;
-                bytes = bytes.get(now..).unwrap_or_default();
+                split_front(&mut bytes, left);
                 if *left > 0 {
                     return Ok(ended);
                 }
@@ -73,16 +73,6 @@ impl Answers {
         self.have = 0;
         Some(u64::from_be_bytes(self.bytes))
     }
-}
-
-/// Fills the rest of `target` from `bytes`.
-fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
-    let room = target.get_mut(*have..).unwrap_or_default();
-    let (now, later) = bytes.split_at(room.len().min(bytes.len()));
-    let (room, _) = room.split_at_mut(now.len());
-    room.copy_from_slice(now);
-    *have += now.len();
-    *bytes = later;
 }
 
 #[cfg(test)]

@@ -4,19 +4,18 @@
 //! that does not read its responses is not read.
 //! Not here: what a request is (`requests`), writing blocks (`commits`).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 
 use bytes::BufMut;
-use felix_runtime::Tick;
 use felix_runtime::executor::CoreIo;
-use felix_runtime::quic::{Dir, Quic, QuicEvent, ReadOutcome, VarInt};
+use felix_runtime::quic::{ConnKey, Quic, QuicEvent, ReadOutcome};
 
 use super::commits::Commits;
 use super::requests::Requests;
 use crate::sink::outbox::Outbox;
-use crate::sink::serve::{READ_BYTES, Serves, StreamKey, run};
+use crate::sink::serve::{CONN_WINDOW, Clients, READ_BYTES, Serves, StreamKey, run};
 use crate::sink::{SinkCounts, SinkError};
 
 /// The limit on a stream's unsent response bytes.
@@ -52,13 +51,9 @@ impl EchoStream {
 }
 
 struct Server {
-    quic: Quic,
-    streams: HashMap<StreamKey, EchoStream, foldhash::fast::RandomState>,
-    ready: VecDeque<StreamKey>,
     commits: Option<Commits>,
     /// The streams of requests that wait for a free write slot, in arrival order.
     unsubmitted: VecDeque<StreamKey>,
-    counts: SinkCounts,
 }
 
 /// Serves until `ending` is set and the core is woken.
@@ -72,28 +67,26 @@ pub fn serve(
     ending: &AtomicBool,
 ) -> Result<SinkCounts, SinkError> {
     let commits = dir.map(|dir| Commits::open(io, &dir)).transpose()?;
-    let mut server = Server {
-        quic,
-        streams: HashMap::default(),
-        ready: VecDeque::new(),
-        commits,
-        unsubmitted: VecDeque::new(),
-        counts: SinkCounts::default(),
-    };
-    let counts = run(io, &mut server, ending)?;
+    let mut server = Server { commits, unsubmitted: VecDeque::new() };
+    let counts = run(io, quic, &mut server, ending)?;
     if let Some(commits) = server.commits {
         commits.close();
     }
     Ok(counts)
 }
 
-impl Serves for Server {
-    fn quic(&mut self) -> &mut Quic {
-        &mut self.quic
+impl Serves<EchoStream> for Server {
+    fn accept(&self) -> EchoStream {
+        EchoStream::default()
     }
 
-    fn counts(&self) -> SinkCounts {
-        self.counts
+    fn handle(&mut self, clients: &mut Clients<EchoStream>, key: ConnKey, event: QuicEvent) {
+        match event {
+            QuicEvent::Connected => clients.quic.set_receive_window(key, CONN_WINDOW),
+            // A stream that is writable again may also be read again.
+            QuicEvent::Writable { stream } => clients.ready.push_back((key, stream)),
+            _ => {}
+        }
     }
 
     fn after_send(&mut self) {
@@ -102,100 +95,55 @@ impl Serves for Server {
         }
     }
 
-    fn turn(&mut self, now: Tick) -> Result<bool, SinkError> {
-        self.quic.handle_timeouts(now);
-        while let Some((key, event)) = self.quic.poll_event() {
-            match event {
-                QuicEvent::Connected => {
-                    self.counts.connections += 1;
-                    self.quic.set_receive_window(key, crate::sink::serve::CONN_WINDOW);
-                }
-                QuicEvent::StreamOpened { stream, dir: Dir::Bi } => {
-                    self.streams.insert((key, stream), EchoStream::default());
-                }
-                QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
-                    self.quic.stop_sending(key, stream, VarInt::from_u32(1));
-                }
-                // A stream that is writable again may also be read again.
-                QuicEvent::Readable { stream } | QuicEvent::Writable { stream } => {
-                    self.ready.push_back((key, stream));
-                }
-                QuicEvent::Stopped { stream, .. } => {
-                    self.streams.remove(&(key, stream));
-                }
-                QuicEvent::Closed { .. } => self.streams.retain(|(conn, _), _| *conn != key),
-                QuicEvent::Finished { .. } | QuicEvent::StreamsAvailable { .. } => {}
-            }
-        }
-        self.take_committed()?;
-        while let Some(stream) = self.ready.pop_front() {
-            self.read(stream);
-        }
-        self.submit_commits()?;
-        Ok(false)
-    }
-}
-
-impl Server {
-    /// Responds to the requests whose writes have completed.
-    fn take_committed(&mut self) -> Result<(), SinkError> {
-        let Some(commits) = &mut self.commits else { return Ok(()) };
-        while let Some(stream_key) = commits.poll()? {
-            self.counts.committed += 1;
-            if let Some(stream) = self.streams.get_mut(&stream_key) {
+    fn turn(&mut self, clients: &mut Clients<EchoStream>) -> Result<(), SinkError> {
+        while let Some(commits) = &mut self.commits
+            && let Some(stream_key) = commits.poll()?
+        {
+            clients.counts.committed += 1;
+            if let Some(stream) = clients.streams.get_mut(&stream_key) {
                 stream.owed -= 1;
-                stream.answer(&mut self.counts);
-                self.ready.push_back(stream_key);
+                stream.answer(&mut clients.counts);
+                clients.ready.push_back(stream_key);
             }
         }
-        Ok(())
-    }
-
-    /// Submits as many writes as there is room for.
-    fn submit_commits(&mut self) -> Result<(), SinkError> {
-        let Some(commits) = &mut self.commits else { return Ok(()) };
-        while commits.has_room() {
-            let Some(stream_key) = self.unsubmitted.pop_front() else { break };
+        while let Some(stream_key) = clients.ready.pop_front() {
+            self.read(clients, stream_key);
+        }
+        while let Some(commits) = self.commits.as_mut().filter(|commits| commits.has_room())
+            && let Some(stream_key) = self.unsubmitted.pop_front()
+        {
             commits.start_write(stream_key)?;
         }
         Ok(())
     }
+}
 
+impl Server {
     /// Reads one stream as far as its limits allow, and writes its pending responses.
-    fn read(&mut self, stream_key: StreamKey) {
+    fn read(&mut self, clients: &mut Clients<EchoStream>, stream_key: StreamKey) {
         let (key, id) = stream_key;
-        let Some(stream) = self.streams.get_mut(&stream_key) else { return };
+        let Some(stream) = clients.streams.get_mut(&stream_key) else { return };
         loop {
-            stream.outbox.flush(&mut self.quic, stream_key);
+            stream.outbox.flush(&mut clients.quic, stream_key);
             if stream.is_full() || stream.finished {
                 break;
             }
-            match self.quic.read(key, id, READ_BYTES) {
+            match clients.quic.read(key, id, READ_BYTES) {
                 ReadOutcome::Data(chunk) => match stream.requests.push(&chunk) {
                     Ok(ended) if self.commits.is_some() => {
                         stream.owed += ended;
                         self.unsubmitted.extend((0..ended).map(|_| stream_key));
                     }
-                    Ok(ended) => (0..ended).for_each(|_| stream.answer(&mut self.counts)),
-                    Err(_) => {
-                        self.counts.broken_streams += 1;
-                        self.quic.stop_sending(key, id, VarInt::from_u32(1));
-                        self.quic.reset(key, id, VarInt::from_u32(1));
-                        self.streams.remove(&stream_key);
-                        return;
-                    }
+                    Ok(ended) => (0..ended).for_each(|_| stream.answer(&mut clients.counts)),
+                    Err(_) => return clients.give_up(stream_key),
                 },
                 ReadOutcome::Blocked => break,
                 ReadOutcome::Finished => stream.finished = true,
-                ReadOutcome::Reset(_) | ReadOutcome::Gone => {
-                    self.streams.remove(&stream_key);
-                    return;
-                }
+                end => return clients.end_read(stream_key, &end),
             }
         }
         if stream.is_over() {
-            self.quic.finish(key, id);
-            self.streams.remove(&stream_key);
+            clients.end_read(stream_key, &ReadOutcome::Finished);
         }
     }
 }

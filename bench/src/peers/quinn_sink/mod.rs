@@ -12,8 +12,6 @@ use std::net::UdpSocket;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::BytesMut;
-use felix_runtime::udp::{BindError, BufferSizes, ReusePortGroup};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, RecvStream, SendStream,
@@ -22,10 +20,10 @@ use quinn::{
 use tokio::sync::Notify;
 
 use crate::machine::pin_thread;
-use crate::sink::connection::{FEATURES, handle};
+use crate::sink::connection::SinkStream;
 use crate::sink::serve::{CONN_WINDOW, CONN_WINDOW_BEFORE_AUTH, READ_BYTES, SEND_WINDOW, STREAM_WINDOW};
-use crate::sink::split::{Discard, Splitter};
-use crate::sink::{self, Sink, SinkCounts, SinkError, SinkOptions};
+use crate::sink::split::Discard;
+use crate::sink::{self, Framing, Sink, SinkCounts, SinkError, SinkOptions};
 
 /// Streams a client may have open; the broker's.
 const STREAMS_MAX: u32 = 1_024;
@@ -47,9 +45,7 @@ struct Shared {
 pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
     let (certificate_pem, tls) = sink::certificate()?;
     let config = server_config(tls, options.mtu)?;
-    let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
-    let address = group.local_addr;
-    let socket = group.sockets.into_iter().next().ok_or(BindError::NoCores)?;
+    let (socket, address) = crate::endpoint::bind(options.address)?;
     let failed = |what| move |error| SinkError::Io { what, error };
     let socket = UdpSocket::from(socket.as_fd().try_clone_to_owned().map_err(failed("the socket"))?);
     let runtime =
@@ -145,30 +141,22 @@ async fn take_stream(
     mut recv: RecvStream,
     shared: &Mutex<Shared>,
 ) {
-    let (mut splitter, mut authenticated, mut out) = (Splitter::default(), false, BytesMut::new());
+    let mut stream = SinkStream::new(Framing::Stream, None);
     while let Ok(Some(chunk)) = recv.read_chunk(READ_BYTES, true).await {
-        let before = authenticated;
         let taken = {
             let Shared { discard, counts } = &mut *lock(shared);
-            let mut outcome = Ok(());
-            let split = splitter.push(&chunk.bytes, discard, |ended| {
-                if outcome.is_ok() {
-                    outcome = handle(ended, &mut authenticated, &mut out, (counts, FEATURES));
-                }
-            });
-            let taken = split.and(outcome);
-            counts.broken_streams += u64::from(taken.is_err());
-            taken
+            stream.take(chunk.bytes, discard, counts).inspect_err(|_| counts.broken_streams += 1)
         };
-        if taken.is_err() {
+        let Ok(authenticated) = taken else {
             // This fails only if the stream is already gone.
             let _ = recv.stop(GIVEN_UP);
             let _ = send.reset(GIVEN_UP);
             return;
-        }
-        if authenticated && !before {
+        };
+        if authenticated {
             connection.set_receive_window(VarInt::from_u64(CONN_WINDOW).unwrap_or(VarInt::MAX));
         }
+        let out = &mut stream.session.outbox.out;
         if !out.is_empty() && send.write_chunk(out.split().freeze()).await.is_err() {
             return;
         }
