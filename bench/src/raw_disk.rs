@@ -11,13 +11,14 @@ use std::time::Duration;
 use felix_runtime::executor::{CoreIo, CoreSpec, ExecutorError, spawn_core};
 use felix_runtime::file::{
     Disk, DiskError, DiskPath, Done, FileId, Files, FilesSettings, Op, OpenFlags, OpenMode, Outcome,
-    SharedBuf, Token, VolumeId,
+    SharedBuf, Token,
 };
-use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
+use felix_runtime::udp::DEFAULT_PINNED_BYTES;
 use felix_runtime::waker::CoreWaker;
 use felix_runtime::{Clock, Tick};
 use serde::{Deserialize, Serialize};
 
+use crate::load::noise;
 use crate::measure::{CpuSample, Latency, LatencySummary, MB};
 
 /// Buffer memory for operations in flight.
@@ -108,15 +109,7 @@ impl RawFile {
     /// # Errors
     /// As `make`.
     pub fn fresh(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
-        let bytes = (bytes - bytes % FILL_BYTES as u64).max(FILL_BYTES as u64);
-        let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled: false };
-        file.on_core(async move |core| {
-            let (file, _) = core.open(name, OpenFlags::plain(OpenMode::Create)).await?;
-            core.one("preallocating", Op::Presize { file, len: bytes }).await?;
-            core.one("preallocating", Op::Sync { file }).await?;
-            Ok(())
-        })?;
-        Ok(file)
+        RawFile::create(dir, name, bytes, cpu, false)
     }
 
     /// Creates `name` (letters and dashes) in `dir` and writes all of it. Its size is `bytes` rounded down to MiB, at
@@ -125,17 +118,27 @@ impl RawFile {
     /// # Errors
     /// The directory does not support direct I/O, or the disk failed.
     pub fn make(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
+        RawFile::create(dir, name, bytes, cpu, true)
+    }
+
+    fn create(
+        dir: &Path,
+        name: &'static str,
+        bytes: u64,
+        cpu: usize,
+        recycled: bool,
+    ) -> Result<RawFile, RawError> {
         let bytes = (bytes - bytes % FILL_BYTES as u64).max(FILL_BYTES as u64);
-        let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled: true };
-        file.on_core(async move |core| {
-            let (file, _) = core.open(name, OpenFlags::plain(OpenMode::Create)).await?;
-            core.one("preallocating", Op::Presize { file, len: bytes }).await?;
-            let data = core.noise(FILL_BYTES)?;
-            for at in (0..bytes).step_by(FILL_BYTES) {
-                core.one("filling", Op::Write { file, at, data: data.clone() }).await?;
+        let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled };
+        file.on_core(OpenFlags::plain(OpenMode::Create), move |core, file| {
+            core.one("preallocating", Op::Presize { file, len: bytes })?;
+            if recycled {
+                let data = core.buffer(&noise(FILL_BYTES))?;
+                for at in (0..bytes).step_by(FILL_BYTES) {
+                    core.one("filling", Op::Write { file, at, data: data.clone() })?;
+                }
             }
-            core.one("filling", Op::Sync { file }).await?;
-            Ok(())
+            core.one("a sync", Op::Sync { file }).map(drop)
         })?;
         Ok(file)
     }
@@ -150,31 +153,25 @@ impl RawFile {
         if places < plan.depth as u64 {
             return Err(RawError::Plan("the file is smaller than the bytes in flight"));
         }
-        let (plan, name) = (plan.clone(), self.name);
+        let plan = plan.clone();
         let once = !self.recycled && plan.kind != RawKind::Read;
-        self.on_core(async move |core| {
-            let dsync = plan.kind == RawKind::EachSynced;
-            let flags =
-                if dsync { OpenFlags::dsync(OpenMode::Write) } else { OpenFlags::plain(OpenMode::Write) };
-            let (file, _) = core.open(name, flags).await?;
-            let data = core.noise(plan.op_bytes)?;
+        let flags = if plan.kind == RawKind::EachSynced { OpenFlags::dsync } else { OpenFlags::plain };
+        self.on_core(flags(OpenMode::Write), move |core, file| {
+            let data = core.buffer(&noise(plan.op_bytes))?;
             let submitted_at = HashMap::default();
             let latency = Latency::default();
             let mut round = Round { plan: &plan, file, data, places, next: 0, once, submitted_at, latency };
-            round.run(core).await
+            round.run(core)
         })
     }
 
     fn on_core<T: Send + 'static>(
         &self,
-        work: impl AsyncFnOnce(&mut RawCore) -> Result<T, RawError> + Send + 'static,
+        flags: OpenFlags,
+        work: impl FnOnce(&mut RawCore<'_>, FileId) -> Result<T, RawError> + Send + 'static,
     ) -> Result<T, RawError> {
-        let local = ([127, 0, 0, 1], 0).into();
-        let group = ReusePortGroup::bind(local, 1, BufferSizes::default())
-            .map_err(|error| RawError::Socket(error.to_string()))?;
-        let Some(socket) = group.sockets.into_iter().next() else {
-            return Err(RawError::Socket("none".to_owned()));
-        };
+        let bound = crate::endpoint::bind(([127, 0, 0, 1], 0).into());
+        let (socket, _) = bound.map_err(|error| RawError::Socket(error.to_string()))?;
         let settings = FilesSettings { ops_max: DEPTH_MAX, pool_bytes: POOL_BYTES };
         let spec = CoreSpec {
             index: 0,
@@ -185,35 +182,45 @@ impl RawFile {
             clock: Clock::start(),
             waker: CoreWaker::new(),
         };
-        let dir = self.dir.clone();
-        spawn_core(spec, socket, move |io| run_on(io, settings, dir, work))?.join()?
+        let (dir, name) = (self.dir.clone(), self.name);
+        let task = move |mut io| async move {
+            let (mut core, file) = RawCore::open(&mut io, settings, &dir, name, flags)?;
+            let outcome = work(&mut core, file);
+            core.files.close();
+            outcome
+        };
+        spawn_core(spec, socket, task)?.join()?
     }
 }
 
-async fn run_on<T>(
-    mut io: CoreIo,
-    settings: FilesSettings,
-    dir: PathBuf,
-    work: impl AsyncFnOnce(&mut RawCore) -> Result<T, RawError>,
-) -> Result<T, RawError> {
-    let mut files = Files::new(&mut io, settings).map_err(|error| RawError::Ring(error.to_string()))?;
-    let opened = files.open_volume(&dir);
-    let volume = opened.map_err(|error| RawError::Volume { dir, why: error.to_string() })?;
-    let mut core = RawCore { io, files, volume };
-    let outcome = work(&mut core).await;
-    core.files.close();
-    outcome
+/// Blocking disk operations on a core.
+pub(crate) struct RawCore<'io> {
+    io: &'io mut CoreIo,
+    pub files: Files,
 }
 
-/// The thread that issues the I/O.
-struct RawCore {
-    io: CoreIo,
-    files: Files,
-    volume: VolumeId,
-}
+impl<'io> RawCore<'io> {
+    /// Opens the file `name` in `dir`.
+    pub fn open(
+        io: &'io mut CoreIo,
+        settings: FilesSettings,
+        dir: &Path,
+        name: &str,
+        flags: OpenFlags,
+    ) -> Result<(RawCore<'io>, FileId), RawError> {
+        let mut files = Files::new(io, settings).map_err(|error| RawError::Ring(error.to_string()))?;
+        let opened = files.open_volume(dir);
+        let volume =
+            opened.map_err(|error| RawError::Volume { dir: dir.to_owned(), why: error.to_string() })?;
+        let path = DiskPath::new(volume, name).map_err(|_| RawError::Plan("not a file name"))?;
+        let mut core = RawCore { io, files };
+        match core.one("opening", Op::Open { path, flags })? {
+            Outcome::Opened { file, .. } => Ok((core, file)),
+            _ => Err(RawError::Plan("opening the file returned no handle")),
+        }
+    }
 
-impl RawCore {
-    async fn done(&mut self) -> Result<Done, RawError> {
+    fn done(&mut self) -> Result<Done, RawError> {
         let until = self.io.now() + ANSWER_DEADLINE;
         loop {
             if let Some(done) = self.files.poll_done() {
@@ -232,24 +239,16 @@ impl RawCore {
     }
 
     /// Runs one operation on its own.
-    async fn one(&mut self, what: &'static str, op: Op) -> Result<Outcome, RawError> {
+    fn one(&mut self, what: &'static str, op: Op) -> Result<Outcome, RawError> {
         self.start(0, op)?;
-        self.done().await?.result.map_err(|error| RawError::Disk { what, error })
+        self.done()?.result.map_err(|error| RawError::Disk { what, error })
     }
 
-    async fn open(&mut self, name: &str, flags: OpenFlags) -> Result<(FileId, u64), RawError> {
-        let path = DiskPath::new(self.volume, name).map_err(|_| RawError::Plan("not a file name"))?;
-        match self.one("opening", Op::Open { path, flags }).await? {
-            Outcome::Opened { file, len } => Ok((file, len)),
-            _ => Err(RawError::Plan("opening the file returned no handle")),
-        }
-    }
-
-    /// Incompressible bytes.
-    fn noise(&self, bytes: usize) -> Result<SharedBuf, RawError> {
-        let mut buffer =
-            self.files.pool().take(bytes).map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
-        buffer.push_zeros(bytes).copy_from_slice(&crate::load::noise(bytes));
+    /// Copies `bytes` into an aligned buffer.
+    pub fn buffer(&self, bytes: &[u8]) -> Result<SharedBuf, RawError> {
+        let taken = self.files.pool().take(bytes.len());
+        let mut buffer = taken.map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
+        buffer.push_zeros(bytes.len()).copy_from_slice(bytes);
         Ok(buffer.freeze())
     }
 }
@@ -274,7 +273,7 @@ impl Round<'_> {
         !self.once || self.next + self.plan.depth as u64 <= self.places
     }
 
-    async fn run(&mut self, core: &mut RawCore) -> Result<RawRate, RawError> {
+    fn run(&mut self, core: &mut RawCore<'_>) -> Result<RawRate, RawError> {
         let cpu = || CpuSample::of(std::process::id()).unwrap_or_default();
         let (before, begun) = (cpu(), core.io.now());
         let ends = begun + self.plan.duration;
@@ -293,13 +292,13 @@ impl Round<'_> {
                     self.submit_next(core)?;
                 }
                 for _ in 0..self.plan.depth {
-                    bytes += self.answer(core).await?;
+                    bytes += self.answer(core)?;
                     operations += 1;
                 }
-                core.one("a sync", Op::Sync { file: self.file }).await?;
+                core.one("a sync", Op::Sync { file: self.file })?;
                 self.latency.record(core.io.now().saturating_since(submitted_at));
             } else {
-                bytes += self.answer(core).await?;
+                bytes += self.answer(core)?;
                 operations += 1;
                 self.submit_next(core)?;
             }
@@ -308,7 +307,7 @@ impl Round<'_> {
         let used = cpu().since(&before, length);
         let core_busy_percent = 100.0 * used.seconds / length.as_secs_f64();
         while core.files.in_flight() > 0 {
-            self.answer(core).await?;
+            self.answer(core)?;
         }
         Ok(RawRate {
             seconds: length.as_secs_f64(),
@@ -319,7 +318,7 @@ impl Round<'_> {
         })
     }
 
-    fn submit_next(&mut self, core: &mut RawCore) -> Result<(), RawError> {
+    fn submit_next(&mut self, core: &mut RawCore<'_>) -> Result<(), RawError> {
         let at = (self.next % self.places) * self.plan.op_bytes as u64;
         self.next += 1;
         let op = match self.plan.kind {
@@ -340,8 +339,8 @@ impl Round<'_> {
     }
 
     /// Waits for the next completion and returns its byte count.
-    async fn answer(&mut self, core: &mut RawCore) -> Result<u64, RawError> {
-        let done = core.done().await?;
+    fn answer(&mut self, core: &mut RawCore<'_>) -> Result<u64, RawError> {
+        let done = core.done()?;
         let submitted_at = self.submitted_at.remove(&done.token.0);
         if let (Some(submitted_at), true) = (submitted_at, self.plan.kind != RawKind::GroupSynced) {
             self.latency.record(core.io.now().saturating_since(submitted_at));

@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use felix_runtime::executor::{CoreIo, CoreSpec, ExecutorError, spawn_core};
-use felix_runtime::file::DiskError;
 use felix_runtime::quic::{KEY_BYTES, Quic, QuicError, QuicSettings, server_tls};
 use felix_runtime::udp::{BindError, DEFAULT_PINNED_BYTES};
 use felix_runtime::waker::CoreWaker;
@@ -108,11 +107,9 @@ pub enum SinkError {
     Write { path: PathBuf, error: io::Error },
     #[error("{what}: {error}")]
     Io { what: &'static str, error: io::Error },
-    /// An echo's commit file could not be created.
+    /// An echo's commit file could not be created or written.
     #[error(transparent)]
     File(#[from] RawError),
-    #[error("{what}: {error}")]
-    Disk { what: &'static str, error: DiskError },
     #[error("{0}")]
     Other(&'static str),
 }

@@ -70,7 +70,7 @@ pub fn serve(
     let mut server = Server { commits, unsubmitted: VecDeque::new() };
     let counts = run(io, quic, &mut server, ending)?;
     if let Some(commits) = server.commits {
-        commits.close();
+        commits.files.close();
     }
     Ok(counts)
 }
@@ -91,7 +91,7 @@ impl Serves<EchoStream> for Server {
 
     fn after_send(&mut self) {
         if let Some(commits) = &mut self.commits {
-            commits.hand_over();
+            commits.files.hand_over();
         }
     }
 
