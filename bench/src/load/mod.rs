@@ -7,7 +7,7 @@ mod ask;
 mod channel;
 pub(crate) mod dialog;
 #[cfg(test)]
-mod exclusive;
+pub(crate) mod exclusive;
 mod frames;
 mod history;
 mod lane;

@@ -4,6 +4,7 @@ use felix_wire::client::Form;
 
 use super::{KEYS, RequestKind, RequestPlan, run, run_unprepared, usual_shape};
 use crate::load::LoadError;
+use crate::load::exclusive::{against, clean};
 use crate::measure::LoadReport;
 use crate::shape::Shape;
 use crate::sink::{Framing, Sink, SinkCounts, SinkOptions};
@@ -18,21 +19,19 @@ fn run_load(
     (value_bytes, framing): (Option<u32>, Framing),
     shape: Shape,
 ) -> (Result<LoadReport, LoadError>, SinkCounts) {
-    let folder = tempfile::tempdir().unwrap();
     let sink = Sink::start(&SinkOptions { value_bytes, framing, ..SinkOptions::default() }).unwrap();
-    let target = Target::from_ready(&sink.describe(folder.path()).unwrap(), "c").unwrap();
-    let plan = RequestPlan { name: "sink".to_owned(), target, kind, keys: KEYS, form: Form::Binary, shape };
-    let outcome = run_unprepared(&plan);
-    (outcome, sink.stop().unwrap())
+    against(sink, |target| run_unprepared(&plan(target, kind, shape)))
+}
+
+fn plan(target: Target, kind: RequestKind, shape: Shape) -> RequestPlan {
+    RequestPlan { name: "sink".to_owned(), target, kind, keys: KEYS, form: Form::Binary, shape }
 }
 
 #[test]
 fn every_request_of_a_run_is_answered_once_by_its_number() {
     for (kind, value_bytes) in [(RequestKind::CacheGet, 256), (RequestKind::CachePut, 0)] {
         for framing in [Framing::Stream, Framing::Whole] {
-            let (report, sink) = run_load(kind, (Some(value_bytes), framing), shape());
-            let report = report.unwrap();
-            assert!(report.is_clean(), "{report}");
+            let (report, sink) = clean(run_load(kind, (Some(value_bytes), framing), shape()));
             assert!(report.batches > 0 && report.batches < report.sent_batches);
             assert_eq!((sink.requests, sink.broken_streams), (report.sent_batches, 0));
             assert_eq!(report.payload_bytes, 256 * report.batches);
@@ -72,11 +71,7 @@ fn more_than_one_stream_is_no_run_of_requests() {
 #[test]
 fn what_has_to_be_there_is_written_first() {
     // A sink answers the setup puts with values, which are not valid responses to a put.
-    let folder = tempfile::tempdir().unwrap();
-    let options = SinkOptions { value_bytes: Some(256), ..SinkOptions::default() };
-    let sink = Sink::start(&options).unwrap();
-    let target = Target::from_ready(&sink.describe(folder.path()).unwrap(), "c").unwrap();
-    let (kind, form) = (RequestKind::CacheGet, Form::Binary);
-    let plan = RequestPlan { name: "sink".to_owned(), target, kind, keys: KEYS, form, shape: shape() };
-    assert!(matches!(run(&plan).unwrap_err(), LoadError::Protocol(_)));
+    let sink = Sink::start(&SinkOptions { value_bytes: Some(256), ..SinkOptions::default() }).unwrap();
+    let (outcome, _) = against(sink, |target| run(&plan(target, RequestKind::CacheGet, shape())));
+    assert!(matches!(outcome.unwrap_err(), LoadError::Protocol(_)));
 }

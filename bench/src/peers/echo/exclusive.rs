@@ -4,22 +4,14 @@ use std::time::Duration;
 
 use super::*;
 use crate::load::LoadError;
+use crate::load::exclusive::{against, clean, publish};
 use crate::measure::LoadReport;
 use crate::raw_disk::RawError;
 use crate::shape::Shape;
 use crate::sink::SinkCounts;
-use crate::target::Target;
 
 fn shape(record_bytes: u32) -> Shape {
-    Shape {
-        name: "one".to_owned(),
-        record_bytes,
-        batch_records: 1,
-        inflight: 1,
-        warmup_s: 0.1,
-        duration_s: 0.3,
-        ..Shape::canonical()
-    }
+    Shape { record_bytes, inflight: 1, warmup_s: 0.1, duration_s: 0.3, ..crate::requests::usual_shape() }
 }
 
 fn run_load(
@@ -27,19 +19,14 @@ fn run_load(
     commit_dir: Option<PathBuf>,
     shape: &Shape,
 ) -> (Result<LoadReport, LoadError>, SinkCounts) {
-    let folder = tempfile::tempdir().unwrap();
     let echo = start(&SinkOptions { spin, ..SinkOptions::default() }, commit_dir).unwrap();
-    let target = Target::from_ready(&echo.describe(folder.path()).unwrap(), "").unwrap();
-    let outcome = run("echo", &target, shape);
-    (outcome, echo.stop().unwrap())
+    against(echo, |target| run("echo", &target, shape))
 }
 
 #[test]
 fn every_request_is_answered_once_by_its_number() {
     for (bytes, spin) in [(1, Duration::ZERO), (256, Duration::from_micros(50)), (200_000, Duration::ZERO)] {
-        let (report, echo) = run_load(spin, None, &shape(bytes));
-        let report = report.unwrap();
-        assert!(report.is_clean(), "{report}");
+        let (report, echo) = clean(run_load(spin, None, &shape(bytes)));
         assert_eq!((echo.answered, echo.committed, echo.broken_streams), (report.sent_batches, 0, 0));
         assert!(report.batches > 0 && report.batches < report.sent_batches);
         assert_eq!(report.payload_bytes, report.batches * u64::from(bytes));
@@ -50,9 +37,7 @@ fn every_request_is_answered_once_by_its_number() {
 #[test]
 fn with_a_folder_each_answer_follows_a_write() {
     let folder = tempfile::tempdir().unwrap();
-    let (report, echo) = run_load(Duration::ZERO, Some(folder.path().to_owned()), &shape(256));
-    let report = report.unwrap();
-    assert!(report.is_clean(), "{report}");
+    let (report, echo) = clean(run_load(Duration::ZERO, Some(folder.path().to_owned()), &shape(256)));
     assert_eq!((echo.answered, echo.committed), (report.sent_batches, report.sent_batches));
     let file = std::fs::read(folder.path().join(commits::FILE)).unwrap();
     let written = file.chunks(4_096).filter(|block| block.iter().all(|byte| *byte == 0x5a)).count() as u64;
@@ -75,11 +60,8 @@ fn more_than_one_request_at_a_time_is_refused() {
 
 #[test]
 fn a_publishing_load_is_no_client_of_an_echo() {
-    let folder = tempfile::tempdir().unwrap();
-    let echo = start(&SinkOptions::default(), None).unwrap();
-    let target = Target::from_ready(&echo.describe(folder.path()).unwrap(), "").unwrap();
-    let plan = crate::load::LoadPlan { name: "echo".to_owned(), target, shape: shape(16) };
+    let (outcome, echo) = publish(start(&SinkOptions::default(), None).unwrap(), shape(16));
     // Read as a length, a frame's magic exceeds the limit.
-    assert!(matches!(crate::load::run(&plan).unwrap_err(), LoadError::Closed(_)));
-    assert_eq!(echo.stop().unwrap().broken_streams, 1);
+    assert!(matches!(outcome.unwrap_err(), LoadError::Closed(_)));
+    assert_eq!(echo.broken_streams, 1);
 }

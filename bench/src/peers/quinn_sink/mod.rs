@@ -4,9 +4,6 @@
 //! answers frames; the payload is copied once into a reused buffer.
 //! Not here: finding the ends of frames and answering them (`sink`).
 
-#[cfg(test)]
-mod exclusive;
-
 use std::io;
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
