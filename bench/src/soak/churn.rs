@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use felix_sdk::{Error, Publisher, Start};
+use felix_sdk::{Error, Start};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -17,6 +17,9 @@ use super::tally::{Ledger, Part};
 
 /// The interval between connections.
 const PACE: Duration = Duration::from_millis(40);
+
+/// The number of records that a client appended, or why it failed.
+type Appended = Result<u64, Box<dyn std::error::Error + Send + Sync>>;
 
 /// What one client does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,24 +55,21 @@ pub async fn run(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let mut whole = Ledger::default();
     let mut coming = JoinSet::new();
     let mut ticks = tokio::time::interval(PACE);
-    for number in 0_u64.. {
-        if Instant::now() >= until {
-            break;
-        }
+    for number in (0_u64..).take_while(|_| Instant::now() < until) {
         ticks.tick().await;
         let (site, kind) = (site.clone(), KINDS[number as usize % KINDS.len()]);
         coming.spawn(async move { (kind, come(&site, kind, number).await) });
         while let Some(gone) = coming.try_join_next() {
-            counted(&mut whole, gone.map_err(SoakError::Task)?);
+            counted(&mut whole, gone?);
         }
     }
     while let Some(gone) = coming.join_next().await {
-        counted(&mut whole, gone.map_err(SoakError::Task)?);
+        counted(&mut whole, gone?);
     }
     Ok(whole)
 }
 
-fn counted(whole: &mut Ledger, (kind, outcome): (Kind, Result<u64, String>)) {
+fn counted(whole: &mut Ledger, (kind, outcome): (Kind, Appended)) {
     whole.part(Part::Churn).asked += 1;
     whole.part(Part::Churn).done += 1;
     match outcome {
@@ -78,38 +78,31 @@ fn counted(whole: &mut Ledger, (kind, outcome): (Kind, Result<u64, String>)) {
     }
 }
 
-/// Runs one client and returns the number of records it appended.
-async fn come(site: &Site, kind: Kind, number: u64) -> Result<u64, String> {
-    let words = |error: &dyn std::fmt::Display| error.to_string();
+/// Runs one client.
+async fn come(site: &Site, kind: Kind, number: u64) -> Appended {
     match kind {
         Kind::Gets => {
-            let client = site.client().await.map_err(|error| words(&error))?;
-            let cache = client.cache(site::CACHE).map_err(|error| words(&error))?;
-            cache.get("nobody's").await.map_err(|error| words(&error))?;
+            let client = site.client().await?;
+            let cache = client.cache(site::CACHE)?;
+            cache.get("nobody's").await?;
             client.close().await;
-            Ok(0)
         }
         Kind::Subscribes => {
-            let client = site.client().await.map_err(|error| words(&error))?;
-            let reading = client.subscribe(site::DURABLE).from(Start::Latest).open().await;
-            reading.map(|_| 0).map_err(|error| words(&error))
+            drop(site.client().await?.subscribe(site::DURABLE).from(Start::Latest).open().await?)
         }
         Kind::Publishes => {
-            let client = site.client().await.map_err(|error| words(&error))?;
-            let publisher: Publisher =
-                client.publisher(site::PROBE).open().await.map_err(|error| words(&error))?;
-            let sent = publisher.send(record(0, 0, number, 64), None).await.map_err(|error| words(&error))?;
-            sent.await.map(|_| 1).map_err(|error| words(&error))
+            let client = site.client().await?;
+            client.publisher(site::PROBE).open().await?.send(record(0, 0, number, 64), None).await?.await?;
         }
         Kind::Stranger => match site.stranger().await {
-            Err(Error::Auth(_)) => Ok(0),
-            Err(other) => Err(format!("an invalid token got {other}")),
-            Ok(_) => Err("an invalid token was accepted".to_owned()),
+            Err(Error::Auth(_)) => {}
+            Err(other) => return Err(format!("an invalid token got {other}").into()),
+            Ok(_) => return Err("an invalid token was accepted".into()),
         },
         Kind::BreaksOff(until) => {
-            let target = site.target(site::SLOW_DURABLE).map_err(|error| words(&error))?;
-            let gone = tokio::task::spawn_blocking(move || rude::start(&target, until).map(drop));
-            gone.await.map_err(|error| words(&error))?.map(|()| 0).map_err(|error| words(&error))
+            let target = site.target(site::SLOW_DURABLE)?;
+            tokio::task::spawn_blocking(move || rude::start(&target, until).map(drop)).await??;
         }
     }
+    Ok(u64::from(kind == Kind::Publishes))
 }

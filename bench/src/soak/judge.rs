@@ -3,6 +3,9 @@
 //! Invariants: a rule that cannot be judged is reported and does not pass; only the observations decide.
 //! Not here: collecting observations (`sample`, `tally`), what the load was (`steady`, `churn`, `slow`, `overload`).
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
 use serde::Serialize;
 
 use super::sample::Held;
@@ -73,7 +76,7 @@ pub struct Quiet {
 }
 
 /// The observations of a whole run.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Run {
     pub cycles: Vec<Cycle>,
     /// How many extra cycles were run at the end because memory appeared to grow.
@@ -105,28 +108,25 @@ pub struct Verdict {
     pub outcome: Outcome,
 }
 
+/// Figures of one sample, by name.
+type Named<T> = BTreeMap<String, T>;
+
 /// Judges all rules, in the order of the table.
 #[must_use]
 pub fn judge(run: &Run) -> Vec<Verdict> {
-    let mut table = vec![
-        memory(run, "peak of memory", |cycle| cycle.peak_bytes),
-        memory(run, "memory at rest", |cycle| cycle.after.resident_bytes),
+    let locked = |held: &Held| {
+        [("locked bytes".to_owned(), held.locked_bytes), ("pinned bytes".to_owned(), held.pinned_bytes)]
+            .into()
+    };
+    let mut table = memory_rules(run).to_vec();
+    table.extend([
         at_rest(run),
-        no_more(run, "file descriptors", |held| {
-            held.open.by_kind.iter().map(|(kind, count)| (kind.clone(), *count)).collect()
-        }),
+        no_more(run, "file descriptors", |held| held.open.by_kind.clone()),
         data_files(run),
-        no_more(run, "threads", |held| vec![("threads".to_owned(), held.threads)]),
-        same(run, "locked memory", |held| {
-            vec![
-                ("locked bytes".to_owned(), held.locked_bytes),
-                ("pinned bytes".to_owned(), held.pinned_bytes),
-            ]
-        }),
-        same(run, "gauges", |held| {
-            held.gauges.iter().map(|(name, value)| (name.clone(), value.to_bits())).collect()
-        }),
-    ];
+        no_more(run, "threads", |held| [("threads".to_owned(), held.threads)].into()),
+        same(run, "locked memory", locked, |last| last.values().sum::<u64>().to_string()),
+        same(run, "gauges", |held| held.gauges.clone(), |last| format!("{} the same", last.len())),
+    ]);
     let whole = ledger(run);
     table.extend(whole.parts.keys().map(|part| counted(*part, &whole)));
     table.push(appended(run, &whole));
@@ -143,16 +143,25 @@ pub fn passed(table: &[Verdict]) -> bool {
 /// The counts of all cycles together.
 #[must_use]
 pub fn ledger(run: &Run) -> Ledger {
-    let mut whole = Ledger::default();
-    run.cycles.iter().for_each(|cycle| whole.add(cycle.ledger.clone()));
+    let mut whole: Ledger = run.cycles.iter().map(|cycle| cycle.ledger.clone()).collect();
     // The broker's count of appended records is read before the first restart.
     whole.add(Ledger { appended: 0, maybe_appended: 0, ..run.restarts.clone() });
     whole
 }
 
-fn verdict(rule: &str, measured: String, bound: String, kept: bool) -> Verdict {
+pub fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+pub fn verdict(rule: &str, measured: String, bound: impl Into<String>, kept: bool) -> Verdict {
     let outcome = if kept { Outcome::Kept } else { Outcome::Broken };
-    Verdict { rule: rule.to_owned(), measured, bound, outcome }
+    Verdict { rule: rule.to_owned(), measured, bound: bound.into(), outcome }
+}
+
+/// Passes, showing `measured`, if there are no `problems`.
+fn unless(rule: &str, problems: &[String], measured: String, bound: &str) -> Verdict {
+    let kept = problems.is_empty();
+    verdict(rule, if kept { measured } else { problems.join("; ") }, bound, kept)
 }
 
 fn not_judged(rule: &str, why: &str) -> Verdict {
@@ -162,11 +171,7 @@ fn not_judged(rule: &str, why: &str) -> Verdict {
 
 /// The reference cycles, and the last two cycles after them. One cycle's figure can be an accident of timing (whatever
 /// was parked when it was sampled), but a figure that two cycles share is not.
-fn early_and_late(run: &Run) -> Option<(&[Cycle], &[Cycle])> {
-    early_and_late_of(&run.cycles)
-}
-
-fn early_and_late_of(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
+fn early_and_late(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
     let late = cycles.get(REFERENCE..).filter(|late| !late.is_empty())?;
     Some((&cycles[..REFERENCE], &late[late.len().saturating_sub(2)..]))
 }
@@ -174,18 +179,21 @@ fn early_and_late_of(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
 /// Whether memory appears to have grown, so that more cycles are needed to see if it continues.
 #[must_use]
 pub fn looks_grown(run: &Run) -> bool {
-    let of_memory = [
+    memory_rules(run).iter().any(|verdict| verdict.outcome == Outcome::Broken)
+}
+
+fn memory_rules(run: &Run) -> [Verdict; 2] {
+    [
         memory(run, "peak of memory", |cycle| cycle.peak_bytes),
         memory(run, "memory at rest", |cycle| cycle.after.resident_bytes),
-    ];
-    of_memory.iter().any(|verdict| verdict.outcome == Outcome::Broken)
+    ]
 }
 
 /// Passes if late cycles use no more memory than early ones. It also passes if they use more because they did more
 /// work, and the extra cycles show no further growth.
 fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
     let (planned, more) = run.cycles.split_at(run.cycles.len().saturating_sub(run.more as usize));
-    let Some((early, late)) = early_and_late_of(planned) else { return not_judged(rule, "too few cycles") };
+    let Some((early, late)) = early_and_late(planned) else { return not_judged(rule, "too few cycles") };
     let most_of = |cycles: &[Cycle]| cycles.iter().map(&of).max().unwrap_or(0);
     let least_of = |cycles: &[Cycle]| cycles.iter().map(&of).min().unwrap_or(0);
     let (before, after) = (most_of(early), least_of(late));
@@ -193,7 +201,6 @@ fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
         return not_judged(rule, "memory was not read");
     }
     let most = (before as f64 * (1.0 + GROWTH_MAX)) as u64 + SLACK_BYTES;
-    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let mut measured = format!("{:.1} MiB at the end, {:.1} MiB before", mib(after), mib(before));
     let mut kept = after <= most;
     if !kept && !more.is_empty() {
@@ -207,28 +214,21 @@ fn memory(run: &Run, rule: &str, of: impl Fn(&Cycle) -> u64) -> Verdict {
 
 /// Passes if the resources at rest in late cycles do not exceed those of some early cycle. Equality is too strict,
 /// because control-plane connections and disk threads come and go.
-fn no_more(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> Verdict {
-    let Some((early, late)) = early_and_late(run) else { return not_judged(rule, "too few cycles") };
-    let early: Vec<_> = early.iter().map(|cycle| of(&cycle.after)).collect();
-    let late: Vec<_> = late.iter().map(|cycle| of(&cycle.after)).collect();
-    let count = |held: &[(String, u64)], name: &str| {
-        held.iter().find(|(of, _)| of == name).map_or(0, |(_, count)| *count)
-    };
-    let Some(last) = late.last().filter(|last| !last.is_empty()) else {
+fn no_more(run: &Run, rule: &str, of: fn(&Held) -> Named<u64>) -> Verdict {
+    let Some((early, late)) = early_and_late(&run.cycles) else { return not_judged(rule, "too few cycles") };
+    let Some(last) = late.last().map(|cycle| of(&cycle.after)).filter(|last| !last.is_empty()) else {
         return not_judged(rule, "nothing was read");
     };
     let mut words = Vec::new();
-    for (name, _) in last {
-        let before = early.iter().map(|held| count(held, name)).max().unwrap_or(0);
-        let after = late.iter().map(|held| count(held, name)).min().unwrap_or(0);
+    for name in last.keys() {
+        let count = |cycle: &Cycle| of(&cycle.after).get(name).copied().unwrap_or(0);
+        let before = early.iter().map(count).max().unwrap_or(0);
+        let after = late.iter().map(count).min().unwrap_or(0);
         if after > before {
             words.push(format!("{name} {before} -> {after}"));
         }
     }
-    let kept = words.is_empty();
-    let sum: u64 = last.iter().map(|(_, count)| *count).sum();
-    let measured = if kept { sum.to_string() } else { words.join("; ") };
-    verdict(rule, measured, "no more than after an early cycle".to_owned(), kept)
+    unless(rule, &words, last.values().sum::<u64>().to_string(), "no more than after an early cycle")
 }
 
 /// Passes if the broker has no clients and no queued work within the time limit.
@@ -243,54 +243,36 @@ fn at_rest(run: &Run) -> Verdict {
             words.push(format!("cycle {number}: late"));
         }
     }
-    let slowest = run.cycles.iter().filter_map(|cycle| cycle.rest_ms).max();
-    match slowest {
-        None if run.cycles.is_empty() => not_judged(RULE, "no cycle"),
-        _ if words.is_empty() => verdict(
-            RULE,
-            format!("after {} ms at most", slowest.unwrap_or(0)),
-            "all gauges at 0".to_owned(),
-            true,
-        ),
-        _ => verdict(RULE, words.join("; "), "all gauges at 0".to_owned(), false),
-    }
+    let Some(slowest) = run.cycles.iter().map(|cycle| cycle.rest_ms.unwrap_or(0)).max() else {
+        return not_judged(RULE, "no cycle");
+    };
+    unless(RULE, &words, format!("after {slowest} ms at most"), "all gauges at 0")
 }
 
 /// Passes if the values at rest are the same after each cycle as before it. The first cycle is exempt, because it
 /// creates long-lived resources.
-fn same(run: &Run, rule: &str, of: impl Fn(&Held) -> Vec<(String, u64)>) -> Verdict {
-    let Some(later) = run.cycles.get(1..).filter(|later| !later.is_empty()) else {
-        return not_judged(rule, "too few cycles");
-    };
-    let mut words = Vec::new();
-    for (number, cycle) in (2..).zip(later) {
-        let (before, after) = (of(&cycle.before), of(&cycle.after));
-        let was = |name: &str| before.iter().find(|(of, _)| of == name).map(|(_, value)| *value);
-        let is = |name: &str| after.iter().find(|(of, _)| of == name).map(|(_, value)| *value);
-        let gone = before.iter().filter(|(name, _)| is(name).is_none());
-        for (name, _) in after.iter().chain(gone) {
-            if was(name) != is(name) {
-                let shown = |value: Option<u64>| value.map_or("none".to_owned(), |value| show(rule, value));
-                words.push(format!("cycle {number}: {name} {} -> {}", shown(was(name)), shown(is(name))));
-            }
-        }
-    }
-    let bound = "as before each cycle".to_owned();
-    let kept = words.is_empty();
-    let last = later.last().map(|cycle| of(&cycle.after)).unwrap_or_default();
+fn same<T: PartialEq + Display>(
+    run: &Run,
+    rule: &str,
+    of: fn(&Held) -> Named<T>,
+    summary: fn(&Named<T>) -> String,
+) -> Verdict {
+    let [_, .., last] = &run.cycles[..] else { return not_judged(rule, "too few cycles") };
+    let last = of(&last.after);
     if last.is_empty() {
         return not_judged(rule, "nothing was read");
     }
-    let measured = match rule {
-        // Gauge values are stored as floating-point bits.
-        "gauges" => format!("{} the same", last.len()),
-        _ => last.iter().map(|(_, value)| *value).sum::<u64>().to_string(),
-    };
-    verdict(rule, if kept { measured } else { words.join("; ") }, bound, kept)
-}
-
-fn show(rule: &str, value: u64) -> String {
-    if rule == "gauges" { f64::from_bits(value).to_string() } else { value.to_string() }
+    let mut words = Vec::new();
+    for (number, cycle) in (1..).zip(&run.cycles).skip(1) {
+        let (before, after) = (of(&cycle.before), of(&cycle.after));
+        let gone = before.keys().filter(|name| !after.contains_key(*name));
+        for name in after.keys().chain(gone).filter(|name| before.get(*name) != after.get(*name)) {
+            let [was, is] =
+                [&before, &after].map(|held| held.get(name).map_or("none".to_owned(), T::to_string));
+            words.push(format!("cycle {number}: {name} {was} -> {is}"));
+        }
+    }
+    unless(rule, &words, summary(&last), "as before each cycle")
 }
 
 /// A data file is open at most twice, for synced and for plain writes, and not at all once it is deleted.
@@ -303,7 +285,7 @@ fn data_files(run: &Run) -> Verdict {
     verdict(
         RULE,
         format!("{} open, {} of them again, {deleted} deleted", open.data_files, open.data_again),
-        "each twice at most, none deleted".to_owned(),
+        "each twice at most, none deleted",
         deleted == 0 && again,
     )
 }
@@ -312,15 +294,10 @@ fn data_files(run: &Run) -> Verdict {
 fn counted(part: Part, whole: &Ledger) -> Verdict {
     let tally = whole.parts.get(&part).copied().unwrap_or_default();
     let mut measured = format!("{} asked, {} done", tally.asked, tally.done);
-    for (count, word) in [(tally.refused, "refused"), (tally.unknown, "unknown"), (tally.told, "told")] {
-        if count > 0 {
-            measured.push_str(&format!(", {count} {word}"));
-        }
-    }
-    for (count, word) in [(tally.missing, "MISSING"), (tally.repeated, "REPEATED"), (tally.wrong, "WRONG")] {
-        if count > 0 {
-            measured.push_str(&format!(", {count} {word}"));
-        }
+    let outcomes = [(tally.refused, "refused"), (tally.unknown, "unknown"), (tally.told, "told")];
+    let faults = [(tally.missing, "MISSING"), (tally.repeated, "REPEATED"), (tally.wrong, "WRONG")];
+    for (count, word) in outcomes.into_iter().chain(faults).filter(|(count, _)| *count > 0) {
+        measured += &format!(", {count} {word}");
     }
     let lost = tally.missing + tally.repeated + tally.wrong;
     let told = match part {
@@ -332,7 +309,7 @@ fn counted(part: Part, whole: &Ledger) -> Verdict {
     let rule = format!("{}: nothing lost", part.name());
     let kept = lost == 0 && tally.balances() && tally.done > 0 && told;
     let bound = if part == Part::RestartGroup { "each at least once, none dead" } else { "each once" };
-    verdict(&rule, measured, bound.to_owned(), kept)
+    verdict(&rule, measured, bound, kept)
 }
 
 /// Passes if the broker's count of appended records matches its acks.

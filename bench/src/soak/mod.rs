@@ -4,35 +4,34 @@
 //! processes are stopped and all files removed.
 //! Not here: the phases (`steady`, `churn`, `slow`, `overload`, `probe`, `restarts`), the rules (`judge`).
 
-pub mod judge;
-pub mod sample;
-pub mod site;
-pub mod tally;
-
 mod churn;
+mod judge;
 mod overload;
 mod probe;
 mod report;
 mod restarts;
 mod rude;
+mod sample;
+mod site;
 mod slow;
 mod steady;
+mod tally;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use felix_sdk::{Error, PublishError, RequestError, SubscribeError, WatchError};
 use tokio::time::Instant;
 
 use crate::cluster::{ClusterError, DevBroker};
-use crate::load::LoadError;
 use crate::scrape::Page;
 use crate::scratch::Scratch;
 use crate::target::TargetError;
+use crate::values::seconds;
 use judge::{CYCLES_MIN, Cycle, Run};
 use probe::Probe;
-pub use report::SoakReport;
 use sample::{Held, Peak};
 use site::Site;
 use steady::Known;
@@ -54,29 +53,34 @@ const PHASE_SLACK: Duration = Duration::from_secs(180);
 const TOTALS_DELAY: Duration = Duration::from_millis(2_500);
 const TENANT_PUBLISHED: &str = "tenant_published_messages_total";
 
-/// What is run, and where.
-#[derive(Debug, Clone)]
-pub struct SoakPlan {
-    pub cycles: u32,
-    /// Broker restarts after the last cycle.
-    pub restarts: u32,
-    /// Whether timing and rate rules can fail the run. Otherwise they are only reported.
-    pub judges_times: bool,
-    /// Seconds of load in each cycle; rest comes on top.
-    pub seconds: f64,
-    /// The directory for the broker's files, which are removed afterwards.
-    pub dir: PathBuf,
-    /// CPUs of the broker.
-    pub cores: String,
+#[derive(Debug, Clone, clap::Args)]
+pub struct SoakArgs {
+    /// Number of cycles; the last two are compared with the first three.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(i64::from(CYCLES_MIN)..=100_000))]
+    cycles: u32,
+    /// Duration of the load in each cycle, excluding a few seconds of rest.
+    #[arg(long, default_value_t = 30.0, value_parser = seconds)]
+    seconds: f64,
+    /// Broker restarts after the last cycle, with paused readers, an idle producer and clock steps; 0 skips them.
+    #[arg(long, default_value_t = 20, value_name = "COUNT")]
+    restarts: u32,
+    /// Directory for up to 1 GiB of temporary files [default: the system's temporary directory].
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// CPUs of the broker, such as 0,2-3.
+    #[arg(long, value_name = "LIST", default_value = "0,1")]
+    cores: String,
+    /// Report the timing rules without judging them, for shared machines.
+    #[arg(long)]
+    no_times: bool,
+    /// Print all observations as one line of JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// Why the soak could not run.
 #[derive(Debug, thiserror::Error)]
 pub enum SoakError {
-    #[error(
-        "{found} cycles are too few; {CYCLES_MIN} are needed to compare the last two with the first three"
-    )]
-    Cycles { found: u32 },
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: io::Error },
     #[error(transparent)]
@@ -99,10 +103,8 @@ pub enum SoakError {
     Request(#[from] RequestError),
     #[error("a watch: {0}")]
     Watch(#[from] WatchError),
-    #[error("a connection: {0}")]
-    Load(#[from] LoadError),
     #[error("a task ended early: {0}")]
-    Task(tokio::task::JoinError),
+    Task(#[from] tokio::task::JoinError),
     #[error("the broker restarted unexpectedly: process {before}, now {now}\n{log}")]
     Restarted { before: u32, now: u32, log: String },
 }
@@ -110,22 +112,20 @@ pub enum SoakError {
 /// Extra cycles to run if memory appears to grow.
 const MORE_CYCLES: u32 = 2;
 
-/// Runs all cycles, and reports each to the callback.
+/// Runs all cycles, and prints the result. The exit status is 4 if a rule fails.
 ///
 /// # Errors
 /// The broker could not be started, sampled or used at all. All started processes are still stopped.
-pub fn run(plan: &SoakPlan, on_cycle: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakReport, SoakError> {
-    if plan.cycles < CYCLES_MIN {
-        return Err(SoakError::Cycles { found: plan.cycles });
-    }
-    let folder_error = |error| SoakError::Folder { dir: plan.dir.clone(), error };
-    let folder = Scratch::new(&plan.dir, "felix-soak-").map_err(folder_error)?;
+pub fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
+    let dir = plan.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let folder_error = |error| SoakError::Folder { dir: dir.clone(), error };
+    let folder = Scratch::new(&dir, "felix-soak-").map_err(folder_error)?;
     // Use the canonical path, as `/proc` shows it for descriptors.
     let data = folder.path().canonicalize().map_err(folder_error)?;
     let (mut broker, site) = site::start(folder.path(), &plan.cores)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let began = Instant::now();
-    let outcome = runtime.block_on(cycles(plan, &site, &data, on_cycle));
+    let outcome = runtime.block_on(cycles(plan, &site, &data));
     let outcome = check_not_restarted(&mut broker, &site).and(outcome).and_then(|mut run| {
         if plan.restarts > 0 {
             let phase = runtime.block_on(restarts::run(&mut broker, &site, plan.restarts));
@@ -138,7 +138,7 @@ pub fn run(plan: &SoakPlan, on_cycle: &mut dyn FnMut(u32, &Cycle)) -> Result<Soa
     runtime.shutdown_timeout(Duration::from_secs(5));
     let run = outcome?;
     let status = broker.stop();
-    Ok(SoakReport::new(plan, began.elapsed(), run, status))
+    Ok(report::print(plan, began.elapsed().as_secs_f64(), &run, status))
 }
 
 fn check_not_restarted(broker: &mut DevBroker, site: &Site) -> Result<(), SoakError> {
@@ -146,16 +146,11 @@ fn check_not_restarted(broker: &mut DevBroker, site: &Site) -> Result<(), SoakEr
     if now == before { Ok(()) } else { Err(SoakError::Restarted { before, now, log: broker.log() }) }
 }
 
-async fn cycles(
-    plan: &SoakPlan,
-    site: &Site,
-    data: &Path,
-    on_cycle: &mut dyn FnMut(u32, &Cycle),
-) -> Result<Run, SoakError> {
-    let peak = Peak::start(site.pid());
+async fn cycles(plan: &SoakArgs, site: &Site, data: &Path) -> Result<Run, SoakError> {
+    let peak = Peak::of_memory(site.pid());
     let mut known = Known::default();
     let mut run = Run::default();
-    let appended = Page::read(site.metrics())?.total(TENANT_PUBLISHED);
+    let appended = Page::read(site.metrics)?.total(TENANT_PUBLISHED);
     let mut before = rest(site, data).await?.0;
     let mut number = 0;
     while number < plan.cycles + run.more {
@@ -165,7 +160,7 @@ async fn cycles(
         phases(plan, site, number, &mut known, &mut cycle).await?;
         let (after, rest_ms) = rest(site, data).await?;
         (cycle.after, cycle.rest_ms, cycle.peak_bytes) = (after, rest_ms, peak.take());
-        on_cycle(number, &cycle);
+        eprintln!("felix-bench: {}", report::progress(number, &cycle));
         before = cycle.after.clone();
         run.cycles.push(cycle);
         if number == plan.cycles && judge::looks_grown(&run) {
@@ -173,13 +168,13 @@ async fn cycles(
         }
     }
     tokio::time::sleep(TOTALS_DELAY).await;
-    run.appended_at_broker = (Page::read(site.metrics())?.total(TENANT_PUBLISHED) - appended) as u64;
+    run.appended_at_broker = (Page::read(site.metrics)?.total(TENANT_PUBLISHED) - appended) as u64;
     Ok(run)
 }
 
 /// The load of one cycle.
 async fn phases(
-    plan: &SoakPlan,
+    plan: &SoakArgs,
     site: &Site,
     number: u32,
     known: &mut Known,
@@ -224,11 +219,11 @@ async fn bounded<T>(
 /// sample and the time taken, which is `None` on a timeout.
 async fn rest(site: &Site, data: &Path) -> Result<(Held, Option<u64>), SoakError> {
     let begun = Instant::now();
-    let mut held = Held::look(site.pid(), site.metrics(), data)?;
+    let mut held = Held::look(site.pid(), site.metrics, data)?;
     let mut same = 0;
     loop {
         tokio::time::sleep(LOOK).await;
-        let next = Held::look(site.pid(), site.metrics(), data)?;
+        let next = Held::look(site.pid(), site.metrics, data)?;
         same = if next.busy().is_empty() && next.is_as(&held) { same + 1 } else { 0 };
         held = next;
         if same >= SAME_LOOKS {

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use felix_sdk::{Bytes, Client, Idempotence, PublishError, Publisher, Receipt, Start, TryPublishError};
+use felix_sdk::{
+    Bytes, Client, Idempotence, PublishError, Published, Publisher, Receipt, Start, TryPublishError,
+};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -16,7 +18,7 @@ use tokio::time::Instant;
 use super::SoakError;
 use super::judge::Overload;
 use super::site::{self, Site};
-use super::steady::{published, record};
+use super::steady::{acked, record};
 use super::tally::{Ledger, Part};
 
 /// The multiples of the capacity that are offered, in order.
@@ -44,6 +46,13 @@ enum Offer {
     PerSecond(f64),
 }
 
+impl Offer {
+    /// Batches in flight: the closed loop's depth, or else more than the budget admits.
+    fn depth(self) -> usize {
+        if self == Offer::Closed { INFLIGHT } else { 1_024 }
+    }
+}
+
 /// Runs until `until`, plus the time that its clients take to connect and close.
 ///
 /// # Errors
@@ -52,7 +61,6 @@ pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), Soak
     let each = until.saturating_duration_since(Instant::now()) / (FACTORS.len() as u32 + 1);
     let mut ledger = Ledger::default();
     let capacity = flood(site, CLIENTS, Offer::Closed, each, &mut ledger).await?;
-    let mut overload = Overload { capacity, ..Overload::default() };
     let until = Instant::now() + each * FACTORS.len() as u32;
     let (blocking, floods) = (blocked(site, until), async {
         let mut offered = Vec::new();
@@ -64,11 +72,10 @@ pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), Soak
         Ok::<_, SoakError>(offered)
     });
     let (refused, offered) = tokio::join!(blocking, floods);
-    overload.offered = offered?;
+    let offered = offered?;
     let (refusals, latest, of_blocked) = refused?;
-    (overload.refusals, overload.latest_ms) = (refusals, latest.as_millis() as u64);
     ledger.add(of_blocked);
-    Ok((ledger, overload))
+    Ok((ledger, Overload { capacity, offered, refusals, latest_ms: latest.as_millis() as u64 }))
 }
 
 /// Publishes from several clients for `each`, and returns the records accepted per second.
@@ -104,7 +111,7 @@ async fn flood(
     tokio::time::sleep_until(until).await;
     let (seconds, records) = (begun.elapsed().as_secs_f64(), taken.load(Relaxed) - before);
     while let Some(flooded) = flooding.join_next().await {
-        whole.add(flooded.map_err(SoakError::Task)?);
+        whole.add(flooded?);
     }
     for client in open {
         client.close().await;
@@ -113,10 +120,9 @@ async fn flood(
 }
 
 async fn publisher(client: &Client, stream: &str, offer: Offer) -> Result<Publisher, SoakError> {
-    let inflight = if offer == Offer::Closed { INFLIGHT } else { usize::MAX };
     let builder = client.publisher(stream).idempotent(Idempotence::Off).retry_refused(Duration::ZERO);
     let builder = builder.batch(felix_sdk::BatchLimits::one_send_per_frame());
-    Ok(builder.max_in_flight(inflight.min(1_024)).budget_bytes(BUDGET_BYTES).open().await?)
+    Ok(builder.max_in_flight(offer.depth()).budget_bytes(BUDGET_BYTES).open().await?)
 }
 
 async fn publish(
@@ -126,13 +132,11 @@ async fn publish(
     until: Instant,
     taken: Arc<AtomicU64>,
 ) -> Ledger {
-    // The closed loop's depth, or else more than the budget admits.
-    let depth = if offer == Offer::Closed { INFLIGHT } else { 1_024 };
-    let (sent, mut unanswered) = mpsc::channel::<Receipt>(depth);
+    let (sent, mut unanswered) = mpsc::channel::<Receipt>(offer.depth());
     let counting = tokio::spawn(async move {
         let mut ledger = Ledger::default();
         while let Some(receipt) = unanswered.recv().await {
-            let outcome = receipt.await.map(drop);
+            let outcome = receipt.await;
             flooded(&mut ledger, &outcome);
             if outcome.is_ok() {
                 taken.fetch_add(BATCH, Relaxed);
@@ -181,11 +185,11 @@ async fn publish(
 }
 
 /// Overload refusals are expected in this phase; other errors are not.
-fn flooded(ledger: &mut Ledger, outcome: &Result<(), PublishError>) {
+fn flooded(ledger: &mut Ledger, outcome: &Result<Published, PublishError>) {
     if outcome.as_ref().is_err_and(is_overloaded) {
         let tally = ledger.part(Part::Flood);
         (tally.asked, tally.refused) = (tally.asked + BATCH, tally.refused + BATCH);
-    } else if !published(ledger, Part::Flood, BATCH, outcome) {
+    } else if !ledger.published(Part::Flood, BATCH, outcome) {
         ledger.part(Part::Flood).wrong += 1;
     }
 }
@@ -206,10 +210,7 @@ async fn blocked(site: &Site, until: Instant) -> Result<(u64, Duration, Ledger),
     while Instant::now() < until {
         let begun = Instant::now();
         let batch = (0..BATCH).map(|at| record(0, 0, at, RECORD_BYTES)).collect();
-        let outcome = match publisher.send_batch(batch, None).await {
-            Ok(receipt) => receipt.await.map(drop),
-            Err(error) => Err(error),
-        };
+        let outcome = acked(publisher.send_batch(batch, None)).await;
         if outcome.as_ref().is_err_and(is_overloaded) {
             refusals += 1;
             latest = latest.max(begun.elapsed().saturating_sub(site::QUEUE_WAIT));

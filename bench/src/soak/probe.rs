@@ -3,9 +3,6 @@
 //! Invariants: a window in which this process was delayed by other processes is discarded.
 //! Not here: the verdict (`judge`).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use felix_sdk::Publisher;
@@ -13,6 +10,7 @@ use tokio::time::Instant;
 
 use super::SoakError;
 use super::judge::{QUIET_MAX_MS, Quiet};
+use super::sample::Peak;
 use super::site::{self, Site};
 use super::steady::record;
 use super::tally::Ledger;
@@ -25,54 +23,14 @@ const TIMES: u64 = 3;
 const FLOOR_US: u64 = 20_000;
 /// The watchdog thread's interval, and how late it may wake.
 const LOOK: Duration = Duration::from_millis(5);
-const LATE_MAX: Duration = Duration::from_millis(15);
+const LATE_MAX_US: u64 = 15_000;
 /// The limit on windows, including disturbed ones.
 const WINDOWS_MAX: u64 = 60;
 
-/// A thread that measures its own scheduling delay. It stops when dropped.
-#[derive(Debug)]
-pub struct Punctual {
-    late_us: Arc<AtomicU64>,
-    ended: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Punctual {
-    /// Starts the thread.
-    #[must_use]
-    pub fn start() -> Punctual {
-        let (late_us, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (seen, stopped) = (Arc::clone(&late_us), Arc::clone(&ended));
-        let thread = std::thread::spawn(move || {
-            while !stopped.load(Relaxed) {
-                let begun = std::time::Instant::now();
-                std::thread::sleep(LOOK);
-                let late = begun.elapsed().saturating_sub(LOOK);
-                seen.fetch_max(u64::try_from(late.as_micros()).unwrap_or(u64::MAX), Relaxed);
-            }
-        });
-        Punctual { late_us, ended, thread: Some(thread) }
-    }
-
-    /// The longest delay since the last call.
-    #[must_use]
-    pub fn take(&self) -> Duration {
-        Duration::from_micros(self.late_us.swap(0, Relaxed))
-    }
-}
-
-impl Drop for Punctual {
-    fn drop(&mut self) {
-        self.ended.store(true, Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
-}
-
 /// Measures the p99 latency of single publishes, discarding disturbed windows.
 pub struct Probe {
-    punctual: Punctual,
+    /// This process's scheduling delay.
+    late_us: Peak,
     pub ledger: Ledger,
 }
 
@@ -80,7 +38,7 @@ impl Probe {
     /// Starts watching for scheduling delays.
     #[must_use]
     pub fn start() -> Probe {
-        Probe { punctual: Punctual::start(), ledger: Ledger::default() }
+        Probe { late_us: Peak::start(LOOK, |late| late.as_micros() as u64), ledger: Ledger::default() }
     }
 
     /// The 99th percentile before the load, microseconds; `None` if several windows in a row were disturbed.
@@ -108,19 +66,14 @@ impl Probe {
         let client = site.client().await?;
         let publisher = client.publisher(site::PROBE).open().await?;
         let bound_us = (TIMES * before_us).max(FLOOR_US);
-        let mut quiet = Quiet { before_us, bound_us, back_ms: None };
         let mut waited_ms = 0;
         let mut recovery = None;
         for _ in 0..WINDOWS_MAX {
             let Some(seen) = self.window(&publisher).await? else { continue };
-            if seen <= bound_us {
-                quiet.back_ms = Some(waited_ms);
-                recovery = Some(quiet);
-                break;
-            }
+            let back_ms = (seen <= bound_us).then_some(waited_ms);
             waited_ms += WINDOW.as_millis() as u64;
-            if waited_ms > QUIET_MAX_MS {
-                recovery = Some(quiet);
+            if back_ms.is_some() || waited_ms > QUIET_MAX_MS {
+                recovery = Some(Quiet { before_us, bound_us, back_ms });
                 break;
             }
         }
@@ -131,7 +84,7 @@ impl Probe {
 
     /// The percentile of one window, microseconds; `None` when this process was delayed in it.
     async fn window(&mut self, publisher: &Publisher) -> Result<Option<u64>, SoakError> {
-        let _ = self.punctual.take();
+        let _ = self.late_us.take();
         let end = Instant::now() + WINDOW;
         let mut ticks = tokio::time::interval(PACE);
         let mut took = Vec::new();
@@ -142,7 +95,7 @@ impl Probe {
             self.ledger.appended += 1;
             took.push(begun.elapsed().as_micros() as u64);
         }
-        Ok(percentile(took).filter(|_| self.punctual.take() <= LATE_MAX))
+        Ok(percentile(took).filter(|_| self.late_us.take() <= LATE_MAX_US))
     }
 }
 

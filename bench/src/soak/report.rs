@@ -1,94 +1,65 @@
-//! The result of a soak, as a table and as JSON. Scope: plain values.
+//! The result of a soak, as a table or as JSON. Scope: one run.
 //! Not here: the rules (`judge`).
 
-use std::fmt;
-use std::time::Duration;
+use std::process::ExitCode;
 
-use serde::Serialize;
-
-use super::SoakPlan;
-use super::judge::{OF_TIME, Outcome, Run, Verdict, judge, ledger, passed};
+use super::SoakArgs;
+use super::judge::{Cycle, OF_TIME, Outcome, Run, Verdict, judge, ledger, mib, passed, verdict};
 use crate::machine::{Machine, load_average};
 
-/// The observations and verdicts of a soak.
-#[derive(Debug, Clone, Serialize)]
-pub struct SoakReport {
-    pub kind: &'static str,
-    pub cycles_asked: u32,
-    pub seconds: f64,
-    /// Seconds of all cycles with their rests.
-    pub took_s: f64,
-    pub machine: Machine,
-    pub load_average: f64,
-    pub verdicts: Vec<Verdict>,
-    /// The broker's exit status; `None` if it had to be killed.
-    pub end_status: Option<i32>,
-    /// Messages for the first inconsistencies and failures.
-    pub words: Vec<String>,
-    #[serde(flatten)]
-    pub run: Run,
-}
-
-impl SoakReport {
-    /// Judges a run.
-    #[must_use]
-    pub fn new(plan: &SoakPlan, took: Duration, run: Run, end_status: Option<i32>) -> SoakReport {
-        let mut verdicts = judge(&run);
-        verdicts.push(ended(end_status));
-        let stated = |verdict: &&mut Verdict| {
-            !plan.judges_times && OF_TIME.contains(&&*verdict.rule) && verdict.outcome != Outcome::Kept
-        };
-        verdicts.iter_mut().filter(stated).for_each(|verdict| verdict.outcome = Outcome::Stated);
-        SoakReport {
-            kind: "soak",
-            cycles_asked: plan.cycles,
-            seconds: plan.seconds,
-            took_s: took.as_secs_f64(),
-            machine: Machine::look(),
-            load_average: load_average(),
-            verdicts,
-            end_status,
-            words: ledger(&run).words,
-            run,
+/// Judges a run and prints the result. `end_status` is the broker's exit status, or `None` if it had to be killed.
+pub fn print(plan: &SoakArgs, took_s: f64, run: &Run, end_status: Option<i32>) -> ExitCode {
+    let mut verdicts = judge(run);
+    let ended = end_status.map_or("killed".to_owned(), |status| format!("status {status}"));
+    verdicts.push(verdict("the end in order", ended, "status 0", end_status == Some(0)));
+    for verdict in &mut verdicts {
+        if plan.no_times && OF_TIME.contains(&&*verdict.rule) && verdict.outcome != Outcome::Kept {
+            verdict.outcome = Outcome::Stated;
         }
     }
-
-    /// Whether all rules pass.
-    #[must_use]
-    pub fn passed(&self) -> bool {
-        passed(&self.verdicts)
-    }
-}
-
-fn ended(status: Option<i32>) -> Verdict {
-    let measured = status.map_or("killed".to_owned(), |status| format!("status {status}"));
-    let outcome = if status == Some(0) { Outcome::Kept } else { Outcome::Broken };
-    Verdict { rule: "the end in order".to_owned(), measured, bound: "status 0".to_owned(), outcome }
-}
-
-impl fmt::Display for SoakReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "soak: {} cycles of {:.0} s in {:.0} s",
-            self.run.cycles.len(),
-            self.seconds,
-            self.took_s
-        )?;
-        let width = self.verdicts.iter().map(|verdict| verdict.rule.len()).max().unwrap_or(0);
-        for verdict in &self.verdicts {
-            let word = match verdict.outcome {
+    let (passed, words) = (passed(&verdicts), ledger(run).words);
+    if plan.json {
+        let json = serde_json::json!({
+            "kind": "soak",
+            "cycles_asked": plan.cycles,
+            "seconds": plan.seconds,
+            "took_s": took_s,
+            "machine": Machine::look(),
+            "load_average": load_average(),
+            "verdicts": verdicts,
+            "end_status": end_status,
+            "words": words,
+            "cycles": run.cycles,
+            "more": run.more,
+            "appended_at_broker": run.appended_at_broker,
+            "restarts": run.restarts,
+            "passed": passed,
+        });
+        println!("{json}");
+    } else {
+        println!("soak: {} cycles of {:.0} s in {took_s:.0} s", run.cycles.len(), plan.seconds);
+        let width = verdicts.iter().map(|verdict| verdict.rule.len()).max().unwrap_or(0);
+        for Verdict { rule, measured, bound, outcome } in &verdicts {
+            let word = match outcome {
                 Outcome::Kept => "kept",
                 Outcome::Broken => "BROKEN",
                 Outcome::NotJudged => "NOT JUDGED",
                 Outcome::Stated => "stated",
             };
-            let Verdict { rule, measured, bound, .. } = verdict;
-            writeln!(f, "{word:<10}  {rule:<width$}  {measured}  ({bound})")?;
+            println!("{word:<10}  {rule:<width$}  {measured}  ({bound})");
         }
-        for words in &self.words {
-            writeln!(f, "  {words}")?;
-        }
-        Ok(())
+        words.iter().for_each(|words| println!("  {words}"));
     }
+    if passed { ExitCode::SUCCESS } else { ExitCode::from(4) }
+}
+
+pub fn progress(number: u32, cycle: &Cycle) -> String {
+    let rest = cycle.rest_ms.map_or("NOT AT REST".to_owned(), |ms| format!("at rest after {ms} ms"));
+    let descriptors: u64 = cycle.after.open.by_kind.values().sum::<u64>() + cycle.after.open.data_files;
+    format!(
+        "cycle {number}: peak {:.1} MiB, {:.1} MiB {rest}, {descriptors} descriptors, {} threads",
+        mib(cycle.peak_bytes),
+        mib(cycle.after.resident_bytes),
+        cycle.after.threads
+    )
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::SoakError;
 use super::site::{self, Site};
-use super::steady::{Checked, PATIENCE, count, mixed_len, published, read, record};
+use super::steady::{Checked, PATIENCE, acked, mixed_len, read, record};
 use super::tally::{Ledger, Part};
 use crate::cluster::{DevBroker, catalog_command};
 
@@ -72,7 +72,7 @@ pub async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> Result<L
     stop.send_replace(true);
     for task in tasks {
         let ended = timeout(3 * PATIENCE, task).await.map_err(|_| SoakError::Late(3 * PATIENCE.as_secs()))?;
-        ledger.add(ended.map_err(SoakError::Task)??);
+        ledger.add(ended??);
     }
     for client in clients {
         client.close().await;
@@ -124,8 +124,7 @@ async fn step_clock(site: &Site, clock: &Path, round: u32, ledger: &mut Ledger) 
     let mut lock = async |name: &str, wins: bool| {
         let key = format!("lock/{round}/{name}");
         let outcome = cache.put_if(&key, "held", LOCK_TTL, Condition::Absent).await;
-        count(ledger.part(Part::ClockSteps), &outcome);
-        if outcome?.applied != wins && began.elapsed() < LOCK_TTL {
+        if ledger.count(Part::ClockSteps, outcome)?.applied != wins && began.elapsed() < LOCK_TTL {
             ledger.wrong(Part::ClockSteps, || format!("{key} does not have exactly one winner"));
         }
         Ok::<(), SoakError>(())
@@ -152,7 +151,7 @@ async fn write(
             let index = number * u64::from(KEYS) + u64::from(key);
             let len = if index.is_multiple_of(LARGE_EVERY) { LARGE_BYTES } else { mixed_len(index) };
             publisher.send(record(0, key, number, len), Bytes::from(format!("key-{key}"))).await?.await?;
-            published(&mut ledger, Part::RestartStream, 1, &Ok(()));
+            ledger.published(Part::RestartStream, 1, &Ok(()));
             sleep(PACE).await;
         }
         number += 1;
@@ -165,9 +164,8 @@ async fn write(
 async fn write_rarely(publisher: Publisher, mut stopped: watch::Receiver<bool>) -> Result<Ledger, SoakError> {
     let mut ledger = Ledger::default();
     loop {
-        let outcome =
-            async { publisher.send("rare", Bytes::from_static(b"key")).await?.await.map(drop) }.await;
-        published(&mut ledger, Part::IdleProducer, 1, &outcome);
+        let outcome = acked(publisher.send("rare", Bytes::from_static(b"key"))).await;
+        ledger.published(Part::IdleProducer, 1, &outcome);
         if let Err(error) = outcome {
             ledger.part(Part::IdleProducer).wrong += u64::from(!error.is_outcome_unknown());
             return Ok(ledger);

@@ -1,5 +1,5 @@
-//! Samples a broker's memory, file descriptors, threads and gauges. Scope: one sample, or a thread that samples only
-//! memory.
+//! Samples a broker's memory, file descriptors, threads and gauges. Scope: one sample, or a thread that tracks a
+//! peak.
 //! Owns: the reading of `/proc` and of the metrics page, and which gauges must return to their earlier values.
 //! Invariants: the only request sent to the broker is for its metrics page.
 //! Not here: comparing samples (`judge`).
@@ -9,9 +9,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
@@ -164,42 +163,34 @@ fn status_number(status: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// A thread that tracks a broker's peak memory. It stops when dropped.
+/// A thread that tracks the largest of repeated samples. It stops when this is dropped.
 #[derive(Debug)]
-pub struct Peak {
-    seen: Arc<AtomicU64>,
-    ended: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
+pub struct Peak(Arc<AtomicU64>);
 
 impl Peak {
-    /// Starts sampling.
-    #[must_use]
-    pub fn start(pid: u32) -> Peak {
-        let (seen, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (largest, stopped) = (Arc::clone(&seen), Arc::clone(&ended));
-        let thread = std::thread::spawn(move || {
-            while !stopped.load(Relaxed) {
-                largest.fetch_max(proc::resident_bytes(pid).unwrap_or(0), Relaxed);
-                std::thread::sleep(EVERY);
+    /// Calls `sample` after every sleep of `every`, with the time by which the sleep overran.
+    pub fn start(every: Duration, sample: impl Fn(Duration) -> u64 + Send + 'static) -> Peak {
+        let peak = Peak(Arc::default());
+        let shared = Arc::downgrade(&peak.0);
+        std::thread::spawn(move || {
+            while let Some(largest) = shared.upgrade() {
+                let begun = Instant::now();
+                std::thread::sleep(every);
+                largest.fetch_max(sample(begun.elapsed().saturating_sub(every)), Relaxed);
             }
         });
-        Peak { seen, ended, thread: Some(thread) }
+        peak
     }
 
-    /// The peak since the last call, in bytes.
+    /// Tracks a process's resident memory, in bytes.
+    pub fn of_memory(pid: u32) -> Peak {
+        Peak::start(EVERY, move |_| proc::resident_bytes(pid).unwrap_or(0))
+    }
+
+    /// The peak since the last call.
     #[must_use]
     pub fn take(&self) -> u64 {
-        self.seen.swap(0, Relaxed)
-    }
-}
-
-impl Drop for Peak {
-    fn drop(&mut self) {
-        self.ended.store(true, Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        self.0.swap(0, Relaxed)
     }
 }
 
@@ -261,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_this_process_has_a_peak() {
-        let peak = Peak::start(std::process::id());
+        let peak = Peak::of_memory(std::process::id());
         while peak.take() == 0 {
             std::thread::yield_now();
         }

@@ -62,7 +62,7 @@ const SETTINGS: &[&str] = &[
 #[derive(Debug, Clone)]
 pub struct Site {
     ready: Ready,
-    metrics: SocketAddr,
+    pub metrics: SocketAddr,
 }
 
 /// Starts the broker with its files in `dir`.
@@ -99,12 +99,6 @@ impl Site {
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.ready.pids.broker
-    }
-
-    /// Where its metrics are.
-    #[must_use]
-    pub fn metrics(&self) -> SocketAddr {
-        self.metrics
     }
 
     /// A client with connections of its own.

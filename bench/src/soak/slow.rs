@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::SoakError;
 use super::rude::{self, Until};
 use super::site::{self, Site};
-use super::steady::{Checked, PATIENCE, count, mixed_len, published, record};
+use super::steady::{Checked, PATIENCE, acked, mixed_batch, record};
 use super::tally::{Ledger, Part};
 
 /// Written to each stream and to the cache. The transport holds up to 4 MiB of a stream that is not read.
@@ -42,11 +42,7 @@ pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, Soak
         group(site, cycle, until),
         cut_off(site, until),
     );
-    let mut whole = Ledger::default();
-    for part in [durable?, memory?, cache?, group?, cut?] {
-        whole.add(part);
-    }
-    Ok(whole)
+    [durable, memory, cache, group, cut].into_iter().collect()
 }
 
 async fn open(client: &Client, stream: &str) -> Result<Subscription, SoakError> {
@@ -64,19 +60,16 @@ async fn stream(site: &Site, stream: &'static str, cycle: u32, until: Instant) -
     let mut written = 0;
     while written < BYTES {
         let numbers = end..end + BATCH;
-        let records = numbers.clone().map(|number| record(cycle, 0, number, mixed_len(number))).collect();
-        written += numbers.clone().map(|number| mixed_len(number) as u64).sum::<u64>();
-        let outcome = match publisher.send_batch(records, Bytes::from_static(b"slow")).await {
-            Ok(receipt) => receipt.await.map(drop),
-            Err(error) => Err(error),
-        };
+        let records = mixed_batch(cycle, 0, numbers.clone());
+        written += records.iter().map(|record| record.len() as u64).sum::<u64>();
+        let outcome = acked(publisher.send_batch(records, Bytes::from_static(b"slow"))).await;
         end += BATCH;
         let refused = outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown());
         if refused {
             // Expected: an in-memory stream keeps undelivered records, and refuses more.
             let tally = ledger.part(Part::Slow);
             (tally.asked, tally.refused) = (tally.asked + BATCH, tally.refused + BATCH);
-        } else if published(&mut ledger, Part::Slow, BATCH, &outcome) {
+        } else if ledger.published(Part::Slow, BATCH, &outcome) {
             continue;
         }
         excused.extend(numbers);
@@ -102,13 +95,12 @@ async fn cache(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     for number in 0..BYTES / RECORD_BYTES {
         let key = format!("k{}", number % KEYS);
         let outcome = cache.put(&key, record(0, 0, number, RECORD_BYTES as usize), None).await;
-        if count(ledger.part(Part::Slow), &outcome) {
+        if ledger.count(Part::Slow, outcome).is_ok() {
             newest.insert(key, number);
         }
     }
     tokio::time::sleep_until(until).await;
-    let told = catch_up(&mut watch, newest, &mut ledger).await;
-    ledger.part(Part::Slow).told += told;
+    catch_up(&mut watch, newest, &mut ledger).await;
     drop(watch);
     client.close().await;
     watching.close().await;
@@ -116,13 +108,12 @@ async fn cache(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
 }
 
 /// Reads until every key has its newest value, and counts those that do not get it.
-async fn catch_up(watch: &mut Watch, mut newest: BTreeMap<String, u64>, ledger: &mut Ledger) -> u64 {
+async fn catch_up(watch: &mut Watch, mut newest: BTreeMap<String, u64>, ledger: &mut Ledger) {
     let deadline = Instant::now() + PATIENCE;
-    let mut told = 0;
     while !newest.is_empty() {
         match tokio::time::timeout_at(deadline, watch.next_item()).await {
             Ok(Some(WatchItem::Change(change))) => {
-                told += 1;
+                ledger.part(Part::Slow).told += 1;
                 let value = change.value.as_deref().and_then(|value| value.get(8..16)?.try_into().ok());
                 if value.map(u64::from_be_bytes) == newest.get(&change.key).copied() {
                     newest.remove(&change.key);
@@ -134,7 +125,6 @@ async fn catch_up(watch: &mut Watch, mut newest: BTreeMap<String, u64>, ledger: 
         }
     }
     ledger.part(Part::Slow).missing += newest.len() as u64;
-    told
 }
 
 /// A consumer claims records and settles none; another one gets them all.
@@ -146,11 +136,8 @@ async fn group(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakEr
     let publisher = client.publisher(site::SLOW_JOBS).open().await?;
     for number in 0..JOBS {
         let key = Bytes::from(format!("job-{number}"));
-        let outcome = match publisher.send(record(cycle, 0, number, 256), key).await {
-            Ok(receipt) => receipt.await.map(drop),
-            Err(error) => Err(error),
-        };
-        published(&mut ledger, Part::Slow, 1, &outcome);
+        let outcome = acked(publisher.send(record(cycle, 0, number, 256), key)).await;
+        ledger.published(Part::Slow, 1, &outcome);
     }
     let held = stuck.group(site::SLOW_JOBS, GROUP)?.visibility(VISIBILITY);
     let poll = Poll { max_records: 100, wait: Duration::ZERO, reclaim: false };
@@ -202,7 +189,7 @@ async fn cut_off(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let mut ledger = Ledger::default();
     let mut gone = Vec::new();
     for one in silent {
-        match one.await.map_err(SoakError::Task)? {
+        match one.await? {
             Ok(rude) => gone.push(rude),
             Err(error) => ledger.wrong(Part::Slow, || error.to_string()),
         }

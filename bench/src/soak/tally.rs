@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_sdk::{PublishError, RequestError};
 use serde::Serialize;
 
 /// The number of inconsistency messages kept.
@@ -124,6 +125,37 @@ impl Ledger {
         self.parts.entry(part).or_default()
     }
 
+    /// Counts the outcome of a request, and returns it.
+    pub fn count<T>(&mut self, part: Part, outcome: Result<T, RequestError>) -> Result<T, RequestError> {
+        let tally = self.part(part);
+        tally.asked += 1;
+        match &outcome {
+            Ok(_) => tally.done += 1,
+            Err(error) if error.is_outcome_unknown() => tally.unknown += 1,
+            Err(_) => tally.refused += 1,
+        }
+        outcome
+    }
+
+    /// Counts a publish of `records`. Returns true if it succeeded.
+    pub fn published<T>(&mut self, part: Part, records: u64, outcome: &Result<T, PublishError>) -> bool {
+        let tally = self.part(part);
+        tally.asked += records;
+        let Err(error) = outcome else {
+            tally.done += records;
+            self.appended += records;
+            return true;
+        };
+        if error.is_outcome_unknown() {
+            tally.unknown += records;
+            self.maybe_appended += records;
+        } else {
+            tally.refused += records;
+        }
+        self.say(part, || error.to_string());
+        false
+    }
+
     /// Counts an inconsistency in one part.
     pub fn wrong(&mut self, part: Part, words: impl FnOnce() -> String) {
         self.part(part).wrong += 1;
@@ -146,6 +178,14 @@ impl Ledger {
         self.maybe_appended += other.maybe_appended;
         let room = WORDS_MAX - self.words.len().min(WORDS_MAX);
         self.words.extend(other.words.into_iter().take(room));
+    }
+}
+
+impl FromIterator<Ledger> for Ledger {
+    fn from_iter<I: IntoIterator<Item = Ledger>>(ledgers: I) -> Ledger {
+        let mut whole = Ledger::default();
+        ledgers.into_iter().for_each(|ledger| whole.add(ledger));
+        whole
     }
 }
 

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_sdk::{Bytes, Cache, Watch, WatchError, WatchItem};
+use felix_sdk::{Bytes, Cache, RequestError, Watch, WatchError, WatchItem};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{PATIENCE, count};
+use super::PATIENCE;
 use crate::soak::SoakError;
 use crate::soak::site::{self, Site};
 use crate::soak::tally::{Ledger, Part, Sequence};
@@ -117,7 +117,7 @@ pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger,
         tokio::select! {
             Some(item) = watch.next_item() => told.told(item),
             Some(worked) = working.join_next() => {
-                let (writer, ledger) = worked.map_err(SoakError::Task)?;
+                let (writer, ledger) = worked?;
                 whole.add(ledger);
                 keys.0.push(writer);
             }
@@ -160,26 +160,38 @@ impl Writer {
     }
 
     async fn put(&mut self, cache: &Cache, at: usize, ledger: &mut Ledger) {
-        let key = self.keys.entry(at).or_default();
-        let change = key.changes;
+        let change = self.keys.entry(at).or_default().changes;
         let outcome = cache.put(&name(self.number, at), value(change), None).await;
-        if count(ledger.part(Part::Cache), &outcome) {
-            key.is(Some(change));
-            key.changes += 1;
-            ledger.part(Part::Watch).asked += 1;
-            ledger.part(Part::Watch).done += 1;
-        } else if outcome.is_err_and(|error| error.is_outcome_unknown()) {
-            key.may_be(Some(change));
-            key.changes += 1;
-            self.excused.entry(name(self.number, at)).or_default().insert(change);
+        self.changed(at, Some(change), outcome, ledger);
+    }
+
+    /// Records the outcome of a put of `value`, or of a delete for `None`.
+    fn changed<T>(
+        &mut self,
+        at: usize,
+        value: Option<u64>,
+        outcome: Result<T, RequestError>,
+        ledger: &mut Ledger,
+    ) {
+        let key = self.keys.entry(at).or_default();
+        match ledger.count(Part::Cache, outcome) {
+            Ok(_) => {
+                key.is(value);
+                ledger.part(Part::Watch).asked += 1;
+                ledger.part(Part::Watch).done += 1;
+            }
+            Err(error) if error.is_outcome_unknown() => {
+                key.may_be(value);
+                self.excused.entry(name(self.number, at)).or_default().insert(key.changes);
+            }
+            Err(_) => return,
         }
+        key.changes += 1;
     }
 
     async fn get(&mut self, cache: &Cache, at: usize, ledger: &mut Ledger) {
         let key = self.keys.entry(at).or_default();
-        let outcome = cache.get(&name(self.number, at)).await;
-        count(ledger.part(Part::Cache), &outcome);
-        let Ok(entry) = outcome else { return };
+        let Ok(entry) = ledger.count(Part::Cache, cache.get(&name(self.number, at)).await) else { return };
         let found = entry.map(|entry| number(&entry.value));
         let known = key.may_have.clone();
         if !key.agrees(found) {
@@ -194,46 +206,28 @@ impl Writer {
             // Deleting a missing key would not be a change.
             return self.put(cache, at, ledger).await;
         }
-        let change = key.changes;
-        let outcome = cache.delete(&name(self.number, at)).await;
-        count(ledger.part(Part::Cache), &outcome);
-        match outcome {
-            Ok(found) => {
-                let found = found.map(|value| number(&value));
-                if !key.agrees(found) {
-                    let name = name(self.number, at);
-                    ledger.wrong(Part::Cache, || format!("{name} was deleted with {found:?}"));
-                }
-                key.is(None);
-                key.changes += 1;
-                ledger.part(Part::Watch).asked += 1;
-                ledger.part(Part::Watch).done += 1;
-            }
-            Err(error) if error.is_outcome_unknown() => {
-                key.may_be(None);
-                key.changes += 1;
-                self.excused.entry(name(self.number, at)).or_default().insert(change);
-            }
-            Err(_) => {}
+        let name = name(self.number, at);
+        let outcome = cache.delete(&name).await.map(|found| found.map(|value| number(&value)));
+        if let Ok(found) = outcome
+            && !key.agrees(found)
+        {
+            ledger.wrong(Part::Cache, || format!("{name} was deleted with {found:?}"));
         }
+        self.changed(at, None, outcome, ledger);
     }
 
     /// Checks that the expiring value has expired, and puts another.
     async fn expire(&mut self, cache: &Cache, ledger: &mut Ledger) {
-        if let Some((key, over)) = self.expiring.take() {
-            if Instant::now() < over {
-                self.expiring = Some((key, over));
+        if let Some((key, over)) = &self.expiring {
+            if Instant::now() < *over {
                 return;
             }
-            let outcome = cache.get(&key).await;
-            count(ledger.part(Part::Cache), &outcome);
-            if matches!(outcome, Ok(Some(_))) {
+            if matches!(ledger.count(Part::Cache, cache.get(key).await), Ok(Some(_))) {
                 ledger.wrong(Part::Cache, || format!("{key} has a value after its TTL"));
             }
         }
         let key = format!("t/{}/{}", self.number, self.step % KEYS);
-        let outcome = cache.put(&key, value(0), TTL).await;
-        count(ledger.part(Part::Cache), &outcome);
+        let _ = ledger.count(Part::Cache, cache.put(&key, value(0), TTL).await);
         self.expiring = Some((key, Instant::now() + OVER));
     }
 }

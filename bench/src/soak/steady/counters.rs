@@ -5,43 +5,28 @@
 use std::time::Duration;
 
 use felix_sdk::Counters;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::count;
 use crate::soak::SoakError;
 use crate::soak::site::{self, Site};
 use crate::soak::tally::{Ledger, Part, Sum};
 
-const WRITERS: usize = 2;
 const COUNTERS: usize = 8;
 const PACE: Duration = Duration::from_millis(5);
 
-/// The sums of all writers.
-#[derive(Debug, Default)]
-pub struct Sums(Vec<[Sum; COUNTERS]>);
+/// The sums of both writers.
+pub type Sums = [[Sum; COUNTERS]; 2];
 
 /// Adds and reads until `until`.
 ///
 /// # Errors
 /// A client could not be created.
-pub async fn run(site: &Site, until: Instant, sums: &mut Sums) -> Result<Ledger, SoakError> {
+pub async fn run(site: &Site, until: Instant, [first, second]: &mut Sums) -> Result<Ledger, SoakError> {
     let client = site.client().await?;
-    sums.0.resize_with(WRITERS, Default::default);
-    let mut working = JoinSet::new();
-    for (writer, mut known) in sums.0.iter().copied().enumerate() {
-        let counters = client.counters(site::CACHE)?;
-        working.spawn(async move {
-            let ledger = work(&counters, writer, &mut known, until).await;
-            (writer, known, ledger)
-        });
-    }
-    let mut whole = Ledger::default();
-    while let Some(worked) = working.join_next().await {
-        let (writer, known, ledger) = worked.map_err(SoakError::Task)?;
-        whole.add(ledger);
-        sums.0[writer] = known;
-    }
+    let counters = [client.counters(site::CACHE)?, client.counters(site::CACHE)?];
+    let (mut whole, other) =
+        tokio::join!(work(&counters[0], 0, first, until), work(&counters[1], 1, second, until));
+    whole.add(other);
     client.close().await;
     Ok(whole)
 }
@@ -49,17 +34,12 @@ pub async fn run(site: &Site, until: Instant, sums: &mut Sums) -> Result<Ledger,
 async fn work(counters: &Counters, writer: usize, known: &mut [Sum; COUNTERS], until: Instant) -> Ledger {
     let mut ledger = Ledger::default();
     let mut ticks = tokio::time::interval(PACE);
-    for step in 0_usize.. {
-        if Instant::now() >= until {
-            break;
-        }
+    for step in (0_usize..).take_while(|_| Instant::now() < until) {
         ticks.tick().await;
         let at = step % COUNTERS;
         let key = format!("c/{writer}/{at}");
         let delta = [1, 5, -3, 1_000_000_007, -9][step % 5];
-        let outcome = counters.add(&key, delta).await;
-        count(ledger.part(Part::Counter), &outcome);
-        match outcome {
+        match ledger.count(Part::Counter, counters.add(&key, delta).await) {
             Ok(sum) if known[at].added(delta, sum) => {}
             Ok(sum) => ledger.wrong(Part::Counter, || format!("{key} is {sum} after an add of {delta}")),
             Err(error) if error.is_outcome_unknown() => known[at].may_have_added(delta),
@@ -68,9 +48,7 @@ async fn work(counters: &Counters, writer: usize, known: &mut [Sum; COUNTERS], u
     }
     for (at, sum) in known.iter_mut().enumerate() {
         let key = format!("c/{writer}/{at}");
-        let outcome = counters.get(&key).await;
-        count(ledger.part(Part::Counter), &outcome);
-        if let Ok(found) = outcome
+        if let Ok(found) = ledger.count(Part::Counter, counters.get(&key).await)
             && !sum.read(found.unwrap_or(0))
         {
             ledger.wrong(Part::Counter, || format!("{key} is read as {found:?}"));

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use felix_sdk::{Bytes, Client, Delivery, Group, Offset, Poll, PublishError, SeekTo};
+use felix_sdk::{Bytes, Client, Delivery, Group, Offset, Poll, SeekTo};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::PATIENCE;
-use super::streams::{mixed_len, record};
+use super::streams::{acked, mixed_batch};
 use crate::soak::SoakError;
 use crate::soak::site::{self, Site};
-use crate::soak::tally::{Ledger, Part, Tally};
+use crate::soak::tally::{Ledger, Part};
 
 const GROUP: &str = "workers";
 const PACE: Duration = Duration::from_millis(20);
@@ -104,7 +104,7 @@ pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, Soak
     for shard in 0..site::SHARDS {
         consumers.spawn(consume(group.clone(), shard, records.clone(), stopped.clone()));
     }
-    let published = publish(&client, cycle, until, &records).await?;
+    publish(&client, cycle, until, &records).await?;
     let settled = settle_all(&group, &records).await;
     stop.send_replace(true);
     while consumers.join_next().await.is_some() {}
@@ -113,51 +113,36 @@ pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, Soak
     let mut held = lock(&records);
     let mut whole = std::mem::take(&mut held.ledger);
     let tally = whole.part(Part::Group);
-    (tally.asked, tally.done) = (published.asked, published.done);
-    (tally.refused, tally.unknown) = (published.refused, published.unknown);
     tally.missing += held.known.values().filter(|known| !known.settled).count() as u64;
-    tally.missing += published.done.saturating_sub(held.known.len() as u64);
-    whole.appended += published.done;
-    whole.maybe_appended += published.unknown;
+    tally.missing += tally.done.saturating_sub(held.known.len() as u64);
     if let Err(words) = settled {
         whole.wrong(Part::Group, || words);
     }
     Ok(whole)
 }
 
-async fn publish(client: &Client, cycle: u32, until: Instant, records: &Shared) -> Result<Tally, SoakError> {
+async fn publish(client: &Client, cycle: u32, until: Instant, records: &Shared) -> Result<(), SoakError> {
     let publisher = client.publisher(site::JOBS).open().await?;
-    let mut tally = Tally::default();
     let mut ticks = tokio::time::interval(PACE);
     let mut next = 0;
     while Instant::now() < until {
         ticks.tick().await;
-        let batch: Vec<Bytes> =
-            (next..next + BATCH).map(|number| record(cycle, 0, number, mixed_len(number))).collect();
         let key = Bytes::from(format!("job-{}", next % 64));
-        tally.asked += BATCH;
-        let outcome: Result<_, PublishError> = match publisher.send_batch(batch, key).await {
-            Ok(receipt) => receipt.await,
-            Err(error) => Err(error),
-        };
-        match outcome {
-            Ok(published) => {
-                tally.done += BATCH;
-                let first = published.offset.map_or(0, Offset::get);
-                let mut held = lock(records);
-                for number in next..next + BATCH {
-                    // A consumer may have been faster.
-                    let known = Known { number, ..Known::default() };
-                    held.known.entry((published.shard, first + number - next)).or_insert(known);
-                }
+        let outcome = acked(publisher.send_batch(mixed_batch(cycle, 0, next..next + BATCH), key)).await;
+        lock(records).ledger.published(Part::Group, BATCH, &outcome);
+        if let Ok(published) = outcome {
+            let first = published.offset.map_or(0, Offset::get);
+            let mut held = lock(records);
+            for number in next..next + BATCH {
+                // A consumer may have been faster.
+                let known = Known { number, ..Known::default() };
+                held.known.entry((published.shard, first + number - next)).or_insert(known);
             }
-            Err(error) if error.is_outcome_unknown() => tally.unknown += BATCH,
-            Err(_) => tally.refused += BATCH,
         }
         next += BATCH;
     }
     publisher.close().await?;
-    Ok(tally)
+    Ok(())
 }
 
 async fn consume(group: Group, shard: u32, records: Shared, stopped: tokio::sync::watch::Receiver<bool>) {

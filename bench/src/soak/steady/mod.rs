@@ -12,15 +12,14 @@ mod streams;
 
 use std::time::Duration;
 
-use felix_sdk::RequestError;
 use tokio::time::Instant;
 
 use super::SoakError;
 use super::site::{self, Site};
-use super::tally::{Ledger, Part, Tally};
+use super::tally::{Ledger, Part};
 pub use caches::Keys;
 pub use counters::Sums;
-pub use streams::{Checked, mixed_len, published, read, record};
+pub use streams::{Checked, acked, mixed_batch, mixed_len, read, record};
 
 /// How long to wait for work still in flight at the end of the phase, allowing for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -45,20 +44,5 @@ pub async fn run(site: &Site, cycle: u32, until: Instant, known: &mut Known) -> 
         counters::run(site, until, &mut known.sums),
         groups::run(site, cycle, until),
     );
-    let mut whole = Ledger::default();
-    for part in [durable?, memory?, caches?, counters?, groups?] {
-        whole.add(part);
-    }
-    Ok(whole)
-}
-
-/// Counts the outcome of a request. Returns true if it succeeded.
-pub fn count<T>(tally: &mut Tally, outcome: &Result<T, RequestError>) -> bool {
-    tally.asked += 1;
-    match outcome {
-        Ok(_) => tally.done += 1,
-        Err(error) if error.is_outcome_unknown() => tally.unknown += 1,
-        Err(_) => tally.refused += 1,
-    }
-    outcome.is_ok()
+    [durable, memory, caches, counters, groups].into_iter().collect()
 }

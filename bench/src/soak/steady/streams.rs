@@ -4,9 +4,12 @@
 //! Not here: readers that do not read (`slow`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
-use felix_sdk::{Bytes, Client, Event, PublishError, Start, SubscribeError, Subscription};
+use felix_sdk::{
+    Bytes, Client, Event, PublishError, Published, Receipt, Start, SubscribeError, Subscription,
+};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -45,6 +48,10 @@ pub fn mixed_len(number: u64) -> usize {
         _ => 256,
     };
     HEAD_BYTES + hash % most
+}
+
+pub fn mixed_batch(cycle: u32, writer: u32, numbers: Range<u64>) -> Vec<Bytes> {
+    numbers.map(|number| record(cycle, writer, number, mixed_len(number))).collect()
 }
 
 fn fill(number: u64) -> u8 {
@@ -114,10 +121,7 @@ impl Checked {
     /// How many of the first `end` records of `writer` were not received.
     #[must_use]
     pub fn missing(&self, writer: u32, end: u64, excused: &BTreeSet<u64>) -> u64 {
-        self.writers.get(&writer).map_or_else(
-            || Sequence::default().missing(end, excused),
-            |sequence| sequence.missing(end, excused),
-        )
+        self.writers.get(&writer).unwrap_or(&Sequence::default()).missing(end, excused)
     }
 
     /// Counts the received and the repeated records.
@@ -175,7 +179,7 @@ pub async fn run(
         tokio::select! {
             Some(item) = events.next() => checked.told(item),
             Some(written) = writers.join_next() => {
-                let written = written.map_err(SoakError::Task)??;
+                let written = written??;
                 expected.push((written.writer, written.end, written.excused));
                 whole.add(written.ledger);
             }
@@ -202,14 +206,10 @@ async fn write(
     while Instant::now() < until {
         ticks.tick().await;
         let numbers = written.end..written.end + BATCH;
-        let records =
-            numbers.clone().map(|number| record(cycle, writer, number, mixed_len(number))).collect();
+        let records = mixed_batch(cycle, writer, numbers.clone());
         written.end = numbers.end;
-        let outcome = match publisher.send_batch(records, key.clone()).await {
-            Ok(receipt) => receipt.await.map(drop),
-            Err(error) => Err(error),
-        };
-        if !published(&mut written.ledger, part, BATCH, &outcome) {
+        let outcome = acked(publisher.send_batch(records, key.clone())).await;
+        if !written.ledger.published(part, BATCH, &outcome) {
             written.excused.extend(numbers);
         }
     }
@@ -217,26 +217,11 @@ async fn write(
     Ok(written)
 }
 
-/// Counts a publish of `records`. Returns true if it succeeded.
-pub fn published(ledger: &mut Ledger, part: Part, records: u64, outcome: &Result<(), PublishError>) -> bool {
-    let tally = ledger.part(part);
-    tally.asked += records;
-    match outcome {
-        Ok(()) => {
-            tally.done += records;
-            ledger.appended += records;
-        }
-        Err(error) if error.is_outcome_unknown() => {
-            tally.unknown += records;
-            ledger.maybe_appended += records;
-            ledger.say(part, || error.to_string());
-        }
-        Err(error) => {
-            tally.refused += records;
-            ledger.say(part, || error.to_string());
-        }
-    }
-    outcome.is_ok()
+/// Waits for a publish to be queued and then acknowledged.
+pub async fn acked(
+    send: impl Future<Output = Result<Receipt, PublishError>>,
+) -> Result<Published, PublishError> {
+    send.await?.await
 }
 
 #[cfg(test)]
