@@ -48,12 +48,13 @@ impl fmt::Display for Bound {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Holds,
     FallsShort,
     /// The figures are inconclusive.
+    #[default]
     NotJudged,
     /// The row is informational: it has a goal but no bound.
     Stated,

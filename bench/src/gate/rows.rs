@@ -7,8 +7,10 @@
 //! `readers-*-send` compare with `sink --relay`, which forwards without copying. `latency-beside` loads broker and sink
 //! at half the broker's measured rate. `idle-memory` is a fresh broker's growth over 1,000 authenticated connections.
 
+use super::arm::Figure::{BytesPerSecond, CostPerByte, CostPerRecord, P50, P99, RecordsPerSecond};
 use super::arm::{Arm, Figure, Server};
 use super::verdict::Criteria;
+use crate::engine::Bound::{AtLeast, AtMost, Within};
 use crate::engine::{Bound, EchoMode};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
@@ -47,18 +49,16 @@ pub struct Row {
 }
 
 impl Row {
-    fn new(name: &'static str, about: &'static str, figure: Figure, of: Arm, against: Arm) -> Row {
+    fn new(
+        name: &'static str,
+        about: &'static str,
+        figure: Figure,
+        of: Arm,
+        against: impl Into<Option<Arm>>,
+    ) -> Row {
+        let against = against.into();
         let criteria = Criteria { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
-        Row {
-            name,
-            about,
-            criteria,
-            of,
-            against: Some(against),
-            in_memory: None,
-            quick: true,
-            sustained: false,
-        }
+        Row { name, about, criteria, of, against, in_memory: None, quick: true, sustained: false }
     }
 
     pub fn arms(&self) -> impl Iterator<Item = &Arm> {
@@ -76,11 +76,11 @@ impl Row {
     }
 
     fn most(self, must: f64, aim: f64) -> Row {
-        self.must(Bound::AtMost(must)).aim(Bound::AtMost(aim))
+        self.must(AtMost(must)).aim(AtMost(aim))
     }
 
     fn least(self, must: f64, aim: f64) -> Row {
-        self.must(Bound::AtLeast(must)).aim(Bound::AtLeast(aim))
+        self.must(AtLeast(must)).aim(AtLeast(aim))
     }
 
     fn difference(mut self) -> Row {
@@ -133,6 +133,10 @@ fn sink(shape: &Shape) -> Arm {
     Arm::Load { server: Server::Sink, shape: shape.clone() }
 }
 
+fn peer(system: &str, shape: Shape) -> Arm {
+    Arm::Peer { system: System::named(system), shape }
+}
+
 fn over(connections: u32, shape: Shape) -> Shape {
     Shape { connections, ..shape }
 }
@@ -140,99 +144,62 @@ fn over(connections: u32, shape: Shape) -> Shape {
 /// Every row, in the order of the table.
 #[must_use]
 pub fn table() -> Vec<Row> {
-    let mut rows = memory();
-    rows.extend(memory_over_many([
-        ["bulk-c16", "unacked-c16", "unacked-c16-sink", "small-batched-c16", "small-c16", "small-c16-rate"],
-        ["bulk-c64", "unacked-c64", "unacked-c64-sink", "small-batched-c64", "small-c64", "small-c64-rate"],
-    ]));
-    rows.extend(sinks());
-    rows.extend(latencies());
-    rows.extend(clients());
-    rows.extend(on_commit());
-    rows.extend(storing());
-    rows.extend(periodic());
-    rows.extend(small_requests());
-    rows.extend(transport());
-    rows.extend(shards());
-    rows.extend(readers());
+    let mut rows = memory(1).to_vec();
+    let about = "4 KiB x 64, acked, 64 in flight, against the sink";
+    rows.insert(1, against_sink("bulk-64", about, CostPerByte, &bulk(64)).most(1.20, 1.08).not_quick());
+    let c16 =
+        ["bulk-c16", "unacked-c16", "unacked-c16-sink", "small-batched-c16", "small-c16", "small-c16-rate"];
+    let c64 =
+        ["bulk-c64", "unacked-c64", "unacked-c64-sink", "small-batched-c64", "small-c64", "small-c64-rate"];
+    for (connections, about, names) in [(16, "over 16 connections", c16), (64, "over 64 connections", c64)] {
+        let named = memory(connections).into_iter().zip(names);
+        rows.extend(named.map(|(row, name)| Row { name, about, ..row.not_quick() }));
+    }
+    let groups =
+        [sinks, latencies, clients, on_commit, storing, periodic, small_requests, transport, shards, readers];
+    rows.extend(groups.iter().flat_map(|group| group()));
     rows.extend([keys(), cores(), landing()]);
     rows.extend(idle());
     rows.push(beside());
     rows
 }
 
-fn memory() -> Vec<Row> {
-    use Figure::{CostPerByte, CostPerRecord, RecordsPerSecond};
-    let row = |name, about, figure, shape: &Shape| Row::new(name, about, figure, broker(shape), sink(shape));
-    let plain = unacked(bulk(8));
-    vec![
-        row("bulk", "4 KiB x 64, acked, 8 in flight, against the sink", CostPerByte, &bulk(8))
-            .most(1.20, 1.08),
-        row("bulk-64", "4 KiB x 64, acked, 64 in flight, against the sink", CostPerByte, &bulk(64))
-            .most(1.20, 1.08)
-            .not_quick(),
-        Row::new(
-            "unacked",
-            "4 KiB x 64, fire-and-forget, against acked",
-            CostPerByte,
-            broker(&plain),
-            broker(&bulk(8)),
-        )
-        .must(Bound::AtMost(1.03)),
+fn against_sink(name: &'static str, about: &'static str, figure: Figure, shape: &Shape) -> Row {
+    Row::new(name, about, figure, broker(shape), sink(shape))
+}
+
+/// Each connection has the full depth.
+fn memory(connections: u32) -> [Row; 6] {
+    let [acked, plain, batched, small] =
+        [bulk(8), unacked(bulk(8)), small_batched(64), small(64)].map(|shape| over(connections, shape));
+    let row = against_sink;
+    let unacked = row("unacked", "4 KiB x 64, fire-and-forget, against acked", CostPerByte, &plain);
+    [
+        row("bulk", "4 KiB x 64, acked, 8 in flight, against the sink", CostPerByte, &acked).most(1.20, 1.08),
+        Row { against: Some(broker(&acked)), ..unacked }.must(AtMost(1.03)),
         row("unacked-sink", "4 KiB x 64, fire-and-forget, against the sink", CostPerByte, &plain)
-            .aim(Bound::AtMost(1.05)),
-        row(
-            "small-batched",
-            "256 B x 64, acked, 64 in flight, against the sink",
-            CostPerRecord,
-            &small_batched(64),
-        )
-        .most(1.6, 1.25),
-        row("small", "256 B x 1, 64 in flight, against the sink", CostPerRecord, &small(64)).most(1.5, 1.25),
-        row("small-rate", "256 B x 1, 64 in flight, against the sink", RecordsPerSecond, &small(64))
+            .aim(AtMost(1.05)),
+        row("small-batched", "256 B x 64, acked, 64 in flight, against the sink", CostPerRecord, &batched)
+            .most(1.6, 1.25),
+        row("small", "256 B x 1, 64 in flight, against the sink", CostPerRecord, &small).most(1.5, 1.25),
+        row("small-rate", "256 B x 1, 64 in flight, against the sink", RecordsPerSecond, &small)
             .least(0.85, 0.95),
     ]
 }
 
-/// The same shapes over 16 and 64 connections, each with the full depth.
-fn memory_over_many(names: [[&'static str; 6]; 2]) -> Vec<Row> {
-    let rows = names.into_iter().zip([16, 64]).flat_map(|(names, connections)| {
-        let shape = |shape| over(connections, shape);
-        let acked = shape(bulk(8));
-        let plain = unacked(acked.clone());
-        let row = |at: usize, figure, shape: &Shape| {
-            let about = if connections == 16 { "over 16 connections" } else { "over 64 connections" };
-            Row::new(names[at], about, figure, broker(shape), sink(shape)).not_quick()
-        };
-        let beside_acked = Row { against: Some(broker(&acked)), ..row(1, Figure::CostPerByte, &plain) };
-        [
-            row(0, Figure::CostPerByte, &acked).most(1.20, 1.08),
-            beside_acked.must(Bound::AtMost(1.03)),
-            row(2, Figure::CostPerByte, &plain).aim(Bound::AtMost(1.05)),
-            row(3, Figure::CostPerRecord, &shape(small_batched(64))).most(1.6, 1.25),
-            row(4, Figure::CostPerRecord, &shape(small(64))).most(1.5, 1.25),
-            row(5, Figure::RecordsPerSecond, &shape(small(64))).least(0.85, 0.95),
-        ]
-    });
-    rows.collect()
-}
-
 /// The sink itself.
 fn sinks() -> Vec<Row> {
-    let row = |name, about, shape: &Shape| {
+    let row = |name, about, connections| {
+        let shape = &over(connections, bulk(8));
         let quinn = Arm::Load { server: Server::QuinnSink, shape: shape.clone() };
-        Row::new(name, about, Figure::CostPerByte, sink(shape), quinn)
+        Row::new(name, about, CostPerByte, sink(shape), quinn)
     };
     vec![
-        row("sink", "our sink against one on tokio and quinn, 4 KiB x 64, one connection", &bulk(8))
-            .must(Bound::AtMost(1.05)),
+        row("sink", "our sink against one on tokio and quinn, 4 KiB x 64, one connection", 1)
+            .must(AtMost(1.05)),
         // Informational: it compares two test servers and says nothing about the broker.
-        row(
-            "sink-c16",
-            "our sink against one on tokio and quinn, 4 KiB x 64, 16 connections",
-            &over(16, bulk(8)),
-        )
-        .aim(Bound::AtMost(0.80)),
+        row("sink-c16", "our sink against one on tokio and quinn, 4 KiB x 64, 16 connections", 16)
+            .aim(AtMost(0.80)),
     ]
 }
 
@@ -245,10 +212,10 @@ fn latencies() -> Vec<Row> {
     let about = "one in flight, 256 B, in memory, against echo, both spinning";
     let about_parked = "one in flight, 256 B, in memory, against echo, both parked";
     vec![
-        row("latency-spinning", about, Figure::P50, spinning, EchoMode::Spinning).most(1.3, 1.15),
-        row("latency-spinning-p99", about, Figure::P99, spinning, EchoMode::Spinning).most(1.5, 1.15),
-        row("latency-parked", about_parked, Figure::P50, parked, EchoMode::Parked).most(1.3, 1.15),
-        row("latency-parked-p99", about_parked, Figure::P99, parked, EchoMode::Parked).most(1.5, 1.15),
+        row("latency-spinning", about, P50, spinning, EchoMode::Spinning).most(1.3, 1.15),
+        row("latency-spinning-p99", about, P99, spinning, EchoMode::Spinning).most(1.5, 1.15),
+        row("latency-parked", about_parked, P50, parked, EchoMode::Parked).most(1.3, 1.15),
+        row("latency-parked-p99", about_parked, P99, parked, EchoMode::Parked).most(1.5, 1.15),
     ]
 }
 
@@ -270,54 +237,47 @@ fn clients() -> Vec<Row> {
 }
 
 fn on_commit() -> Vec<Row> {
-    let latency =
-        |name, about| Row::new(name, about, Figure::P50, commit(small(1)), Arm::Echo(EchoMode::OnCommit));
-    let peer = |name, about, system| {
-        let against = Arm::Peer { system, shape: small(64) };
-        Row::new(name, about, Figure::RecordsPerSecond, commit(small(64)), against)
+    let latency = |name, about| Row::new(name, about, P50, commit(small(1)), Arm::Echo(EchoMode::OnCommit));
+    let rate = |name, about, system| {
+        Row::new(name, about, RecordsPerSecond, commit(small(64)), peer(system, small(64)))
     };
     vec![
         latency(
             "commit-latency",
             "one in flight, 256 B, on_commit, against a parked echo with one O_DSYNC block write",
         )
-        .must(Bound::AtMost(1.3)),
+        .must(AtMost(1.3)),
         latency("commit-latency-more", "the same, as the broker's extra latency in microseconds")
             .difference()
-            .aim(Bound::AtMost(10.0)),
-        peer(
+            .aim(AtMost(10.0)),
+        rate(
             "commit-redis",
             "256 B x 1, 64 in flight, on_commit, against redis-benchmark, appendfsync always",
-            System::named("redis-benchmark-set-always"),
+            "redis-benchmark-set-always",
         )
         .least(2.0, 2.0),
-        peer(
+        rate(
             "commit-nats",
             "256 B x 1, 64 in flight, on_commit, against NATS file, sync always",
-            System::named("nats-always"),
+            "nats-always",
         )
-        .must(Bound::AtLeast(10.0)),
+        .must(AtLeast(10.0)),
     ]
 }
 
 /// What storing adds to receiving, and how much of the disk it uses.
 fn storing() -> Vec<Row> {
     let cost = |name, about, shape: Shape, most| {
-        let row = Row::new(name, about, Figure::CostPerByte, commit(shape.clone()), broker(&shape));
-        row.must(Bound::AtMost(most)).sustained()
+        let row = Row::new(name, about, CostPerByte, commit(shape.clone()), broker(&shape));
+        row.must(AtMost(most)).sustained()
     };
     let disk = |name, about, shape: Shape| {
         let in_memory = Some(broker(&shape));
-        let row = Row::new(name, about, Figure::BytesPerSecond, commit(shape.clone()), Arm::Raw(shape));
-        Row { in_memory, ..row.aim(Bound::AtLeast(1.0)) }
+        let row = Row::new(name, about, BytesPerSecond, commit(shape.clone()), Arm::Raw(shape));
+        Row { in_memory, ..row.aim(AtLeast(1.0)) }
     };
-    let tail = Row::new(
-        "commit-tail",
-        "4 KiB x 64, 8 in flight, on_commit",
-        Figure::Tail,
-        commit(bulk(8)),
-        commit(bulk(8)),
-    );
+    let tail =
+        Row::new("commit-tail", "4 KiB x 64, 8 in flight, on_commit", Figure::Tail, commit(bulk(8)), None);
     vec![
         cost("commit-cost", "4 KiB x 64, 8 in flight: on_commit against in memory", bulk(8), 1.35),
         cost(
@@ -326,9 +286,9 @@ fn storing() -> Vec<Row> {
             small_batched(64),
             1.5,
         ),
-        Row { against: None, ..tail }.must(Bound::AtMost(3.0)).sustained(),
+        tail.must(AtMost(3.0)).sustained(),
         disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8))
-            .must(Bound::AtLeast(0.65))
+            .must(AtLeast(0.65))
             .sustained(),
         // Informational: one core cannot keep up with a fast disk, so the cost rows judge these shapes.
         disk("commit-bulk-64", "4 KiB x 64, 64 in flight, on_commit, against the raw disk", bulk(64))
@@ -350,8 +310,7 @@ fn storing() -> Vec<Row> {
 
 fn small_requests() -> Vec<Row> {
     let row = |name, about, of, system| {
-        let against = Arm::Peer { system: System::named(system), shape: small(64) };
-        Row::new(name, about, Figure::RecordsPerSecond, of, against).must(Bound::AtLeast(1.2)).not_quick()
+        Row::new(name, about, RecordsPerSecond, of, peer(system, small(64))).must(AtLeast(1.2)).not_quick()
     };
     vec![
         row(
@@ -375,30 +334,21 @@ fn periodic() -> Vec<Row> {
         server: Server::Periodic,
         shape: Shape { storage: Storage::FsyncPeriodic, ..shape },
     };
-    let peer = |name, about, system, most| {
-        let against = Arm::Peer { system: System::named(system), shape: small(1) };
-        Row::new(name, about, Figure::P50, periodic(small(1)), against).must(Bound::AtMost(most)).not_quick()
+    let latency = |name, about, system, most| {
+        Row::new(name, about, P50, periodic(small(1)), peer(system, small(1))).must(AtMost(most)).not_quick()
     };
-    let synced = |name, figure| {
-        let against = Arm::Load { server: Server::OnCommit, shape: durable(bulk(8)) };
-        Row::new(
-            name,
-            "4 KiB x 64, 8 in flight: periodic against on_commit",
-            figure,
-            periodic(bulk(8)),
-            against,
-        )
-    };
+    let about = "4 KiB x 64, 8 in flight: periodic against on_commit";
+    let synced = |name, figure| Row::new(name, about, figure, periodic(bulk(8)), commit(bulk(8)));
     vec![
-        peer("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 0.9),
-        peer(
+        latency("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 0.9),
+        latency(
             "periodic-redis",
             "one in flight, 256 B, periodic, against Redis XADD everysec",
             "redis-xadd-everysec",
             1.3,
         ),
-        synced("periodic-bulk", Figure::BytesPerSecond).must(Bound::AtLeast(1.0)),
-        synced("periodic-bulk-p99", Figure::P99).must(Bound::AtMost(1.0)),
+        synced("periodic-bulk", BytesPerSecond).must(AtLeast(1.0)),
+        synced("periodic-bulk-p99", P99).must(AtMost(1.0)),
     ]
 }
 
@@ -407,28 +357,20 @@ fn transport() -> Vec<Row> {
     let row = |name, about, figure, of: Shape, against| {
         Row::new(name, about, figure, broker(&of), against).not_quick()
     };
-    let nats = |name, about, system| {
-        row(
-            name,
-            about,
-            Figure::BytesPerSecond,
-            bulk(8),
-            Arm::Peer { system: System::named(system), shape: bulk(8) },
-        )
-    };
+    let nats = |name, about, system| row(name, about, BytesPerSecond, bulk(8), peer(system, bulk(8)));
     let ethernet = Shape { mtu: 1_452, ..bulk(8) };
     vec![
         nats("nats-tls", "4 KiB x 64, in memory, against core NATS with TLS", "nats-core-tls")
-            .must(Bound::AtLeast(1.0)),
+            .must(AtLeast(1.0)),
         nats("nats-plain", "4 KiB x 64, in memory, against core NATS without TLS", "nats-core"),
         row(
             "mtu-1452",
             "4 KiB x 64, in memory: MTU 1452 against 3872",
-            Figure::CostPerByte,
+            CostPerByte,
             ethernet,
             broker(&bulk(8)),
         )
-        .must(Bound::AtMost(1.45)),
+        .must(AtMost(1.45)),
     ]
 }
 
@@ -439,7 +381,7 @@ fn shards() -> Vec<Row> {
             server: Server::OnCommitShards,
             shape: Shape { streams: SHARDS, shards, ..durable(shape.clone()) },
         };
-        Row::new(name, about, Figure::RecordsPerSecond, arm(SHARDS), arm(1)).least(0.90, 1.0)
+        Row::new(name, about, RecordsPerSecond, arm(SHARDS), arm(1)).least(0.90, 1.0)
     };
     vec![
         row("shards-small", "256 B x 1, on_commit, 48 streams: 48 shards against one", small(8)).sustained(),
@@ -462,13 +404,12 @@ fn readers() -> Vec<Row> {
     let ours = |subscriptions| arm(Server::Memory, subscriptions);
     let row = |name, about, of, to| Row::new(name, about, Figure::CostPerDeliveredByte, of, to);
     let more = |name, about, of, to| row(name, about, ours(of), ours(to));
-    let send = |name, about, count| {
-        row(name, about, ours(count), arm(Server::Relay, count)).must(Bound::AtMost(1.2))
-    };
+    let send =
+        |name, about, count| row(name, about, ours(count), arm(Server::Relay, count)).must(AtMost(1.2));
     vec![
         more("readers-10", "4 KiB x 64 to 10 connections: 10 subscriptions each against 1", 10, 1),
         more("readers-100", "4 KiB x 64 to 10 connections: 100 subscriptions each against 10", 100, 10)
-            .must(Bound::Within(0.15)),
+            .must(Within(0.15)),
         send("readers-1-send", "4 KiB x 64 to 10 connections, 1 subscription each, against raw send", 1),
         send("readers-10-send", "4 KiB x 64 to 10 connections, 10 subscriptions each, against raw send", 10),
         send(
@@ -482,9 +423,7 @@ fn readers() -> Vec<Row> {
 fn keys() -> Row {
     let arm = |keys| broker(&Shape { streams: KEY_STREAMS, shards: SHARDS, keys, ..small_batched(8) });
     let about = "256 B x 64, 50 streams: 90 % to one of 48 shards against all evenly";
-    Row::new("keys", about, Figure::CostPerRecord, arm(Keys::Hot), arm(Keys::Spread))
-        .must(Bound::Within(0.10))
-        .not_quick()
+    Row::new("keys", about, CostPerRecord, arm(Keys::Hot), arm(Keys::Spread)).must(Within(0.10)).not_quick()
 }
 
 /// Two connections to two shards at a fixed rate.
@@ -492,7 +431,7 @@ fn cores() -> Row {
     let shape = Shape { shards: 2, rate: Some(FIXED_RATE), ..over(2, bulk(8)) };
     let two = Arm::Load { server: Server::TwoCores, shape: shape.clone() };
     let about = "4 KiB x 64 at 1,500 batches/s over 2 connections: two broker cores against one";
-    Row::new("two-cores", about, Figure::CostPerByte, two, broker(&shape)).most(1.10, 1.0)
+    Row::new("two-cores", about, CostPerByte, two, broker(&shape)).most(1.10, 1.0)
 }
 
 fn landing() -> Row {
@@ -501,36 +440,25 @@ fn landing() -> Row {
         shape: Shape { shards: 2, rate: Some(FIXED_RATE), landing, ..bulk(8) },
     };
     let about = "4 KiB x 64 at 1,500 batches/s, one connection: on the wrong core against the right one";
-    Row::new("wrong-core", about, Figure::CostPerByte, arm(Landing::Wrong), arm(Landing::Right))
-        .most(1.5, 1.25)
+    Row::new("wrong-core", about, CostPerByte, arm(Landing::Wrong), arm(Landing::Right)).most(1.5, 1.25)
 }
 
 fn idle() -> Vec<Row> {
     let loaded =
         Arm::Load { server: Server::FreshMemory, shape: Shape { idle: IDLE_CONNECTIONS, ..bulk(8) } };
     let about = "4 KiB x 64 with 1,000 idle connections against none";
-    let cost = Row::new("idle", about, Figure::CostPerByte, loaded.clone(), broker(&bulk(8)))
-        .must(Bound::AtMost(1.05));
-    let memory = Row {
-        name: "idle-memory",
-        about: "resident memory of the broker for an idle connection, bytes",
-        against: None,
-        ..Row::new("", "", Figure::IdleConnectionBytes, loaded.clone(), loaded)
-    };
-    vec![cost, memory.aim(Bound::AtMost(IDLE_BYTES))]
+    let cost = Row::new("idle", about, CostPerByte, loaded.clone(), broker(&bulk(8))).must(AtMost(1.05));
+    let about = "resident memory of the broker for an idle connection, bytes";
+    let memory = Row::new("idle-memory", about, Figure::IdleConnectionBytes, loaded, None);
+    vec![cost, memory.aim(AtMost(IDLE_BYTES))]
 }
 
 /// The baseline is the sink: it responds like an echo, but also accepts the bulk load unchanged.
 fn beside() -> Row {
-    let arm = Arm::Beside;
-    Row::new(
-        "latency-beside",
-        "one in flight, 256 B, with 4 KiB x 64 to another shard using half the core, against the sink",
-        Figure::P999,
-        arm(Server::Memory),
-        arm(Server::Sink),
-    )
-    .most(2.0, 1.3)
+    let about =
+        "one in flight, 256 B, with 4 KiB x 64 to another shard using half the core, against the sink";
+    Row::new("latency-beside", about, Figure::P999, Arm::Beside(Server::Memory), Arm::Beside(Server::Sink))
+        .most(2.0, 1.3)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub struct Round {
 }
 
 /// The judgement of a row.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Judged {
     pub outcome: Outcome,
     /// Ratios of the rounds, or the figure itself where there is nothing to compare with.
@@ -62,17 +62,7 @@ impl Judged {
     /// A row without figures.
     #[must_use]
     pub fn without(outcome: Outcome, why: String) -> Judged {
-        Judged {
-            outcome,
-            rounds: Vec::new(),
-            median: None,
-            interval: None,
-            spread_percent: None,
-            aim_reached: None,
-            core_busy_percent: (0.0, None),
-            cpu_ratio: None,
-            why: Some(why),
-        }
+        Judged { outcome, why: Some(why), ..Judged::default() }
     }
 }
 
