@@ -19,21 +19,11 @@ const FIRST_REQUESTS: u64 = 20_000;
 /// The limit on requests per run, however fast the server is.
 const REQUESTS_MAX: u64 = 1_000_000_000;
 
-/// A line of `redis-benchmark --csv`.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct BenchmarkLine {
-    pub requests_per_s: f64,
-    /// The median latency of a whole pipeline, in milliseconds.
-    pub p50_ms: f64,
-    pub p99_ms: f64,
-    pub max_ms: f64,
-}
-
-/// Parses the line after the CSV header.
+/// Parses the line after the CSV header into requests per second and the latency of a whole pipeline.
 ///
 /// # Errors
 /// A message, if the header or the line is missing or malformed.
-pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
+pub fn parse(csv: &str) -> Result<(f64, LatencySummary), String> {
     let mut lines = csv.lines().filter(|line| line.starts_with('"'));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
         return Err("its output has no results".to_owned());
@@ -49,12 +39,9 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
         let value: f64 = text.parse().map_err(|_| format!("{name} is {text}"))?;
         if value.is_finite() && value >= 0.0 { Ok(value) } else { Err(format!("{name} is {text}")) }
     };
-    Ok(BenchmarkLine {
-        requests_per_s: figure("rps")?,
-        p50_ms: figure("p50_latency_ms")?,
-        p99_ms: figure("p99_latency_ms")?,
-        max_ms: figure("max_latency_ms")?,
-    })
+    let micros = |name| figure(&format!("{name}_latency_ms")).map(|millis| millis * 1e3);
+    let (p50_us, p99_us, max_us) = (micros("p50")?, micros("p99")?, micros("max")?);
+    Ok((figure("rps")?, LatencySummary { p50_us, p99_us, max_us, ..LatencySummary::default() }))
 }
 
 /// Sends SETs from one client per publishing stream of the shape, with a pipeline as deep as the shape's records in
@@ -64,33 +51,25 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
 /// `redis-benchmark` is missing, exits with an error, or prints unrecognized output.
 pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
-    let first = run_benchmark(&program, server, shape, (whole_pipelines(FIRST_REQUESTS, shape), cpu))?;
-    let pipelines = (first.requests_per_s * shape.duration_s) as u64;
+    let (estimate, _) =
+        run_benchmark(&program, server, shape, (whole_pipelines(FIRST_REQUESTS, shape), cpu))?;
+    let pipelines = (estimate * shape.duration_s) as u64;
     let requests = whole_pipelines(pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX), shape);
     let sample = || {
         CpuSample::of(server.pid.unwrap_or_default())
             .map_err(|error| Error::Program { name: name.to_owned(), why: error.to_string() })
     };
     let (before, begun) = (sample()?, Instant::now());
-    let line = run_benchmark(&program, server, shape, (requests, cpu))?;
+    let (per_s, latency) = run_benchmark(&program, server, shape, (requests, cpu))?;
     let length = begun.elapsed();
     let server = sample()?.since(&before, length);
-    let micros = |millis: f64| millis * 1e3;
-    let latency = LatencySummary {
-        count: requests,
-        mean_us: 0.0,
-        p50_us: micros(line.p50_ms),
-        p90_us: 0.0,
-        p99_us: micros(line.p99_ms),
-        p999_us: 0.0,
-        max_us: micros(line.max_ms),
-    };
+    let latency = LatencySummary { count: requests, ..latency };
     let shape = Shape { batch_records: 1, inflight: depth(shape), ..shape.clone() };
     Ok(LoadReport {
         target: name.to_owned(),
         machine: Machine::look(),
         // Use its own timing, because ours would include its startup and exit.
-        seconds: requests as f64 / line.requests_per_s.max(f64::MIN_POSITIVE),
+        seconds: requests as f64 / per_s.max(f64::MIN_POSITIVE),
         batches: requests,
         payload_bytes: requests * u64::from(shape.record_bytes),
         ack_latency: latency,
@@ -128,7 +107,7 @@ fn run_benchmark(
     server: &Listener,
     shape: &Shape,
     (requests, cpu): (u64, usize),
-) -> Result<BenchmarkLine, Error> {
+) -> Result<(f64, LatencySummary), Error> {
     let failed = |why: String| Error::Program { name: REDIS_BENCHMARK.name.to_owned(), why };
     let args = [
         ("-h", server.address.ip().to_string()),
@@ -168,11 +147,8 @@ mod tests {
 
     #[test]
     fn figures_are_found_by_the_names_of_their_columns() {
-        let line = parse(CSV).unwrap();
-        assert_eq!(
-            (line.requests_per_s, line.p50_ms, line.p99_ms, line.max_ms),
-            (130_928.11, 0.063, 18.703, 24.223)
-        );
+        let line @ (per_s, LatencySummary { p50_us, p99_us, max_us, .. }) = parse(CSV).unwrap();
+        assert_eq!((per_s, p50_us, p99_us, max_us), (130_928.11, 63.0, 18_703.0, 24_223.0));
         assert_eq!(parse(&format!("WARNING: something\n{CSV}")).unwrap(), line);
     }
 
