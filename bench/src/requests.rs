@@ -88,6 +88,13 @@ pub struct RequestPlan {
     pub shape: Shape,
 }
 
+impl RequestPlan {
+    /// Binary requests for the default number of keys.
+    pub(crate) fn new(target: Target, kind: RequestKind, shape: Shape) -> RequestPlan {
+        RequestPlan { name: kind.name().to_owned(), target, kind, keys: KEYS, form: Form::Binary, shape }
+    }
+}
+
 /// The workload of single requests: values of 256 bytes, 64 in flight.
 #[must_use]
 pub fn usual_shape() -> Shape {

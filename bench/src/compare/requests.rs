@@ -2,12 +2,11 @@
 //! Invariants: the sink's requests and responses are as long as the broker's. Groups have logs, and caches have them where
 //! a row says so; the sink and the echo never write.
 
-use felix_wire::client::Form;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::engine::{EchoMode, Error, Figures, Output, Report, Rig, Settings, Timing, alternate};
-use crate::requests::{self, FormArg, KEYS, PAGE_RECORDS, RequestKind, RequestPlan};
+use crate::requests::{self, FormArg, PAGE_RECORDS, RequestKind, RequestPlan};
 use crate::shape::{Shape, Storage};
 use crate::target::{Ready, Target};
 use crate::values;
@@ -98,7 +97,7 @@ impl CompareRequests {
                 return self.request(ready, kind, self.inflight);
             }
             let sink = self.rig.sink(self.timing.mtu, &["--value-bytes", &value_bytes])?;
-            let plan = RequestPlan { form: Form::Binary, ..self.plan(sink.ready(), kind, self.inflight)? };
+            let plan = self.plan(sink.ready(), kind, self.inflight)?;
             self.rig.on_client("sink", || requests::run_unprepared(&plan)).map(Figures::from)
         })?;
         let [sink_us, broker_us] = [&sink, &broker].map(|trials| trials.series(|f| f.s_per_million));
@@ -172,12 +171,11 @@ impl CompareRequests {
 
     fn plan(&self, ready: &Ready, kind: RequestKind, inflight: u32) -> Result<RequestPlan, Error> {
         let target = Target::from_ready(ready, if kind == RequestKind::GroupPage { STREAM } else { CACHE })?;
-        let (name, form) = (kind.name().to_owned(), self.form.into());
-        Ok(RequestPlan { name, target, kind, keys: KEYS, form, shape: self.shape(inflight) })
+        Ok(RequestPlan::new(target, kind, self.shape(inflight)))
     }
 
     fn request(&self, ready: &Ready, kind: RequestKind, inflight: u32) -> Result<Figures, Error> {
-        let plan = self.plan(ready, kind, inflight)?;
+        let plan = RequestPlan { form: self.form.into(), ..self.plan(ready, kind, inflight)? };
         self.rig.on_client("broker", || requests::run(&plan)).map(Figures::from)
     }
 }

@@ -72,16 +72,7 @@ impl Timing {
     #[must_use]
     pub fn shape(&self, name: String, record_bytes: u32, inflight: u32) -> Shape {
         let Timing { warmup: warmup_s, seconds: duration_s, mtu, .. } = *self;
-        Shape {
-            name,
-            record_bytes,
-            batch_records: 1,
-            inflight,
-            warmup_s,
-            duration_s,
-            mtu,
-            ..Shape::canonical()
-        }
+        Shape { name, record_bytes, inflight, warmup_s, duration_s, mtu, ..crate::requests::usual_shape() }
     }
 }
 

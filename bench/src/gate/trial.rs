@@ -6,8 +6,6 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use felix_wire::client::Form;
-
 use super::Gate;
 use super::arm::{Arm, Server};
 use super::rows::{bulk, small};
@@ -54,8 +52,7 @@ pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures,
         Arm::Pub(shape) => felix_pub(gate, servers, shape),
         Arm::Get(shape) => {
             let target = Target::from_ready(&servers.ready_cache(CACHE)?, CACHE)?;
-            let (name, kind, shape) = ("gate".to_owned(), RequestKind::CacheGet, gate.timed(shape));
-            let plan = RequestPlan { name, target, kind, keys: requests::KEYS, form: Form::Binary, shape };
+            let plan = RequestPlan::new(target, RequestKind::CacheGet, gate.timed(shape));
             rig.on_client("cache gets", || requests::run(&plan)).map(Figures::from)
         }
         Arm::Echo(mode) => rig.ping(&servers.ready(Server::Echo(*mode), STREAM, 1)?, &gate.timed(&small(1))),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use felix_runtime::{Clock, Tick};
-use felix_sdk::{AckMode, Bytes, Client, Publisher, Receipt, Subscription, limits};
+use felix_sdk::{AckMode, Bytes, Client, ClientBuilder, Publisher, Receipt, Subscription, limits};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -22,7 +22,7 @@ use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, STAMP_BYTES};
 use crate::measure::LoadReport;
 use crate::shape::{Acks, Keys, Landing, Shape};
-use crate::target::Target;
+use crate::target::{Ready, Target};
 
 /// What the tasks of a run share.
 pub struct Run {
@@ -81,6 +81,12 @@ pub fn block_on<T>(load: impl Future<Output = Result<T, LoadError>>) -> Result<T
 
 fn refused(error: impl std::fmt::Display) -> LoadError {
     LoadError::Refused { what: "the stream", message: error.to_string() }
+}
+
+/// A client of every broker of a `felix dev`. It still needs a token.
+pub fn builder(ready: &Ready) -> ClientBuilder {
+    let builder = Client::builder().ca_file(&ready.ca_file).tenant(&ready.tenant).namespace(&ready.namespace);
+    ready.nodes.iter().fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
 }
 
 /// Connects to the target and knows the rest of its cluster, so that it survives a failover.

@@ -1,14 +1,11 @@
 //! Request loads against a sink of the same process.
 
-use felix_wire::client::Form;
-
-use super::{KEYS, RequestKind, RequestPlan, run, run_unprepared, usual_shape};
+use super::{RequestKind, RequestPlan, run, run_unprepared, usual_shape};
 use crate::load::LoadError;
 use crate::load::exclusive::{against, clean};
 use crate::measure::LoadReport;
 use crate::shape::Shape;
 use crate::sink::{Framing, Sink, SinkCounts, SinkOptions};
-use crate::target::Target;
 
 fn shape() -> Shape {
     Shape { warmup_s: 0.02, duration_s: 0.3, ..usual_shape() }
@@ -20,11 +17,7 @@ fn run_load(
     shape: Shape,
 ) -> (Result<LoadReport, LoadError>, SinkCounts) {
     let sink = Sink::start(&SinkOptions { value_bytes, framing, ..SinkOptions::default() }).unwrap();
-    against(sink, |target| run_unprepared(&plan(target, kind, shape)))
-}
-
-fn plan(target: Target, kind: RequestKind, shape: Shape) -> RequestPlan {
-    RequestPlan { name: "sink".to_owned(), target, kind, keys: KEYS, form: Form::Binary, shape }
+    against(sink, |target| run_unprepared(&RequestPlan::new(target, kind, shape)))
 }
 
 #[test]
@@ -72,6 +65,6 @@ fn more_than_one_stream_is_no_run_of_requests() {
 fn what_has_to_be_there_is_written_first() {
     // A sink answers the setup puts with values, which are not valid responses to a put.
     let sink = Sink::start(&SinkOptions { value_bytes: Some(256), ..SinkOptions::default() }).unwrap();
-    let (outcome, _) = against(sink, |target| run(&plan(target, RequestKind::CacheGet, shape())));
+    let (outcome, _) = against(sink, |target| run(&RequestPlan::new(target, RequestKind::CacheGet, shape())));
     assert!(matches!(outcome.unwrap_err(), LoadError::Protocol(_)));
 }

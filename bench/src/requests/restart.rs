@@ -9,7 +9,6 @@ mod stream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use felix_wire::client::Form;
 use serde_json::json;
 
 use super::{RequestKind, RequestPlan, usual_shape};
@@ -155,14 +154,9 @@ type Load = fn(&RequestPlan) -> Result<LoadReport, LoadError>;
 fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Error> {
     let name = format!("gets of {} keys", plan.keys);
     let shape = Shape { record_bytes: plan.size, mtu: plan.mtu, name, ..usual_shape() };
-    let requests = RequestPlan {
-        name: "broker".to_owned(),
-        target: Target::from_ready(broker.ready(), CACHE)?,
-        kind: RequestKind::CacheGet,
-        keys: plan.keys as usize,
-        form: Form::Binary,
-        shape,
-    };
+    let target = Target::from_ready(broker.ready(), CACHE)?;
+    let requests =
+        RequestPlan { keys: plan.keys as usize, ..RequestPlan::new(target, RequestKind::CacheGet, shape) };
     plan.rig.on_client("gets", || load(&requests))
 }
 

@@ -106,8 +106,7 @@ impl Site {
     /// # Errors
     /// The broker cannot be reached.
     pub async fn client(&self) -> Result<Client, Error> {
-        let builder = Client::builder().token_file(&self.ready.token_file);
-        self.connect(builder).await
+        self.builder().token_file(&self.ready.token_file).connect().await
     }
 
     /// A client with an invalid token.
@@ -115,18 +114,12 @@ impl Site {
     /// # Errors
     /// Always, if the broker works correctly.
     pub async fn stranger(&self) -> Result<Client, Error> {
-        self.connect(Client::builder().token("no token of anybody")).await
+        self.builder().token("no token of anybody").connect().await
     }
 
-    async fn connect(&self, builder: felix_sdk::ClientBuilder) -> Result<Client, Error> {
-        builder
-            .broker(self.ready.broker_addr.to_string())
-            .ca_file(&self.ready.ca_file)
-            .tenant(self.ready.tenant.clone())
-            .namespace(self.ready.namespace.clone())
-            .deadlines(Deadlines { request: Duration::from_secs(30), ..Deadlines::default() })
-            .connect()
-            .await
+    fn builder(&self) -> felix_sdk::ClientBuilder {
+        let deadlines = Deadlines { request: Duration::from_secs(30), ..Deadlines::default() };
+        crate::load::sdk::builder(&self.ready).deadlines(deadlines)
     }
 
     /// The target for clients that send raw frames.

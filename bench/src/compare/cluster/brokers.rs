@@ -15,7 +15,7 @@ use crate::machine::pin_thread;
 use crate::measure::{CpuSample, GB, LoadReport};
 use crate::scrape::{self, Page};
 use crate::shape::{Shape, Storage};
-use crate::target::{Node, Ready, Target};
+use crate::target::{Node, Target};
 
 pub const STREAM: &str = "bench";
 pub const NODES: usize = 3;
@@ -90,7 +90,8 @@ impl Brokers {
             .on_thread_start(move || pin_thread(client_cpu))
             .enable_all()
             .build()?;
-        let client = runtime.block_on(connect(dev.ready()))?;
+        let client = runtime
+            .block_on(load::sdk::builder(dev.ready()).token_file(&dev.ready().token_file).connect())?;
         Ok(Brokers { client, runtime, layout, rig: plan.rig.clone(), dev })
     }
 
@@ -124,6 +125,12 @@ impl Brokers {
         let id = self.owners()?.into_iter().next().and_then(|owner| owner.node_id);
         let leader = self.nodes().iter().position(|node| Some(&node.node_id) == id.as_ref());
         leader.ok_or_else(|| Error::Unclean("shard 0 has no leader".to_owned()))
+    }
+
+    /// The shards that a broker leads.
+    pub fn led_by(&self, node: usize) -> Result<Vec<u32>, Error> {
+        let leads = |owner: &ShardOwner| owner.node_id.as_ref() == Some(&self.nodes()[node].node_id);
+        Ok(self.owners()?.into_iter().filter(leads).map(|owner| owner.shard).collect())
     }
 
     pub fn metric(&self, node: usize, name: &str) -> Result<f64, Error> {
@@ -173,11 +180,9 @@ impl Brokers {
 
     /// Sends SIGTERM, and waits until the broker leads nothing.
     pub fn stop(&self, node: usize) -> Result<Outage, Error> {
-        let (supervisor, Node { pid, node_id, .. }) = (Suspended::new(self.dev.pid()), &self.nodes()[node]);
-        signal(*pid, Signal::TERM);
-        wait_for("the handover", || {
-            Ok(self.owners()?.iter().all(|owner| owner.node_id.as_ref() != Some(node_id)))
-        })?;
+        let supervisor = Suspended::new(self.dev.pid());
+        signal(self.nodes()[node].pid, Signal::TERM);
+        wait_for("the handover", || Ok(self.led_by(node)?.is_empty()))?;
         Ok(Outage { node, supervisor })
     }
 
@@ -199,18 +204,4 @@ impl Brokers {
                 .is_ok_and(|ready| ready.nodes.get(node).is_some_and(|now| now.pid != killed)))
         })
     }
-}
-
-async fn connect(ready: &Ready) -> Result<Client, felix_sdk::Error> {
-    let builder = Client::builder()
-        .ca_file(&ready.ca_file)
-        .token_file(&ready.token_file)
-        .tenant(&ready.tenant)
-        .namespace(&ready.namespace);
-    ready
-        .nodes
-        .iter()
-        .fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
-        .connect()
-        .await
 }

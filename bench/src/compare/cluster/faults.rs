@@ -19,6 +19,11 @@ fn start_wide(plan: &CompareCluster) -> Result<Brokers, Error> {
     Brokers::start(plan, Layout { shards: plan.shards.unwrap_or(SHARDS), ..Layout::QUORUM })
 }
 
+/// The pauses of those of `shards` that are not idle.
+fn of_active(shards: &[u32], pauses: &[f64]) -> Vec<f64> {
+    shards.iter().filter(|shard| !is_idle(**shard)).map(|shard| pauses[*shard as usize]).collect()
+}
+
 pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let step = plan.step();
     let mut brokers = start_wide(plan)?;
@@ -27,8 +32,7 @@ pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let three_brokers = writers.rate(plan.window());
 
     let victim = brokers.leader()?;
-    let mut led = brokers.owners()?;
-    led.retain(|owner| owner.node_id.as_ref() == Some(&brokers.nodes()[victim].node_id));
+    let led = brokers.led_by(victim)?;
     let outage = brokers.kill(victim);
     writers.mark_kill();
     sleep(2 * step);
@@ -50,8 +54,7 @@ pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
         selected.map(|(_, pause)| *pause).fold(f64::NAN, f64::max)
     };
     // Shards that kept their leader would flatter the median.
-    let active = led.iter().filter(|owner| !is_idle(owner.shard));
-    let moved: Vec<f64> = active.map(|owner| pauses[owner.shard as usize]).collect();
+    let moved = of_active(&led, &pauses);
     let typical = if moved.is_empty() { f64::NAN } else { median(&moved) };
     Ok(vec![
         Sample::new("failover-median", "s", typical).at_most(0.5),
@@ -95,15 +98,11 @@ pub fn handover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     sleep(2 * step);
     let before = writers.rate(plan.window());
     let victim = brokers.leader()?;
-    let mut led = brokers.owners()?;
-    led.retain(|owner| {
-        owner.node_id.as_ref() == Some(&brokers.nodes()[victim].node_id) && !is_idle(owner.shard)
-    });
+    let led = brokers.led_by(victim)?;
     writers.take_slowest();
     let outage = brokers.stop(victim)?;
     sleep(2 * step);
-    let slowest = writers.take_slowest();
-    let mut pauses: Vec<f64> = led.iter().map(|owner| slowest[owner.shard as usize]).collect();
+    let mut pauses = of_active(&led, &writers.take_slowest());
     pauses.sort_by(f64::total_cmp);
     let restarted = Instant::now();
     brokers.restart(outage)?;
