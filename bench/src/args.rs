@@ -88,7 +88,7 @@ pub enum Command {
     Soak(crate::soak_command::SoakArgs),
     /// Run one shape several times and save the results with a report.
     Run(runs::RunArgs),
-    /// Run a matrix of shapes with interleaved trials and save the results with a report.
+    /// Run a matrix of shapes, here or on SSH hosts, and save the results with a report.
     Campaign(runs::CampaignArgs),
     /// Compare saved run B with baseline A; exits with 4 if B is worse, and 5 if the result is inconclusive.
     Compare(runs::CompareRunsArgs),
@@ -98,6 +98,9 @@ pub enum Command {
     Preflight(runs::PreflightArgs),
     /// Generate load for a driver on another machine.
     Agent(runs::AgentArgs),
+    /// Serve a campaign's driver on standard input and output.
+    #[command(hide = true)]
+    Host,
     /// Relay UDP to a broker with added delay and loss, until interrupted.
     Link(felix_bench::link::Link),
     #[command(flatten)]

@@ -1,6 +1,6 @@
 //! `felix-bench`: arguments -> one run -> its result. Without arguments, it prints two numbers for the canonical shape.
 //! Exit status: 0 done and clean, 1 failed or not clean, 2 wrong usage, 4 a bound is missed or a run is worse than
-//! another, 5 the comparison of two runs is inconclusive.
+//! another, 5 a comparison or a sweep is inconclusive.
 
 mod args;
 mod runs;
@@ -53,16 +53,19 @@ fn main() -> ExitCode {
         Some(Command::Gate(preset)) => compare(|| preset.run()),
         Some(Command::Drift(preset)) => compare(|| preset.run()),
         Some(Command::Soak(args)) => soak_command::run(&args).map_err(Into::into),
-        Some(Command::Run(args)) => runs::one(&args).map_err(Into::into),
-        Some(Command::Campaign(args)) => runs::campaign(&args).map_err(Into::into),
-        Some(Command::Compare(args)) => runs::compare(&args).map_err(Into::into),
-        Some(Command::Sweep(args)) => runs::sweep(&args).map_err(Into::into),
-        Some(Command::Preflight(args)) => runs::preflight(&args).map_err(Into::into),
+        Some(Command::Run(args)) => runs::one(&args),
+        Some(Command::Campaign(args)) => runs::campaign(&args),
+        Some(Command::Compare(args)) => runs::compare(&args),
+        Some(Command::Sweep(args)) => runs::sweep(&args),
+        Some(Command::Preflight(args)) => runs::preflight(&args),
         Some(Command::Link(link)) => link.run().map(|never| match never {}).map_err(Into::into),
         Some(Command::Manual(manual)) => {
             manual.run(Args::command()).map(|()| ExitCode::SUCCESS).map_err(Into::into)
         }
-        Some(Command::Agent(args)) => runs::agent(&args).map_err(Into::into),
+        Some(Command::Host) => {
+            felix_bench::agent::host::serve().map(|()| ExitCode::SUCCESS).map_err(Into::into)
+        }
+        Some(Command::Agent(args)) => runs::agent(&args),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("felix-bench: {error:#}");

@@ -1,23 +1,23 @@
 //! The commands that save their results. Scope: one command per process.
 //! Not here: their arguments (`args::runs`), measuring (`felix_bench`).
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use felix_bench::agent::{Agent, AgentError, read_token};
+use anyhow::{Context, Result, ensure};
+use felix_bench::agent::{Agent, read_token};
 use felix_bench::campaign::cell::parse_cores;
-use felix_bench::campaign::{
-    self, Campaign, CampaignError, Cell, FileError, FolderError, Plan, RunFolder, RunResult,
-};
+use felix_bench::campaign::{self, Campaign, Cell, RunFolder, RunResult, Site, System};
 use felix_bench::judge::judge;
 use felix_bench::machine::raise_priority;
-use felix_bench::preflight::{Preflight, PreflightError, PreflightPlan};
-use felix_bench::shape::{Shape, ShapeError};
-use felix_bench::sweep::{self, SweepError};
+use felix_bench::peers::programs::NATS_SERVER;
+use felix_bench::preflight::{Preflight, PreflightPlan};
+use felix_bench::shape::Shape;
+use felix_bench::sweep::{self, Knob};
 
 use crate::args::runs::{
-    AgentArgs, CampaignArgs, CompareRunsArgs, PlaceArgs, PreflightArgs, RunArgs, SweepArgs,
+    AgentArgs, CampaignArgs, CompareRunsArgs, PlaceArgs, PreflightArgs, RunArgs, SharedArgs, SweepArgs,
 };
 
 /// B is worse than A.
@@ -25,51 +25,39 @@ const WORSE: u8 = 4;
 /// Nothing was compared, or the trials are inconclusive.
 const UNCLEAR: u8 = 5;
 
-/// Why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum RunsError {
-    #[error(transparent)]
-    Campaign(#[from] CampaignError),
-    #[error(transparent)]
-    File(#[from] FileError),
-    #[error(transparent)]
-    Folder(#[from] FolderError),
-    #[error(transparent)]
-    Shape(#[from] ShapeError),
-    #[error(transparent)]
-    Sweep(#[from] SweepError),
-    #[error(transparent)]
-    Preflight(#[from] PreflightError),
-    #[error(transparent)]
-    Agent(#[from] AgentError),
-    #[error("{what}: {error}")]
-    Io { what: String, error: std::io::Error },
-    #[error("a result cannot be written as JSON: {0}")]
-    Json(#[from] serde_json::Error),
-    #[error("{0}")]
-    Usage(&'static str),
+pub fn one(args: &RunArgs) -> Result<ExitCode> {
+    kept(&single(&args.shape, &args.place)?, &args.place.shared, None)
 }
 
-pub fn one(args: &RunArgs) -> Result<ExitCode, RunsError> {
-    let cell = cell(&args.shape, &args.place)?;
-    let place = &args.place;
-    let text = toml::to_string(&cell.shape).unwrap_or_default();
-    let campaign = Campaign::of_one(cell, place.trials, place.cpu, place.data_dir.clone())?;
-    kept(campaign, text, &place.out)
-}
-
-pub fn campaign(args: &CampaignArgs) -> Result<ExitCode, RunsError> {
-    let text = Campaign::source(&args.file, args.site.as_deref())?;
-    let mut campaign = Campaign::parse(&args.file, &text)?;
+pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
+    let mut campaign =
+        Campaign::read(&args.file, args.site.as_deref(), !args.shared.hosts.broker_hosts.is_empty())?;
+    args.shared.settings.iter().for_each(|(key, value)| campaign.set(key, value));
+    campaign.check()?;
     campaign.select(&args.cells)?;
+    if args.quick {
+        campaign.shorten();
+    }
+    let nats = args.nats_server.clone().or_else(|| NATS_SERVER.find().ok());
+    if let Some(path) = &nats {
+        ensure!(path.is_file(), "--nats-server: there is no file {}", path.display());
+    } else if campaign.cells.iter().any(|cell| cell.system == System::Nats) {
+        const MISSING: &str = "the NATS pairs need a nats-server binary; pass it with --nats-server";
+        campaign.cells.retain(|cell| campaign.name != "all" || !cell.name.starts_with("nats."));
+        let can_run =
+            !campaign.cells.is_empty() && campaign.cells.iter().all(|cell| cell.system != System::Nats);
+        ensure!(args.list || can_run, MISSING);
+        eprintln!("Note: {MISSING}");
+    }
     if args.list {
         campaign.cells.iter().for_each(|cell| println!("{}", cell.name));
+        eprintln!("{}", campaign::run::estimate(&campaign));
         return Ok(ExitCode::SUCCESS);
     }
-    kept(campaign, text, &args.out)
+    kept(&campaign, &args.shared, nats)
 }
 
-pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode, RunsError> {
+pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode> {
     let (_, a) = RunFolder::open(&args.a)?;
     let (_, b) = RunFolder::open(&args.b)?;
     let judgement = judge(&a, &b);
@@ -85,47 +73,40 @@ pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode, RunsError> {
     })
 }
 
-pub fn sweep(args: &SweepArgs) -> Result<ExitCode, RunsError> {
-    let place = &args.place;
-    let mut first = cell(&args.shape, place)?;
-    let cpus = parse_cores(&place.server_cores)
-        .ok_or(RunsError::Usage("--server-cores must be a CPU list such as 0,2-3"))?;
-    if args.knob == crate::args::runs::KnobArg::Cores {
-        if cpus.len() < 2 {
-            return Err(RunsError::Usage("sweeping cores needs at least two CPUs in --server-cores"));
-        }
-        if cpus.contains(&place.cpu) {
-            return Err(RunsError::Usage("the load would share a CPU with the server; change --cpu"));
-        }
-        first.server_cores = cpus[0].to_string();
+pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
+    let (mut campaign, shared) = (single(&args.shape, &args.place)?, &args.place.shared);
+    campaign.name.insert_str(0, "sweep-");
+    let mut site = connect(&campaign, shared, None)?;
+    let cpus = site.seats(&campaign.cells[0]).remove(0).cpus;
+    if args.knob == Knob::Cores {
+        ensure!(cpus.len() > 1, "sweeping cores needs at least two CPUs in --server-cores");
+        let shares = site.is_local && site.loads[0].facts.cpus.iter().any(|cpu| cpus.contains(cpu));
+        ensure!(!shares, "the load would share a CPU with the server; change --cpu");
     }
-    let tries = sweep::tries(args.knob.into(), &first, &cpus)?;
-    let campaign = Campaign {
-        name: format!("sweep-{}", first.name),
-        trials: place.trials,
-        client_cpu: place.cpu,
-        data_dir: place.data_dir.clone(),
-        cells: tries.iter().map(|each| each.cell.clone()).collect(),
-        distributed: None,
-        reference: None,
-    };
+    let tries = sweep::tries(args.knob, &campaign.cells[0], &cpus)?;
+    campaign.cells = tries.iter().map(|each| each.cell.clone()).collect();
     campaign.check()?;
-    let (folder, result) = measured(campaign, String::new(), &place.out)?;
+    let (folder, result) = campaign::run(&campaign, &mut site, &shared.saving)?;
     eprintln!("{}", folder.report().display());
-    let best = sweep::best(&tries, &result)?;
-    if let Some(chart) = sweep::plot(&tries, &result, best) {
+    if let Some(chart) = sweep::plot(&tries, &result.cells) {
         let path = folder.report().with_file_name("sweep.svg");
-        std::fs::write(&path, chart)
-            .map_err(|error| RunsError::Io { what: path.display().to_string(), error })?;
+        std::fs::write(&path, chart).with_context(|| path.display().to_string())?;
         eprintln!("{}", path.display());
     }
+    let best = match sweep::best(&result.cells) {
+        Err(doubt) if result.is_clean() => {
+            eprintln!("felix-bench: {doubt}");
+            return Ok(ExitCode::from(UNCLEAR));
+        }
+        best => &tries[best?],
+    };
     eprintln!("Recommendation: {}. To try it:", best.advice());
     println!("{}", best.command(&args.shape));
     Ok(status(&result))
 }
 
-pub fn preflight(args: &PreflightArgs) -> Result<ExitCode, RunsError> {
-    let cpus = parse_cores(&args.cpus).ok_or(RunsError::Usage("--cpus must be a CPU list such as 0,2-3"))?;
+pub fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
+    let cpus = parse_cores(&args.cpus).context("--cpus must be a CPU list such as 0,2-3")?;
     raise_priority();
     let found = Preflight::take(&PreflightPlan {
         server_cores: u16::try_from(cpus.len()).unwrap_or(u16::MAX),
@@ -144,35 +125,52 @@ pub fn preflight(args: &PreflightArgs) -> Result<ExitCode, RunsError> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn agent(args: &AgentArgs) -> Result<ExitCode, RunsError> {
+pub fn agent(args: &AgentArgs) -> Result<ExitCode> {
     let agent = Agent::bind(args.listen, read_token(&args.token_file)?, args.cpu)?;
     // Print the address, so that a caller who requested a free port learns which it is.
-    let address =
-        agent.address().map_err(|error| RunsError::Io { what: "the listener".to_owned(), error })?;
-    println!("{address}");
+    println!("{}", agent.address()?);
     agent.serve();
     Ok(ExitCode::SUCCESS)
 }
 
-/// A shape as a cell of its own.
-fn cell(shape: &str, place: &PlaceArgs) -> Result<Cell, RunsError> {
+/// A campaign with a shape as its only cell.
+fn single(shape: &str, place: &PlaceArgs) -> Result<Campaign> {
     let mut shape = Shape::named(shape)?;
     shape.duration_s = place.duration.unwrap_or(shape.duration_s);
-    Ok(Cell {
-        server_cores: place.server_cores.clone(),
-        broker: place.settings.iter().cloned().collect(),
-        ..Cell::new(shape)
-    })
+    shape.record_bytes = place.size.unwrap_or(shape.record_bytes);
+    shape.batch_records = place.batch.unwrap_or(shape.batch_records);
+    shape.storage = place.storage.unwrap_or(shape.storage);
+    let mut campaign = Campaign {
+        text: toml::to_string(&shape)?,
+        name: shape.name.clone(),
+        trials: place.trials,
+        client_cpu: place.cpu,
+        data_dir: place.data_dir.clone(),
+        cells: vec![Cell { server_cores: place.server_cores.clone(), ..Cell::new(shape) }],
+        ..Campaign::default()
+    };
+    place.shared.settings.iter().for_each(|(key, value)| campaign.set(key, value));
+    campaign.check()?;
+    Ok(campaign)
 }
 
-fn measured(campaign: Campaign, text: String, out: &Path) -> Result<(RunFolder, RunResult), RunsError> {
-    raise_priority();
-    Ok(campaign::run(&Plan::new(campaign, text, out.to_owned())?)?)
+fn connect(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Result<Site> {
+    if shared.saving.resume {
+        RunFolder::unfinished(&shared.saving.out, &campaign.name)?;
+    }
+    // It gives up the terminal, on which `ssh` may have to prompt.
+    if shared.hosts.broker_hosts.is_empty() {
+        raise_priority();
+    }
+    Ok(Site::connect(&shared.hosts, campaign, nats)?)
 }
 
-fn kept(campaign: Campaign, text: String, out: &Path) -> Result<ExitCode, RunsError> {
-    let (folder, result) = measured(campaign, text, out)?;
+fn kept(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Result<ExitCode> {
+    let (folder, result) = campaign::run(campaign, &mut connect(campaign, shared, nats)?, &shared.saving)?;
     for cell in &result.cells {
+        if let Some(error) = &cell.error {
+            eprintln!("felix-bench: cell {} failed, and --resume retries it: {error}", cell.cell.name);
+        }
         let Some(spread) = cell.throughput() else { continue };
         let cost = cell.spread(|trial| trial.server_s_per_gb);
         let cost = cost.map_or(String::new(), |cost| format!(", {:.3} server CPU s/GB", cost.median));

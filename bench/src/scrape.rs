@@ -61,7 +61,7 @@ pub fn text(address: SocketAddr) -> io::Result<String> {
 }
 
 /// One reading of the metrics, summed over all labels, and by core where there is a core label. Names omit `felix_`.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Page {
     pub totals: BTreeMap<String, f64>,
     /// By name, then by core.
@@ -80,13 +80,17 @@ impl Page {
     /// Adds up the pages of several brokers. `None` if there are none, or if one cannot be read.
     #[must_use]
     pub fn read_all(addresses: &[SocketAddr]) -> Option<Page> {
-        let pages: String = addresses.iter().map(|address| text(*address).ok()).collect::<Option<_>>()?;
-        let mut page = Page::parse(&pages);
-        // Each broker numbers its own cores.
-        if addresses.len() > 1 {
-            page.by_core.clear();
+        Page::sum(addresses.iter().map(|address| Page::read(*address).ok()))
+    }
+
+    pub(crate) fn sum(mut pages: impl Iterator<Item = Option<Page>>) -> Option<Page> {
+        let mut sum = pages.next()??;
+        for page in pages {
+            // Each broker numbers its own cores.
+            sum.by_core.clear();
+            page?.totals.into_iter().for_each(|(name, value)| *sum.totals.entry(name).or_default() += value);
         }
-        (!addresses.is_empty()).then_some(page)
+        Some(sum)
     }
 
     /// Parses a metrics page.
@@ -98,7 +102,7 @@ impl Page {
             else {
                 continue;
             };
-            let Ok(value) = value.parse::<f64>() else { continue };
+            let Some(value) = value.parse::<f64>().ok().filter(|value| value.is_finite()) else { continue };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
             *found.totals.entry(name.to_owned()).or_default() += value;
             let core = labels.strip_prefix("core=\"").and_then(|rest| rest.split('"').next()?.parse().ok());

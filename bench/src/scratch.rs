@@ -26,12 +26,13 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Creates a directory in `parent` whose name begins with `prefix`.
+    /// Creates a private directory in `parent` whose name begins with `prefix`.
     ///
     /// # Errors
     /// The directory cannot be created, or the cleanup process cannot be started.
     pub fn new(parent: &Path, prefix: &str) -> io::Result<Scratch> {
-        let folder = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let folder = tempfile::Builder::new().prefix(prefix).permissions(private).tempdir_in(parent)?;
         let mut watcher = Command::new("sh");
         watcher.args(["-c", WATCH]).arg(std::path::absolute(folder.path())?).process_group(0);
         let watcher = watcher.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;

@@ -46,8 +46,9 @@ pub enum Acks {
 }
 
 /// Where a stream keeps its records, and when it acknowledges them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
 pub enum Storage {
     /// In memory; acknowledged after the append.
     #[default]
@@ -55,8 +56,10 @@ pub enum Storage {
     /// In a log; acknowledged when written, synced by the kernel alone.
     FsyncNone,
     /// In a log; acknowledged when written, synced at intervals.
+    #[value(alias = "periodic")]
     FsyncPeriodic,
     /// In a log; acknowledged when synced.
+    #[value(alias = "on_commit")]
     FsyncOnCommit,
 }
 

@@ -1,14 +1,16 @@
 //! The best value of one setting for one workload. Scope: one sweep.
 //! Owns: the values that are tried, which of them is best.
 //! Invariants: the trials of all values alternate in one campaign; a value wins only by more than the noise; among
-//! values indistinguishable from the best, the smallest is chosen.
+//! values indistinguishable from the best, the smallest is chosen, and only if its cell is trustworthy.
 //! Not here: running them (`campaign`).
 
 use felix_wire::input::shell_quote;
 
-use crate::campaign::{Cell, CellResult, RunResult};
+use crate::campaign::server::list;
+use crate::campaign::{Cell, CellResult};
 use crate::measure::Spread;
 use crate::report::charts::{Bar, bars, figure};
+use crate::report::summary::doubts;
 
 /// Values whose medians differ by less are equal, percent.
 const EQUAL_PERCENT: f64 = 3.0;
@@ -16,30 +18,35 @@ const EQUAL_PERCENT: f64 = 3.0;
 const MTUS: [u16; 4] = [1_452, 2_400, 3_872, 8_900];
 const BATCHES: [u32; 6] = [1, 4, 16, 64, 256, 1_024];
 const SHARDS: [u32; 6] = [1, 2, 4, 8, 16, 48];
+const SHARDS_PER_CORE: [u32; 3] = [1, 2, 4];
 
 /// What is varied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Knob {
+    /// Shards against cores.
+    Layout,
     Shards,
     Cores,
     Mtu,
     Batch,
 }
 
-/// Why there is nothing to try.
+/// Why a sweep has no result.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SweepError {
     #[error("no value of this parameter gives a valid workload")]
     NothingToTry,
     #[error("no trial of the sweep was clean")]
     NothingClean,
+    #[error("no recommendation, because the fastest cell, {cell}, is not trustworthy: {}", .doubts.join(", "))]
+    Untrustworthy { cell: String, doubts: Vec<&'static str> },
 }
 
 impl Knob {
     /// The name of the setting or flag.
     fn name(self) -> &'static str {
         match self {
-            Knob::Shards => "shards",
+            Knob::Layout | Knob::Shards => "shards",
             Knob::Cores => "cores",
             Knob::Mtu => "mtu_upper_bound",
             Knob::Batch => "batch",
@@ -61,7 +68,7 @@ impl Try {
     pub fn command(&self, shape: &str) -> String {
         let value = &self.value;
         match self.knob {
-            Knob::Shards => {
+            Knob::Layout | Knob::Shards => {
                 let durable = if self.cell.shape.storage.is_durable() { " --durable" } else { "" };
                 format!("felix stream create my-stream --shards {value}{durable}")
             }
@@ -76,17 +83,17 @@ impl Try {
     pub fn advice(&self) -> String {
         let value = &self.value;
         match self.knob {
-            Knob::Shards => format!("create streams with {value} shards; the number cannot be changed later"),
+            Knob::Layout => {
+                format!(
+                    "set `cores = \"{}\"`, and create streams with {value} shards",
+                    self.cell.server_cores
+                )
+            }
+            Knob::Shards => format!("create streams with {value} shards"),
             Knob::Cores => format!("set `cores = \"{value}\"` in the broker's configuration"),
             Knob::Mtu => format!("set `mtu_upper_bound = {value}` in the broker's configuration"),
             Knob::Batch => format!("publish batches of {value} records, as with `felix pub --batch {value}`"),
         }
-    }
-
-    /// The throughput in MB/s, if every trial was clean.
-    fn throughput(&self, result: &RunResult) -> Option<Spread> {
-        let cell = result.cells.iter().find(|cell| cell.cell.name == self.cell.name)?;
-        cell.is_clean().then(|| CellResult::throughput(cell)).flatten()
     }
 }
 
@@ -96,33 +103,39 @@ impl Try {
 /// No value gives a valid cell.
 pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, SweepError> {
     let with = |label: String, value: String, change: &dyn Fn(&mut Cell)| {
-        let mut cell = first.clone();
+        let mut cell = Cell { generators: Some(1), ..first.clone() };
         change(&mut cell);
         cell.name = format!("{}-{label}", first.name);
         cell.shape.name.clone_from(&cell.name);
         Try { cell, knob, value }
     };
+    // Every value gets the same load, with a connection for each shard, which lands on that shard's core.
+    let spread = |cell: &mut Cell, shards: u32, connections: u32| {
+        (cell.shape.shards, cell.shape.streams) = (shards, 1);
+        cell.shape.connections = first.shape.lanes().max(connections);
+    };
     let all: Vec<Try> = match knob {
-        Knob::Shards => SHARDS
-            .iter()
-            .map(|shards| {
-                let lanes = first.shape.lanes().max(SHARDS[SHARDS.len() - 1]);
-                with(format!("shards{shards}"), shards.to_string(), &|cell| {
-                    // Keep the number of streams constant, or more shards would mean more load.
-                    (cell.shape.shards, cell.shape.streams) = (*shards, lanes);
-                    cell.shape.connections = 1;
+        Knob::Layout => (1..=cpus.len())
+            .filter(|count| count.is_power_of_two() || *count == cpus.len())
+            .flat_map(|count| SHARDS_PER_CORE.map(|each| (count, each * count as u32)))
+            .map(|(count, shards)| {
+                with(format!("cores{count}-shards{shards}"), shards.to_string(), &|cell| {
+                    cell.server_cores = list(&cpus[..count]);
+                    spread(cell, shards, SHARDS_PER_CORE[2] * cpus.len().max(4) as u32);
                 })
             })
             .collect(),
+        Knob::Shards => SHARDS
+            .map(|shards| {
+                with(format!("shards{shards}"), shards.to_string(), &|cell| spread(cell, shards, SHARDS[5]))
+            })
+            .to_vec(),
         Knob::Cores => (1..=cpus.len())
             .map(|count| {
-                let list: Vec<String> = cpus[..count].iter().map(usize::to_string).collect();
-                let list = list.join(",");
-                with(format!("cores{count}"), list.clone(), &|cell| {
-                    cell.server_cores.clone_from(&list);
-                    // A connection uses one core, so with fewer connections than cores some cores would idle.
-                    cell.shape.connections = cell.shape.connections.max(2 * cpus.len() as u32);
-                    cell.shape.shards = cell.shape.shards.max(2 * cpus.len() as u32);
+                with(format!("cores{count}"), list(&cpus[..count]), &|cell| {
+                    cell.server_cores = list(&cpus[..count]);
+                    let shards = cell.shape.shards.max(2 * cpus.len() as u32);
+                    spread(cell, shards, shards);
                 })
             })
             .collect(),
@@ -143,30 +156,36 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
     if possible.is_empty() { Err(SweepError::NothingToTry) } else { Ok(possible) }
 }
 
-/// The first value whose throughput is indistinguishable from the highest.
+/// The index of the first trustworthy cell whose throughput is indistinguishable from the highest.
 ///
 /// # Errors
-/// No value has clean trials.
-pub fn best<'t>(tries: &'t [Try], result: &RunResult) -> Result<&'t Try, SweepError> {
-    let rated: Vec<(&Try, Spread)> =
-        tries.iter().filter_map(|each| each.throughput(result).map(|spread| (each, spread))).collect();
-    let highest = rated
-        .iter()
-        .map(|(_, spread)| *spread)
-        .max_by(|a, b| a.median.total_cmp(&b.median))
-        .ok_or(SweepError::NothingClean)?;
-    let first = rated.into_iter().find(|(_, spread)| is_equal(spread, &highest));
-    first.map(|(each, _)| each).ok_or(SweepError::NothingClean)
+/// There is no such cell.
+pub fn best(cells: &[CellResult]) -> Result<usize, SweepError> {
+    let rated = cells.iter().filter_map(|cell| Some((cell, throughput(cell)?)));
+    let (fastest, highest) =
+        rated.max_by(|a, b| a.1.median.total_cmp(&b.1.median)).ok_or(SweepError::NothingClean)?;
+    let wins = |cell| throughput(cell).is_some_and(|own| is_equal(&own, &highest)) && doubts(cell).is_empty();
+    let untrustworthy =
+        SweepError::Untrustworthy { cell: fastest.cell.name.clone(), doubts: doubts(fastest) };
+    cells.iter().position(wins).ok_or(untrustworthy)
 }
 
-/// An SVG chart of each value's throughput, with `best` highlighted.
+/// The throughput in MB/s, if every trial was clean.
+fn throughput(cell: &CellResult) -> Option<Spread> {
+    cell.throughput().filter(|_| cell.is_clean())
+}
+
+/// An SVG chart of each value's throughput, with the best highlighted.
 #[must_use]
-pub fn plot(tries: &[Try], result: &RunResult, best: &Try) -> Option<String> {
-    let bar = |each: &Try| {
-        let (spread, is_best) = (each.throughput(result), each.value == best.value);
-        let note = |spread: Spread| figure(spread.median) + if is_best { ", recommended" } else { "" };
+pub fn plot(tries: &[Try], cells: &[CellResult]) -> Option<String> {
+    let (knob, best) = (tries.first()?.knob, best(cells).ok());
+    let bar = |(index, (each, cell)): (usize, (&Try, &CellResult))| {
+        let (spread, is_best) = (throughput(cell), Some(index) == best);
+        let doubt = if doubts(cell).is_empty() { "" } else { ", not trustworthy" };
+        let note = |spread: Spread| figure(spread.median) + if is_best { ", recommended" } else { doubt };
+        let cores = (knob == Knob::Layout).then(|| format!("cores {}, ", each.cell.cores().len()));
         Bar {
-            label: format!("{} {}", each.knob.name(), each.value),
+            label: format!("{}{} {}", cores.unwrap_or_default(), knob.name(), each.value),
             value: spread.map_or(0.0, |spread| spread.median),
             range: spread.map(|spread| (spread.min, spread.max)),
             mark: None,
@@ -174,8 +193,8 @@ pub fn plot(tries: &[Try], result: &RunResult, best: &Try) -> Option<String> {
             colour: usize::from(is_best),
         }
     };
-    let title = format!("Throughput by {}", best.knob.name());
-    bars((&title, "MB/s of payload"), &tries.iter().map(bar).collect::<Vec<_>>(), None, false)
+    let all = Vec::from_iter(tries.iter().zip(cells).enumerate().map(bar));
+    bars((&format!("Throughput by {}", knob.name()), "MB/s of payload"), &all, None, false)
 }
 
 /// Within the noise of either, or their trials overlap and they are close.
@@ -195,7 +214,7 @@ mod tests {
 
     #[test]
     fn every_value_is_a_cell_that_can_run() {
-        for knob in [Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
+        for knob in [Knob::Layout, Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
             let tries = tries(knob, &cell(), &[0, 1, 2]).unwrap();
             assert!(tries.len() >= 3, "{knob:?}");
             tries.iter().for_each(|each| each.cell.check().unwrap());
@@ -211,6 +230,16 @@ mod tests {
             cores[0].cell.shape,
             Shape { name: "canonical-cores1".into(), ..cores[1].cell.shape.clone() }
         );
+    }
+
+    #[test]
+    fn only_a_trustworthy_cell_that_equals_the_fastest_is_recommended() {
+        let cell = |mb_per_s, trials| {
+            let trials = vec![crate::campaign::Trial { mb_per_s, ..Default::default() }; trials];
+            CellResult { trials, ..CellResult::new(cell()) }
+        };
+        assert_eq!(best(&[cell(50.0, 3), cell(99.0, 1), cell(99.0, 3), cell(100.0, 3)]), Ok(2));
+        assert!(matches!(best(&[cell(50.0, 3), cell(100.0, 1)]), Err(SweepError::Untrustworthy { .. })));
     }
 
     #[test]

@@ -70,6 +70,9 @@ pub struct Routing {
     pub route: Route,
     /// Node ids and client addresses.
     pub brokers: Vec<(String, SocketAddr)>,
+    /// The number of this load's first connection, if several loads share a stream. It decides their shards.
+    #[serde(default)]
+    pub first_connection: u32,
 }
 
 /// Processes behind a ready file.

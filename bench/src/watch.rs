@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::measure::{CpuSample, CpuUse, median};
+use crate::measure::{CpuSample, CpuUse, median, unix_s};
 use crate::proc;
 use crate::scrape::Page;
 
@@ -33,11 +33,13 @@ pub struct Watched {
     pub every: Duration,
 }
 
-#[derive(Debug, Clone)]
-struct Sample {
-    at: Instant,
+/// The servers' counters and resource use at one moment.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Sample {
+    /// By the monotonic clock of the servers' machine, so that delays on the way to the driver do not skew rates.
+    at: Duration,
     unix_s: f64,
-    page: Option<Page>,
+    pub page: Option<Page>,
     cpu: Option<CpuSample>,
     resident_bytes: Option<u64>,
 }
@@ -69,16 +71,20 @@ impl Watch {
     /// Starts sampling.
     #[must_use]
     pub fn start(watched: Watched) -> Watch {
+        Watch::every(watched.every, move || Some(Sample::take(&watched.metrics, &watched.pids)))
+    }
+
+    pub(crate) fn every(interval: Duration, sample: impl Fn() -> Option<Sample> + Send + 'static) -> Watch {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let begun = Instant::now();
-            let mut samples = vec![look(&watched)];
-            for number in 1.. {
-                let due = begun + watched.every * number;
+            let (mut due, mut samples) = (Instant::now(), Vec::from_iter(sample()));
+            loop {
+                // Catching up after a slow sample would add intervals that are too short to mean anything.
+                due = (due + interval).max(Instant::now() + interval / 2);
                 let wait = due.saturating_duration_since(Instant::now());
                 let ended = !matches!(stopped.recv_timeout(wait), Err(RecvTimeoutError::Timeout));
                 if samples.len() < SAMPLES_MAX {
-                    samples.push(look(&watched));
+                    samples.extend(sample());
                 }
                 if ended {
                     break;
@@ -108,13 +114,26 @@ impl Drop for Watch {
     }
 }
 
-fn look(watched: &Watched) -> Sample {
-    let page = Page::read_all(&watched.metrics);
-    let pids = (!watched.pids.is_empty()).then(|| watched.pids.iter().copied());
-    let cpu = pids.clone().and_then(|pids| pids.map(|pid| CpuSample::of(pid).ok()).sum());
-    let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    let resident_bytes = pids.and_then(|pids| pids.map(|pid| proc::resident_bytes(pid).ok()).sum());
-    Sample { at: Instant::now(), unix_s, page, cpu, resident_bytes }
+impl Sample {
+    pub(crate) fn take(metrics: &[SocketAddr], pids: &[u32]) -> Sample {
+        let page = Page::read_all(metrics);
+        let pids = (!pids.is_empty()).then(|| pids.iter().copied());
+        let cpu = pids.clone().and_then(|pids| pids.map(|pid| CpuSample::of(pid).ok()).sum());
+        let at = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().unwrap_or_default();
+        let resident_bytes = pids.and_then(|pids| pids.map(|pid| proc::resident_bytes(pid).ok()).sum());
+        Sample { at, unix_s: unix_s(), page, cpu, resident_bytes }
+    }
+
+    /// Adds up the samples that have just arrived from one or more hosts.
+    pub(crate) fn merge(mut parts: Vec<Sample>) -> Sample {
+        Sample {
+            at: parts.iter().map(|part| part.at).sum::<Duration>() / parts.len() as u32,
+            unix_s: unix_s(),
+            page: Page::sum(parts.iter_mut().map(|part| part.page.take())),
+            cpu: Some(parts.iter_mut().map(|part| part.cpu.take().unwrap_or_default()).sum()),
+            resident_bytes: parts.iter().map(|part| part.resident_bytes).sum(),
+        }
+    }
 }
 
 /// All samples of a watch.
@@ -139,16 +158,20 @@ impl Seen {
             .filter(|sample| sample.unix_s >= window.0 && sample.unix_s <= window.1)
             .collect();
         let intervals: Vec<Interval> = inside.windows(2).map(|pair| between(pair[0], pair[1])).collect();
-        let whole = match inside[..] {
+        let mut whole = match inside[..] {
             [first, .., last] => Some(between(first, last)),
             _ => None,
         };
+        // A server that restarted in the window counts from zero again.
+        if let Some(cpu) = whole.as_mut().and_then(|whole| whole.cpu.as_mut()) {
+            cpu.seconds = intervals.iter().filter_map(|interval| Some(interval.cpu.as_ref()?.seconds)).sum();
+        }
         Steady { intervals, whole }
     }
 }
 
 fn between(first: &Sample, last: &Sample) -> Interval {
-    let length = last.at.saturating_duration_since(first.at);
+    let length = last.at.saturating_sub(first.at);
     let mut counters = BTreeMap::new();
     let mut appended_by_core = BTreeMap::new();
     if let (Some(before), Some(after)) = (&first.page, &last.page) {
@@ -202,11 +225,11 @@ impl Steady {
 mod tests {
     use super::*;
 
-    fn sample(begun: Instant, second: u64, appended: f64) -> Sample {
+    fn sample(second: u64, appended: f64) -> Sample {
         let page =
             format!("felix_publish_written_total{{core=\"0\"}} {appended}\nfelix_shards{{core=\"0\"}} 3\n");
         Sample {
-            at: begun + Duration::from_secs(second),
+            at: Duration::from_secs(second),
             unix_s: 1_000.0 + second as f64,
             page: Some(Page::parse(&page)),
             cpu: None,
@@ -216,10 +239,8 @@ mod tests {
 
     #[test]
     fn a_rate_is_the_median_of_the_whole_seconds_within_the_window() {
-        let begun = Instant::now();
         let counts = [0.0, 1.0, 101.0, 201.0, 5_201.0, 5_311.0, 5_312.0];
-        let samples =
-            counts.into_iter().zip(0..).map(|(count, second)| sample(begun, second, count)).collect();
+        let samples = counts.into_iter().zip(0..).map(|(count, second)| sample(second, count)).collect();
         let seen = Seen { samples };
         assert_eq!(seen.intervals().len(), 6);
         // The first second and the last are outside; the burst of 5,000 is one of four.
@@ -235,16 +256,14 @@ mod tests {
 
     #[test]
     fn seconds_in_which_nothing_moved_count_as_such() {
-        let begun = Instant::now();
         let counts = [0.0, 100.0, 100.0, 100.0, 100.0];
-        let samples =
-            counts.into_iter().zip(0..).map(|(count, second)| sample(begun, second, count)).collect();
+        let samples = counts.into_iter().zip(0..).map(|(count, second)| sample(second, count)).collect();
         assert_eq!(Seen { samples }.within((0.0, 2_000.0)).rate(APPENDED), Some(0.0));
     }
 
     #[test]
     fn a_window_without_two_looks_has_no_rate() {
-        let seen = Seen { samples: vec![sample(Instant::now(), 0, 1.0)] };
+        let seen = Seen { samples: vec![sample(0, 1.0)] };
         assert_eq!(seen.within((0.0, 2_000.0)).rate(APPENDED), None);
         assert!(Seen::default().within((0.0, 2_000.0)).whole.is_none());
     }

@@ -2,28 +2,32 @@
 //! Owns: the listener and the shared secret.
 //! Invariants: a driver without the secret gets no service; one driver is served at a time, and a silent driver is
 //! disconnected; every load is validated and finite. Traffic is not encrypted, so use it only on a private network.
-//! Not here: generating (`load`), the driver (`campaign::crew`).
+//! Not here: generating (`load`), agents that the driver starts itself (`host`, `ssh`), the driver's side (`remote`).
 
+pub mod host;
+pub mod remote;
+pub mod ssh;
 pub mod talk;
 mod workers;
 
-use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_runtime::probe::Facts;
 use felix_runtime::udp::BufferSizes;
 
-use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
-use crate::load::window::unix_now;
+use crate::campaign::{Kind, System};
 use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::pin_thread;
-use crate::measure::Histograms;
+use crate::measure::unix_s;
+use crate::peers::pipeline;
 use crate::preflight::{Host, probe_path, spin};
 use crate::target::{Target, parse_roots};
-use talk::{Answer, Ask, Found, Job, VERSION};
+use remote::{Remote, in_parallel};
+use talk::{Answer, Ask, Found, Job, Load, VERSION};
 
 /// The timeout for the first message and for writing responses.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -124,7 +128,12 @@ impl Agent {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 received => received?,
             };
-            self.answer(&mut stream, request)?;
+            match &request {
+                Ask::Run(job) if job.shape.warmup_s + job.shape.duration_s > LOAD_S_MAX => {
+                    send_loads(&mut stream, Err(format!("a load may last at most {LOAD_S_MAX} s")))?;
+                }
+                _ => answer(&mut stream, request, self.cpu)?,
+            }
         }
     }
 
@@ -142,84 +151,76 @@ impl Agent {
             Err(error) => Err(error.to_string()),
         }
     }
+}
 
-    fn answer(&self, stream: &mut TcpStream, request: Ask) -> io::Result<()> {
-        match request {
-            Ask::Hello { .. } => {
-                talk::send(stream, &Answer::Failed { why: "unexpected second hello".to_owned() })
+/// Handles the requests that every agent takes.
+fn answer(output: &mut impl Write, request: Ask, cpu: usize) -> io::Result<()> {
+    let answer = match request {
+        Ask::Heartbeat => return Ok(()),
+        Ask::Run(job) => return send_loads(output, run(*job, cpu).map(|load| vec![load])),
+        Ask::Clock => Answer::Clock { unix_s: unix_s() },
+        Ask::Preflight { mtu, spin_ms, echo } => {
+            let any =
+                if echo.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            match probe_path(any, echo, mtu) {
+                Ok(path) => Answer::Preflight(Box::new(Found {
+                    host: Host::look(&Facts::read(BufferSizes::default())),
+                    noise: spin(cpu, Duration::from_millis(spin_ms).min(SPIN_MAX)),
+                    path,
+                })),
+                Err(error) => Answer::Failed { why: error.to_string() },
             }
-            Ask::Clock => talk::send(stream, &Answer::Clock { unix_s: unix_now().as_secs_f64() }),
-            Ask::Preflight { mtu, spin_ms, echo } => {
-                let local = stream.local_addr()?.ip();
-                let answer = match probe_path(local, echo, mtu) {
-                    Ok(path) => Answer::Preflight(Box::new(Found {
-                        host: Host::look(&Facts::read(BufferSizes::default())),
-                        noise: spin(self.cpu, Duration::from_millis(spin_ms).min(SPIN_MAX)),
-                        path,
-                    })),
-                    Err(error) => Answer::Failed { why: error.to_string() },
-                };
-                talk::send(stream, &answer)
-            }
-            Ask::Run(job) => match self.run(*job) {
-                Ok((outcome, histograms)) => {
-                    talk::send(stream, &Answer::Done(Box::new(outcome)))?;
-                    for (_, latency) in histograms.named() {
-                        talk::send_bytes(stream, &latency.encode())?;
-                    }
-                    Ok(())
-                }
-                Err(why) => talk::send(stream, &Answer::Failed { why }),
-            },
         }
-    }
+        Ask::Hello { .. } | Ask::RunEach { .. } | Ask::Host { .. } => {
+            Answer::Failed { why: "unexpected request".to_owned() }
+        }
+    };
+    talk::send(output, &answer)
+}
 
-    fn run(&self, job: Job) -> Result<(Outcome, Histograms), String> {
-        let shape = &job.shape;
-        shape.check().map_err(|error| error.to_string())?;
-        if shape.warmup_s + shape.duration_s > LOAD_S_MAX {
-            return Err(format!("a load may last at most {LOAD_S_MAX} s"));
-        }
-        let ahead = job.start_unix_s - unix_now().as_secs_f64();
-        if !(0.0..=START_AHEAD_MAX.as_secs_f64()).contains(&ahead) {
-            return Err(format!("the start time is {ahead:.3} s ahead of this machine's clock"));
-        }
-        let start = UNIX_EPOCH + Duration::from_secs_f64(job.start_unix_s);
-        job.run(self.cpu, Some(start), None).map_err(|error| error.to_string())
+fn send_loads(output: &mut impl Write, loads: Result<Vec<Load>, String>) -> io::Result<()> {
+    match loads {
+        Err(why) => talk::send(output, &Answer::Failed { why }),
+        Ok(loads) => loads.into_iter().try_for_each(|Load { outcome, histograms }| {
+            talk::send(output, &Answer::Done(Box::new(outcome)))?;
+            histograms.named().iter().try_for_each(|(_, latency)| talk::send_bytes(output, &latency.encode()))
+        }),
     }
 }
 
-impl Job {
-    /// Generates the load on `cpu`, from `start` or as soon as it is connected. Also measures the CPU time of
-    /// `server_pid`.
-    pub(crate) fn run(
-        self,
-        cpu: usize,
-        start: Option<SystemTime>,
-        server_pid: Option<u32>,
-    ) -> Result<(Outcome, Histograms), LoadError> {
-        let thread = std::thread::spawn(move || {
-            pin_thread(cpu);
-            let target = Target {
-                address: self.address,
-                server_name: self.server_name,
-                roots: parse_roots(&self.roots).map_err(LoadError::Connect)?,
-                token: self.token,
-                tenant: self.tenant,
-                namespace: self.namespace,
-                stream: self.stream,
-                server_pid,
-                routing: self.routing,
-            };
-            let plan = LoadPlan { name: self.shape.name.clone(), target, shape: self.shape };
-            if self.kind != Kind::Publish {
-                return workers::run(self.kind, &plan, start);
-            }
-            let report = start.map_or_else(|| load::run(&plan), |start| load::run_at(&plan, start))?;
-            Ok((Outcome::of("here", &report), report.histograms))
-        });
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+/// Runs each job in a process of its own, whose CPU time is then that job's.
+fn run_each(jobs: Vec<Job>) -> Result<Vec<Load>, String> {
+    in_parallel(jobs, |job| Remote::local()?.run(vec![job], 0.0).map(|mut loads| loads.remove(0)))
+        .map_err(|error| error.why)
+}
+
+fn run(job: Job, cpu: usize) -> Result<Load, String> {
+    job.shape.check().map_err(|error| error.to_string())?;
+    let ahead = job.start_unix_s - unix_s();
+    if ahead.abs() > START_AHEAD_MAX.as_secs_f64() {
+        return Err(format!("the start time is {ahead:.3} s ahead of this machine's clock"));
     }
+    let Job { address, server_name, token, tenant, namespace, stream, server_pid, routing, shape, .. } = job;
+    let roots = parse_roots(&job.roots)?;
+    let target =
+        Target { address, server_name, roots, token, tenant, namespace, stream, server_pid, routing };
+    let plan = LoadPlan { name: shape.name.clone(), target, shape };
+    let start = UNIX_EPOCH + Duration::from_secs_f64(job.start_unix_s);
+    let thread = std::thread::spawn(move || {
+        pin_thread(job.cpu.unwrap_or(cpu));
+        let report = match (job.system, job.kind) {
+            (System::Nats, _) => pipeline::jetstream::run_at(&plan, start)?,
+            (_, Kind::Publish) => load::run_at(&plan, start)?,
+            (_, kind) => return workers::run(kind, &plan, start),
+        };
+        Ok(Load { outcome: Outcome::of("here", &report), histograms: report.histograms })
+    });
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(|error| error.to_string())
+}
+
+/// The time until a job's start, which must not have passed.
+pub(crate) fn until(start: SystemTime) -> Result<Duration, LoadError> {
+    start.duration_since(SystemTime::now()).map_err(|_| LoadError::Late)
 }
 
 #[cfg(test)]
@@ -255,19 +256,8 @@ mod tests {
     }
 
     fn job(change: impl FnOnce(&mut Job)) -> Ask {
-        let mut job = Job {
-            address: ([127, 0, 0, 1], 9).into(),
-            server_name: "localhost".to_owned(),
-            roots: "no certificate".to_owned(),
-            token: String::new(),
-            tenant: "t".to_owned(),
-            namespace: "n".to_owned(),
-            stream: "s".to_owned(),
-            kind: Kind::Publish,
-            routing: crate::target::Routing::default(),
-            shape: Shape::canonical(),
-            start_unix_s: unix_now().as_secs_f64() + 30.0,
-        };
+        let mut job = Job::new(([127, 0, 0, 1], 9).into(), Shape::canonical());
+        job.start_unix_s = unix_s() + 30.0;
         change(&mut job);
         Ask::Run(Box::new(job))
     }
@@ -290,16 +280,19 @@ mod tests {
             job(|job| job.start_unix_s = 5.0),
             job(|job| job.shape.duration_s = 80_000.0),
             job(|_| {}),
+            Ask::Host { request: host::Request::Describe },
             Ask::Clock,
         ]);
         let reasons: Vec<String> = answers
             .iter()
             .filter_map(|answer| if let Answer::Failed { why } = answer { Some(why.clone()) } else { None })
             .collect();
-        for (reason, part) in reasons.iter().zip(["inflight", "ahead", "at most", "no certificate"]) {
+        for (reason, part) in
+            reasons.iter().zip(["inflight", "ahead", "at most", "no certificate", "unexpected"])
+        {
             assert!(reason.contains(part), "{reason} does not say {part}");
         }
-        assert_eq!(reasons.len(), 4);
+        assert_eq!(reasons.len(), 5);
         assert!(matches!(answers.last(), Some(Answer::Clock { .. })));
     }
 

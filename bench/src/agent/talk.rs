@@ -1,8 +1,8 @@
-//! The protocol between driver and agent. Scope: one TCP connection.
+//! The protocol between driver and agent. Scope: one connection.
 //! Owns: the messages and their framing: four bytes of length, big-endian, then JSON or raw bytes.
 //! Invariants: an oversized length is rejected before memory is allocated for it; the owner of the connection sets the
 //! read and write timeouts.
-//! Not here: handling messages (`agent`, `campaign::crew`).
+//! Not here: handling messages (`agent`, `remote`).
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -10,8 +10,10 @@ use std::net::SocketAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::campaign::Kind;
+use super::host::Request;
 use crate::campaign::result::Outcome;
+use crate::campaign::{Kind, System};
+use crate::measure::Histograms;
 use crate::preflight::{CpuNoise, Host, SizeProbe};
 use crate::shape::Shape;
 use crate::target::Routing;
@@ -20,21 +22,35 @@ use crate::target::Routing;
 pub const VERSION: u32 = 2;
 /// A histogram is far smaller, a request smaller still.
 const FRAME_MAX: u32 = 16 << 20;
-/// The number of histograms sent after a finished run, in the order of `Histograms::named`.
-pub const HISTOGRAMS: usize = 4;
 
 /// A request from the driver.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub enum Ask {
     /// The first message.
-    Hello { version: u32, token: String },
+    Hello {
+        version: u32,
+        token: String,
+    },
     /// Requests the agent's time.
     Clock,
     /// Runs the preflight checks, sending path probes to `echo`.
-    Preflight { mtu: u16, spin_ms: u64, echo: SocketAddr },
+    Preflight {
+        mtu: u16,
+        spin_ms: u64,
+        echo: SocketAddr,
+    },
     /// One load.
     Run(Box<Job>),
+    /// Several loads at once. Only an agent that the driver started takes this and the following requests.
+    RunEach {
+        jobs: Vec<Job>,
+    },
+    Host {
+        request: Request,
+    },
+    /// It has no response.
+    Heartbeat,
 }
 
 /// One load of one agent.
@@ -53,6 +69,41 @@ pub struct Job {
     pub shape: Shape,
     /// When publishing begins, seconds since 1970 by the agent's clock.
     pub start_unix_s: f64,
+    #[serde(default)]
+    pub system: System,
+    /// Overrides the agent's own CPU.
+    pub cpu: Option<usize>,
+    /// The server, if it runs on the agent's machine.
+    pub server_pid: Option<u32>,
+}
+
+impl Job {
+    /// A job for a cluster from `felix init`, still without credentials and a start.
+    #[must_use]
+    pub fn new(address: SocketAddr, shape: Shape) -> Job {
+        Job {
+            address,
+            server_name: "localhost".to_owned(),
+            roots: String::new(),
+            token: String::new(),
+            tenant: "main".to_owned(),
+            namespace: "default".to_owned(),
+            stream: "bench".to_owned(),
+            kind: Kind::Publish,
+            routing: Routing::default(),
+            shape,
+            start_unix_s: 0.0,
+            system: System::Broker,
+            cpu: None,
+            server_pid: None,
+        }
+    }
+}
+
+/// The result of a job.
+pub struct Load {
+    pub outcome: Outcome,
+    pub histograms: Histograms,
 }
 
 /// A response from the agent.
@@ -66,8 +117,11 @@ pub enum Answer {
         unix_s: f64,
     },
     Preflight(Box<Found>),
-    /// The load ended; its histograms follow.
+    /// The load ended; its histograms follow, in the order of `Histograms::named`.
     Done(Box<Outcome>),
+    Host {
+        value: serde_json::Value,
+    },
     /// The request failed.
     Failed {
         why: String,

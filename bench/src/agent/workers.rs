@@ -11,11 +11,11 @@ use std::time::{Duration, SystemTime};
 use felix_sdk::{Bytes, Cache, Client, Publisher, shard_for};
 use tokio::task::JoinSet;
 
+use super::talk::Load;
 use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
 use crate::load::sdk::{self, Run};
 use crate::load::{LoadError, LoadPlan};
-use crate::measure::Histograms;
 
 const CACHE_KEYS: u64 = 256;
 /// How long operations may stay in flight after the window.
@@ -81,11 +81,7 @@ impl Operation {
     }
 }
 
-pub fn run(
-    kind: Kind,
-    plan: &LoadPlan,
-    start: Option<SystemTime>,
-) -> Result<(Outcome, Histograms), LoadError> {
+pub fn run(kind: Kind, plan: &LoadPlan, start: SystemTime) -> Result<Load, LoadError> {
     sdk::block_on(async {
         let (mut clients, mut operations) = (Vec::new(), Vec::new());
         for _ in 0..plan.shape.connections {
@@ -94,8 +90,7 @@ pub fn run(
                 .push(Arc::new(Operation::prepare(kind, plan, &client).await.map_err(LoadError::connect)?));
             clients.push(client);
         }
-        let lead = start.and_then(|start| start.duration_since(SystemTime::now()).ok());
-        tokio::time::sleep(lead.unwrap_or_default()).await;
+        tokio::time::sleep(super::until(start)?).await;
         let (run, shared, mut workers) = (Run::start(plan), Rc::new(Shared::default()), JoinSet::new());
         for operation in (0..plan.shape.inflight).flat_map(|_| &operations) {
             workers.spawn_local(work(Rc::clone(&run), Arc::clone(operation), Rc::clone(&shared)));
@@ -106,7 +101,9 @@ pub fn run(
         }
         let (report, thirds) = (report?, shared.thirds.each_ref().map(Cell::get));
         let failover_batches = (kind == Kind::Failover).then_some(thirds);
-        Ok((Outcome { failover_batches, ..Outcome::of("here", &report) }, report.histograms))
+        let outcome =
+            Outcome { failover_batches, error: shared.error.take(), ..Outcome::of("here", &report) };
+        Ok(Load { outcome, histograms: report.histograms })
     })
 }
 
@@ -114,8 +111,8 @@ pub fn run(
 struct Shared {
     /// Operations that finished in each third of the window.
     thirds: [Cell<u64>; 3],
-    /// Only the first error is logged.
-    failed: Cell<bool>,
+    /// The first error.
+    error: Cell<Option<String>>,
 }
 
 async fn work(run: Rc<Run>, operation: Arc<Operation>, shared: Rc<Shared>) {
@@ -123,9 +120,7 @@ async fn work(run: Rc<Run>, operation: Arc<Operation>, shared: Rc<Shared>) {
     while !run.is_over() {
         let begun = run.clock.now();
         if let Err(error) = Arc::clone(&operation).perform(run.begin()).await {
-            if !shared.failed.replace(true) {
-                eprintln!("felix-bench: {}: {error}", run.shape.name);
-            }
+            shared.error.set(shared.error.take().or_else(|| Some(error.to_string())));
             run.settle(None);
             return;
         }

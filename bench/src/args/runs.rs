@@ -4,9 +4,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::ValueEnum;
+use clap::builder::ArgPredicate;
+use felix_bench::campaign::{Hosts, Saving, built_in};
+use felix_bench::shape::Storage;
 use felix_bench::sweep::Knob;
-
 use felix_bench::values;
 
 /// Where a run happens and where its folder goes.
@@ -18,8 +19,9 @@ pub struct PlaceArgs {
     /// Time to measure in each trial, instead of the shape's.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     pub duration: Option<f64>,
-    /// CPUs of the server, such as 0,2-3.
+    /// CPUs of the server, such as 0,2-3. `auto`, the default on hosts, is all that generate no load.
     #[arg(long, value_name = "LIST", default_value = "0")]
+    #[arg(default_value_if("broker_hosts", ArgPredicate::IsPresent, "auto"))]
     pub server_cores: String,
     /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
@@ -27,12 +29,28 @@ pub struct PlaceArgs {
     /// Directory for durable streams; temporary files are removed afterwards.
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub data_dir: PathBuf,
-    /// Parent directory for the results.
-    #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
-    pub out: PathBuf,
+    /// Record size, instead of the shape's.
+    #[arg(long, value_parser = values::size::<u32>)]
+    pub size: Option<u32>,
+    /// Records per batch, instead of the shape's.
+    #[arg(long, value_name = "RECORDS")]
+    pub batch: Option<u32>,
+    /// Durability, instead of the shape's.
+    #[arg(long, value_enum)]
+    pub storage: Option<Storage>,
+    #[command(flatten)]
+    pub shared: SharedArgs,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct SharedArgs {
+    #[command(flatten)]
+    pub saving: Saving,
     /// Broker setting as key=value; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
+    #[command(flatten)]
+    pub hosts: Hosts,
 }
 
 fn setting(text: &str) -> Result<(String, String), String> {
@@ -50,20 +68,25 @@ pub struct RunArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CampaignArgs {
-    /// Campaign file (TOML).
+    #[arg(value_name = "CAMPAIGN", help = format!("Campaign file (TOML), or one of {}", built_in::names()))]
     pub file: PathBuf,
-    /// Parent directory for the results.
-    #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
-    pub out: PathBuf,
-    /// TOML file whose top-level keys replace the campaign's, such as [distributed] and data_dir.
+    /// TOML file whose top-level keys replace the campaign's, such as trials and mtu.
     #[arg(long, value_name = "FILE")]
     pub site: Option<PathBuf>,
     /// Run only the cells whose names start with this; may be repeated.
     #[arg(long = "cell", value_name = "PREFIX")]
     pub cells: Vec<String>,
-    /// Only check the file and list its cells.
+    /// Only check the campaign, and list its cells and the expected time.
     #[arg(long)]
     pub list: bool,
+    /// Run each cell once, for two seconds, to try the setup.
+    #[arg(long)]
+    pub quick: bool,
+    /// The nats-server binary for the NATS pairs, 2.14 or later [default: FELIX_NATS_SERVER, or the one on PATH].
+    #[arg(long, value_name = "FILE")]
+    pub nats_server: Option<PathBuf>,
+    #[command(flatten)]
+    pub shared: SharedArgs,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -77,30 +100,11 @@ pub struct CompareRunsArgs {
     pub json: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum KnobArg {
-    Shards,
-    Cores,
-    Mtu,
-    Batch,
-}
-
-impl From<KnobArg> for Knob {
-    fn from(knob: KnobArg) -> Knob {
-        match knob {
-            KnobArg::Shards => Knob::Shards,
-            KnobArg::Cores => Knob::Cores,
-            KnobArg::Mtu => Knob::Mtu,
-            KnobArg::Batch => Knob::Batch,
-        }
-    }
-}
-
 #[derive(Debug, Clone, clap::Args)]
 pub struct SweepArgs {
     /// Parameter to vary. `cores` tries the first one, two and so on of --server-cores.
-    #[arg(value_enum)]
-    pub knob: KnobArg,
+    #[arg(value_enum, default_value = "layout")]
+    pub knob: Knob,
     /// Built-in shape or path to a shape file.
     #[arg(long, default_value = "canonical")]
     pub shape: String,

@@ -23,6 +23,8 @@ pub enum System {
     Broker,
     /// A minimal server on the same transport, which stores nothing.
     Sink,
+    /// NATS, with the storage and acks that promise the same as the shape's.
+    Nats,
 }
 
 /// What the load does.
@@ -73,13 +75,13 @@ pub struct Cell {
     pub system: System,
     pub kind: Kind,
     pub shape: Shape,
-    /// CPUs of a server that is started for the cell, as `felix dev --cores` takes them.
+    /// CPUs of a server that is started for the cell, or `auto` for all that generate no load.
     pub server_cores: String,
     /// Settings that a new broker is given, and that a running broker must already have.
     pub broker: BTreeMap<String, String>,
     #[serde(default)]
     pub topology: Topology,
-    /// How many agents generate the load; all of them by default.
+    /// How many times the shape is applied; by default once for each load host.
     #[serde(default)]
     pub generators: Option<usize>,
     /// The cell has its own `server_cores`, which a running broker must match.
@@ -160,18 +162,18 @@ impl Cell {
             other => CellError::Shape { cell: cell(), rule: other.to_string() },
         })?;
         let text = &self.server_cores;
-        let Some(cores) = parse_cores(text) else {
+        let Some(cores) = parse_cores(text).or_else(|| self.takes_all_cores().then(Vec::new)) else {
             return Err(CellError::Cores { cell: cell(), text: text.clone() });
         };
         if self.system == System::Sink {
             if self.shape.storage.is_durable() || self.shape.subscribers > 0 {
                 return Err(CellError::SinkKeepsNothing { cell: cell() });
             }
-            if cores.len() != 1 {
+            if cores.len() > 1 {
                 return Err(CellError::SinkCores { cell: cell(), cores: text.clone() });
             }
         }
-        let own = ["fsync", "cores", "data_dir", "storage_dir", "quic_bind", "metrics_bind"];
+        let own = ["fsync", "cores", "data_dir", "storage_dir", "quic_bind", "peer_bind", "metrics_bind"];
         if let Some(setting) = own.into_iter().find(|name| self.broker.contains_key(*name)) {
             return Err(CellError::Setting { cell: cell(), setting: setting.to_owned() });
         }
@@ -187,10 +189,19 @@ impl Cell {
             && (shape.streams, shape.subscribers, shape.idle, shape.rate) == (1, 0, 0, None);
         let one_shard_each =
             shape.streams == 1 || (shape.connections >= shape.shards && shape.keys != Keys::Hot);
+        let lone = (shape.lanes(), shape.inflight, shape.batch_records, shape.acks) == (1, 1, 1, Acks::Batch);
         let rules = [
             (!(1..=16).contains(&nodes), "nodes must be 1 to 16"),
             (!(1..=nodes).contains(&replicas), "replicas must be between 1 and nodes"),
-            (self.generators == Some(0), "generators must be at least 1"),
+            (!(1..=64).contains(&self.generators.unwrap_or(1)), "generators must be 1 to 64"),
+            (
+                self.system == System::Nats && (nodes > 1 || sdk || shape.rate.is_some() || shape.idle > 0),
+                "NATS cells publish to one server, without rate or idle",
+            ),
+            (
+                self.system == System::Nats && shape.subscribers > u32::from(lone),
+                "NATS cells can have one subscriber, and only with one acknowledged record in flight",
+            ),
             (
                 self.system == System::Sink && (nodes > 1 || sdk),
                 "a sink is one server that only takes publishes",
@@ -218,7 +229,18 @@ impl Cell {
         rules.into_iter().find_map(|(broken, rule)| broken.then_some(rule))
     }
 
-    /// The CPUs of the server.
+    #[must_use]
+    pub fn takes_all_cores(&self) -> bool {
+        self.server_cores.trim().eq_ignore_ascii_case("auto")
+    }
+
+    /// The warm-up and the window of one trial.
+    #[must_use]
+    pub fn load_seconds(&self) -> f64 {
+        self.shape.warmup_s + self.shape.duration_s
+    }
+
+    /// The CPUs of the server, if the cell lists them.
     #[must_use]
     pub fn cores(&self) -> Vec<usize> {
         parse_cores(&self.server_cores).unwrap_or_default()
@@ -232,9 +254,9 @@ impl Cell {
         self.broker.get("spin_us").map_or("0", String::as_str)
     }
 
-    /// `key=value` of every setting of the broker that is not its default.
+    /// The broker's flags for every setting that is not its default.
     #[must_use]
-    pub fn settings(&self) -> Vec<String> {
+    pub fn flags(&self) -> Vec<String> {
         let mut settings = BTreeMap::from([
             ("mtu_upper_bound".to_owned(), self.shape.mtu.to_string()),
             ("spin_us".to_owned(), self.spin_us().to_owned()),
@@ -243,7 +265,7 @@ impl Cell {
             settings.insert("fsync".to_owned(), mode.to_owned());
         }
         settings.extend(self.broker.clone());
-        settings.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
+        settings.into_iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-"))).collect()
     }
 }
 
@@ -288,10 +310,10 @@ mod tests {
         let broker = BTreeMap::from([("spin_us".to_owned(), "50".to_owned())]);
         let mut cell = Cell { broker, ..cell() };
         cell.shape.storage = Storage::FsyncPeriodic;
-        assert_eq!(cell.settings(), ["fsync=periodic", "mtu_upper_bound=3872", "spin_us=50"]);
+        assert_eq!(cell.flags(), ["--fsync=periodic", "--mtu-upper-bound=3872", "--spin-us=50"]);
         assert_eq!(cell.spin_us(), "50");
         cell.broker.clear();
-        assert_eq!((cell.spin_us(), &cell.settings()[2][..]), ("0", "spin_us=0"));
+        assert_eq!((cell.spin_us(), &cell.flags()[2][..]), ("0", "--spin-us=0"));
     }
 
     #[test]

@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
+use super::built_in;
 use super::cell::{Cell, CellError, Kind, System, Topology, check_name};
 use super::reference::Reference;
+use crate::peers::pipeline::jetstream;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 use crate::target::Route;
 
@@ -25,8 +27,12 @@ const AGENTS_MAX: usize = 64;
 const LEAD_S: f64 = 3.0;
 
 /// A campaign that can be run.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Campaign {
+    /// The file, which is saved with the result.
+    pub text: String,
+    /// The arguments of `set`, for the report.
+    pub overrides: Vec<String>,
     pub name: String,
     /// Runs of each cell.
     pub trials: u32,
@@ -73,6 +79,8 @@ fn default_lead() -> f64 {
 pub enum FileError {
     #[error("{path}: {error}")]
     Read { path: PathBuf, error: std::io::Error },
+    #[error("there is no file or built-in campaign named {0}; choose from {names}", names = built_in::names())]
+    Unknown(PathBuf),
     #[error("{path}: {reason}")]
     Parse { path: PathBuf, reason: String },
     #[error(transparent)]
@@ -166,6 +174,9 @@ struct RawCells {
     replicas: Option<u32>,
     route: Option<Many<Route>>,
     generators: Option<usize>,
+    /// Follows each cell with the same load on NATS.
+    #[serde(default)]
+    with_nats: bool,
     warmup_s: Option<f64>,
     duration_s: Option<f64>,
     #[serde(default)]
@@ -173,31 +184,48 @@ struct RawCells {
 }
 
 impl Campaign {
-    /// Reads and checks a file.
+    /// Reads a file or a built-in campaign, with its top-level keys replaced by those of `site`. On `remote` hosts,
+    /// brokers get every CPU by default.
     ///
     /// # Errors
-    /// The file is missing, is not a campaign, or has an invalid cell.
-    pub fn read(path: &Path) -> Result<Campaign, FileError> {
-        Campaign::parse(path, &Campaign::source(path, None)?)
-    }
-
-    /// The text of a campaign file, with its top-level keys replaced by those of `site`.
-    ///
-    /// # Errors
-    /// A file is unreadable or is not TOML.
-    pub fn source(path: &Path, site: Option<&Path>) -> Result<String, FileError> {
+    /// A file is unreadable or invalid.
+    pub fn read(path: &Path, site: Option<&Path>, remote: bool) -> Result<Campaign, FileError> {
         let read = |path: &Path| {
             felix_wire::input::read_text(path)
                 .map_err(|error| FileError::Read { path: path.to_owned(), error })
         };
-        let Some(site) = site else { return read(path) };
-        let mut merged = toml::Table::new();
-        for path in [path, site] {
-            let table: toml::Table = felix_wire::input::settings::from_toml(&read(path)?)
-                .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })?;
-            merged.extend(table);
+        let text = match built_in::text(&path.to_string_lossy().to_lowercase()) {
+            Some(text) if !path.is_file() => text,
+            None if !path.exists() => return Err(FileError::Unknown(path.to_owned())),
+            _ => read(path)?,
+        };
+        let table = |path: &Path, text: &str| {
+            felix_wire::input::settings::from_toml::<toml::Table>(text)
+                .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })
+        };
+        let mut merged = toml::Table::from_iter(remote.then(|| ("server_cores".to_owned(), "auto".into())));
+        merged.extend(table(path, &text)?);
+        if let Some(site) = site {
+            merged.extend(table(site, &read(site)?)?);
         }
-        Ok(merged.to_string())
+        Campaign::parse(path, &if remote || site.is_some() { merged.to_string() } else { text })
+    }
+
+    /// Gives every broker a setting.
+    pub fn set(&mut self, key: &str, value: &str) {
+        for cell in self.cells.iter_mut().filter(|cell| cell.system == System::Broker) {
+            cell.broker.insert(key.replace('-', "_"), value.to_owned());
+        }
+        self.overrides.push(format!("{key}={value}"));
+    }
+
+    /// Leaves one short trial of each cell.
+    pub fn shorten(&mut self) {
+        self.trials = 1;
+        for Cell { kind, shape, .. } in &mut self.cells {
+            shape.warmup_s = shape.warmup_s.min(if self.distributed.is_some() { 1.0 } else { 0.5 });
+            shape.duration_s = shape.duration_s.min(if *kind == Kind::Failover { 12.0 } else { 1.5 });
+        }
     }
 
     /// Keeps the cells whose names start with one of `prefixes`, or all cells if there are no prefixes.
@@ -224,7 +252,7 @@ impl Campaign {
     /// Parses and checks `text`, the contents of `path`.
     ///
     /// # Errors
-    /// As `read`.
+    /// It is not a campaign, or has an invalid cell.
     pub fn parse(path: &Path, text: &str) -> Result<Campaign, FileError> {
         let raw: RawCampaign = crate::toml_file::parse(text)
             .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })?;
@@ -236,6 +264,8 @@ impl Campaign {
             add_sinks(&mut cells);
         }
         let campaign = Campaign {
+            text: text.to_owned(),
+            overrides: Vec::new(),
             name: raw.name,
             trials: raw.trials.unwrap_or(3),
             client_cpu: raw.client_cpu.unwrap_or(1),
@@ -243,30 +273,6 @@ impl Campaign {
             cells,
             distributed: raw.distributed,
             reference: raw.reference,
-        };
-        campaign.check()?;
-        Ok(campaign)
-    }
-
-    /// A campaign of one cell.
-    ///
-    /// # Errors
-    /// The cell is invalid.
-    pub fn of_one(
-        cell: Cell,
-        trials: u32,
-        client_cpu: usize,
-        data_dir: PathBuf,
-    ) -> Result<Campaign, FileError> {
-        let name = cell.name.clone();
-        let campaign = Campaign {
-            name,
-            trials,
-            client_cpu,
-            data_dir,
-            cells: vec![cell],
-            distributed: None,
-            reference: None,
         };
         campaign.check()?;
         Ok(campaign)
@@ -306,8 +312,8 @@ impl Campaign {
         let running = distributed.ready_file.is_some();
         for cell in &self.cells {
             let refuse = |why| Err(FileError::NotDistributed { cell: cell.name.clone(), why });
-            if running && cell.system == System::Sink {
-                return refuse("sink cells cannot be combined with ready_file");
+            if running && cell.system != System::Broker {
+                return refuse("sink and NATS cells cannot be combined with ready_file");
             }
             if cell.shape.warmup_s < 1.0 {
                 return refuse("agents need at least 1 second of warm-up; raise warmup_s");
@@ -325,8 +331,16 @@ impl Campaign {
     /// Seconds that counted and warm-up windows take together.
     #[must_use]
     pub fn load_seconds(&self) -> f64 {
-        let each = self.cells.iter().map(|cell| cell.shape.warmup_s + cell.shape.duration_s);
-        f64::from(self.trials) * each.sum::<f64>()
+        f64::from(self.trials) * self.cells.iter().map(Cell::load_seconds).sum::<f64>()
+    }
+
+    /// The time that agents first get to connect.
+    pub(super) fn lead_s(&self) -> f64 {
+        self.distributed.as_ref().map_or(0.5, |distributed| distributed.lead_s)
+    }
+
+    pub(super) fn mtu(&self) -> u16 {
+        self.cells.iter().map(|cell| cell.shape.mtu).max().unwrap_or(1_200)
     }
 }
 
@@ -468,12 +482,18 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
             })
             .collect();
     }
-    for mut cell in expanded {
-        if cell.system == System::Sink {
-            cell.broker.clear();
+    for cell in expanded {
+        let nats = matrix.with_nats.then(|| {
+            let shape = Shape { inflight: jetstream::inflight(&cell.shape), ..cell.shape.clone() };
+            Cell { name: format!("{}-nats", cell.name), system: System::Nats, shape, ..cell.clone() }
+        });
+        for mut cell in [cell].into_iter().chain(nats) {
+            if cell.system != System::Broker {
+                cell.broker.clear();
+            }
+            cell.shape.name.clone_from(&cell.name);
+            cells.push(cell);
         }
-        cell.shape.name.clone_from(&cell.name);
-        cells.push(cell);
     }
     Ok(())
 }
@@ -557,8 +577,8 @@ mod tests {
             (Some(1_000.5), 1.0, Storage::FsyncOnCommit)
         );
         assert_eq!(campaign.cells[4].shape.rate, None);
-        let settings = last.settings();
-        for setting in ["shed=true", "retention_bytes=64MiB", "spin_us=50", "fsync=on_commit"] {
+        let settings = last.flags();
+        for setting in ["--shed=true", "--retention-bytes=64MiB", "--spin-us=50", "--fsync=on_commit"] {
             assert!(settings.iter().any(|found| found == setting), "{setting} in {settings:?}");
         }
         assert!(campaign.needs_disk());

@@ -13,23 +13,28 @@ use time::OffsetDateTime;
 
 use super::result::{RESULT_VERSION, RunResult};
 use crate::measure::{HistogramError, Histograms, Latency};
-use crate::preflight::Preflight;
 use crate::watch::Interval;
 
 const RESULT: &str = "result.json";
+/// The result so far, which becomes `RESULT` with the last trial.
+const PARTIAL: &str = "partial.json";
 const PREFLIGHT: &str = "preflight.json";
 const REPORT: &str = "report.html";
 const CAMPAIGN: &str = "campaign.toml";
 /// A marker file that exists until the result is written, so that an interrupted run is recognizable.
 const UNFINISHED: &str = "UNFINISHED.txt";
 const UNFINISHED_TEXT: &[u8] =
-    b"This run is still in progress or was interrupted. An interrupted run can be deleted.\n";
+    b"This run is still in progress or was interrupted. To continue it, repeat its command with --resume.\n";
 
 /// Why a run's directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
+    #[error("{parent} has no unfinished run of {name}; check --out, or start one without --resume")]
+    NothingToResume { parent: PathBuf, name: String },
+    #[error("{path} is still in progress in another process")]
+    InUse { path: PathBuf },
     #[error("{path} already exists")]
     Exists { path: PathBuf },
     #[error("{path} is not a valid result: {reason}")]
@@ -51,13 +56,8 @@ impl RunFolder {
     ///
     /// # Errors
     /// The directory already exists, or cannot be written.
-    pub fn create(
-        parent: &Path,
-        name: &str,
-        preflight: &Preflight,
-        campaign: &str,
-    ) -> Result<RunFolder, FolderError> {
-        let path = parent.join(format!("{name}-{}", stamp(preflight.taken_unix_s)));
+    pub fn create(parent: &Path, result: &RunResult, campaign: &str) -> Result<RunFolder, FolderError> {
+        let path = parent.join(format!("{}-{}", result.name, stamp(result.started_unix_s)));
         let failed = |error| FolderError::Io { path: path.clone(), error };
         fs::create_dir_all(parent).map_err(failed)?;
         match fs::create_dir(&path) {
@@ -68,7 +68,7 @@ impl RunFolder {
         }
         let folder = RunFolder { path };
         folder.write(UNFINISHED, UNFINISHED_TEXT)?;
-        folder.write(PREFLIGHT, &json(preflight))?;
+        folder.write(PREFLIGHT, &json(&result.preflight))?;
         folder.write(CAMPAIGN, campaign.as_bytes())?;
         Ok(folder)
     }
@@ -106,25 +106,26 @@ impl RunFolder {
         self.write(&format!("{place}/counters.json"), &json(&intervals))
     }
 
-    /// Writes the report, then the result.
+    /// Writes the report, then the result so far.
     ///
     /// # Errors
     /// They cannot be written.
-    pub fn finish(&self, result: &RunResult, report: &str) -> Result<(), FolderError> {
+    pub fn save(&self, result: &RunResult, report: &str) -> Result<(), FolderError> {
         self.write(REPORT, report.as_bytes())?;
-        self.write(RESULT, &json(result))?;
-        let path = self.path.join(UNFINISHED);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FolderError::Io { path, error }),
-            _ => Ok(()),
+        self.write(PARTIAL, &json(result))?;
+        if result.trials_done() < result.trials_planned() {
+            return Ok(());
         }
+        let (_, path) = (fs::remove_file(self.path.join(UNFINISHED)), self.path.join(RESULT));
+        fs::rename(self.path.join(PARTIAL), &path).map_err(|error| FolderError::Io { path, error })
     }
 
     /// Writes a file atomically.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), FolderError> {
         let path = self.path.join(name);
         let beside = path.with_extension("tmp");
-        let written = fs::write(&beside, bytes).and_then(|()| fs::rename(&beside, &path));
+        let synced = fs::write(&beside, bytes).and_then(|()| fs::File::open(&beside)?.sync_data());
+        let written = synced.and_then(|()| fs::rename(&beside, &path));
         written.map_err(|error| FolderError::Io { path, error })
     }
 
@@ -133,7 +134,39 @@ impl RunFolder {
     /// # Errors
     /// The directory has no complete result, or the result has another version.
     pub fn open(path: &Path) -> Result<(RunFolder, RunResult), FolderError> {
-        let file = path.join(RESULT);
+        RunFolder::read(path, RESULT)
+    }
+
+    /// The unfinished runs of the campaign `name`, the latest first.
+    ///
+    /// # Errors
+    /// There is none, or one is unreadable.
+    pub fn unfinished(parent: &Path, name: &str) -> Result<Vec<(RunFolder, RunResult)>, FolderError> {
+        let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+        let named =
+            entries.filter(|own| own.file_name().to_string_lossy().rsplit_once('-').unzip().0 == Some(name));
+        let mut paths =
+            Vec::from_iter(named.map(|own| own.path()).filter(|path| path.join(PARTIAL).exists()));
+        if paths.is_empty() {
+            return Err(FolderError::NothingToResume { parent: parent.to_owned(), name: name.to_owned() });
+        }
+        paths.sort();
+        paths.iter().rev().map(|path| RunFolder::read(path, PARTIAL)).collect()
+    }
+
+    /// Keeps other processes from resuming the run while the file is open.
+    pub(super) fn lock(&self) -> Result<fs::File, FolderError> {
+        let path = self.path.clone();
+        match fs::File::open(&path) {
+            Ok(file) if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) => {
+                Err(FolderError::InUse { path })
+            }
+            opened => opened.map_err(|error| FolderError::Io { path, error }),
+        }
+    }
+
+    fn read(path: &Path, name: &str) -> Result<(RunFolder, RunResult), FolderError> {
+        let file = path.join(name);
         let text =
             fs::read_to_string(&file).map_err(|error| FolderError::Io { path: file.clone(), error })?;
         let content =

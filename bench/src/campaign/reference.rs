@@ -14,14 +14,17 @@ use crate::measure::LatencySummary;
 pub struct Reference {
     /// The system and the hardware that produced the figures.
     pub source: String,
+    /// They are the figures of Felix v0.6.0, whose conditions the report knows.
+    #[serde(default)]
+    pub published: bool,
     /// By cell name, then by figure.
     pub cells: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
 /// One reference figure, with the median of this run if it was measured.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct Comparison {
-    pub figure: &'static str,
+    pub label: String,
     pub measured: Option<f64>,
     pub reference: f64,
 }
@@ -31,7 +34,7 @@ type Measure = fn(&Trial) -> Option<f64>;
 const FIGURES: [(&str, Measure); 12] = [
     ("mb_per_s", |trial| Some(trial.mb_per_s)),
     ("messages_per_s", |trial| Some(trial.messages_per_s)),
-    ("server_cpus", |trial| Some(trial.server_s_per_gb? * trial.mb_per_s / 1e3)),
+    ("server_cpus", Trial::server_cpus),
     ("ack_p50_us", |trial| Some(sampled(&trial.ack)?.p50_us)),
     ("ack_p99_us", |trial| Some(sampled(&trial.ack)?.p99_us)),
     ("ack_p999_us", |trial| Some(sampled(&trial.ack)?.p999_us)),
@@ -66,12 +69,23 @@ impl Reference {
         Ok(())
     }
 
+    /// The cell's figures. Each published rate is followed by the same rate per core.
     #[must_use]
     pub fn compare(&self, cell: &CellResult) -> Vec<Comparison> {
-        let comparison = |(figure, measure): (&'static str, Measure)| {
-            let reference = *self.cells.get(&cell.cell.name)?.get(figure)?;
-            Some(Comparison { figure, measured: cell.spread(measure).map(|spread| spread.median), reference })
-        };
-        FIGURES.into_iter().filter_map(comparison).collect()
+        let (mut all, cores) = (Vec::new(), if cell.cell.topology.nodes > 1 { 12.0 } else { 8.0 });
+        for (figure, measure) in FIGURES {
+            let Some(&reference) = self.cells.get(&cell.cell.name).and_then(|own| own.get(figure)) else {
+                continue;
+            };
+            let words =
+                [("mb_", "MB_"), ("_per_s", "/s"), ("p999", "p99.9"), ("cpus", "CPUs busy"), ("_", " ")];
+            let label = words.iter().fold(figure.to_owned(), |label, (from, to)| label.replace(from, to));
+            all.push(Comparison { label: label.clone(), measured: cell.median(measure), reference });
+            if self.published && figure.ends_with("_per_s") {
+                let measured = cell.median(|trial| Some(measure(trial)? / trial.usage.cores?));
+                all.push(Comparison { label: label + " per core", measured, reference: reference / cores });
+            }
+        }
+        all
     }
 }

@@ -5,11 +5,13 @@
 //! Not here: measuring (`trial`), files (`folder`), charts (`report`).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use super::cell::Cell;
 use super::reference::Reference;
+use crate::machine::Machine;
 use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, SizeProbe};
 
@@ -23,12 +25,22 @@ pub struct RunResult {
     pub name: String,
     pub started_unix_s: f64,
     pub ended_unix_s: f64,
+    /// Of the first broker host.
     pub preflight: Preflight,
     pub programs: Vec<Program>,
     pub trials: u32,
     pub client_cpu: usize,
     /// Generators on other machines; empty when the load was generated locally.
     pub agents: Vec<AgentFacts>,
+    #[serde(default)]
+    pub broker_hosts: Vec<HostFacts>,
+    #[serde(default)]
+    pub load_hosts: Vec<HostFacts>,
+    #[serde(default)]
+    pub storage_dirs: Vec<PathBuf>,
+    /// The broker settings from the command line.
+    #[serde(default)]
+    pub overrides: Vec<String>,
     pub cells: Vec<CellResult>,
     #[serde(default)]
     pub reference: Option<Reference>,
@@ -46,6 +58,23 @@ pub struct Program {
     pub commit: Option<String>,
 }
 
+/// A machine in one of its roles.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct HostFacts {
+    pub name: String,
+    pub machine: Machine,
+    /// The CPUs of this role.
+    pub cpus: Vec<usize>,
+    pub memory_bytes: u64,
+    /// Its `felix-bench`.
+    pub program: PathBuf,
+    pub preflight: Option<Preflight>,
+    /// The synced write rate of all its drives.
+    pub disk_mb_per_s: Option<f64>,
+    /// What all load hosts together can send to one broker host.
+    pub network_mb_per_s: Option<f64>,
+}
+
 /// A generator on another machine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct AgentFacts {
@@ -56,7 +85,7 @@ pub struct AgentFacts {
     pub round_trip_s: f64,
     pub host: Host,
     pub noise: CpuNoise,
-    /// Probes of the path from the agent to the driver's machine and back.
+    /// Probes of the path from the agent to the first broker host and back.
     pub path: Vec<SizeProbe>,
 }
 
@@ -67,20 +96,24 @@ pub struct CellResult {
     /// The settings that the brokers reported. Empty if they reported none.
     #[serde(default)]
     pub broker_settings: BTreeMap<String, String>,
+    /// Why the cell's last trial has no result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// Where batches were counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CountedAt {
     /// By the broker's own counters, each second.
+    #[default]
     Broker,
     /// By the generator, over the window: the server has no counters.
     Generator,
 }
 
 /// One run of one cell.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Trial {
     pub number: u32,
     pub started_unix_s: f64,
@@ -109,6 +142,22 @@ pub struct Trial {
     pub disk: Option<Qualification>,
     pub load_average: f64,
     pub generators: Vec<Outcome>,
+    #[serde(default)]
+    pub usage: Usage,
+}
+
+/// How much of each resource a trial used, where that is known.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// The CPUs that the servers were given.
+    pub cores: Option<f64>,
+    /// The busiest core.
+    pub core_percent: Option<f64>,
+    /// Payload, as a share of the rate that was measured before the campaign.
+    pub disk_percent: Option<f64>,
+    pub network_percent: Option<f64>,
+    /// The busiest agent.
+    pub generator_percent: Option<f64>,
 }
 
 /// Little's law: the number in flight is the rate times the mean latency.
@@ -131,6 +180,9 @@ pub struct Ledger {
     pub unanswered: u64,
     /// Records appended, by the broker's counters; absent if the server has none.
     pub accepted: Option<u64>,
+    /// Records that the broker dropped because the cell sets `shed`.
+    #[serde(default)]
+    pub shed: u64,
     /// Records written to event streams, by the broker's counters.
     pub broker_delivered: Option<u64>,
     /// Records that all readers together had to see, and what they saw.
@@ -141,10 +193,10 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Whether every sent record was appended, refused or unanswered, and every reader saw all records.
+    /// Whether every sent record was appended, refused, shed or unanswered, and every reader saw all records.
     #[must_use]
     pub fn is_balanced(&self) -> bool {
-        let most = self.sent.saturating_sub(self.refused);
+        let most = self.sent.saturating_sub(self.refused + self.shed);
         let least = most.saturating_sub(self.unanswered);
         let appended = self.accepted.is_none_or(|accepted| (least..=most).contains(&accepted));
         appended && self.delivered == self.expected && self.missing == 0 && self.repeated == 0
@@ -158,9 +210,9 @@ impl Ledger {
 }
 
 /// What one generator did.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// `here`, or the address of an agent.
+    /// `here`, a host, or the address of an agent.
     pub generator: String,
     /// By the clock of the machine that started the run.
     pub window_unix_s: (f64, f64),
@@ -182,9 +234,25 @@ pub struct Outcome {
     /// Batches acknowledged before, during and after the outage of a failover cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_batches: Option<[u64; 3]>,
+    /// The first error that the SDK returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl AgentFacts {
+    #[must_use]
+    pub fn largest_datagram(&self) -> Option<u16> {
+        self.path.iter().filter(|size| size.arrived).map(|size| size.bytes).max()
+    }
 }
 
 impl Trial {
+    /// The CPUs that the servers kept busy.
+    #[must_use]
+    pub fn server_cpus(&self) -> Option<f64> {
+        Some(self.server_s_per_gb? * self.mb_per_s / 1e3)
+    }
+
     /// Throughput during the outage and after the restart, as percentages of the throughput before the kill.
     #[must_use]
     pub fn failover_percent(&self) -> Option<(f64, f64)> {
@@ -214,12 +282,23 @@ impl Outcome {
             lost_packets: report.packets.1,
             read: report.read.clone(),
             server: report.server.clone(),
-            failover_batches: None,
+            ..Outcome::default()
         }
     }
 }
 
 impl CellResult {
+    #[must_use]
+    pub fn new(cell: Cell) -> CellResult {
+        CellResult { cell, trials: Vec::new(), broker_settings: BTreeMap::new(), error: None }
+    }
+
+    /// The median of one figure.
+    #[must_use]
+    pub fn median(&self, figure: impl Fn(&Trial) -> Option<f64>) -> Option<f64> {
+        self.spread(figure).map(|spread| spread.median)
+    }
+
     /// One figure over the trials that have it.
     #[must_use]
     pub fn spread(&self, figure: impl Fn(&Trial) -> Option<f64>) -> Option<Spread> {
@@ -241,7 +320,33 @@ impl CellResult {
 impl RunResult {
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.cells.iter().all(CellResult::is_clean)
+        self.cells.iter().all(CellResult::is_clean) && self.trials_done() == self.trials_planned()
+    }
+
+    #[must_use]
+    pub fn trials_done(&self) -> usize {
+        self.cells.iter().map(|cell| cell.trials.len()).sum()
+    }
+
+    #[must_use]
+    pub fn trials_planned(&self) -> usize {
+        self.cells.len() * self.trials as usize
+    }
+
+    /// What the checks found on each machine.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        for HostFacts { name, preflight, .. } in &self.broker_hosts {
+            let remarks = preflight.iter().flat_map(|preflight| &preflight.remarks);
+            found.extend(remarks.map(|remark| format!("{:?} ({name}): {}", remark.weight, remark.line())));
+        }
+        let mtu = self.cells.iter().map(|cell| cell.cell.shape.mtu).max().unwrap_or(0);
+        let narrow = |agent: &AgentFacts| {
+            let remark = crate::preflight::narrow_path(mtu, agent.largest_datagram().unwrap_or(0))?;
+            Some(format!("Warning ({}): {}", agent.address, remark.line()))
+        };
+        found.into_iter().chain(self.agents.iter().filter_map(narrow)).collect()
     }
 }
 
@@ -257,6 +362,7 @@ mod tests {
         let refused = Ledger { refused: 10, accepted: Some(90), ..whole };
         assert!(refused.is_balanced() && !refused.is_clean());
         assert!(!Ledger { accepted: Some(100), ..refused }.is_balanced(), "refused and appended");
+        assert!(Ledger { shed: 10, accepted: Some(90), ..whole }.is_clean());
         let open = Ledger { unanswered: 10, accepted: Some(95), ..whole };
         assert!(open.is_balanced() && !open.is_clean());
         assert!(!Ledger { accepted: Some(89), ..open }.is_balanced(), "acknowledged and not appended");

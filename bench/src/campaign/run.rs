@@ -1,142 +1,164 @@
-//! Runs a campaign, from its preflight to its saved result. Scope: one campaign per call.
+//! Runs a campaign, from its checks to its saved result. Scope: one campaign per call.
 //! Owns: the order of trials, progress output, the result.
 //! Invariants: every cell has its first trial before any has its second; each round reverses the order, so no cell
-//! always follows the same cell; nothing is measured before the preflight is written.
+//! always follows the same cell; the result and the report are saved after every trial; a run is resumed only with the
+//! same cells, hosts and binaries.
 //! Not here: one trial (`trial`).
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use aws_lc_rs::digest;
 
-use super::brokers::Brokers;
-use super::cell::Cell;
-use super::crew::Crew;
-use super::file::Campaign;
-use super::folder::RunFolder;
-use super::result::{CellResult, Program, RESULT_VERSION, RunResult, Trial};
-use super::{CampaignError, server, trial};
-use crate::cluster;
+use super::result::{CellResult, HostFacts, Program, RESULT_VERSION, RunResult, Trial};
+use super::{Campaign, CampaignError, Cell, RunFolder, Site, trial};
 use crate::machine::commit_of;
-use crate::preflight::{Preflight, PreflightPlan};
+use crate::measure::unix_s;
 use crate::report::{self, counted};
-use crate::target::Ready;
 
-/// Seconds that a trial takes in addition to its windows, for estimating the duration.
-const TRIAL_OVERHEAD_S: f64 = 2.0;
-/// The binaries whose versions are recorded.
-const PROGRAMS: [&str; 3] = ["felix", "felix-broker", "felix-ctrl"];
+/// Seconds that a trial takes in addition to its windows, until that has been measured.
+const TRIAL_OVERHEAD_S: f64 = 3.0;
 
-/// What is run, and where its directory goes.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    pub campaign: Campaign,
-    /// The campaign as text, saved with the result.
-    pub text: String,
+/// The flags that choose the directory of a run.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Saving {
+    /// Parent directory for the results.
+    #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
     pub out: PathBuf,
-    /// This program, to start as a sink.
-    pub program: PathBuf,
-    /// How long the preflight spins on each CPU, and measures each row of the disk's table.
-    pub spin: Duration,
-    pub disk_row: Duration,
+    /// Continue the latest unfinished run of the same command.
+    #[arg(long)]
+    pub resume: bool,
 }
 
-impl Plan {
-    /// The campaign with the usual preflight.
-    ///
-    /// # Errors
-    /// This program's own path is not known.
-    pub fn new(campaign: Campaign, text: String, out: PathBuf) -> Result<Plan, CampaignError> {
-        let program = std::env::current_exe()
-            .map_err(|error| CampaignError::Io { path: PathBuf::from("this program"), error })?;
-        let (spin, disk_row) = (Duration::from_millis(300), Duration::from_millis(300));
-        Ok(Plan { campaign, text, out, program, spin, disk_row })
-    }
+/// The size of a campaign and the time that it will take.
+#[must_use]
+pub fn estimate(campaign: &Campaign) -> String {
+    let trials = campaign.trials as usize * campaign.cells.len();
+    let time = minutes(campaign.load_seconds() + TRIAL_OVERHEAD_S * trials as f64);
+    format!(
+        "{}: {}, {}, about {time}",
+        campaign.name,
+        counted(campaign.cells.len(), "cell"),
+        counted(trials, "trial")
+    )
 }
 
-/// What every trial needs.
-pub struct Place<'c> {
-    pub campaign: &'c Campaign,
-    pub program: PathBuf,
-    pub crew: Option<Crew>,
+fn minutes(seconds: f64) -> String {
+    counted((seconds / 60.0).ceil() as usize, "minute")
 }
 
-/// Runs the campaign. Each trial is reported on standard error when it ends.
+/// Runs the trials that have no result yet, and reports each on standard error. A cell whose trial fails is left
+/// unfinished, and the others go on.
 ///
 /// # Errors
-/// The machine fails the preflight, a server cannot start, or a load cannot run. All started processes are stopped, and
-/// the directory keeps what was written so far, without a result.
-pub fn run(plan: &Plan) -> Result<(RunFolder, RunResult), CampaignError> {
-    let campaign = &plan.campaign;
-    let trials = campaign.trials as usize * campaign.cells.len();
-    let minutes = (campaign.load_seconds() + TRIAL_OVERHEAD_S * trials as f64) / 60.0;
-    check_cells(campaign)?;
-    let (cells, trials) = (counted(campaign.cells.len(), "cell"), counted(trials, "trial"));
-    eprintln!("{}: {cells}, {trials}, about {}", campaign.name, counted(minutes.ceil() as usize, "minute"));
-    let preflight = Preflight::take(&preflight_plan(plan))?;
-    for remark in &preflight.remarks {
-        eprintln!("{:?}: {}", remark.weight, remark.line());
+/// A check failed, a host was lost, or the results cannot be written.
+pub fn run(
+    campaign: &Campaign,
+    site: &mut Site,
+    saving: &Saving,
+) -> Result<(RunFolder, RunResult), CampaignError> {
+    eprintln!("{}", estimate(campaign));
+    let (folder, mut result) = open(campaign, site, saving)?;
+    let _lock = folder.lock()?;
+    let report = folder.report();
+    eprintln!(
+        "Updating {} after each trial. To continue after an interruption, add --resume.",
+        report.display()
+    );
+    let mut left = order(campaign.trials, result.cells.len());
+    left.retain(|(number, index)| *number as usize > result.cells[*index].trials.len());
+    let (begun, mut tried, mut loaded_s, mut lead_s) = (Instant::now(), 0.0, 0.0, campaign.lead_s());
+    folder.save(&result, &report::page(&folder, &result)?)?;
+    while !left.is_empty() {
+        let (number, index) = left.remove(0);
+        let (cell, saved) = (&campaign.cells[index], &mut result.cells[index]);
+        let outcome = match trial::run(site, campaign, cell, number, &mut lead_s) {
+            Ok(measured) => {
+                folder.write_trial(&cell.name, number, &measured.histograms, &measured.intervals)?;
+                (saved.broker_settings, saved.error) = (measured.broker_settings, None);
+                let line = line(&measured.trial);
+                saved.trials.push(measured.trial);
+                line
+            }
+            Err(CampaignError::Remote(error)) if error.lost => {
+                return Err(
+                    format!("{error}; once the host is back, repeat the command with --resume").into()
+                );
+            }
+            Err(error) => {
+                left.retain(|(_, other)| *other != index);
+                format!("FAILED: {}", saved.error.insert(error.to_string()))
+            }
+        };
+        result.ended_unix_s = unix_s();
+        folder.save(&result, &report::page(&folder, &result)?)?;
+        (tried, loaded_s) = (tried + 1.0, loaded_s + cell.load_seconds());
+        let overhead_s = ((begun.elapsed().as_secs_f64() - loaded_s) / tried).max(0.0);
+        let left_s = left.iter().map(|(_, index)| campaign.cells[*index].load_seconds() + overhead_s).sum();
+        let (done, all) = (result.trials_done(), result.trials_planned());
+        eprintln!("[{done}/{all}, {} left] {} trial {number}: {outcome}", minutes(left_s), cell.name);
     }
-    let folder = RunFolder::create(&plan.out, &campaign.name, &preflight, &plan.text)?;
-    let crew = campaign.distributed.as_ref().map(Crew::gather).transpose()?;
-    let agents = crew.as_ref().map(Crew::facts).unwrap_or_default();
-    let mut place = Place { campaign, program: plan.program.clone(), crew };
-    let empty =
-        |cell: &Cell| CellResult { cell: cell.clone(), trials: Vec::new(), broker_settings: BTreeMap::new() };
-    let mut cells: Vec<CellResult> = campaign.cells.iter().map(empty).collect();
-    for (number, index) in order(campaign.trials, cells.len()) {
-        let cell = &campaign.cells[index];
-        let measured = trial::run(&mut place, cell, number)?;
-        eprintln!("{}", line(cell, &measured.trial));
-        folder.write_trial(&cell.name, number, &measured.histograms, &measured.intervals)?;
-        cells[index].trials.push(measured.trial);
-        cells[index].broker_settings = measured.broker_settings;
-    }
-    let result = RunResult {
-        version: RESULT_VERSION,
-        name: campaign.name.clone(),
-        started_unix_s: preflight.taken_unix_s,
-        ended_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64(),
-        preflight,
-        programs: programs(&plan.program),
-        trials: campaign.trials,
-        client_cpu: campaign.client_cpu,
-        agents,
-        cells,
-        reference: campaign.reference.clone(),
-    };
-    let page = report::page(&folder, &result)?;
-    folder.finish(&result, &page)?;
     Ok((folder, result))
 }
 
-/// Refuses, before anything is measured, a cell that does not fit the agents or the running brokers.
-fn check_cells(campaign: &Campaign) -> Result<(), CampaignError> {
-    let agents = campaign.distributed.as_ref().map_or(1, |distributed| distributed.agents.len());
-    for cell in &campaign.cells {
-        if let Some(needed) = cell.generators.filter(|needed| *needed > agents) {
-            let why = format!("it needs {needed} agents; list them in [distributed], or lower generators");
-            return Err(server::mismatch(cell, &why));
-        }
-        if let Some(ready_file) = campaign.ready_file() {
-            server::check_running(campaign, cell, ready_file)?;
-        }
+/// Checks the machines, and creates the run's directory or finds the one to resume.
+fn open(
+    campaign: &Campaign,
+    site: &mut Site,
+    saving: &Saving,
+) -> Result<(RunFolder, RunResult), CampaignError> {
+    let agents = site.check(campaign)?;
+    let facts = |hosts: &[super::site::Host]| Vec::from_iter(hosts.iter().map(|host| host.facts.clone()));
+    let preflight = site.brokers[0].facts.preflight.clone().ok_or("there is no preflight".to_owned())?;
+    let result = RunResult {
+        version: RESULT_VERSION,
+        name: campaign.name.clone(),
+        started_unix_s: unix_s(),
+        ended_unix_s: unix_s(),
+        preflight,
+        programs: site.binaries.iter().filter_map(|binary| program(&binary.path)).collect(),
+        trials: campaign.trials,
+        client_cpu: campaign.client_cpu,
+        agents,
+        broker_hosts: facts(&site.brokers),
+        load_hosts: facts(&site.loads),
+        storage_dirs: site.storage.clone(),
+        overrides: campaign.overrides.clone(),
+        cells: campaign.cells.iter().cloned().map(CellResult::new).collect(),
+        reference: campaign.reference.clone(),
+    };
+    result.warnings().iter().for_each(|warning| eprintln!("{warning}"));
+    if !saving.resume {
+        return Ok((RunFolder::create(&saving.out, &result, &campaign.text)?, result));
     }
-    if let Some(ready_file) = campaign.ready_file()
-        && let Ok(brokers) = Brokers::of(&Ready::read(ready_file)?)
-    {
-        if let Err(error) = brokers.settings() {
-            eprintln!("Warning: the report will not have the broker's settings: {error}");
-        }
-        if brokers.pids.is_empty() {
-            eprintln!(
-                "Warning: server CPU is not measured, because not every pid in the ready file is a local broker"
-            );
-        }
+    let mut refusal = String::new();
+    for (folder, earlier) in RunFolder::unfinished(&saving.out, &campaign.name)? {
+        let Some(what) = difference(&earlier, &result) else { return Ok((folder, earlier)) };
+        refusal += &format!("{} has different {what}; ", folder.path().display());
     }
-    Ok(())
+    Err(format!("cannot resume: {refusal}repeat the original command, or start over without --resume").into())
+}
+
+/// What keeps the trials of two runs from being combined.
+fn difference(a: &RunResult, b: &RunResult) -> Option<&'static str> {
+    let cells = |run: &RunResult| {
+        Vec::from_iter(run.cells.iter().map(|own| Cell { sets_cores: false, ..own.cell.clone() }))
+    };
+    let hosts =
+        |hosts: &[HostFacts]| Vec::from_iter(hosts.iter().map(|own| (own.name.clone(), own.cpus.clone())));
+    let digests = |run: &RunResult| Vec::from_iter(run.programs.iter().map(|own| own.sha256.clone()));
+    [
+        (a.trials == b.trials && cells(a) == cells(b), "cells or settings"),
+        (
+            hosts(&a.broker_hosts) == hosts(&b.broker_hosts) && hosts(&a.load_hosts) == hosts(&b.load_hosts),
+            "hosts",
+        ),
+        (a.storage_dirs == b.storage_dirs, "storage directories"),
+        (digests(a) == digests(b), "binaries"),
+    ]
+    .into_iter()
+    .find_map(|(same, what)| (!same).then_some(what))
 }
 
 /// Trial and cell, in the order they run.
@@ -148,27 +170,7 @@ fn order(trials: u32, cells: usize) -> Vec<(u32, usize)> {
     (1..=trials).flat_map(round).collect()
 }
 
-fn preflight_plan(plan: &Plan) -> PreflightPlan {
-    let campaign = &plan.campaign;
-    let mut cpus: Vec<usize> = campaign.cells.iter().flat_map(Cell::cores).collect();
-    let server_cores = campaign.cells.iter().map(|cell| cell.cores().len()).max().unwrap_or(1);
-    if campaign.distributed.is_none() {
-        cpus.push(campaign.client_cpu);
-    }
-    let mut seen = std::collections::BTreeSet::new();
-    cpus.retain(|cpu| seen.insert(*cpu));
-    PreflightPlan {
-        cpus,
-        server_cores: u16::try_from(server_cores).unwrap_or(u16::MAX),
-        mtu: campaign.cells.iter().map(|cell| cell.shape.mtu).max().unwrap_or(1_200),
-        address: std::net::Ipv4Addr::LOCALHOST.into(),
-        disk: campaign.needs_disk().then(|| campaign.data_dir.clone()),
-        spin: plan.spin,
-        disk_row: plan.disk_row,
-    }
-}
-
-fn line(cell: &Cell, trial: &Trial) -> String {
+fn line(trial: &Trial) -> String {
     let cost = trial.server_s_per_gb.map_or(String::new(), |cost| format!(", {cost:.3} s/GB"));
     let busy = trial.server.as_ref().map(|server| format!(", core {:.0} % busy", server.core_busy_percent));
     let busy = busy.unwrap_or_default();
@@ -177,17 +179,10 @@ fn line(cell: &Cell, trial: &Trial) -> String {
     } else {
         String::new()
     };
-    let clean = if trial.ledger.is_clean() { "" } else { ", NOT CLEAN" };
-    format!(
-        "{} trial {}: {:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}",
-        cell.name, trial.number, trial.mb_per_s, trial.messages_per_s
-    )
-}
-
-/// Identities of the programs, as far as they can be read.
-fn programs(bench: &Path) -> Vec<Program> {
-    let others = PROGRAMS.into_iter().filter_map(|name| cluster::binary(name).ok());
-    std::iter::once(bench.to_owned()).chain(others).filter_map(|path| program(&path)).collect()
+    let error = trial.generators.iter().find_map(|own| Some(format!(": {}", own.error.as_ref()?)));
+    let clean =
+        if trial.ledger.is_clean() { "" } else { &format!(", NOT CLEAN{}", error.unwrap_or_default()) };
+    format!("{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}", trial.mb_per_s, trial.messages_per_s)
 }
 
 fn program(path: &Path) -> Option<Program> {

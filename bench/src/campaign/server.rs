@@ -1,170 +1,246 @@
-//! The server of one trial. Scope: from its start to its end.
-//! Owns: its process and directory, or the streams created for the trial on a running broker.
-//! Invariants: the directory is new and is removed with everything in it; a started server is always stopped.
-//! Not here: loading it (`trial`).
+//! The servers of one trial: a new cluster, a sink, NATS, or brokers that were already running. Scope: one trial.
+//! Invariants: every connection between hosts uses TLS, and secrets travel only through the agents' connections.
+//! Not here: loading them (`trial`), removing them (`Site::reset`).
 
-use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use super::CampaignError;
-use super::brokers::Brokers;
-use super::cell::{Cell, Kind, System};
-use super::file::Campaign;
-use super::outage::Outage;
+use serde_json::Value;
+
+use super::running::Running;
+use super::site::{Host, Seat, Site};
+use super::{Campaign, CampaignError, Cell, System};
+use crate::agent::host::Request;
+use crate::agent::remote::{RemoteError, in_parallel};
 use crate::agent::talk::Job;
-use crate::cluster::{self, ClusterError, DevBroker, SinkProcess};
-use crate::scratch::Scratch;
-use crate::target::{self, Ready, Routing};
+use crate::measure::unix_s;
+use crate::peers::nats;
+use crate::target::{Ready, Routing};
+use crate::watch::Sample;
 
-/// The broker or sink that one trial loads, and the streams or caches created on it.
-pub struct Server {
-    ready: Ready,
-    pub brokers: Brokers,
-    /// One stream or cache for each generator.
-    names: Vec<String>,
-    held: Held,
+const SERVING_DEADLINE: Duration = Duration::from_secs(60);
+
+pub struct Server<'s> {
+    cell: &'s Cell,
+    pub seats: Vec<Seat<'s>>,
+    hosts: &'s [Host],
+    /// The new directories on each host.
+    dirs: Vec<Vec<PathBuf>>,
+    pub running: Option<Running<'s>>,
+    /// What the jobs of all generators have in common.
+    pub job: Job,
 }
 
-/// The resources that are released when the trial ends.
-enum Held {
-    Broker(Box<DevBroker>),
-    Sink { _sink: Box<SinkProcess> },
-    Running { ready_file: PathBuf, noun: &'static str },
-}
-
-impl Server {
-    /// Starts the cell's server unless it is already running, and creates a stream or cache for each generator.
+impl<'s> Server<'s> {
     pub fn start(
-        campaign: &Campaign,
-        cell: &Cell,
-        program: &Path,
-        generators: usize,
-    ) -> Result<Server, CampaignError> {
-        let (ready, held) = match (cell.system, campaign.ready_file()) {
-            (System::Sink, _) => start_sink(cell, program)?,
-            (System::Broker, None) => start_brokers(campaign, cell)?,
-            (System::Broker, Some(file)) => {
-                check_running(campaign, cell, file)?;
-                (Ready::read(file)?, Held::Running { ready_file: file.to_owned(), noun: cell.kind.noun() })
-            }
+        site: &'s Site,
+        campaign: &'s Campaign,
+        cell: &'s Cell,
+    ) -> Result<Server<'s>, CampaignError> {
+        let seats = site.seats(cell);
+        let cluster = seats.iter().filter(|_| seats.len() > 1).map(|seat| (seat.name.clone(), seat.address));
+        let job = Job {
+            // A running broker takes a while to delete a stream, so each trial uses new names.
+            stream: format!("bench-{:.0}", unix_s() * 1e3),
+            kind: cell.kind,
+            system: cell.system,
+            routing: Routing { route: cell.topology.route, brokers: cluster.collect(), first_connection: 0 },
+            ..Job::new(seats[0].address, cell.shape.clone())
         };
-        let brokers = Brokers::of(&ready).map_err(|error| mismatch(cell, &error))?;
-        let mut server = Server { ready, brokers, names: Vec::new(), held };
-        // Deleting a stream takes a while, so each trial uses new names.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        for number in 0..generators {
-            let name = format!("bench-{}-{number}", now.as_millis());
-            match &server.held {
-                Held::Broker(broker) => create(broker.ready_file(), cell, &name)?,
-                Held::Running { ready_file, .. } => create(ready_file, cell, &name)?,
-                Held::Sink { .. } => {}
-            }
-            server.names.push(name);
+        let (hosts, running) =
+            (&site.brokers[..site.brokers.len().min(seats.len())], Running::of(campaign, cell)?);
+        let dirs = in_parallel(hosts, |host| host.remote.call(Request::Reset(site.storage.clone())))?;
+        let mut server = Server { cell, seats, hosts, dirs, running, job };
+        match (&server.running, cell.system) {
+            (Some(running), _) => running.describe(&mut server.job)?,
+            (None, System::Broker) => server.start_cluster(site.port)?,
+            (None, System::Sink) => server.start_sink()?,
+            (None, System::Nats) => server.start_nats(site)?,
         }
+        server.job.server_pid.take_if(|_| !site.is_local || site.is_manual || cell.topology.nodes > 1);
         Ok(server)
     }
 
-    /// The job of each generator, without its start time.
-    pub fn jobs(&self, campaign: &Campaign, cell: &Cell) -> Result<Vec<Job>, CampaignError> {
-        let ready = &self.ready;
-        let (roots, token) = (target::read(&ready.ca_file)?, target::read(&ready.token_file)?);
-        let brokers = self.brokers.cluster.iter().map(|node| (node.node_id.clone(), node.broker_addr));
-        let routing = Routing { route: cell.topology.route, brokers: brokers.collect() };
-        let server_name =
-            campaign.distributed.as_ref().map_or("localhost", |distributed| &distributed.server_name);
-        let job = |name: &String| Job {
-            address: ready.broker_addr,
-            server_name: server_name.to_owned(),
-            roots: roots.clone(),
-            token: token.trim().to_owned(),
-            tenant: ready.tenant.clone(),
-            namespace: ready.namespace.clone(),
-            stream: name.clone(),
-            kind: cell.kind,
-            routing: routing.clone(),
-            shape: cell.shape.clone(),
-            start_unix_s: 0.0,
+    fn start_cluster(&mut self, port: u16) -> Result<(), CampaignError> {
+        let (first, address) = (&self.hosts[0], self.job.address);
+        let felix = |line: &str| exec(first, &Vec::from_iter(["felix"].into_iter().chain(line.split(' '))));
+        felix(&format!(
+            "init cluster --host={} --port={port} --broker-port={}",
+            address.ip(),
+            address.port()
+        ))?;
+        let command = words("felix-ctrl --config=cluster/ctrl.toml --ready-file=ctrl.json");
+        first.remote.call::<Value>(Request::Start {
+            name: "ctrl".into(),
+            command,
+            listens: None,
+            measured: false,
+        })?;
+        self.job.roots = read(first, "cluster/ca.pem")?;
+        self.job.token =
+            felix("token create --ttl=24h --permission=tenant.manage:tenant:main")?.trim().into();
+        let pids = in_parallel(self.seats.iter().enumerate(), |(node, Seat { host, name, .. })| {
+            let text = match node {
+                0 => read(first, "cluster/broker.token")?,
+                _ => felix(&format!("node invite {name}"))?,
+            };
+            host.remote.call::<()>(Request::Write { file: format!("{name}.token"), text })?;
+            self.start_broker(node)
+        })?;
+        self.job.server_pid = pids[0];
+        Ok(())
+    }
+
+    /// Returns the broker's process id.
+    fn start_broker(&self, node: usize) -> Result<Option<u32>, RemoteError> {
+        let Seat { host, name, cpus, address } = &self.seats[node];
+        let (peers, cpus) = (SocketAddr::new(address.ip(), address.port() + 1), list(cpus));
+        let mut command = words(&format!(
+            "felix-broker --join-token-file={name}.token --data-dir={name} --ready-file={name}.json --cores={cpus} \
+             --quic-bind={address} --peer-bind={peers} --metrics-bind=127.0.0.1:0"
+        ));
+        let volumes =
+            self.dirs[node % self.dirs.len()].iter().map(|dir| format!("{}/{name}-log", dir.display()));
+        command.push(format!("--storage-dir={}", list(volumes)));
+        command.extend(self.cell.flags());
+        let ready: Value = host.remote.call(Request::Start {
+            name: name.clone(),
+            command,
+            listens: None,
+            measured: true,
+        })?;
+        Ok(ready["pid"].as_u64().map(|pid| pid as u32))
+    }
+
+    fn start_sink(&mut self) -> Result<(), RemoteError> {
+        let (Seat { host, cpus, address, .. }, cell) = (&self.seats[0], self.cell);
+        let (cpu, mtu, spin) = (cpus[0], cell.shape.mtu, cell.spin_us());
+        let mut command =
+            words(&format!("sink --ready-file=sink.json --bind={address} --cpu={cpu} --mtu={mtu}"));
+        command.insert(0, host.facts.program.display().to_string());
+        command.push(format!("--spin-us={spin}"));
+        let ready: Ready = host.remote.call(Request::Start {
+            name: "sink".into(),
+            command,
+            listens: None,
+            measured: true,
+        })?;
+        self.job.roots = read(host, &ready.ca_file.to_string_lossy())?;
+        self.job.server_pid = Some(ready.pids.broker);
+        Ok(())
+    }
+
+    fn start_nats(&mut self, site: &Site) -> Result<(), CampaignError> {
+        let (Seat { host, cpus, .. }, job) = (&self.seats[0], &mut self.job);
+        job.address.set_port(site.port);
+        let signed =
+            rcgen::generate_simple_self_signed([host.ip.to_string()]).map_err(|error| error.to_string())?;
+        let mut secret = [0; 16];
+        aws_lc_rs::rand::fill(&mut secret).map_err(|error| error.to_string())?;
+        (job.roots, job.token) = (signed.cert.pem(), format!("{:x}", u128::from_le_bytes(secret)));
+        let configuration = nats::campaign_configuration(job.address, &job.token, job.shape.storage);
+        let key = signed.signing_key.serialize_pem();
+        for (file, text) in [("cert.pem", job.roots.clone()), ("key.pem", key), ("nats.conf", configuration)]
+        {
+            host.remote.call::<()>(Request::Write { file: file.into(), text })?;
+        }
+        let mut command = words(&format!("taskset -c {}", list(cpus)));
+        command.extend(site.nats_server().into_iter().chain(words("-c nats.conf")));
+        let listens = Some(job.address);
+        Ok(host.remote.call(Request::Start { name: "nats".into(), command, listens, measured: true })?)
+    }
+
+    /// Creates the streams or caches of these jobs, and waits until they are served.
+    pub fn create(&mut self, jobs: &[Vec<Job>]) -> Result<(), CampaignError> {
+        let (cell, noun) = (self.cell, self.cell.kind.noun());
+        let jobs = jobs.iter().flatten().filter(|_| cell.system == System::Broker);
+        let (replicas, mut expected) = (cell.topology.replicas, 0);
+        for (name, shards) in BTreeMap::from_iter(jobs.map(|job| (&job.stream, job.shape.shards))) {
+            let line =
+                format!("felix {noun} create {name} --shards={shards} --replication-factor={replicas}");
+            let mut args = Vec::from_iter(line.split(' '));
+            args.extend((noun == "stream" && cell.shape.storage.is_durable()).then_some("--durable"));
+            args.extend((replicas > 1).then_some("--consistency=quorum"));
+            match &mut self.running {
+                Some(running) => running.create(name, &args[2..])?,
+                None => expected += exec(&self.hosts[0], &args).map(|_| shards as usize)?,
+            }
+        }
+        let deadline = Instant::now() + SERVING_DEADLINE;
+        let serving = || {
+            let rows = exec(&self.hosts[0], &["felix", "shard", "ls", "--output=json"])?;
+            let rows: Vec<Value> = serde_json::from_str(&rows).unwrap_or_default();
+            Ok::<_, RemoteError>(rows.iter().filter(|row| row["status"]["state"] == "serving").count())
         };
-        Ok(self.names.iter().map(job).collect())
+        while expected > 0 && serving()? < expected {
+            if Instant::now() > deadline {
+                return Err(format!("the new {noun} was not served within {SERVING_DEADLINE:?}").into());
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Ok(())
     }
 
-    /// How to take one broker down.
-    pub fn outage<'c>(&self, campaign: &'c Campaign) -> Option<Outage<'c>> {
-        match &self.held {
-            Held::Broker(broker) => {
-                Some(Outage::Dev { supervisor: broker.pid(), broker: self.ready.nodes.last()?.pid })
-            }
-            Held::Sink { .. } | Held::Running { .. } => outage_commands(campaign),
+    /// Returns a function that samples all servers. A host that fails to respond is noticed when it is reset.
+    pub fn sampler(&self) -> impl Fn() -> Option<Sample> + Send + use<> {
+        let running = self.running.as_ref().map(|running| (running.metrics.clone(), running.pids.clone()));
+        let remotes = Vec::from_iter(self.hosts.iter().map(|host| Arc::clone(&host.remote)));
+        move || match &running {
+            Some((metrics, pids)) => Some(Sample::take(metrics, pids)),
+            None => in_parallel(&remotes, |remote| remote.call(Request::Sample)).ok().map(Sample::merge),
         }
+    }
+
+    pub fn settings(&self) -> Result<BTreeMap<String, String>, CampaignError> {
+        Ok(match &self.running {
+            Some(running) => running.settings().unwrap_or_default(),
+            None => {
+                let each = in_parallel(self.hosts, |host| host.remote.call::<Vec<_>>(Request::Settings))?;
+                merge_settings(&each.concat())
+            }
+        })
+    }
+
+    /// Kills the last broker, calls `wait`, and returns once that broker is ready again.
+    pub fn outage(&self, wait: impl FnOnce()) -> Result<(), CampaignError> {
+        if let Some(running) = &self.running {
+            return Ok(running.outage(wait)?);
+        }
+        let last = self.seats.len() - 1;
+        self.seats[last].host.remote.call::<()>(Request::Kill(self.seats[last].name.clone()))?;
+        wait();
+        Ok(self.start_broker(last).map(drop)?)
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        if let Held::Running { ready_file, noun } = &self.held {
-            for name in &self.names {
-                if let Err(error) = cluster::catalog_command(noun, ready_file, &["rm", name, "--yes"]) {
-                    eprintln!("felix-bench: cannot delete {noun} {name}: {error}");
-                }
-            }
-        }
-    }
-}
-
-/// Checks that `cell` can run on the brokers in `ready_file`.
-pub fn check_running(campaign: &Campaign, cell: &Cell, ready_file: &Path) -> Result<(), CampaignError> {
-    if cell.kind == Kind::Failover && outage_commands(campaign).is_none() {
-        return Err(mismatch(cell, &"[distributed] needs kill_command and restart_command"));
-    }
-    let brokers = Brokers::of(&Ready::read(ready_file)?).map_err(|error| mismatch(cell, &error))?;
-    brokers.check(cell).map_err(|why| mismatch(cell, &why))
+/// A value on which the brokers disagree lists each broker's, separated by ` / `.
+pub fn merge_settings(each: &[BTreeMap<String, String>]) -> BTreeMap<String, String> {
+    let merge = |(key, first): (&String, &String)| {
+        let values = Vec::from_iter(each.iter().filter_map(|own| own.get(key).cloned()));
+        (key.clone(), if values.iter().all(|own| own == first) { first.clone() } else { values.join(" / ") })
+    };
+    each.iter().flatten().map(merge).collect()
 }
 
 pub fn mismatch(cell: &Cell, why: &dyn std::fmt::Display) -> CampaignError {
-    CampaignError::Mismatch { cell: cell.name.clone(), why: why.to_string() }
+    format!("cannot run cell {}: {why}", cell.name).into()
 }
 
-fn outage_commands(campaign: &Campaign) -> Option<Outage<'_>> {
-    let distributed = campaign.distributed.as_ref()?;
-    Some(Outage::Commands {
-        kill: distributed.kill_command.as_ref()?,
-        restart: distributed.restart_command.as_ref()?,
-    })
+pub fn exec(host: &Host, command: &[&str]) -> Result<String, RemoteError> {
+    host.remote.call(Request::Exec(command.iter().map(|word| (*word).to_owned()).collect()))
 }
 
-fn start_brokers(campaign: &Campaign, cell: &Cell) -> Result<(Ready, Held), CampaignError> {
-    let durable = cell.shape.storage.is_durable();
-    let folder = in_folder(&if durable { campaign.data_dir.clone() } else { std::env::temp_dir() })?;
-    let (settings, nodes) = (cell.settings(), cell.topology.nodes.to_string());
-    let mut args: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
-    if cell.topology.nodes > 1 {
-        args.extend(["--nodes", &nodes]);
-    }
-    let broker = Box::new(DevBroker::start_in(folder, &cell.server_cores, &args)?);
-    Ok((broker.ready().clone(), Held::Broker(broker)))
+fn read(host: &Host, file: &str) -> Result<String, RemoteError> {
+    host.remote.call(Request::Read(file.to_owned()))
 }
 
-fn start_sink(cell: &Cell, program: &Path) -> Result<(Ready, Held), CampaignError> {
-    let folder = in_folder(&std::env::temp_dir())?;
-    let (cpu, mtu) = (cell.cores().first().copied().unwrap_or(0).to_string(), cell.shape.mtu.to_string());
-    let args = ["--cpu", &cpu, "--mtu", &mtu, "--spin-us", cell.spin_us()];
-    let sink = Box::new(SinkProcess::start(program, "sink", folder, &args)?);
-    Ok((sink.ready().clone(), Held::Sink { _sink: sink }))
+fn words(line: &str) -> Vec<String> {
+    line.split(' ').map(str::to_owned).collect()
 }
 
-fn create(ready_file: &Path, cell: &Cell, name: &str) -> Result<(), ClusterError> {
-    let (shards, replicas) = (cell.shape.shards.to_string(), cell.topology.replicas.to_string());
-    let mut args = vec!["create", name, "--shards", &shards, "--replication-factor", &replicas];
-    if cell.kind.noun() == "stream" && cell.shape.storage.is_durable() {
-        args.push("--durable");
-    }
-    if cell.topology.replicas > 1 {
-        args.extend(["--consistency", "quorum"]);
-    }
-    cluster::catalog_command(cell.kind.noun(), ready_file, &args)
-}
-
-fn in_folder(parent: &Path) -> Result<Scratch, CampaignError> {
-    Scratch::new(parent, "felix-campaign-")
-        .map_err(|error| CampaignError::Io { path: parent.to_owned(), error })
+pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(",")
 }

@@ -2,30 +2,29 @@
 //! Owns: the order of its steps, and how counts become figures.
 //! Invariants: throughput and CPU cost come from the same samples of the server; with several generators, only the
 //! overlap of their steady windows counts; the broker's counters are polled until they stop changing.
-//! Not here: starting servers (`server`), generating load (`load`, `crew`).
+//! Not here: starting servers (`server`), generating load (`agent`).
 
 use std::collections::BTreeMap;
-use std::sync::mpsc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
-use super::CampaignError;
-use super::cell::{Cell, Kind};
-use super::crew::Crew;
-use super::file::Campaign;
-use super::result::{CountedAt, Law, Ledger, Outcome, Trial};
-use super::run::Place;
+use super::result::{CountedAt, Law, Ledger, Outcome, Trial, Usage};
 use super::server::Server;
+use super::{Campaign, CampaignError, Cell, Kind, Site, System};
+use crate::agent::host::Request;
+use crate::agent::remote::in_parallel;
+use crate::agent::talk::{Job, Load};
+use crate::load::LoadError;
 use crate::machine::load_average;
-use crate::measure::{GB, Histograms, MB};
-use crate::preflight::{self, Qualification};
+use crate::measure::{GB, Histograms, MB, unix_s};
 use crate::scrape::Page;
-use crate::watch::{APPENDED, Interval, Steady, Watch, Watched};
+use crate::watch::{APPENDED, Interval, Steady, Watch};
 
 /// How long to wait for the broker's tenant totals, which lag by about a second.
 const REST_DEADLINE: Duration = Duration::from_secs(5);
 const REST_PAUSE: Duration = Duration::from_millis(100);
-/// The duration of each row of the short disk check before a durable trial.
-const DISK_ROW: Duration = Duration::from_millis(200);
+/// The most time that agents get to connect.
+const LEAD_S_MAX: f64 = 30.0;
 /// The minimum number of server samples per window, and the longest interval between them.
 const LOOKS_MIN: u32 = 5;
 const LOOK_MAX: Duration = Duration::from_secs(1);
@@ -38,79 +37,116 @@ pub struct Measured {
     pub broker_settings: BTreeMap<String, String>,
 }
 
-/// Runs one trial.
-pub fn run(place: &mut Place<'_>, cell: &Cell, number: u32) -> Result<Measured, CampaignError> {
-    let campaign = place.campaign;
-    let durable = cell.shape.storage.is_durable();
-    let disk = durable.then(|| disk(campaign, cell)).transpose()?;
-    let started_unix_s = unix_now();
-    let load_before = load_average();
-    let generators = cell.generators.unwrap_or(place.crew.as_ref().map_or(1, Crew::len));
-    let server = Server::start(campaign, cell, &place.program, generators)?;
-    let brokers = &server.brokers;
-    let broker_settings = brokers.settings().unwrap_or_default();
+/// Runs one trial and removes its servers. Agents get `lead_s` to connect, which is raised if they need longer.
+pub fn run(
+    site: &Site,
+    campaign: &Campaign,
+    cell: &Cell,
+    number: u32,
+    lead_s: &mut f64,
+) -> Result<Measured, CampaignError> {
+    loop {
+        let measured = measure(site, campaign, cell, number, *lead_s);
+        // A lost host or a crashed server explains a failed load, so it is reported first.
+        site.reset()?;
+        match measured {
+            Err(CampaignError::Remote(error))
+                if error.why == LoadError::Late.to_string() && *lead_s < LEAD_S_MAX =>
+            {
+                *lead_s *= 2.0;
+            }
+            measured => return measured,
+        }
+    }
+}
+
+fn measure(
+    site: &Site,
+    campaign: &Campaign,
+    cell: &Cell,
+    number: u32,
+    lead_s: f64,
+) -> Result<Measured, CampaignError> {
+    let disk = Request::Disk { dir: site.storage[0].clone(), cpu: site.seats(cell)[0].cpus[0] };
+    let disk = cell.shape.storage.is_durable().then(|| site.brokers[0].remote.call(disk)).transpose()?;
+    let (started_unix_s, load_average) = (unix_s(), load_average());
+    let mut server = Server::start(site, campaign, cell)?;
+    let jobs = site.jobs(cell, &server.job);
+    server.create(&jobs)?;
+    let (broker_settings, sample) = (server.settings()?, server.sampler());
     // Brokers do not count cache requests as publishes, and a restart resets their counters.
-    let counted_by_broker = cell.kind == Kind::Publish;
-    let before = Page::read_all(&brokers.metrics).filter(|_| counted_by_broker);
-    let watch = Watch::start(Watched {
-        metrics: brokers.metrics.clone(),
-        pids: brokers.pids.clone(),
-        every: (cell.shape.duration() / LOOKS_MIN).min(LOOK_MAX),
-    });
-    let loads = generate(place, cell, number, &server)?;
+    let counters = || sample()?.page.filter(|_| cell.kind == Kind::Publish);
+    let before = counters();
+    let watch = Watch::every((cell.shape.duration() / LOOKS_MIN).min(LOOK_MAX), server.sampler());
+    let loads = generate(site, cell, &server, jobs, lead_s)?;
     let seen = watch.stop();
-    let (outcomes, parts): (Vec<Outcome>, Vec<Histograms>) = loads.into_iter().unzip();
     let mut histograms = Histograms::default();
-    parts.iter().for_each(|part| histograms.merge(part));
-    let window = common_window(&outcomes)
-        .ok_or_else(|| CampaignError::NoCommonWindow { cell: cell.name.clone(), trial: number })?;
-    let ledger = ledger(cell, &outcomes, &server, before.as_ref());
-    let steady = if counted_by_broker { seen.within(window) } else { Steady::default() };
-    let counted = Counted::of(&outcomes, &steady);
-    let trial = counted.trial(cell, number, &histograms, ledger);
-    let trial = Trial { started_unix_s, disk, load_average: load_before, generators: outcomes, ..trial };
-    drop(server);
+    loads.iter().for_each(|load| histograms.merge(&load.histograms));
+    let generators = Vec::from_iter(loads.into_iter().map(|load| load.outcome));
+    let window =
+        common_window(&generators).ok_or("the generators did not overlap; raise duration_s".to_owned())?;
+    let ledger = ledger(cell, &generators, before.as_ref(), counters);
+    let counted = count(cell, &generators, &seen.within(window), &histograms);
+    let mut trial = Trial { number, started_unix_s, disk, load_average, ledger, generators, ..counted };
+    trial.law.allowed *= f64::from(site.generators(cell));
+    trial.usage = usage(site, cell, &server, &trial);
     Ok(Measured { trial, histograms, intervals: seen.intervals(), broker_settings })
 }
 
-fn unix_now() -> f64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
-}
-
-fn disk(campaign: &Campaign, cell: &Cell) -> Result<Qualification, CampaignError> {
-    Ok(preflight::requalify(&campaign.data_dir, cell.cores().first().copied(), DISK_ROW)?)
-}
-
-/// Runs the load on the agents or in this process, together with a failover cell's outage.
+/// Runs the jobs. In a failover cell, one broker is down for the middle third of their window.
 fn generate(
-    place: &mut Place<'_>,
+    site: &Site,
     cell: &Cell,
-    number: u32,
-    server: &Server,
-) -> Result<Vec<(Outcome, Histograms)>, CampaignError> {
-    let campaign = place.campaign;
-    let jobs = server.jobs(campaign, cell)?;
-    let outage = server.outage(campaign).filter(|_| cell.kind == Kind::Failover);
-    let (brokers, (running, load)) = (&server.brokers, mpsc::channel());
-    let pid = brokers.pids.first().copied().filter(|_| brokers.cluster.is_empty());
+    server: &Server<'_>,
+    mut jobs: Vec<Vec<Job>>,
+    lead_s: f64,
+) -> Result<Vec<Load>, CampaignError> {
+    // Clocks drift during a long campaign. The request also keeps agents without a job from timing out.
+    let clocks = in_parallel(&site.loads, |host| host.remote.clock())?;
+    let (start, (running, ended)) = (unix_s() + lead_s, mpsc::channel::<()>());
+    jobs.iter_mut().flatten().for_each(|job| job.start_unix_s = start);
     std::thread::scope(|scope| {
-        let outage = outage.map(|outage| scope.spawn(move || outage.run(brokers, &cell.shape, &load)));
-        let loads = match &mut place.crew {
-            Some(crew) => crew.run(jobs).map_err(CampaignError::from),
-            None => (jobs.into_iter().map(|job| job.run(campaign.client_cpu, None, pid)))
-                .collect::<Result<_, _>>()
-                .map_err(|error| CampaignError::Load { cell: cell.name.clone(), trial: number, error }),
+        let loads = scope.spawn(move || {
+            let _running = running;
+            let hosts = site.loads.iter().zip(jobs).zip(clocks);
+            in_parallel(hosts, |((host, jobs), clock)| host.remote.run(jobs, clock.ahead_s))
+        });
+        let wait = |thirds: f64| {
+            let left_s = start + cell.shape.warmup_s + cell.shape.duration_s * thirds / 3.0 - unix_s();
+            ended.recv_timeout(Duration::from_secs_f64(left_s.max(0.0))) == Err(RecvTimeoutError::Timeout)
         };
-        drop(running);
-        let loads = loads?;
-        if let Some(outage) = outage {
-            outage
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-                .map_err(CampaignError::Outage)?;
-        }
-        Ok(loads)
+        let outage = match cell.kind {
+            Kind::Failover if wait(1.0) => server.outage(|| _ = wait(2.0)),
+            Kind::Failover => Err("the load ended before the kill".to_owned().into()),
+            _ => Ok(()),
+        };
+        let loads = loads.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        outage.map(|()| loads.into_iter().flatten().collect())
     })
+}
+
+fn usage(site: &Site, cell: &Cell, server: &Server<'_>, trial: &Trial) -> Usage {
+    let cpus = server.seats.iter().flat_map(|seat| seat.cpus.iter().map(|cpu| (&seat.host.facts.name, cpu)));
+    let cores = server.running.is_none().then(|| std::collections::BTreeSet::from_iter(cpus).len() as f64);
+    let hosts = &site.brokers[..site.brokers.len().min(server.seats.len())];
+    let machines = if server.running.is_some() { server.seats.len() } else { hosts.len() };
+    let stored = 100.0 * trial.mb_per_s * f64::from(cell.topology.replicas) / machines as f64;
+    let received = if machines == 1 { 100.0 * trial.mb_per_s } else { stored };
+    let disk = hosts.iter().filter_map(|host| host.facts.disk_mb_per_s).reduce(f64::min);
+    let busy = |load: &Outcome| 100.0 * load.client_seconds / load.seconds;
+    Usage {
+        cores,
+        core_percent: match cell.system {
+            // Its threads move between the CPUs.
+            System::Nats => trial.server_cpus().zip(cores).map(|(used, cores)| 100.0 * used / cores),
+            _ => trial.server.as_ref().map(|server| server.core_busy_percent),
+        },
+        disk_percent: disk
+            .filter(|_| trial.disk.is_some() && cell.kind != Kind::CacheGet)
+            .map(|most| stored / most),
+        network_percent: hosts[0].facts.network_mb_per_s.map(|most| received / most),
+        generator_percent: trial.generators.iter().map(busy).reduce(f64::max),
+    }
 }
 
 /// The overlap of all generators' windows.
@@ -120,7 +156,12 @@ fn common_window(outcomes: &[Outcome]) -> Option<(f64, f64)> {
     (begins.is_finite() && begins < ends).then_some((begins, ends))
 }
 
-fn ledger(cell: &Cell, outcomes: &[Outcome], server: &Server, before: Option<&Page>) -> Ledger {
+fn ledger(
+    cell: &Cell,
+    outcomes: &[Outcome],
+    before: Option<&Page>,
+    read: impl Fn() -> Option<Page>,
+) -> Ledger {
     let records = u64::from(cell.shape.batch_records);
     let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     let reads = outcomes.iter().filter_map(|outcome| outcome.read.as_ref());
@@ -140,7 +181,8 @@ fn ledger(cell: &Cell, outcomes: &[Outcome], server: &Server, before: Option<&Pa
     let grown = |page: &Page, name: &str| (page.total(name) - before.total(name)).max(0.0) as u64;
     let begun = Instant::now();
     loop {
-        if let Some(page) = Page::read_all(&server.brokers.metrics) {
+        if let Some(page) = read() {
+            ledger.shed = records * grown(&page, "publish_shed_total");
             ledger.accepted = Some(grown(&page, "tenant_published_messages_total"));
             ledger.broker_delivered = Some(grown(&page, "tenant_delivered_messages_total"));
         }
@@ -151,84 +193,49 @@ fn ledger(cell: &Cell, outcomes: &[Outcome], server: &Server, before: Option<&Pa
     }
 }
 
-/// Rates and costs of the steady window.
-struct Counted {
-    at: CountedAt,
-    intervals: usize,
-    batches_per_s: f64,
-    /// As counted by the generators, over their own windows.
-    answered_per_s: f64,
-    server: Option<crate::measure::CpuUse>,
-    /// The number of batches that the server's CPU time covers.
-    server_batches: f64,
-    client_s_per_gb: Option<f64>,
-    appended_by_core: BTreeMap<u32, f64>,
-}
-
-impl Counted {
-    fn of(outcomes: &[Outcome], steady: &Steady) -> Counted {
-        let answered_per_s: f64 =
-            outcomes.iter().map(|outcome| outcome.batches as f64 / outcome.seconds).sum();
-        let rate = steady.rate(APPENDED);
-        let whole = steady.whole.as_ref();
-        let appended = whole.and_then(|whole| whole.counters.get(APPENDED)).copied();
-        let local = outcomes.first().and_then(|outcome| outcome.server.clone());
-        // For a server without counters, use the generator's batches and the server's CPU time in the generator's
-        // window.
-        let (server, server_batches) = match (whole, appended) {
-            (Some(whole), Some(appended)) => (whole.cpu.clone(), appended),
-            _ => (local, outcomes.iter().map(|outcome| outcome.batches as f64).sum()),
-        };
-        let payload: u64 = outcomes.iter().map(|outcome| outcome.payload_bytes).sum();
-        let client: f64 = outcomes.iter().map(|outcome| outcome.client_seconds).sum();
-        Counted {
-            at: if rate.is_some() { CountedAt::Broker } else { CountedAt::Generator },
-            intervals: if rate.is_some() { steady.intervals.len() } else { 1 },
-            batches_per_s: rate.unwrap_or(answered_per_s),
-            answered_per_s,
-            server,
-            server_batches,
-            client_s_per_gb: (payload > 0).then(|| client / (payload as f64 / GB)),
-            appended_by_core: whole.map(|whole| whole.appended_by_core.clone()).unwrap_or_default(),
+/// The rates, costs and latencies of the steady window.
+fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histograms) -> Trial {
+    let (shape, sum) = (&cell.shape, |of: fn(&Outcome) -> f64| outcomes.iter().map(of).sum::<f64>());
+    let answered_per_s = sum(|outcome| outcome.batches as f64 / outcome.seconds);
+    let rate = steady.rate(APPENDED).filter(|_| cell.kind == Kind::Publish);
+    // The server's CPU time, and the number of batches that it covers.
+    let (server, batches) = match &steady.whole {
+        Some(whole) => {
+            let appended = rate.and(whole.counters.get(APPENDED).copied());
+            (whole.cpu.clone(), appended.unwrap_or(answered_per_s * whole.seconds))
         }
-    }
-
-    fn trial(self, cell: &Cell, number: u32, histograms: &Histograms, ledger: Ledger) -> Trial {
-        let shape = &cell.shape;
-        let (batch_bytes, records) = (shape.batch_bytes() as f64, f64::from(shape.batch_records));
-        let per = |seconds: f64, amount: f64| (amount > 0.0).then(|| seconds / amount);
-        let cost = |unit: f64| {
-            self.server.as_ref().and_then(|server| per(server.seconds, self.server_batches * unit))
-        };
-        let (ack, service) = (histograms.ack.summary(), histograms.service.summary());
-        let law = Law {
-            in_flight: self.answered_per_s * service.mean_us / 1e6,
+        None => (outcomes.first().and_then(|own| own.server.clone()), sum(|own| own.batches as f64)),
+    };
+    let (batch_bytes, records) = (shape.batch_bytes() as f64, f64::from(shape.batch_records));
+    let per = |seconds: f64, amount: f64| (amount > 0.0).then(|| seconds / amount);
+    let cost = |unit: f64| per(server.as_ref()?.seconds, batches * unit);
+    let (ack, service) = (histograms.ack.summary(), histograms.service.summary());
+    let batches_per_s = rate.unwrap_or(answered_per_s);
+    Trial {
+        counted_at: if rate.is_some() { CountedAt::Broker } else { CountedAt::Generator },
+        intervals: if rate.is_some() { steady.intervals.len() } else { 1 },
+        batches_per_s,
+        messages_per_s: batches_per_s * records,
+        mb_per_s: batches_per_s * batch_bytes / MB,
+        server_s_per_gb: cost(batch_bytes / GB),
+        server_s_per_million: cost(records / 1e6),
+        client_s_per_gb: per(sum(|own| own.client_seconds), sum(|own| own.payload_bytes as f64 / GB)),
+        server,
+        appended_by_core: steady
+            .whole
+            .as_ref()
+            .map(|whole| whole.appended_by_core.clone())
+            .unwrap_or_default(),
+        ack,
+        service,
+        queueing: histograms.queueing.summary(),
+        delivery: histograms.delivery.summary(),
+        law: Law {
+            in_flight: answered_per_s * service.mean_us / 1e6,
             allowed: f64::from(shape.inflight) * f64::from(shape.lanes()),
-            in_system: self.answered_per_s * ack.mean_us / 1e6,
-        };
-        Trial {
-            number,
-            started_unix_s: 0.0,
-            counted_at: self.at,
-            intervals: self.intervals,
-            batches_per_s: self.batches_per_s,
-            messages_per_s: self.batches_per_s * records,
-            mb_per_s: self.batches_per_s * batch_bytes / MB,
-            server_s_per_gb: cost(batch_bytes / GB),
-            server_s_per_million: cost(records / 1e6),
-            client_s_per_gb: self.client_s_per_gb,
-            server: self.server,
-            appended_by_core: self.appended_by_core,
-            ack,
-            service,
-            queueing: histograms.queueing.summary(),
-            delivery: histograms.delivery.summary(),
-            law,
-            ledger,
-            disk: None,
-            load_average: 0.0,
-            generators: Vec::new(),
-        }
+            in_system: answered_per_s * ack.mean_us / 1e6,
+        },
+        ..Trial::default()
     }
 }
 
@@ -238,21 +245,12 @@ mod tests {
 
     fn outcome(window_unix_s: (f64, f64)) -> Outcome {
         Outcome {
-            generator: "here".to_owned(),
             window_unix_s,
             seconds: 2.0,
             batches: 100,
             payload_bytes: 26_214_400,
-            sent_batches: 150,
-            refused_batches: 0,
-            unanswered_batches: 0,
             client_seconds: 1.0,
-            mtu: 1_452,
-            sent_packets: 0,
-            lost_packets: 0,
-            read: None,
-            server: None,
-            failover_batches: None,
+            ..Outcome::default()
         }
     }
 
@@ -267,8 +265,7 @@ mod tests {
     fn without_counters_the_generators_count() {
         let cell = Cell::new(crate::shape::Shape::canonical());
         let outcomes = [outcome((0.0, 2.0)), outcome((0.0, 2.0))];
-        let counted = Counted::of(&outcomes, &Steady::default());
-        let trial = counted.trial(&cell, 1, &Histograms::default(), Ledger::default());
+        let trial = count(&cell, &outcomes, &Steady::default(), &Histograms::default());
         assert_eq!((trial.counted_at, trial.batches_per_s), (CountedAt::Generator, 100.0));
         assert!((trial.mb_per_s - 26.214_4).abs() < 1e-9 && trial.messages_per_s == 6_400.0);
         assert_eq!((trial.server_s_per_gb, trial.law.allowed), (None, 8.0));

@@ -109,6 +109,14 @@ impl Process {
         status
     }
 
+    /// Kills the process. Fails with its output if it had already ended.
+    pub(crate) fn kill(&mut self) -> Result<(), String> {
+        let early = self.child.try_wait().ok().flatten();
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+        self.ended = Some(None);
+        early.map_or(Ok(()), |status| Err(format!("{} ended early, {status}\n{}", self.name, self.tail())))
+    }
+
     fn tail(&self) -> String {
         let log = self.log();
         let mut start = log.len().saturating_sub(LOG_TAIL_BYTES);

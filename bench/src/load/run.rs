@@ -182,7 +182,7 @@ impl<'p> Run<'p> {
             self.conns.insert(key, Conn::Reader(self.readers.len()));
             self.readers.push(Reader::new(key, shape.shards, shape.subscriptions, shape.lanes()));
         }
-        for connection in 0..shape.connections {
+        for connection in (target.routing.first_connection..u32::MAX).take(shape.connections as usize) {
             let first = self.lanes.len();
             let (core, shard) = (landing(shape, layout, connection)?, shard_of(shape, connection, 0));
             // Each shard's connections take turns, starting at different brokers.

@@ -12,15 +12,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// A sample of a process's cumulative CPU time.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct CpuSample {
     process_ticks: u64,
     /// By thread id.
-    threads: HashMap<u32, ThreadSample>,
+    threads: HashMap<u64, ThreadSample>,
 }
 
 /// A sample of one thread.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct ThreadSample {
     name: String,
     ticks: u64,
@@ -113,9 +113,10 @@ impl CpuSample {
 /// Treats several processes as one.
 impl std::iter::Sum for CpuSample {
     fn sum<I: Iterator<Item = CpuSample>>(samples: I) -> CpuSample {
-        samples.fold(CpuSample::default(), |mut all, sample| {
+        samples.zip(0..).fold(CpuSample::default(), |mut all, (sample, index)| {
             all.process_ticks += sample.process_ticks;
-            all.threads.extend(sample.threads);
+            // Threads on different hosts may have the same id.
+            all.threads.extend(sample.threads.into_iter().map(|(id, thread)| (id << 8 | index, thread)));
             all
         })
     }

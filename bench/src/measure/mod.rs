@@ -50,6 +50,12 @@ pub fn median_interval(values: &[f64], confidence: f64) -> Option<(f64, f64)> {
     interval
 }
 
+/// Seconds since 1970 by this machine's clock.
+#[must_use]
+pub fn unix_s() -> f64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

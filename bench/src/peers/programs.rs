@@ -34,6 +34,15 @@ pub struct Listener {
     pub ca_file: Option<PathBuf>,
 }
 
+impl Listener {
+    pub(super) fn roots(&self) -> std::io::Result<Vec<rustls_pki_types::CertificateDer<'static>>> {
+        self.ca_file
+            .as_deref()
+            .map_or(Ok(Vec::new()), crate::target::read_roots)
+            .map_err(std::io::Error::other)
+    }
+}
+
 /// A self-signed certificate for loopback, and its key.
 pub(super) struct TlsFiles {
     pub certificate: PathBuf,

@@ -225,8 +225,7 @@ impl System {
     pub(crate) fn find(self) -> Result<(), Error> {
         match self.about.kind {
             Kind::Felix(_) | Kind::Sink => Ok(()),
-            Kind::Nats(Keeps::Nothing) => NATS_SERVER.find().map(drop),
-            Kind::Nats(_) => super::require_feature("JetStream").and(NATS_SERVER.find()).map(drop),
+            Kind::Nats(_) => NATS_SERVER.find().map(drop),
             Kind::Redis(..) => REDIS_SERVER.find().map(drop),
             Kind::RedisBenchmark => REDIS_SERVER.find().and(REDIS_BENCHMARK.find()).map(drop),
         }
@@ -248,13 +247,10 @@ impl System {
             Kind::Nats(Keeps::Nothing) => {
                 pipeline(nats::start(rig, Keeps::Nothing, self.tls, "")?, Command::NatsPublish)
             }
-            #[cfg(feature = "peers")]
             Kind::Nats(keeps) => {
                 let server = nats::start(rig, keeps, self.tls, "")?;
                 rig.on_client(&name, || nats::run(&name, &server.listener, shape, keeps, 1))
             }
-            #[cfg(not(feature = "peers"))]
-            Kind::Nats(_) => Err(Error::NoFeature("JetStream")),
             Kind::Redis(aof, command) => pipeline(redis::start(rig, aof, self.tls)?, command),
             Kind::RedisBenchmark => {
                 let server = redis::start(rig, Aof::Always, self.tls)?;

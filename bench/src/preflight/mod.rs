@@ -3,6 +3,7 @@
 //! Invariants: what cannot be read is absent, never a guess; each check ends within seconds and removes its files.
 //! Not here: the checks shared with the broker and `felix doctor` (`felix_runtime::probe`), measuring (`load`).
 
+mod bandwidth;
 mod disk;
 mod host;
 mod noise;
@@ -11,7 +12,7 @@ mod path;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use felix_runtime::probe::{self, Facts, Needs, Severity, tuning};
 use felix_runtime::udp::BufferSizes;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::raw_disk::RawError;
 
+pub use bandwidth::{Drain, bandwidth};
 pub use disk::{DiskRow, Qualification, qualify, requalify};
 pub use host::Host;
 pub use noise::{CpuNoise, spin};
@@ -30,7 +32,7 @@ const OPEN_FILES: u64 = 4_096;
 const NOISE_PERCENT_MAX: f64 = 2.0;
 
 /// What to check.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PreflightPlan {
     /// The CPUs of the servers and the load. Each is tested with a spin.
     pub cpus: Vec<usize>,
@@ -122,7 +124,7 @@ impl Preflight {
         let host = Host::look(&facts);
         remarks.extend(judge(&host, &path, &noise, plan.mtu));
         Ok(Preflight {
-            taken_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64(),
+            taken_unix_s: crate::measure::unix_s(),
             machine: Machine::look(),
             host,
             path,
@@ -153,21 +155,23 @@ fn judge(host: &Host, path: &PathProbe, noise: &[CpuNoise], mtu: u16) -> Vec<Rem
     let clock = host.clock_source.as_deref().and_then(tuning::check_clock_source);
     let mut remarks: Vec<Remark> =
         tuning::check_governors(&host.governors).into_iter().chain(clock).map(remark).collect();
-    let mut say = |what: String, mend: &str| {
-        remarks.push(Remark { weight: Weight::Warning, what, mend: mend.to_owned() });
-    };
-    if path.largest < mtu {
-        say(
-            format!("datagrams of {mtu} bytes do not arrive; the largest that do are {} bytes", path.largest),
-            "raise the MTU of every interface on the path, or lower the shape's mtu",
-        );
-    }
+    remarks.extend(narrow_path(mtu, path.largest));
     if !path.gso || !path.gro {
-        let missing = if path.gso { "GRO" } else { "GSO" };
-        say(format!("{missing} does not work here"), "use Linux 5.0 or later, and check `ethtool -k`");
+        let what = format!("{} does not work here", if path.gso { "GRO" } else { "GSO" });
+        remarks.push(warning(what, "use Linux 5.0 or later, and check `ethtool -k`"));
     }
     remarks.extend(noise.iter().filter_map(CpuNoise::remark));
     remarks
+}
+
+pub(crate) fn narrow_path(mtu: u16, largest: u16) -> Option<Remark> {
+    let what = format!("datagrams of {mtu} bytes do not arrive; the largest that do are {largest} bytes");
+    (largest < mtu)
+        .then(|| warning(what, "raise the MTU of every interface on the path, or lower the shape's mtu"))
+}
+
+fn warning(what: String, remedy: &str) -> Remark {
+    Remark { weight: Weight::Warning, what, mend: remedy.to_owned() }
 }
 
 impl CpuNoise {
@@ -182,11 +186,7 @@ impl CpuNoise {
         } else {
             return None;
         };
-        Some(Remark {
-            weight: Weight::Warning,
-            what,
-            mend: "stop other processes, or choose another CPU".to_owned(),
-        })
+        Some(warning(what, "stop other processes, or choose another CPU"))
     }
 }
 

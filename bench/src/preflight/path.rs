@@ -77,7 +77,11 @@ impl Echo {
     /// # Errors
     /// No socket can be bound there.
     pub fn start(ip: IpAddr) -> io::Result<Echo> {
-        let mut udp = socket(ip)?;
+        Echo::bind(SocketAddr::new(ip, 0))
+    }
+
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Echo> {
+        let mut udp = socket(address.ip(), address.port())?;
         let address = udp.local_addr();
         let ending = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&ending);
@@ -119,7 +123,7 @@ impl Drop for Echo {
 /// # Errors
 /// No socket can be bound.
 pub fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<SizeProbe>> {
-    let mut udp = socket(from)?;
+    let mut udp = socket(from, 0)?;
     let mut sizes: Vec<u16> = SIZES.into_iter().chain([wanted.max(MARK.len() as u16)]).collect();
     sizes.sort_unstable();
     sizes.dedup();
@@ -138,9 +142,9 @@ pub fn local(address: IpAddr, wanted: u16) -> io::Result<PathProbe> {
     Ok(PathProbe { sizes, largest, gso, gro })
 }
 
-fn socket(ip: IpAddr) -> io::Result<UdpIo> {
-    let group =
-        ReusePortGroup::bind(SocketAddr::new(ip, 0), 1, BufferSizes::default()).map_err(io::Error::other)?;
+fn socket(ip: IpAddr, port: u16) -> io::Result<UdpIo> {
+    let group = ReusePortGroup::bind(SocketAddr::new(ip, port), 1, BufferSizes::default())
+        .map_err(io::Error::other)?;
     let socket = group.sockets.into_iter().next().ok_or_else(|| io::Error::other("no socket"))?;
     Ok(UdpIo::new(socket, DEFAULT_PINNED_BYTES))
 }
@@ -180,7 +184,7 @@ fn arrives(udp: &mut UdpIo, echo: SocketAddr, bytes: u16) -> bool {
 
 /// Whether one call sends a train, and whether one call receives one.
 fn offloads(ip: IpAddr) -> io::Result<(bool, bool)> {
-    let (mut from, mut to) = (socket(ip)?, socket(ip)?);
+    let (mut from, mut to) = (socket(ip, 0)?, socket(ip, 0)?);
     let contents = vec![7; TRAIN * TRAIN_DATAGRAM_BYTES];
     let train = Transmit { segment_size: Some(TRAIN_DATAGRAM_BYTES), ..whole(to.local_addr(), &contents) };
     from.send([train]);

@@ -33,7 +33,7 @@ const TITLE_FONT: (&str, u32) = ("sans-serif", 18);
 type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// One bar.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Bar {
     pub label: String,
     pub value: f64,

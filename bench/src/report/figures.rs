@@ -20,6 +20,7 @@ const THREAD_PERCENT_MIN: f64 = 1.0;
 fn colour(cell: &CellResult) -> usize {
     match (cell.cell.system, cell.cell.shape.storage.is_durable()) {
         (System::Sink, _) => 4,
+        (System::Nats, _) => 3,
         (System::Broker, false) => 0,
         (System::Broker, true) => 2,
     }
@@ -108,7 +109,7 @@ pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
 /// The key shared by cells that differ only in their rate.
 fn without_rate(cell: &CellResult) -> (System, String, Shape) {
     let shape = Shape { rate: None, name: String::new(), ..cell.cell.shape.clone() };
-    (cell.cell.system, format!("{:?}", (cell.cell.settings(), cell.cell.topology)), shape)
+    (cell.cell.system, format!("{:?}", (cell.cell.flags(), cell.cell.topology)), shape)
 }
 
 /// Latency against offered rate, with one chart for each group of cells that differ only in rate.

@@ -6,14 +6,14 @@
 
 pub mod charts;
 mod figures;
-mod summary;
+mod published;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 
 use std::fmt::Write as _;
 
 use crate::campaign::folder::stamp;
-use crate::campaign::reference::Comparison;
 use crate::campaign::{CellResult, FolderError, RunFolder, RunResult, System};
 use crate::measure::{Histograms, Spread};
 use crate::shape::Shape;
@@ -39,7 +39,9 @@ impl CellCurves {
 /// A histogram of the directory cannot be read.
 pub fn page(folder: &RunFolder, result: &RunResult) -> Result<String, FolderError> {
     let read = |cell: &CellResult| {
-        folder.histograms(&cell.cell.name, result.trials).map(|histograms| CellCurves::of(&histograms))
+        folder
+            .histograms(&cell.cell.name, cell.trials.len() as u32)
+            .map(|histograms| CellCurves::of(&histograms))
     };
     let curves: Result<Vec<CellCurves>, FolderError> = result.cells.iter().map(read).collect();
     Ok(draw(result, &curves?))
@@ -58,8 +60,15 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
         escape(&title)
     );
     head(&mut page, result);
-    table(&mut page, "Summary", &summary::COLUMNS, result.cells.iter().map(summary::row));
-    reference(&mut page, result);
+    if result.reference.as_ref().is_some_and(|reference| reference.published) {
+        published::differences(&mut page, result);
+    }
+    heading(&mut page, "Summary", SUMMARY);
+    table(&mut page, "text", &summary::COLUMNS, result.cells.iter().map(summary::row));
+    published::pairs(&mut page, result);
+    if let Some(reference) = &result.reference {
+        published::figures(&mut page, result, reference);
+    }
     section(&mut page, "Throughput", THROUGHPUT, &figures::throughput(result));
     section(&mut page, "Server CPU", CPU, &figures::cpu(result));
     section(&mut page, "Latency", LATENCY, &figures::latency(result, curves));
@@ -67,13 +76,17 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     section(&mut page, "In flight", LAW, &figures::law(result));
     section(&mut page, "Cores", CORES, &figures::cores(result));
     section(&mut page, "Disk", DISK, &figures::disk(result));
-    table(&mut page, "All cells", &CELL_COLUMNS, result.cells.iter().map(|cell| cell_row(result, cell)));
-    table(&mut page, "Records", &LEDGER_COLUMNS, result.cells.iter().flat_map(ledger_rows));
+    heading(&mut page, "All cells", "");
+    table(&mut page, "", &CELL_COLUMNS, result.cells.iter().map(|cell| cell_row(result, cell)));
+    heading(&mut page, "Records", "");
+    table(&mut page, "", &LEDGER_COLUMNS, result.cells.iter().flat_map(ledger_rows));
     settings(&mut page, result);
     page.push_str("</body></html>\n");
     page
 }
 
+const SUMMARY: &str = "A cell is limited by a core or a load generator that was at least 90 % busy, or by the disk or the \
+ network if its payload reached 85 % of the rate that was measured before the campaign.";
 const THROUGHPUT: &str = "Payload that the broker appended per second: the median of the steady window, then of the trials. Whiskers \
  show the range of the trials. Cells marked * were counted by the load generator.";
 const CPU: &str =
@@ -105,11 +118,12 @@ const CELL_COLUMNS: [&str; 14] = [
     "queueing p50 / p99 us",
     "delivery p50 / p99 us",
 ];
-const LEDGER_COLUMNS: [&str; 10] = [
+const LEDGER_COLUMNS: [&str; 11] = [
     "cell, trial",
     "sent",
     "accepted by the broker",
     "refused",
+    "shed",
     "unanswered",
     "to be delivered",
     "delivered",
@@ -132,8 +146,12 @@ fn head(page: &mut String, result: &RunResult) {
         escape(&machine.build),
         result.preflight.host.load_average
     );
-    let unclean: Vec<String> =
-        result.cells.iter().filter(|cell| !cell.is_clean()).map(|cell| escape(&cell.cell.name)).collect();
+    let unclean: Vec<String> = result
+        .cells
+        .iter()
+        .filter(|cell| !cell.is_clean() && !cell.trials.is_empty())
+        .map(|cell| escape(&cell.cell.name))
+        .collect();
     if !unclean.is_empty() {
         let _ = writeln!(
             page,
@@ -141,22 +159,17 @@ fn head(page: &mut String, result: &RunResult) {
             unclean.join(", ")
         );
     }
-    for remark in &result.preflight.remarks {
-        let _ = writeln!(page, "<p class=\"warn\">{}</p>", escape(&remark.line()));
+    let (done, planned) = (result.trials_done(), result.trials_planned());
+    if done < planned {
+        let _ = writeln!(
+            page,
+            "<p class=\"bad\">Partial run: {done} of {planned} trials. Add --resume to continue it.</p>"
+        );
     }
-}
-
-fn reference(page: &mut String, result: &RunResult) {
-    let Some(reference) = &result.reference else { return };
-    let rows = result.cells.iter().flat_map(|cell| {
-        reference.compare(cell).into_iter().map(|Comparison { figure: name, measured, reference }| {
-            let shown = |value: Option<f64>| value.map_or("-".to_owned(), figure);
-            let ratio = measured.map(|measured| measured / reference);
-            [cell.cell.name.clone(), name.to_owned(), shown(measured), figure(reference), shown(ratio)]
-        })
-    });
-    table(page, "Reference from other hardware", &["cell", "figure", "this run", "reference", "ratio"], rows);
-    let _ = writeln!(page, "<p>{}</p>", escape(&reference.source));
+    let warnings = Vec::from_iter(result.warnings().iter().map(|warning| escape(warning)));
+    if !warnings.is_empty() {
+        let _ = writeln!(page, "<p class=\"warn\">{}</p>", warnings.join("<br/>"));
+    }
 }
 
 /// `1 cell`, `2 cells`.
@@ -173,19 +186,24 @@ fn section(page: &mut String, title: &str, says: &str, pictures: &[String]) {
     if pictures.is_empty() {
         return;
     }
-    let _ = write!(page, "<h2>{}</h2>\n<p>{}</p>\n", escape(title), escape(says));
+    heading(page, title, says);
     for picture in pictures {
         let _ = writeln!(page, "<figure>{picture}</figure>");
     }
 }
 
-fn table<const N: usize>(
+fn heading(page: &mut String, title: &str, says: &str) {
+    let _ = write!(page, "<h2>{}</h2>\n<p>{}</p>\n", escape(title), escape(says));
+}
+
+/// Entries are aligned right, or left with the class `text`.
+fn table(
     page: &mut String,
-    title: &str,
-    columns: &[&str; N],
-    rows: impl Iterator<Item = [String; N]>,
+    class: &str,
+    columns: &[&str],
+    rows: impl IntoIterator<Item: IntoIterator<Item = String>>,
 ) {
-    let _ = write!(page, "<h2>{}</h2>\n<table><tr>", escape(title));
+    let _ = write!(page, "<table class=\"{class}\"><tr>");
     for column in columns {
         let _ = write!(page, "<th>{}</th>", escape(column));
     }
@@ -201,7 +219,11 @@ fn table<const N: usize>(
 }
 
 fn median(spread: Option<Spread>) -> String {
-    spread.map_or("-".to_owned(), |spread| figure(spread.median))
+    shown(spread.map(|spread| spread.median))
+}
+
+fn shown(value: Option<f64>) -> String {
+    value.map_or("-".to_owned(), figure)
 }
 
 /// CPU per byte over that of the sink with the same load in this run; none without such a sink.
@@ -252,7 +274,7 @@ fn cell_row(result: &RunResult, cell: &CellResult) -> [String; 14] {
     ]
 }
 
-fn ledger_rows(cell: &CellResult) -> Vec<[String; 10]> {
+fn ledger_rows(cell: &CellResult) -> Vec<[String; 11]> {
     let known = |value: Option<u64>| value.map_or("not counted".to_owned(), |value| value.to_string());
     let row = |trial: &crate::campaign::Trial| {
         let ledger = &trial.ledger;
@@ -266,6 +288,7 @@ fn ledger_rows(cell: &CellResult) -> Vec<[String; 10]> {
             ledger.sent.to_string(),
             known(ledger.accepted),
             ledger.refused.to_string(),
+            ledger.shed.to_string(),
             ledger.unanswered.to_string(),
             ledger.expected.to_string(),
             ledger.delivered.to_string(),
@@ -278,7 +301,17 @@ fn ledger_rows(cell: &CellResult) -> Vec<[String; 10]> {
 }
 
 fn settings(page: &mut String, result: &RunResult) {
-    let _ = write!(page, "<h2>Preflight</h2>\n<pre>{}</pre>\n", escape(&result.preflight.to_string()));
+    for host in &result.broker_hosts {
+        let Some(preflight) = &host.preflight else { continue };
+        let network =
+            |rate| format!("The load hosts sent {} MB/s to the first broker host over TCP.", figure(rate));
+        heading(
+            page,
+            &format!("Preflight: {}", host.name),
+            &host.network_mb_per_s.map(network).unwrap_or_default(),
+        );
+        let _ = writeln!(page, "<pre>{}</pre>", escape(&preflight.to_string()));
+    }
     let programs = result.programs.iter().map(|program| {
         [
             program.name.clone(),
@@ -288,26 +321,29 @@ fn settings(page: &mut String, result: &RunResult) {
             program.sha256.clone(),
         ]
     });
-    table(page, "Programs", &["program", "version", "commit", "bytes", "SHA-256"], programs);
+    heading(page, "Programs", "");
+    table(page, "text", &["program", "version", "commit", "bytes", "SHA-256"], programs);
     if !result.agents.is_empty() {
         let agents = result.agents.iter().map(|agent| {
-            let largest = agent.path.iter().filter(|size| size.arrived).map(|size| size.bytes).max();
             [
                 agent.address.clone(),
                 format!("{:.3} ms", agent.clock_offset_s * 1e3),
                 format!("{:.3} ms", agent.round_trip_s * 1e3),
                 format!("{:.2} %", agent.noise.lost_percent),
-                largest.map_or("none".to_owned(), |bytes| bytes.to_string()),
+                agent.largest_datagram().map_or("none".to_owned(), |bytes| bytes.to_string()),
             ]
         });
-        let columns = ["agent", "clock ahead", "round trip", "CPU used by others", "largest datagram"];
-        table(page, "Agents", &columns, agents);
+        let columns = ["host", "clock ahead", "round trip", "CPU used by others", "largest datagram"];
+        heading(page, "Load hosts", "");
+        table(page, "", &columns, agents);
     }
     let cells = result.cells.iter().map(|cell| {
-        let shape = serde_json::to_string(&cell.cell.shape).unwrap_or_default();
+        let shape = toml::to_string(&cell.cell.shape).unwrap_or_default().replace([' ', '"'], "");
+        let shape = Vec::from_iter(shape.lines().skip(1)).join(" ");
         [cell.cell.name.clone(), summary::server_settings(cell), shape]
     });
-    table(page, "Settings", &["cell", "server", "shape"], cells);
+    heading(page, "Settings", "");
+    table(page, "text", &["cell", "server", "shape"], cells);
 }
 
 /// Escapes text for an element or an attribute. Characters that XML forbids become a question mark.
@@ -331,6 +367,7 @@ fn escape(text: &str) -> String {
 const STYLE: &str = "body{font-family:system-ui,sans-serif;color:#1f2933;max-width:1200px;margin:24px auto;padding:0 16px;\
 line-height:1.45}h1{font-size:24px}h2{font-size:18px;margin-top:32px;border-bottom:1px solid #e4e7eb}\
 figure{margin:12px 0}table{border-collapse:collapse;font-size:12px;display:block;overflow-x:auto}\
-th,td{border:1px solid #e4e7eb;padding:3px 8px;text-align:right}th:first-child,td:first-child{text-align:left}\
+th,td{border:1px solid #e4e7eb;padding:3px 8px;text-align:right}th:first-child,td:first-child{text-align:left;white-space:nowrap}\
+.text td,.text th{text-align:left}svg{max-width:100%;height:auto}\
 th{background:#f5f7fa}pre{background:#f5f7fa;padding:12px;overflow-x:auto;font-size:12px}\
-.bad{background:#ffe3e3;padding:8px;font-weight:600}.warn{background:#fff3c4;padding:8px}";
+.bad{background:#ffe3e3;padding:8px;font-weight:600}.warn{font-size:13px;background:#fff3c4;padding:8px}";

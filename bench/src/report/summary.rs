@@ -1,34 +1,43 @@
-//! Describes a cell in words: its workload, its result, and any reason to doubt that result. Scope: one cell.
+//! Describes a cell in words: its workload, its result, its limit, and any reason to doubt that result. Scope: one cell.
 
 use felix_wire::input::show_size;
 
 use super::charts::figure;
 use super::{counted, median};
-use crate::campaign::{Cell, CellResult, Kind, System, Trial};
+use crate::campaign::result::Usage;
+use crate::campaign::{Cell, CellResult, Kind, System};
 use crate::shape::Acks;
 use crate::target::Route;
 
-pub const COLUMNS: [&str; 4] = ["cell", "workload", "result", "trustworthy"];
+pub const COLUMNS: [&str; 5] = ["cell", "workload", "result", "limited by", "trustworthy"];
 
 const TRIALS_MIN: usize = 3;
 const SPREAD_PERCENT_MAX: f64 = 5.0;
 const BUSY_PERCENT: f64 = 90.0;
-/// The share of the raw disk's rate at which the disk counts as saturated.
-const DISK_SHARE: f64 = 0.85;
+/// Lower for the disk and the network, because they also carry framing.
+const FULL_PERCENT: f64 = 85.0;
 /// Shown for every cell, in addition to the settings that the cell names.
 const MAIN_SETTINGS: [&str; 5] = ["cores", "fsync", "mtu_upper_bound", "shed", "spin_us"];
 
-pub fn row(cell: &CellResult) -> [String; 4] {
-    let doubts = doubts(cell);
+#[must_use]
+pub fn row(cell: &CellResult) -> [String; 5] {
+    let (doubts, shape) = (doubts(cell), &cell.cell.shape);
     let trust = if doubts.is_empty() { "yes".to_owned() } else { format!("no: {}", doubts.join(", ")) };
-    let generators = cell.trials.first().map_or(1, |trial| trial.generators.len().max(1));
-    [cell.cell.name.clone(), workload(&cell.cell, generators), headline(cell), trust]
+    let applied = cell
+        .trials
+        .first()
+        .map(|trial| trial.law.allowed as usize / (shape.inflight * shape.lanes()) as usize);
+    let workload = workload(&cell.cell, applied.or(cell.cell.generators).unwrap_or(1));
+    [cell.cell.name.clone(), workload, headline(cell), limit(cell), trust]
 }
 
 /// The settings that the server reported, never those that the cell assumed.
 pub fn server_settings(CellResult { cell, broker_settings, .. }: &CellResult) -> String {
     if cell.system == System::Sink {
         return format!("sink on CPU {}, spin_us={}", cell.server_cores, cell.spin_us());
+    }
+    if cell.system == System::Nats {
+        return format!("NATS, {:?} publishes", crate::peers::pipeline::jetstream::Mode::of(&cell.shape));
     }
     if broker_settings.is_empty() {
         return "not reported".to_owned();
@@ -66,8 +75,16 @@ fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> Str
 }
 
 fn headline(cell: &CellResult) -> String {
+    if cell.trials.is_empty() || cell.error.is_some() {
+        return cell.error.as_ref().map_or("not run yet".to_owned(), |error| format!("failed: {error}"));
+    }
     let messages = median(cell.spread(|trial| Some(trial.messages_per_s)));
     let mut text = format!("{} MB/s, {messages} messages/s", median(cell.throughput()));
+    if let Some(each) =
+        cell.median(|trial| Some(trial.mb_per_s / trial.usage.cores.filter(|cores| *cores > 1.0)?))
+    {
+        text += &format!(", {} MB/s per core", figure(each));
+    }
     if let Some(p50) = cell.spread(|trial| (trial.ack.count > 0).then_some(trial.ack.p50_us)) {
         text += &format!(", ack p50 {} us", figure(p50.median));
     }
@@ -82,24 +99,68 @@ fn headline(cell: &CellResult) -> String {
     text
 }
 
-fn doubts(cell: &CellResult) -> Vec<&'static str> {
-    let shape = &cell.cell.shape;
-    let typical = |of: fn(&Trial) -> Option<f64>| cell.spread(of).map(|spread| spread.median);
-    let generator = typical(|trial| {
-        trial.generators.iter().map(|load| 100.0 * load.client_seconds / load.seconds).reduce(f64::max)
-    });
-    let core = typical(|trial| Some(trial.server.as_ref()?.core_busy_percent));
-    let disk = typical(|trial| Some(trial.mb_per_s / trial.disk.as_ref()?.best_mb_per_s()));
-    // Latency cells and fixed rates are not meant to saturate anything.
-    let seeks_maximum = shape.rate.is_none() && (shape.inflight > 1 || shape.acks == Acks::None);
-    let has_headroom =
-        core.is_some_and(|busy| busy < BUSY_PERCENT) && disk.is_none_or(|share| share < DISK_SHARE);
+/// A resource that can limit a cell.
+struct Resource {
+    name: &'static str,
+    percent: f64,
+    saturated: bool,
+}
+
+const GENERATOR: &str = "load generator";
+
+fn resources(cell: &CellResult) -> Vec<Resource> {
+    let resource = |name, of: fn(Usage) -> Option<f64>, limit| {
+        let percent = cell.median(|trial| of(trial.usage))?;
+        Some(Resource { name, percent, saturated: percent >= limit })
+    };
+    let all = [
+        resource("core", |usage| usage.core_percent, BUSY_PERCENT),
+        resource("disk", |usage| usage.disk_percent, FULL_PERCENT),
+        resource("network", |usage| usage.network_percent, FULL_PERCENT),
+        resource(GENERATOR, |usage| usage.generator_percent, BUSY_PERCENT),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// Latency cells, fixed rates and cache cells are not meant to saturate anything.
+fn seeks_maximum(Cell { kind, shape, .. }: &Cell) -> bool {
+    *kind == Kind::Publish && shape.rate.is_none() && (shape.inflight > 1 || shape.acks == Acks::None)
+}
+
+/// The saturated resources, followed by the use of each.
+fn limit(cell: &CellResult) -> String {
+    let (resources, shape) = (resources(cell), &cell.cell.shape);
+    let saturated =
+        Vec::from_iter(resources.iter().filter(|own| own.saturated).map(|own| own.name)).join(" and ");
+    let wanted =
+        cell.median(|trial| trial.server.as_ref().map(|own| own.core_busy_percent + own.core_waited_percent));
+    let limit = match () {
+        () if resources.is_empty() => return "-".to_owned(),
+        // A core that polls looks busy.
+        () if (shape.lanes(), shape.inflight, shape.rate, shape.acks) == (1, 1, None, Acks::Batch) => {
+            "round trip"
+        }
+        () if !saturated.is_empty() => &saturated,
+        () if wanted >= Some(BUSY_PERCENT) => "core, shared with other processes",
+        () if shape.rate.is_some() => "offered rate",
+        () => "requests in flight",
+    };
+    let uses = resources.iter().map(|own| format!("{} {:.0} %", own.name, own.percent));
+    format!("{limit} ({})", Vec::from_iter(uses).join(", "))
+}
+
+/// The reasons not to trust a cell's figures.
+#[must_use]
+pub fn doubts(cell: &CellResult) -> Vec<&'static str> {
+    let (generator, others): (Vec<_>, Vec<_>) =
+        resources(cell).into_iter().partition(|own| own.name == GENERATOR);
+    let has_headroom = others.iter().any(|own| own.name == "core") && !others.iter().any(|own| own.saturated);
     [
-        (!cell.is_clean(), "not clean"),
+        (!cell.is_clean() && !cell.trials.is_empty(), "not clean"),
         (cell.trials.len() < TRIALS_MIN, "fewer than 3 trials"),
         (cell.throughput().is_some_and(|spread| spread.percent() > SPREAD_PERCENT_MAX), "spread over 5 %"),
-        (generator.is_some_and(|busy| busy > BUSY_PERCENT), "a load generator was saturated"),
-        (seeks_maximum && has_headroom, "neither a core nor the disk was saturated"),
+        (generator.iter().any(|own| own.saturated), "a load generator was saturated"),
+        (seeks_maximum(&cell.cell) && has_headroom, "the server was not saturated"),
     ]
     .into_iter()
     .filter_map(|(applies, doubt)| applies.then_some(doubt))

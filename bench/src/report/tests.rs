@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use crate::campaign::result::{Law, Ledger, Outcome, RESULT_VERSION};
-use crate::campaign::{Cell, CountedAt, System, Trial};
+use crate::campaign::result::{Law, Ledger, RESULT_VERSION, Usage};
+use crate::campaign::{Cell, System, Trial};
 use crate::measure::{CpuUse, Latency, LatencySummary, ThreadUse};
 use crate::preflight::{Preflight, PreflightPlan};
 use crate::shape::{Shape, Storage};
@@ -27,9 +27,6 @@ fn trial(number: u32, mb_per_s: f64) -> Trial {
     let thread = |name: &str, seconds| ThreadUse { name: name.to_owned(), seconds };
     Trial {
         number,
-        started_unix_s: 0.0,
-        counted_at: CountedAt::Broker,
-        intervals: 4,
         batches_per_s: mb_per_s * 4.0,
         messages_per_s: mb_per_s * 256.0,
         mb_per_s,
@@ -45,13 +42,10 @@ fn trial(number: u32, mb_per_s: f64) -> Trial {
         appended_by_core: BTreeMap::from([(0, 75.0), (1, 25.0)]),
         ack: summary,
         service: summary,
-        queueing: LatencySummary::default(),
-        delivery: LatencySummary::default(),
         law: Law { in_flight: 7.5, allowed: 8.0, in_system: 7.5 },
         ledger: Ledger { sent: 10, accepted: Some(10), ..Ledger::default() },
-        disk: None,
-        load_average: 0.1,
-        generators: Vec::<Outcome>::new(),
+        usage: Usage { core_percent: Some(90.0), ..Usage::default() },
+        ..Trial::default()
     }
 }
 
@@ -74,9 +68,8 @@ fn result(cells: Vec<Cell>) -> (RunResult, Vec<CellCurves>) {
     let curves = CellCurves::of(&Histograms { ack, ..Histograms::default() });
     let curves = vec![curves; cells.len()];
     let cells = cells.into_iter().map(|cell| CellResult {
-        cell,
         trials: vec![trial(1, 900.0), trial(2, 1_000.0), trial(3, 1_100.0)],
-        broker_settings: BTreeMap::new(),
+        ..CellResult::new(cell)
     });
     let result = RunResult {
         version: RESULT_VERSION,
@@ -88,6 +81,10 @@ fn result(cells: Vec<Cell>) -> (RunResult, Vec<CellCurves>) {
         trials: 3,
         client_cpu: 1,
         agents: Vec::new(),
+        broker_hosts: Vec::new(),
+        load_hosts: Vec::new(),
+        storage_dirs: Vec::new(),
+        overrides: Vec::new(),
         cells: cells.collect(),
         reference: None,
     };
@@ -176,25 +173,29 @@ fn a_clean_run_says_nothing_else() {
 #[test]
 fn a_report_opens_with_the_workload_the_result_and_its_doubts() {
     let (mut result, curves) = result(vec![cell("plain", |_| {})]);
-    let [_, workload, headline, trust] = summary::row(&result.cells[0]);
+    let [_, workload, headline, _, trust] = summary::row(&result.cells[0]);
     assert_eq!(workload, "publish 64 × 4KiB, in memory, 1 client, 8 in flight each");
     assert_eq!(
         (&*headline, &*trust),
         ("1,000 MB/s, 256,000 messages/s, ack p50 280 us", "no: spread over 5 %")
     );
     result.cells[0].trials = vec![trial(1, 1_000.0); 3];
-    assert_eq!(summary::row(&result.cells[0])[3], "yes");
+    assert_eq!(summary::row(&result.cells[0])[3..], ["core (core 90 %)", "yes"]);
+    let usage = Usage { core_percent: Some(50.0), network_percent: Some(93.0), ..Usage::default() };
+    result.cells[0].trials = vec![Trial { usage, ..trial(1, 1_000.0) }; 3];
+    assert_eq!(summary::row(&result.cells[0])[3..], ["network (core 50 %, network 93 %)", "yes"]);
 
     result.trials = 1;
     result.cells[0].trials.truncate(1);
-    result.cells[0].trials[0].server.as_mut().unwrap().core_busy_percent = 40.0;
+    result.cells[0].trials[0].usage = Usage { network_percent: None, cores: Some(4.0), ..usage };
     result.preflight.machine.commit = "unknown".to_owned();
-    result.reference = toml::from_str("source = 'A bigger machine'\ncells.plain.mb_per_s = 4000").ok();
+    result.reference =
+        toml::from_str("source = 'A bigger machine'\npublished = true\ncells.plain.mb_per_s = 4000").ok();
     let page = draw(&result, &curves);
     for part in [
         "1 cell, 1 trial each",
-        "no: fewer than 3 trials, neither a core nor the disk was saturated",
-        "<td>mb_per_s</td><td>1,000</td><td>4,000</td><td>0.250</td>",
+        "no: fewer than 3 trials, the server was not saturated",
+        "<td>1,000 / 4,000 (0.250×)</td><td>250 / 500 (0.500×)</td>",
         "A bigger machine",
     ] {
         assert!(page.contains(part), "no {part}");

@@ -100,7 +100,7 @@ def test_the_package_has_the_licences_of_its_dependencies(package, scratch):
     crates = {line.partition(" ")[0] for line in index.splitlines()}
     assert "flatbuffers" in crates
     # Our own crate, a dev-dependency, a build dependency and the dependency of a disabled feature.
-    assert not crates & {"felix-wire", "proptest", "cc", "async-nats"}
+    assert not crates & {"felix-wire", "proptest", "cc"}
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@
 
 mod brokers;
 mod faults;
-#[cfg(feature = "peers")]
 mod nats;
 mod report;
 mod steady;
@@ -114,10 +113,7 @@ impl Case {
             Case::Rebuild => faults::catch_up(plan, true),
             Case::Handover => faults::handover(plan),
             Case::Idle => steady::idle(plan),
-            #[cfg(feature = "peers")]
             Case::Nats => nats::compare(plan),
-            #[cfg(not(feature = "peers"))]
-            Case::Nats => Err(Error::NoFeature("JetStream")),
         }
     }
 }

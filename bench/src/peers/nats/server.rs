@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::engine::{Error, Rig};
 use crate::peers::programs::{self, Listener, NATS_SERVER, PeerServer, READY_DEADLINE, TlsFiles};
+use crate::shape::Storage;
 
 /// The timeout for one probe of a starting server.
 const LOOK_DEADLINE: Duration = Duration::from_millis(500);
@@ -48,6 +49,16 @@ pub fn start(rig: &Rig, keeps: Keeps, tls: bool, settings: &str) -> Result<PeerS
     })?;
     let listener = Listener { address, pid: Some(process.id()), ca_file: tls.map(|files| files.certificate) };
     Ok(PeerServer { _process: process, _folder: scratch, listener })
+}
+
+/// The configuration of a server that other hosts can reach. Its files are in its working directory.
+#[must_use]
+pub fn campaign_configuration(address: SocketAddr, token: &str, storage: Storage) -> String {
+    let sync = if storage == Storage::FsyncOnCommit { ", sync_interval: always" } else { "" };
+    format!(
+        "listen: \"{address}\"\nping_max: 1000000\nauthorization {{ token: \"{token}\", timeout: 15 }}\n\
+         tls {{ cert_file: cert.pem, key_file: key.pem, timeout: 15 }}\njetstream {{ store_dir: nats{sync} }}\n"
+    )
 }
 
 fn quoted(path: &Path) -> String {

@@ -1,25 +1,27 @@
-//! A pipelining load for Redis and core NATS. It writes prebuilt batches, as the broker's load generator does.
+//! A pipelining load for Redis and NATS. It writes prebuilt batches, as the broker's load generator does.
 //! Scope: one run, on the calling thread, with a connection for each publishing stream of the shape.
 //! Invariants: a connection has at most `inflight` batches in flight. An error reply counts as a refusal, and any other
 //! unexpected reply fails the run. Every wait has a deadline.
 
+pub mod jetstream;
 mod replies;
 mod socket;
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustls_pki_types::CertificateDer;
 
 use self::replies::{Replies, Reply};
 use self::socket::Socket;
 use super::programs::Listener;
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, noise};
-use crate::measure::LoadReport;
+use crate::measure::{LoadReport, ReadReport};
 use crate::shape::Shape;
 
 /// For connecting, for filling a key, and until everything sent is answered.
@@ -44,6 +46,8 @@ pub enum Command {
     Get,
     /// A core NATS message. The publisher subscribes to the last one of each batch, which serves as the ack.
     NatsPublish,
+    /// A NATS message that JetStream acknowledges.
+    JetStream,
 }
 
 impl Command {
@@ -58,7 +62,7 @@ impl Command {
             }
             Command::Set => command(&[b"SET", key.as_bytes(), value]),
             Command::Get => command(&[b"GET", key.as_bytes()]),
-            Command::NatsPublish => {
+            Command::NatsPublish | Command::JetStream => {
                 [format!("PUB {key} {}\r\n", value.len()).as_bytes(), value, b"\r\n"].concat()
             }
         }
@@ -100,13 +104,7 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Resul
     shape.check()?;
     let lanes: Result<Vec<Lane>, LoadError> =
         (0..shape.lanes()).map(|number| Lane::open(server, shape, what, number)).collect();
-    let clock = Clock::start();
-    let window = Window::new(clock.now(), shape.warmup(), shape.duration(), server.pid);
-    let mut run =
-        Run { shape, what, lanes: lanes?, clock, window, sent: Sent::default(), buffer: vec![0; IO_BYTES] };
-    run.finish()?;
-    run.sent.unanswered = run.lanes.iter().map(|lane| lane.waiting.len() as u64).sum();
-    run.window.report(name, shape, run.sent)
+    Run::drive(name, shape, what, lanes?, server.pid)
 }
 
 /// A batch awaiting its replies.
@@ -128,11 +126,14 @@ struct Lane {
     unwritten: usize,
     waiting: VecDeque<Batch>,
     replies: Replies,
+    fast: Option<jetstream::Fast>,
+    /// It only receives the records of the other lane.
+    subscribes: bool,
 }
 
 impl Lane {
     fn open(server: &Listener, shape: &Shape, what: Command, number: u32) -> Result<Lane, LoadError> {
-        let mut socket = connect(server, what == Command::NatsPublish)?;
+        let mut socket = connect(server.address, &server.roots()?, what == Command::NatsPublish)?;
         let (key, value) = (format!("bench:{number}"), noise(shape.record_bytes as usize));
         let mut batch = what.encode(&key, &value).repeat(shape.batch_records as usize - 1);
         let last = if what == Command::NatsPublish { format!("mark:{number}") } else { key };
@@ -143,8 +144,12 @@ impl Lane {
                 let subscribe = format!("CONNECT {{\"verbose\":false}}\r\nSUB {last} 1\r\nPING\r\n");
                 request(&mut socket, subscribe.as_bytes(), "PONG")?;
             }
-            Command::Xadd | Command::Set => {}
+            Command::Xadd | Command::Set | Command::JetStream => {}
         }
+        Lane::new(socket, &batch)
+    }
+
+    fn new(socket: Socket, batch: &[u8]) -> Result<Lane, LoadError> {
         socket.tcp.set_nonblocking(true)?;
         Ok(Lane {
             socket,
@@ -154,7 +159,23 @@ impl Lane {
             unwritten: 0,
             waiting: VecDeque::new(),
             replies: Replies::default(),
+            fast: None,
+            subscribes: false,
         })
+    }
+
+    /// Queues a batch for writing. No records mean the end of the run.
+    fn queue(&mut self, records: u32) {
+        let Some(fast) = &mut self.fast else {
+            self.unwritten += if records == 0 { 0 } else { self.batch_bytes };
+            return;
+        };
+        self.at = self.batches.len() - self.unwritten;
+        if self.at >= self.unwritten {
+            self.batches.drain(..std::mem::take(&mut self.at));
+        }
+        fast.encode(records, &mut self.batches);
+        self.unwritten = self.batches.len() - self.at;
     }
 
     /// Writes until every started batch is written or the socket is full.
@@ -180,35 +201,39 @@ impl Lane {
 }
 
 /// NATS sends a line of greeting before TLS starts.
-fn connect(server: &Listener, greets: bool) -> io::Result<Socket> {
-    let mut tcp = TcpStream::connect_timeout(&server.address, DEADLINE)?;
+fn connect(address: SocketAddr, roots: &[CertificateDer<'static>], greets: bool) -> io::Result<Socket> {
+    let mut tcp = TcpStream::connect_timeout(&address, DEADLINE)?;
     tcp.set_nodelay(true)?;
     tcp.set_read_timeout(Some(DEADLINE))?;
     let mut byte = [0];
     while greets && byte != *b"\n" {
         tcp.read_exact(&mut byte)?;
     }
-    Socket::new(tcp, server.ca_file.as_deref())
+    Socket::new(tcp, roots)
 }
 
 /// Succeeds once a Redis server is up and has read its files.
 pub(super) fn ping_redis(server: &Listener) -> Result<(), LoadError> {
-    request(&mut connect(server, false)?, b"PING\r\n", "PONG")
+    request(&mut connect(server.address, &server.roots()?, false)?, b"PING\r\n", "PONG")
 }
 
 /// Sends a request on a blocking socket, and expects `status` as the reply.
 fn request(socket: &mut Socket, request: &[u8], status: &str) -> Result<(), LoadError> {
+    match exchange(socket, request)?.0 {
+        Reply::Status(found) if found == status => Ok(()),
+        other => Err(LoadError::Refused { what: "the setup", message: format!("{other:?}") }),
+    }
+}
+
+/// Returns the reply and the start of its value.
+fn exchange(socket: &mut Socket, request: &[u8]) -> Result<(Reply, String), LoadError> {
     socket.write_all(request)?;
     socket.flush()?;
     let (mut replies, mut byte) = (Replies::default(), [0]);
     loop {
         socket.read_exact(&mut byte)?;
-        match replies.next(&mut &byte[..]).map_err(LoadError::protocol)? {
-            None => {}
-            Some(Reply::Status(found)) if found == status => return Ok(()),
-            Some(other) => {
-                return Err(LoadError::Refused { what: "the setup", message: format!("{other:?}") });
-            }
+        if let Some(reply) = replies.next(&mut &byte[..]).map_err(LoadError::protocol)? {
+            return Ok((reply, String::from_utf8_lossy(&replies.value).into_owned()));
         }
     }
 }
@@ -221,9 +246,36 @@ struct Run<'s> {
     window: Window,
     sent: Sent,
     buffer: Vec<u8>,
+    /// When the records were sent that the subscriber has yet to receive.
+    undelivered: VecDeque<Tick>,
 }
 
 impl Run<'_> {
+    fn drive(
+        name: &str,
+        shape: &Shape,
+        what: Command,
+        lanes: Vec<Lane>,
+        pid: Option<u32>,
+    ) -> Result<LoadReport, LoadError> {
+        let (clock, sent, buffer) = (Clock::start(), Sent::default(), vec![0; IO_BYTES]);
+        let window = Window::new(clock.now(), shape.warmup(), shape.duration(), pid);
+        let mut run = Run { shape, what, lanes, clock, window, sent, buffer, undelivered: VecDeque::new() };
+        run.finish()?;
+        run.sent.unanswered = run.lanes.iter().map(|lane| lane.waiting.len() as u64).sum();
+        let read = run.has_subscriber().then(|| ReadReport {
+            expected_records: run.sent.batches,
+            delivered_records: run.sent.batches - run.undelivered.len() as u64,
+            delivery_latency: run.window.latencies.delivery.summary(),
+            ..ReadReport::default()
+        });
+        Ok(LoadReport { read, ..run.window.report(name, shape, run.sent)? })
+    }
+
+    fn has_subscriber(&self) -> bool {
+        self.lanes.last().is_some_and(|lane| lane.subscribes)
+    }
+
     fn finish(&mut self) -> Result<(), LoadError> {
         let mut give_up = None;
         loop {
@@ -231,13 +283,16 @@ impl Run<'_> {
             let over = self.window.advance(now);
             if !over {
                 self.begin(now);
+            } else if give_up.is_none() {
+                self.lanes.iter_mut().for_each(|lane| lane.queue(0));
             }
             for lane in &mut self.lanes {
                 lane.write()?;
             }
             if over {
                 let until = *give_up.get_or_insert(now + DEADLINE);
-                if now >= until || self.lanes.iter().all(|lane| lane.waiting.is_empty()) {
+                let answered = self.lanes.iter().all(|lane| lane.waiting.is_empty());
+                if now >= until || (answered && self.undelivered.is_empty()) {
                     return Ok(());
                 }
             }
@@ -249,12 +304,14 @@ impl Run<'_> {
 
     /// Starts as many batches as allowed.
     fn begin(&mut self, now: Tick) {
-        for lane in &mut self.lanes {
+        let delivers = self.has_subscriber();
+        for lane in self.lanes.iter_mut().filter(|lane| !lane.subscribes) {
             while lane.waiting.len() < self.shape.inflight as usize {
                 let answers_left =
                     if self.what == Command::NatsPublish { 1 } else { self.shape.batch_records };
                 lane.waiting.push_back(Batch { begun: now, answers_left, refused: false });
-                lane.unwritten += lane.batch_bytes;
+                lane.queue(self.shape.batch_records);
+                self.undelivered.extend(delivers.then_some(now));
                 self.sent.batches += 1;
             }
         }
@@ -300,20 +357,34 @@ impl Run<'_> {
         loop {
             let reply = lane.replies.next(&mut bytes).map_err(LoadError::protocol)?;
             let Some(reply) = reply else { return Ok(()) };
-            let Some(batch) = lane.waiting.front_mut() else {
-                return Err(LoadError::Protocol(format!("unsolicited reply {reply:?}")));
-            };
-            batch.refused |= !self.what.check(&reply, self.shape.record_bytes)?;
-            batch.answers_left -= 1;
-            if batch.answers_left > 0 {
+            let unsolicited = || LoadError::Protocol(format!("unsolicited reply {reply:?}"));
+            if lane.subscribes {
+                let sent = self.undelivered.pop_front().ok_or_else(unsolicited)?;
+                if self.window.is_open() {
+                    self.window.latencies.delivery.record(now.saturating_since(sent));
+                }
                 continue;
             }
-            if batch.refused {
-                self.sent.refused += 1;
-            } else {
-                self.window.count(self.shape.batch_bytes(), now.saturating_since(batch.begun));
+            let (answers, succeeded) = match (self.what, &reply) {
+                (Command::JetStream, Reply::Value(_)) => {
+                    (jetstream::acknowledged(&lane.replies.value, lane.fast.as_mut())?, true)
+                }
+                _ => (1, self.what.check(&reply, self.shape.record_bytes)?),
+            };
+            for _ in 0..answers {
+                let batch = lane.waiting.front_mut().ok_or_else(unsolicited)?;
+                batch.refused |= !succeeded;
+                batch.answers_left -= 1;
+                if batch.answers_left > 0 {
+                    continue;
+                }
+                if batch.refused {
+                    self.sent.refused += 1;
+                } else {
+                    self.window.count(self.shape.batch_bytes(), now.saturating_since(batch.begun));
+                }
+                lane.waiting.pop_front();
             }
-            lane.waiting.pop_front();
         }
     }
 }
@@ -321,7 +392,7 @@ impl Run<'_> {
 #[cfg(test)]
 mod tests {
     use std::io::BufRead;
-    use std::net::{SocketAddr, TcpListener};
+    use std::net::TcpListener;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,5 @@
-//! Parses the replies of Redis (RESP2, without arrays) and core NATS, which share their framing. Scope: one connection.
-//! Invariants: bytes from the network never panic; a value's bytes are counted, not kept; a line is bounded.
+//! Parses the replies of Redis (RESP2, without arrays) and NATS, which share their framing. Scope: one connection.
+//! Invariants: bytes from the network never panic; only the start of a value is kept; a line is bounded.
 //! Not here: which reply is the right one (`super`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
@@ -7,6 +7,9 @@
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// The largest value the protocol allows.
 const BULK_BYTES_MAX: u64 = 512 << 20;
+
+/// Enough for a JetStream ack or error.
+const KEPT_BYTES: usize = 256;
 
 /// One reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,27 +35,21 @@ pub enum NoReply {
     ValueEnd,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum State {
+    #[default]
     Line,
     /// Bytes of the value and its terminator that are still to come.
-    Value {
-        bytes: u64,
-        left: u64,
-    },
+    Value { bytes: u64, left: u64 },
 }
 
 /// Reads replies.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Replies {
+    /// The start of the last value. A short one includes its terminator.
+    pub value: Vec<u8>,
     line: Vec<u8>,
     state: State,
-}
-
-impl Default for Replies {
-    fn default() -> Replies {
-        Replies { line: Vec::new(), state: State::Line }
-    }
 }
 
 impl Replies {
@@ -69,12 +66,15 @@ impl Replies {
                     if line == b"PING" || line.starts_with(b"INFO ") {
                         continue;
                     }
+                    self.value.clear();
                     match parse(&line)? {
                         Reply::Value(Some(bytes)) => self.state = State::Value { bytes, left: bytes + 2 },
                         reply => return Ok(Some(reply)),
                     }
                 }
                 State::Value { bytes: value, left } => {
+                    let kept = (KEPT_BYTES - self.value.len()).min(left as usize);
+                    self.value.extend_from_slice(bytes.get(..kept).unwrap_or(bytes));
                     let Some(left) = skip_value(bytes, left)? else { return Ok(None) };
                     if left > 0 {
                         self.state = State::Value { bytes: value, left };

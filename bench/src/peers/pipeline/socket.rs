@@ -3,13 +3,11 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::sync::Arc;
 
 use felix_runtime::quic::client_tls;
 use rustls::ClientConnection;
-
-use crate::target::read_roots;
+use rustls_pki_types::CertificateDer;
 
 pub struct Socket {
     pub tcp: TcpStream,
@@ -17,11 +15,12 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Completes a TLS handshake on the blocking `tcp` if there is a `ca_file`.
-    pub fn new(mut tcp: TcpStream, ca_file: Option<&Path>) -> io::Result<Socket> {
-        let Some(ca_file) = ca_file else { return Ok(Socket { tcp, tls: None }) };
-        let roots = read_roots(ca_file).map_err(io::Error::other)?;
-        let config = Arc::new(client_tls(&roots, &[]).map_err(io::Error::other)?);
+    /// Completes a TLS handshake on the blocking `tcp` if there are `roots`.
+    pub fn new(mut tcp: TcpStream, roots: &[CertificateDer<'static>]) -> io::Result<Socket> {
+        if roots.is_empty() {
+            return Ok(Socket { tcp, tls: None });
+        }
+        let config = Arc::new(client_tls(roots, &[]).map_err(io::Error::other)?);
         let mut tls =
             ClientConnection::new(config, tcp.peer_addr()?.ip().into()).map_err(io::Error::other)?;
         tls.complete_io(&mut tcp)?;

@@ -1,0 +1,51 @@
+//! The campaigns that are compiled into the binary. Scope: plain values.
+
+use toml::{Table, Value};
+
+/// The campaigns that repeat the published workloads. `all` combines them.
+const REFERENCE: [(&str, &str); 9] = [
+    ("throughput", include_str!("../../campaigns/throughput.toml")),
+    ("latency", include_str!("../../campaigns/latency.toml")),
+    ("queueing", include_str!("../../campaigns/queueing.toml")),
+    ("settings", include_str!("../../campaigns/settings.toml")),
+    ("nats", include_str!("../../campaigns/nats.toml")),
+    ("cluster", include_str!("../../campaigns/cluster.toml")),
+    ("forwarding", include_str!("../../campaigns/forwarding.toml")),
+    ("cache", include_str!("../../campaigns/cache.toml")),
+    ("failover", include_str!("../../campaigns/failover.toml")),
+];
+const OTHERS: [(&str, &str); 2] = [
+    ("smoke", include_str!("../../campaigns/smoke.toml")),
+    ("this-machine", include_str!("../../campaigns/this-machine.toml")),
+];
+
+#[must_use]
+pub fn names() -> String {
+    REFERENCE.iter().chain(&OTHERS).fold("all".to_owned(), |names, (name, _)| names + ", " + name)
+}
+
+/// The file of a built-in campaign.
+#[must_use]
+pub fn text(name: &str) -> Option<String> {
+    let found = REFERENCE.iter().chain(&OTHERS).find(|(known, _)| *known == name);
+    if name == "all" { all() } else { found.map(|(_, text)| (*text).to_owned()) }
+}
+
+/// One campaign with the cells of all reference campaigns, each named `CAMPAIGN.CELL`.
+fn all() -> Option<String> {
+    let (mut cells, mut figures) = (Vec::new(), Table::new());
+    for (name, text) in REFERENCE {
+        let file: Table = text.parse().ok()?;
+        for matrix in file["cells"].as_array()? {
+            let inherited = ["warmup_s", "duration_s"].map(|key| (key.to_owned(), file[key].clone()));
+            let mut table = Table::from_iter(inherited.into_iter().chain(matrix.as_table()?.clone()));
+            table["name"] = format!("{name}.{}", matrix["name"].as_str()?).into();
+            cells.push(Value::Table(table));
+        }
+        let published = file["reference"]["cells"].as_table()?.iter();
+        figures.extend(published.map(|(cell, own)| (format!("{name}.{cell}"), own.clone())));
+    }
+    let mut all: Table = REFERENCE[0].1.parse().ok()?;
+    (all["name"], all["cells"], all["reference"]["cells"]) = ("all".into(), cells.into(), figures.into());
+    Some(all.to_string())
+}
