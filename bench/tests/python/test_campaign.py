@@ -8,10 +8,12 @@ import pytest
 
 from machines import as_root, sh
 from ssh_hosts import HOME, SshHosts
+from test_manual import commands
 from waiting import until
 
 pytestmark = as_root
-FIVE = "--broker-hosts vm1,vm2,vm3 --load-hosts vm4,vm5 --storage-dir /mnt/nvme --nats-server nats-server"
+(GUIDE,) = commands("campaign")
+ALL = f"{GUIDE} --nats-server nats-server"
 TWO = "--broker-hosts vm1 --load-hosts vm2 --storage-dir /mnt/nvme"
 
 
@@ -60,7 +62,7 @@ def test_a_cluster_cell_and_nats_pairs_run_on_five_hosts():
     cells = ["cluster.quorum-r256-b1", "nats.latency-memory-r256"]
     cells += [f"nats.{pair}-r256-nats" for pair in ["synced-batch", "periodic", "unacked"]]
     with SshHosts(5) as hosts:
-        command = f"felix-bench campaign all --quick {FIVE} --cell {' --cell '.join(cells)}"
+        command = f"{ALL} --cell {' --cell '.join(cells)}"
         found = interrupt_and_resume(hosts, command, after=2)
         assert "Felix and NATS" in saved(hosts, "report.html")
     quorum, cpus = found[cells[0]], len(os.sched_getaffinity(0))
@@ -98,9 +100,8 @@ def test_an_unfit_host_is_reported_with_its_remedy_before_the_first_trial():
 @pytest.mark.exclusive
 def test_every_reference_campaign_runs_on_five_hosts_and_resumes():
     with SshHosts(5) as hosts:
-        command = f"felix-bench campaign all --quick {FIVE}"
-        found = interrupt_and_resume(hosts, command, after=12)
-        assert list(found) == hosts.run(hosts.driver, hosts.as_user(f"{command} --list")).split()
+        found = interrupt_and_resume(hosts, ALL, after=12)
+        assert list(found) == hosts.run(hosts.driver, hosts.as_user(f"{ALL} --list")).split()
         assert sum(name.endswith("-nats") for name in found) == 16
         assert sum(own["failover_batches"][2] for own in found["failover.kill"]["generators"]) > 0
 

@@ -38,7 +38,7 @@ felix cluster health
 admin > listed; admin; grep 'invoices has 4 shards' listed; grep 'customers has 1 shards' listed
 felix sub invoices --from earliest --until-end | uniq -c | grep '2 first'
 """
-# The campaign guide's two machines: this network namespace, and a second one that the process $machine holds.
+# Two machines: this network namespace, and a second one that the process $machine holds.
 TWO_MACHINES = """
 PATH=$PATH:/usr/sbin:/sbin
 unshare --net sleep 300 &
@@ -48,6 +48,55 @@ load_machine() { nsenter --net=/proc/$machine/ns/net bash -euxc "$1"; }
 ip link add wire type veth peer name wire netns $machine
 ip link set lo up; ip address add 10.0.0.1/24 dev wire; ip link set wire up
 load_machine 'ip link set lo up; ip address add 10.0.0.2/24 dev wire; ip link set wire up'
+"""
+# Starts agents by hand, and describes a running broker in a ready file.
+RUNNING_BROKER_CAMPAIGN = """
+kill $broker; wait $broker
+felix-broker --config broker.toml --quic-bind 10.0.0.1:5000 > broker.log 2>&1 &
+broker=$!
+ready 127.0.0.1:8080
+
+cat > ready.json <<END
+{"broker_addr": "10.0.0.1:5000", "ca_file": "ca.pem", "token_file": "app.token",
+ "tenant": "acme", "namespace": "default", "metrics_url": "http://127.0.0.1:8080",
+ "controlplane_url": "http://127.0.0.1:8443", "controlplane_token_file": "ops.token", "pids": {"broker": $broker}}
+END
+openssl rand -hex 16 > agent.secret
+load_machine 'for cpu in 0 1; do
+  felix-bench agent --listen 10.0.0.2:$((7001 + cpu)) --cpu $cpu --token-file agent.secret > agent-$cpu.log &
+  until [ -s agent-$cpu.log ]; do sleep 0.1; done
+done'
+cat > site.toml <<END
+data_dir = "."
+
+[distributed]
+agents = ["10.0.0.2:7001", "10.0.0.2:7002"]
+token_file = "agent.secret"
+ready_file = "ready.json"
+END
+
+cat > campaign.toml <<END
+name = "smoke"
+trials = 1
+warmup_s = 1
+duration_s = 2
+
+[[cells]]
+name = "stream"
+storage = "fsync_on_commit"
+record_bytes = [256]
+shards = 4
+connections = 4
+rate = 100
+
+[[cells]]
+name = "cache"
+kind = "cache_put"
+storage = "fsync_on_commit"
+generators = 1
+END
+felix-bench campaign campaign.toml --list
+felix-bench campaign campaign.toml --site site.toml
 """
 # For brokers in the regions r0, r1 and r2. Unlike the clients, the load generator never switches to the leader.
 REGIONS = """
@@ -212,17 +261,13 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
-def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(terminal):
+def test_a_campaign_loads_a_running_broker_from_agents_in_another_network_namespace(terminal):
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     if subprocess.run([*unshare, "true"], check=False).returncode:
         pytest.skip("this user may not create a network namespace")
     setup = "\n".join(commands("manual-setup", *ONE_BROKER)).partition("felix stream create")[0]
-    guide = [
-        f"load_machine {shlex.quote(block)}" if block.startswith("# On each load machine") else block
-        for block in commands("benchmarking", "Campaigns")
-    ]
     # The agents serve until `run` kills the process group.
-    run([TWO_MACHINES, setup, *guide], {}, terminal, unshare)
+    run([TWO_MACHINES, setup, RUNNING_BROKER_CAMPAIGN], {}, terminal, unshare)
     (path,) = terminal["cwd"].glob("felix-bench-runs/*/result.json")
     result = json.loads(path.read_text())
     assert [agent["address"] for agent in result["agents"]] == ["10.0.0.2:7001", "10.0.0.2:7002"]
@@ -241,14 +286,14 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 
 def test_every_page_with_commands_is_run():
-    # `test_package` runs the install guide, and `test_machines` what needs several machines.
+    # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
-    others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting"]
+    others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting", "campaign"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")
     assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
-    assert commands("benchmarking") == commands("benchmarking", "Run a load", "Campaigns")
+    assert commands("benchmarking") == commands("benchmarking", "Run a load")
 
 
 def test_every_rust_block_is_a_compiled_example():

@@ -112,7 +112,11 @@ fn open(LoadPlan { target, shape, .. }: &LoadPlan, number: u32, subscribes: bool
     let (id, record) = (format!("{}-client{number}", target.stream), noise(shape.record_bytes as usize));
     // A consumer delivers only to a subscription without wildcards.
     let hello = json!({"verbose": false, "headers": true, "auth_token": target.token});
-    request(&mut socket, format!("CONNECT {hello}\r\nSUB {id}.> 1\r\nSUB {id} 2\r\nPING\r\n").as_bytes(), "PONG")?;
+    request(
+        &mut socket,
+        format!("CONNECT {hello}\r\nSUB {id}.> 1\r\nSUB {id} 2\r\nPING\r\n").as_bytes(),
+        "PONG",
+    )?;
     let mut create = |what: &str, config: Value| {
         let subjects = format!("$JS.API.{what}.CREATE.{stream} {id}.api");
         let (_, text) =
@@ -124,8 +128,7 @@ fn open(LoadPlan { target, shape, .. }: &LoadPlan, number: u32, subscribes: bool
         }
     };
     if subscribes {
-        let config =
-            json!({"deliver_subject": id, "ack_policy": "none", "mem_storage": true});
+        let config = json!({"deliver_subject": id, "ack_policy": "none", "mem_storage": true});
         create("CONSUMER", json!({"stream_name": stream, "config": config}))?;
     } else if mode != Mode::Core {
         let (storage, kept) =

@@ -116,11 +116,15 @@ fn the_campaigns_that_come_with_the_program_are_campaigns() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("campaigns");
     let mut found = 0;
     for entry in std::fs::read_dir(folder).unwrap() {
-        let output = bench(&["campaign", entry.unwrap().path().to_str().unwrap(), "--list"]);
+        let path = entry.unwrap().path();
+        let output = bench(&["campaign", path.to_str().unwrap(), "--list"]);
+        let by_name = bench(&["campaign", path.file_stem().unwrap().to_str().unwrap(), "--list"]);
+        assert!(by_name == output && said(&output).contains(" minute"), "{}", said(&by_name));
         assert!(output.status.success() && !output.stdout.is_empty(), "{}", said(&output));
         found += 1;
     }
     assert!(found > 1);
+    assert!(said(&bench(&["campaign", "thruput"])).contains("choose from all, throughput"));
 }
 
 /// A `felix-bench agent` on a free port; it stops with the test.
@@ -230,11 +234,15 @@ mod long {
     }
 
     #[test]
-    fn a_sweep_plots_its_values_and_prints_one_command() {
+    fn a_sweep_plots_its_values_and_recommends_only_a_trustworthy_one() {
         let place = folder();
-        std::fs::write(place.path().join("brief.toml"), brief_shape()).unwrap();
+        // At a fixed rate, trials agree without a quiet machine.
+        let shape = Shape { rate: Some(400.0), batch_records: 1, warmup_s: 0.2, duration_s: 2.0, ..Shape::canonical() };
+        std::fs::write(place.path().join("brief.toml"), toml::to_string(&shape).unwrap()).unwrap();
+        let once = shell("felix-bench sweep mtu --shape brief.toml --trials 1 --out once; [ $? = 5 ]", place.path());
+        assert!(once.stdout.is_empty() && said(&once).contains("no recommendation"), "{}", said(&once));
         let output =
-            shell("felix-bench sweep mtu --shape brief.toml --trials 1 --cpu 0 --out runs", place.path());
+            shell("felix-bench sweep mtu --shape brief.toml --cpu 0 --out runs", place.path());
         let printed = String::from_utf8(output.stdout).unwrap();
         let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
         assert!(best.trim_end().parse::<u16>().is_ok(), "{printed}");
@@ -414,11 +422,11 @@ mod slow {
         let dev = place.path().join("dev");
         std::fs::create_dir(&dev).unwrap();
         let broker = DevBroker::start(&dev, "0", &[]).unwrap();
-        for knob in [Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
+        for knob in [Knob::Layout, Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
             let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
             let command = tries[1].command("it's brief.toml");
             let line = match knob {
-                Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
+                Knob::Layout | Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
                 // Otherwise it would serve forever, on a fixed port.
                 Knob::Cores | Knob::Mtu => format!("{command} --port 0 --demo --demo-file *.toml"),
                 Knob::Batch => command,
