@@ -335,8 +335,9 @@ impl Campaign {
     }
 
     /// The time that agents first get to connect.
-    pub(super) fn lead_s(&self) -> f64 {
-        self.distributed.as_ref().map_or(0.5, |distributed| distributed.lead_s)
+    pub(super) fn lead_s(&self, cell: &Cell) -> f64 {
+        let usual = (cell.shape.duration_s / 2.0).clamp(0.75, LEAD_S);
+        self.distributed.as_ref().map_or(usual, |distributed| distributed.lead_s)
     }
 
     pub(super) fn mtu(&self) -> u16 {

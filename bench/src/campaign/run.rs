@@ -68,12 +68,12 @@ pub fn run(
     );
     let mut left = order(campaign.trials, result.cells.len());
     left.retain(|(number, index)| *number as usize > result.cells[*index].trials.len());
-    let (begun, mut tried, mut loaded_s, mut lead_s) = (Instant::now(), 0.0, 0.0, campaign.lead_s());
+    let (begun, mut tried, mut loaded_s) = (Instant::now(), 0.0, 0.0);
     folder.save(&result, &report::page(&folder, &result)?)?;
     while !left.is_empty() {
         let (number, index) = left.remove(0);
         let (cell, saved) = (&campaign.cells[index], &mut result.cells[index]);
-        let outcome = match trial::run(site, campaign, cell, number, &mut lead_s) {
+        let outcome = match trial::run(site, campaign, cell, number) {
             Ok(measured) => {
                 folder.write_trial(&cell.name, number, &measured.histograms, &measured.intervals)?;
                 (saved.broker_settings, saved.error) = (measured.broker_settings, None);

@@ -37,23 +37,18 @@ pub struct Measured {
     pub broker_settings: BTreeMap<String, String>,
 }
 
-/// Runs one trial and removes its servers. Agents get `lead_s` to connect, which is raised if they need longer.
-pub fn run(
-    site: &Site,
-    campaign: &Campaign,
-    cell: &Cell,
-    number: u32,
-    lead_s: &mut f64,
-) -> Result<Measured, CampaignError> {
+/// Runs one trial and removes its servers. It is repeated if the agents need longer to connect.
+pub fn run(site: &Site, campaign: &Campaign, cell: &Cell, number: u32) -> Result<Measured, CampaignError> {
+    let mut lead_s = campaign.lead_s(cell);
     loop {
-        let measured = measure(site, campaign, cell, number, *lead_s);
+        let measured = measure(site, campaign, cell, number, lead_s);
         // A lost host or a crashed server explains a failed load, so it is reported first.
         site.reset()?;
         match measured {
             Err(CampaignError::Remote(error))
-                if error.why == LoadError::Late.to_string() && *lead_s < LEAD_S_MAX =>
+                if error.why == LoadError::Late.to_string() && lead_s < LEAD_S_MAX =>
             {
-                *lead_s *= 2.0;
+                lead_s *= 3.0;
             }
             measured => return measured,
         }

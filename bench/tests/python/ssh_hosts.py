@@ -51,7 +51,8 @@ class SshHosts(Fleet):
         return self
 
     def as_user(self, line: str) -> str:
-        return f"exec {AS_USER} setsid bash -ec {shlex.quote(line)}"
+        """A test run in the background would otherwise pass on that it ignores Ctrl-C."""
+        return f"exec env --default-signal=INT {AS_USER} setsid bash -ec {shlex.quote(line)}"
 
     def contents(self) -> set[str]:
         """The files and the user's processes on the hosts."""

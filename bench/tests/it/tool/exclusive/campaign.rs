@@ -237,12 +237,18 @@ mod long {
     fn a_sweep_plots_its_values_and_recommends_only_a_trustworthy_one() {
         let place = folder();
         // At a fixed rate, trials agree without a quiet machine.
-        let shape = Shape { rate: Some(400.0), batch_records: 1, warmup_s: 0.2, duration_s: 2.0, ..Shape::canonical() };
+        let shape = Shape {
+            rate: Some(400.0),
+            batch_records: 1,
+            warmup_s: 0.2,
+            duration_s: 2.0,
+            ..Shape::canonical()
+        };
         std::fs::write(place.path().join("brief.toml"), toml::to_string(&shape).unwrap()).unwrap();
-        let once = shell("felix-bench sweep mtu --shape brief.toml --trials 1 --out once; [ $? = 5 ]", place.path());
+        let once =
+            shell("felix-bench sweep mtu --shape brief.toml --trials 1 --out once; [ $? = 5 ]", place.path());
         assert!(once.stdout.is_empty() && said(&once).contains("no recommendation"), "{}", said(&once));
-        let output =
-            shell("felix-bench sweep mtu --shape brief.toml --cpu 0 --out runs", place.path());
+        let output = shell("felix-bench sweep mtu --shape brief.toml --cpu 0 --out runs", place.path());
         let printed = String::from_utf8(output.stdout).unwrap();
         let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
         assert!(best.trim_end().parse::<u16>().is_ok(), "{printed}");
@@ -426,7 +432,9 @@ mod slow {
             let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
             let command = tries[1].command("it's brief.toml");
             let line = match knob {
-                Knob::Layout | Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
+                Knob::Layout | Knob::Shards => {
+                    format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display())
+                }
                 // Otherwise it would serve forever, on a fixed port.
                 Knob::Cores | Knob::Mtu => format!("{command} --port 0 --demo --demo-file *.toml"),
                 Knob::Batch => command,
