@@ -43,7 +43,8 @@ test:
 test-slow:
 	.ci/tools
 	FELIX_KILLS=30 $(call nextest,$(SLOW) and not $(LONG))
-	$(PYTEST) -n 7 --dist load -m slow
+	$(PYTEST) -n 7 --dist load -m 'slow and not exclusive'
+	$(PYTEST) -n 0 -m 'slow and exclusive'
 	$(PYTEST) --cluster -m 'cluster and not long'
 
 test-long: long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install

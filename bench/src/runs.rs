@@ -38,6 +38,10 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     if args.quick {
         campaign.shorten();
     }
+    campaign.trials = args.trials.unwrap_or(campaign.trials);
+    for Cell { shape, .. } in &mut campaign.cells {
+        shape.duration_s = args.duration.unwrap_or(shape.duration_s);
+    }
     let nats = args.nats_server.clone().or_else(|| NATS_SERVER.find().ok());
     if let Some(path) = &nats {
         ensure!(path.is_file(), "--nats-server: there is no file {}", path.display());

@@ -82,6 +82,12 @@ pub struct CampaignArgs {
     /// Run each cell once, for two seconds, to try the setup.
     #[arg(long)]
     pub quick: bool,
+    /// Trials per cell, instead of the campaign's.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub trials: Option<u32>,
+    /// Time to measure in each trial, instead of the campaign's.
+    #[arg(long, value_name = "TIME", value_parser = values::seconds)]
+    pub duration: Option<f64>,
     /// The nats-server binary for the NATS pairs, 2.14 or later [default: FELIX_NATS_SERVER, or the one on PATH].
     #[arg(long, value_name = "FILE")]
     pub nats_server: Option<PathBuf>,

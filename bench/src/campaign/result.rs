@@ -13,7 +13,7 @@ use super::cell::Cell;
 use super::reference::Reference;
 use crate::machine::Machine;
 use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
-use crate::preflight::{CpuNoise, Host, Preflight, Qualification, SizeProbe};
+use crate::preflight::{CpuNoise, Host, Preflight, Qualification, Remark, SizeProbe, narrow_path};
 
 /// The format version of `result.json`.
 pub const RESULT_VERSION: u32 = 1;
@@ -336,17 +336,19 @@ impl RunResult {
     /// What the checks found on each machine.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut found = BTreeMap::<String, Vec<&str>>::new();
+        let mut add = |remark: &Remark, host| {
+            found.entry(format!("{:?}: {}", remark.weight, remark.line())).or_default().push(host);
+        };
         for HostFacts { name, preflight, .. } in &self.broker_hosts {
-            let remarks = preflight.iter().flat_map(|preflight| &preflight.remarks);
-            found.extend(remarks.map(|remark| format!("{:?} ({name}): {}", remark.weight, remark.line())));
+            preflight.iter().flat_map(|own| &own.remarks).for_each(|remark| add(remark, name));
         }
         let mtu = self.cells.iter().map(|cell| cell.cell.shape.mtu).max().unwrap_or(0);
-        let narrow = |agent: &AgentFacts| {
-            let remark = crate::preflight::narrow_path(mtu, agent.largest_datagram().unwrap_or(0))?;
-            Some(format!("Warning ({}): {}", agent.address, remark.line()))
-        };
-        found.into_iter().chain(self.agents.iter().filter_map(narrow)).collect()
+        for agent in &self.agents {
+            narrow_path(mtu, agent.largest_datagram().unwrap_or(0))
+                .inspect(|remark| add(remark, &agent.address));
+        }
+        found.into_iter().map(|(line, hosts)| format!("{line} ({})", hosts.join(", "))).collect()
     }
 }
 

@@ -55,7 +55,7 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     let _ = write!(
         page,
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/><title>{}</title>\
-         <style>{STYLE}</style></head><body>\n<h1>{}</h1>\n",
+         <style>{STYLE}</style></head><body>\n<details open=\"\"><summary><h1>{}</h1></summary>\n",
         escape(&title),
         escape(&title)
     );
@@ -63,7 +63,11 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     if result.reference.as_ref().is_some_and(|reference| reference.published) {
         published::differences(&mut page, result);
     }
-    heading(&mut page, "Summary", SUMMARY);
+    let warnings = Vec::from_iter(result.warnings().iter().map(|warning| escape(warning)));
+    if !warnings.is_empty() {
+        let _ = writeln!(page, "<p class=\"warn\">{}</p>", warnings.join("<br/>"));
+    }
+    heading(&mut page, true, "Summary", SUMMARY);
     table(&mut page, "text", &summary::COLUMNS, result.cells.iter().map(summary::row));
     published::pairs(&mut page, result);
     if let Some(reference) = &result.reference {
@@ -76,12 +80,12 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     section(&mut page, "In flight", LAW, &figures::law(result));
     section(&mut page, "Cores", CORES, &figures::cores(result));
     section(&mut page, "Disk", DISK, &figures::disk(result));
-    heading(&mut page, "All cells", "");
+    heading(&mut page, false, "All cells", "");
     table(&mut page, "", &CELL_COLUMNS, result.cells.iter().map(|cell| cell_row(result, cell)));
-    heading(&mut page, "Records", "");
+    heading(&mut page, false, "Records", "");
     table(&mut page, "", &LEDGER_COLUMNS, result.cells.iter().flat_map(ledger_rows));
     settings(&mut page, result);
-    page.push_str("</body></html>\n");
+    page.push_str("</details></body></html>\n");
     page
 }
 
@@ -166,10 +170,6 @@ fn head(page: &mut String, result: &RunResult) {
             "<p class=\"bad\">Partial run: {done} of {planned} trials. Add --resume to continue it.</p>"
         );
     }
-    let warnings = Vec::from_iter(result.warnings().iter().map(|warning| escape(warning)));
-    if !warnings.is_empty() {
-        let _ = writeln!(page, "<p class=\"warn\">{}</p>", warnings.join("<br/>"));
-    }
 }
 
 /// `1 cell`, `2 cells`.
@@ -186,14 +186,21 @@ fn section(page: &mut String, title: &str, says: &str, pictures: &[String]) {
     if pictures.is_empty() {
         return;
     }
-    heading(page, title, says);
+    heading(page, title == "Throughput", title, says);
     for picture in pictures {
         let _ = writeln!(page, "<figure>{picture}</figure>");
     }
 }
 
-fn heading(page: &mut String, title: &str, says: &str) {
-    let _ = write!(page, "<h2>{}</h2>\n<p>{}</p>\n", escape(title), escape(says));
+/// Ends a section, and starts one that the reader can fold.
+fn heading(page: &mut String, open: bool, title: &str, says: &str) {
+    let open = if open { " open=\"\"" } else { "" };
+    let _ = write!(
+        page,
+        "</details><details{open}><summary><h2>{}</h2></summary>\n<p>{}</p>\n",
+        escape(title),
+        escape(says)
+    );
 }
 
 /// Entries are aligned right, or left with the class `text`.
@@ -307,6 +314,7 @@ fn settings(page: &mut String, result: &RunResult) {
             |rate| format!("The load hosts sent {} MB/s to the first broker host over TCP.", figure(rate));
         heading(
             page,
+            false,
             &format!("Preflight: {}", host.name),
             &host.network_mb_per_s.map(network).unwrap_or_default(),
         );
@@ -321,7 +329,7 @@ fn settings(page: &mut String, result: &RunResult) {
             program.sha256.clone(),
         ]
     });
-    heading(page, "Programs", "");
+    heading(page, false, "Programs", "");
     table(page, "text", &["program", "version", "commit", "bytes", "SHA-256"], programs);
     if !result.agents.is_empty() {
         let agents = result.agents.iter().map(|agent| {
@@ -334,7 +342,7 @@ fn settings(page: &mut String, result: &RunResult) {
             ]
         });
         let columns = ["host", "clock ahead", "round trip", "CPU used by others", "largest datagram"];
-        heading(page, "Load hosts", "");
+        heading(page, false, "Load hosts", "");
         table(page, "", &columns, agents);
     }
     let cells = result.cells.iter().map(|cell| {
@@ -342,7 +350,7 @@ fn settings(page: &mut String, result: &RunResult) {
         let shape = Vec::from_iter(shape.lines().skip(1)).join(" ");
         [cell.cell.name.clone(), summary::server_settings(cell), shape]
     });
-    heading(page, "Settings", "");
+    heading(page, false, "Settings", "");
     table(page, "text", &["cell", "server", "shape"], cells);
 }
 
@@ -365,7 +373,8 @@ fn escape(text: &str) -> String {
 }
 
 const STYLE: &str = "body{font-family:system-ui,sans-serif;color:#1f2933;max-width:1200px;margin:24px auto;padding:0 16px;\
-line-height:1.45}h1{font-size:24px}h2{font-size:18px;margin-top:32px;border-bottom:1px solid #e4e7eb}\
+line-height:1.45}h1{font-size:24px}h2{font-size:18px}h1,h2{display:inline}\
+summary{cursor:pointer;margin-top:24px;border-bottom:1px solid #e4e7eb}\
 figure{margin:12px 0}table{border-collapse:collapse;font-size:12px;display:block;overflow-x:auto}\
 th,td{border:1px solid #e4e7eb;padding:3px 8px;text-align:right}th:first-child,td:first-child{text-align:left;white-space:nowrap}\
 .text td,.text th{text-align:left}svg{max-width:100%;height:auto}\

@@ -19,7 +19,7 @@ const METHOD: &str = "In every run, the control plane shares the first broker's 
  bytes appended on all brokers, and 1.8 % of its records failed.";
 const PAIRS: &str = "Both sides use TLS, the same CPUs and the same number of clients, and their trials alternate. NATS has one \
  stream for each Felix shard and uses the first storage directory. felix-bench loads it and counts its acks; the published \
- runs used `nats bench`. A ratio above 1 favours Felix.";
+ runs used nats bench. A ratio above 1 favours Felix.";
 
 /// The distinct values, in one line.
 fn each(values: impl Iterator<Item = impl ToString>) -> String {
@@ -36,8 +36,6 @@ fn conditions(result: &RunResult, cluster: bool) -> Vec<[String; 3]> {
         format!("{} × {} CPUs", hosts.len(), each(hosts.iter().map(|own| own.cpus.len())))
     };
     let shared = loads.iter().any(|load| brokers.iter().any(|own| own.name == load.name));
-    let datagram =
-        cells().flat_map(|own| &own.trials).flat_map(|own| &own.generators).map(|own| own.mtu).max();
     let mtu = cells().map(|own| own.cell.shape.mtu).max();
     let path = result.agents.iter().filter_map(|agent| agent.largest_datagram()).chain(mtu).min();
     let loaded = || cells().filter(|own| own.cell.generators != Some(1));
@@ -49,7 +47,7 @@ fn conditions(result: &RunResult, cluster: bool) -> Vec<[String; 3]> {
     let pick = |one, three| if cluster { three } else { one };
     [
         ("Network", if shared { "loopback" } else { "between machines" }.to_owned(), "between machines"),
-        ("UDP payload in bytes (the MTU less 28)", each(path.max(datagram).iter()), "3872"),
+        ("MTU, as bytes of UDP payload", each(path.iter()), "3872"),
         ("Broker machines", cpus(brokers), pick("1 × 8 CPUs", "3 × 4 CPUs")),
         ("Load machines", cpus(loads), "4 × 4 CPUs"),
         ("Broker CPU", of(|own| Some(own.machine.cpu.clone())), pick("Azure L8as_v4", "Azure L4as_v4")),
@@ -85,7 +83,7 @@ pub fn differences(page: &mut String, result: &RunResult) {
     let (one, mut three) = (conditions(result, false), conditions(result, true));
     three.retain(|row| !one.contains(row));
     three.iter_mut().filter(|_| !one.is_empty()).for_each(|row| row[0] += " (cluster)");
-    heading(page, "Differences from the published conditions", METHOD);
+    heading(page, true, "Differences from the published conditions", METHOD);
     table(page, "text", &["condition", "this run", "published"], one.into_iter().chain(three));
 }
 
@@ -99,7 +97,7 @@ struct Row<'r> {
 pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
     let says = "Each entry is this run's figure, then the published one and their ratio. Figures per core are divided by \
                 the CPUs that the servers were given.";
-    heading(page, "This run and the published figures", &format!("{} {says}", reference.source));
+    heading(page, true, "This run and the published figures", &format!("{} {says}", reference.source));
     let rows = result.cells.iter().map(|own| Row { name: &own.cell.name, figures: reference.compare(own) });
     let rows = Vec::from_iter(rows.filter(|row| !row.figures.is_empty()));
     let campaign = |row: &Row<'_>| row.name.split_once('.').map(|(name, _)| name.to_owned());
@@ -129,7 +127,7 @@ pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
             };
             let all = Vec::from_iter(group.iter().filter_map(pair).flatten());
             page.extend(
-                bars((&title, label), &all, None, true).map(|svg| format!("<figure>{svg}</figure>\n")),
+                bars((&title, label), &all, None, false).map(|svg| format!("<figure>{svg}</figure>\n")),
             );
         }
     }
@@ -162,12 +160,12 @@ pub fn pairs(page: &mut String, result: &RunResult) {
                 "NATS syncs every 2 minutes and has at most 1,024 messages in flight; Felix syncs every 250 ms"
             }
         };
-        let [a, b] = ours.map(|value| format!("{} {unit}", shown(value)));
+        let [a, b] = ours.map(|value| value.map_or("-".to_owned(), |own| format!("{} {unit}", figure(own))));
         Some([name.to_owned(), a, b, shown(ratio(ours)), shown(ratio(published)), differs.to_owned()])
     };
     let rows = Vec::from_iter(result.cells.iter().filter_map(row));
     if !rows.is_empty() {
-        heading(page, "Felix and NATS", PAIRS);
+        heading(page, true, "Felix and NATS", PAIRS);
         table(page, "text", &["pair", "Felix", "NATS", "ratio", "published ratio", "what differs"], rows);
     }
 }

@@ -58,6 +58,7 @@ def interrupt_and_resume(hosts, command, after):
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive
 def test_a_cluster_cell_and_nats_pairs_run_on_five_hosts():
     cells = ["cluster.quorum-r256-b1", "nats.latency-memory-r256"]
     cells += [f"nats.{pair}-r256-nats" for pair in ["synced-batch", "periodic", "unacked"]]
