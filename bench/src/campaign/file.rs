@@ -118,12 +118,6 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Many<T> {
     }
 }
 
-impl<T: Clone> Many<T> {
-    fn values(this: Option<&Many<T>>, usual: T) -> Vec<T> {
-        this.map_or_else(|| vec![usual], |many| many.0.clone())
-    }
-}
-
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawCampaign {
@@ -355,78 +349,62 @@ fn scalars(settings: &BTreeMap<String, toml::Value>) -> Result<BTreeMap<String, 
     settings.iter().map(text).collect()
 }
 
-/// A dimension of a matrix, with the label that each value adds to cell names.
-struct Dimension {
-    varies: bool,
-    values: Vec<(String, Change)>,
+/// The cells of one matrix, multiplied by one dimension at a time.
+struct Product {
+    cells: Vec<Cell>,
+    /// Cells of earlier matrices, which count towards the limit.
+    earlier: usize,
 }
 
-/// What a value changes in a cell.
-type Change = Box<dyn Fn(&mut Cell)>;
+impl Product {
+    /// Replaces each cell with one per value. If there are several values, their labels extend the cell's name.
+    fn vary<T: Clone>(
+        &mut self,
+        values: &Option<Many<T>>,
+        label: impl Fn(&T) -> String,
+        set: impl Fn(&mut Cell, T),
+    ) -> Result<(), FileError> {
+        let Some(Many(values)) = values else { return Ok(()) };
+        let found = self.earlier + self.cells.len() * values.len();
+        if values.is_empty() || found > CELLS_MAX {
+            return Err(FileError::Cells { found });
+        }
+        for base in std::mem::take(&mut self.cells) {
+            for value in values {
+                let mut cell = base.clone();
+                set(&mut cell, value.clone());
+                if values.len() > 1 {
+                    cell.name = format!("{}-{}", cell.name, label(value));
+                }
+                self.cells.push(cell);
+            }
+        }
+        Ok(())
+    }
 
-fn dimension<T: Clone + 'static>(
-    values: Vec<T>,
-    name: impl Fn(&T) -> String,
-    set: impl Fn(&mut Cell, T) + Clone + 'static,
-) -> Dimension {
-    let varies = values.len() > 1;
-    let change = |value: T| {
-        let (label, set) = (name(&value), set.clone());
-        let change: Change = Box::new(move |cell| set(cell, value.clone()));
-        (label, change)
-    };
-    Dimension { varies, values: values.into_iter().map(change).collect() }
-}
-
-fn dimensions(raw: &RawCampaign, matrix: &RawCells) -> Vec<Dimension> {
-    let usual = Shape::canonical();
-    let count = |letter: &'static str| move |value: &u32| format!("{letter}{value}");
-    let batch_records = if matrix.kind.noun() == "cache" { 1 } else { usual.batch_records };
-    let cores = raw.server_cores.clone().unwrap_or_else(|| "0".to_owned());
-    vec![
-        dimension(Many::values(matrix.system.as_ref(), System::Broker), tag, |c, v| c.system = v),
-        dimension(Many::values(matrix.storage.as_ref(), Storage::Memory), tag, |c, v| c.shape.storage = v),
-        dimension(Many::values(matrix.acks.as_ref(), Acks::Batch), acks_tag, |c, v| c.shape.acks = v),
-        dimension(Many::values(matrix.record_bytes.as_ref(), usual.record_bytes), count("r"), |c, v| {
-            c.shape.record_bytes = v;
-        }),
-        dimension(Many::values(matrix.batch_records.as_ref(), batch_records), count("b"), |c, v| {
-            c.shape.batch_records = v;
-        }),
-        dimension(Many::values(matrix.inflight.as_ref(), usual.inflight), count("d"), |c, v| {
-            c.shape.inflight = v
-        }),
-        dimension(Many::values(matrix.connections.as_ref(), 1), count("c"), |c, v| c.shape.connections = v),
-        dimension(Many::values(matrix.streams.as_ref(), 1), count("p"), |c, v| c.shape.streams = v),
-        dimension(Many::values(matrix.shards.as_ref(), 1), count("s"), |c, v| c.shape.shards = v),
-        dimension(Many::values(matrix.keys.as_ref(), Keys::Spread), tag, |c, v| c.shape.keys = v),
-        dimension(Many::values(matrix.subscribers.as_ref(), 0), count("subs"), |c, v| {
-            c.shape.subscribers = v
-        }),
-        dimension(Many::values(matrix.subscriptions.as_ref(), 1), count("each"), |c, v| {
-            c.shape.subscriptions = v
-        }),
-        dimension(Many::values(matrix.idle.as_ref(), 0), count("idle"), |c, v| c.shape.idle = v),
-        dimension(Many::values(matrix.landing.as_ref(), Landing::Right), tag, |c, v| c.shape.landing = v),
-        dimension(Many::values(matrix.route.as_ref(), Route::Leader), tag, |c, v| c.topology.route = v),
-        dimension(
-            Many::values(matrix.rate.as_ref(), 0.0),
-            |rate| format!("rate{rate}"),
-            |c, v| {
-                c.shape.rate = (v != 0.0).then_some(v);
-            },
-        ),
-        dimension(
-            Many::values(matrix.mtu.as_ref(), raw.mtu.unwrap_or(usual.mtu)),
-            |mtu| format!("mtu{mtu}"),
-            |c, v| c.shape.mtu = v,
-        ),
-        dimension(
-            Many::values(matrix.server_cores.as_ref(), cores),
-            |cores| format!("cores{}", cores.replace(',', "_")),
-            |c, v| c.server_cores = v,
-        ),
-    ]
+    fn expand(mut self, matrix: &RawCells) -> Result<Vec<Cell>, FileError> {
+        let count = |prefix: &'static str| move |value: &u32| format!("{prefix}{value}");
+        let cores = |list: &String| format!("cores{}", list.replace(',', "_"));
+        self.vary(&matrix.system, tag, |c, v| c.system = v)?;
+        self.vary(&matrix.storage, tag, |c, v| c.shape.storage = v)?;
+        self.vary(&matrix.acks, acks_tag, |c, v| c.shape.acks = v)?;
+        self.vary(&matrix.record_bytes, count("r"), |c, v| c.shape.record_bytes = v)?;
+        self.vary(&matrix.batch_records, count("b"), |c, v| c.shape.batch_records = v)?;
+        self.vary(&matrix.inflight, count("d"), |c, v| c.shape.inflight = v)?;
+        self.vary(&matrix.connections, count("c"), |c, v| c.shape.connections = v)?;
+        self.vary(&matrix.streams, count("p"), |c, v| c.shape.streams = v)?;
+        self.vary(&matrix.shards, count("s"), |c, v| c.shape.shards = v)?;
+        self.vary(&matrix.keys, tag, |c, v| c.shape.keys = v)?;
+        self.vary(&matrix.subscribers, count("subs"), |c, v| c.shape.subscribers = v)?;
+        self.vary(&matrix.subscriptions, count("each"), |c, v| c.shape.subscriptions = v)?;
+        self.vary(&matrix.idle, count("idle"), |c, v| c.shape.idle = v)?;
+        self.vary(&matrix.landing, tag, |c, v| c.shape.landing = v)?;
+        self.vary(&matrix.route, tag, |c, v| c.topology.route = v)?;
+        self.vary(&matrix.rate, |rate| format!("rate{rate}"), |c, v| c.shape.rate = (v != 0.0).then_some(v))?;
+        self.vary(&matrix.mtu, |mtu| format!("mtu{mtu}"), |c, v| c.shape.mtu = v)?;
+        self.vary(&matrix.server_cores, cores, |c, v| c.server_cores = v)?;
+        Ok(self.cells)
+    }
 }
 
 /// The name a value has in files.
@@ -453,9 +431,11 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
         shape: Shape {
             warmup_s: matrix.warmup_s.or(raw.warmup_s).unwrap_or(1.0),
             duration_s: matrix.duration_s.or(raw.duration_s).unwrap_or(5.0),
+            batch_records: if matrix.kind.noun() == "cache" { 1 } else { usual.batch_records },
+            mtu: raw.mtu.unwrap_or(usual.mtu),
             ..usual
         },
-        server_cores: String::new(),
+        server_cores: raw.server_cores.clone().unwrap_or_else(|| "0".to_owned()),
         broker,
         topology: Topology {
             nodes: matrix.nodes.unwrap_or(1),
@@ -465,24 +445,7 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
         generators: matrix.generators,
         sets_cores: matrix.server_cores.is_some(),
     };
-    let mut expanded = vec![first];
-    for dimension in dimensions(raw, matrix) {
-        let found = expanded.len().saturating_mul(dimension.values.len());
-        if found == 0 || found + cells.len() > CELLS_MAX {
-            return Err(FileError::Cells { found: found + cells.len() });
-        }
-        let each = expanded.iter().flat_map(|cell| dimension.values.iter().map(move |value| (cell, value)));
-        expanded = each
-            .map(|(cell, (label, change))| {
-                let mut cell = cell.clone();
-                change(&mut cell);
-                if dimension.varies {
-                    cell.name = format!("{}-{label}", cell.name);
-                }
-                cell
-            })
-            .collect();
-    }
+    let expanded = Product { cells: vec![first], earlier: cells.len() }.expand(matrix)?;
     for cell in expanded {
         let nats = matrix.with_nats.then(|| {
             let shape = Shape { inflight: jetstream::inflight(&cell.shape), ..cell.shape.clone() };
