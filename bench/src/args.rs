@@ -85,7 +85,7 @@ pub enum Command {
     /// Load a broker for 20 minutes and compare the last minute's throughput and memory with the third's.
     Drift(drift::Drift),
     /// Stress a broker in identical cycles and check for lost records and leaks; exits with 4 if a rule fails.
-    Soak(crate::soak_command::SoakArgs),
+    Soak(felix_bench::soak::SoakArgs),
     /// Run one shape several times and save the results with a report.
     Run(runs::RunArgs),
     /// Run a matrix of shapes, here or on SSH hosts, and save the results with a report.

@@ -323,7 +323,7 @@ impl Drop for DevBroker {
 /// A sink or echo process. It is stopped when dropped.
 #[derive(Debug)]
 pub struct SinkProcess {
-    process: Process,
+    _process: Process,
     ready: Ready,
     _folder: Scratch,
 }
@@ -343,17 +343,11 @@ impl SinkProcess {
         let name = format!("felix-bench {server}");
         let mut process = Process::start(&name, command, &dir.join(format!("felix-{server}.log")))?;
         let ready = process.wait_ready(&ready_file, READY_DEADLINE)?;
-        Ok(SinkProcess { process, ready, _folder: folder })
+        Ok(SinkProcess { _process: process, ready, _folder: folder })
     }
 
     #[must_use]
     pub fn ready(&self) -> &Ready {
         &self.ready
-    }
-}
-
-impl Drop for SinkProcess {
-    fn drop(&mut self) {
-        let _ = self.process.end(END_DEADLINE);
     }
 }

@@ -4,7 +4,6 @@
 
 mod args;
 mod runs;
-mod soak_command;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -52,7 +51,7 @@ fn main() -> ExitCode {
         Some(Command::Restart(preset)) => compare(|| preset.run()),
         Some(Command::Gate(preset)) => compare(|| preset.run()),
         Some(Command::Drift(preset)) => compare(|| preset.run()),
-        Some(Command::Soak(args)) => soak_command::run(&args).map_err(Into::into),
+        Some(Command::Soak(args)) => felix_bench::soak::run(&args).map_err(Into::into),
         Some(Command::Run(args)) => runs::one(&args),
         Some(Command::Campaign(args)) => runs::campaign(&args),
         Some(Command::Compare(args)) => runs::compare(&args),

@@ -52,14 +52,6 @@ pub fn settings(address: SocketAddr) -> io::Result<BTreeMap<String, String>> {
     Ok(settings.into_iter().map(|(key, value)| (key, text(value))).collect())
 }
 
-/// The metrics page.
-///
-/// # Errors
-/// As [`get`].
-pub fn text(address: SocketAddr) -> io::Result<String> {
-    get(address, "/metrics")
-}
-
 /// One reading of the metrics, summed over all labels, and by core where there is a core label. Names omit `felix_`.
 #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Page {
@@ -72,9 +64,9 @@ impl Page {
     /// Reads the page of the broker at `address`.
     ///
     /// # Errors
-    /// As `text`.
+    /// As [`get`].
     pub fn read(address: SocketAddr) -> io::Result<Page> {
-        Ok(Page::parse(&text(address)?))
+        Ok(Page::parse(&get(address, "/metrics")?))
     }
 
     /// Adds up the pages of several brokers. `None` if there are none, or if one cannot be read.
