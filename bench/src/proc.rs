@@ -33,12 +33,12 @@ pub fn folder(pid: u32) -> PathBuf {
 /// # Errors
 /// There is no such process, or the kernel does not report it.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
-    status_bytes(pid, "VmRSS:")
+    status_bytes(pid, "VmRSS")
 }
 
 /// The most resident memory that process `pid` has had, in bytes.
 pub(crate) fn peak_resident_bytes(pid: u32) -> io::Result<u64> {
-    status_bytes(pid, "VmHWM:")
+    status_bytes(pid, "VmHWM")
 }
 
 fn status_bytes(pid: u32, field: &str) -> io::Result<u64> {
@@ -47,9 +47,13 @@ fn status_bytes(pid: u32, field: &str) -> io::Result<u64> {
 }
 
 fn parse_bytes(status: &str, field: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1_024)
+    status_number(status, field)?.checked_mul(1_024)
+}
+
+/// A number from `/proc/<pid>/status`, in the file's own unit.
+pub(crate) fn status_number(status: &str, name: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The innermost-namespace pid in a `status` file.
@@ -81,10 +85,17 @@ mod tests {
 
     #[test]
     fn resident_memory_is_reported_in_bytes() {
-        let resident = |status| parse_bytes(status, "VmRSS:");
+        let resident = |status| parse_bytes(status, "VmRSS");
         assert_eq!(resident("Name:\tx\nVmRSS:\t    1532 kB\nRssAnon:\t 1 kB\n"), Some(1_568_768));
         assert_eq!((resident("VmRSS: many kB"), resident("Name:\tx\n")), (None, None));
         assert!(resident_bytes(std::process::id()).unwrap() > 1 << 20);
+    }
+
+    #[test]
+    fn a_status_is_read_by_whole_names() {
+        let status = "VmLck:\t      12 kB\nThreads:\t7\nVmPin:\t 0 kB\n";
+        assert_eq!((status_number(status, "VmLck"), status_number(status, "Threads")), (Some(12), Some(7)));
+        assert_eq!((status_number(status, "Vm"), status_number(status, "VmRSS")), (None, None));
     }
 
     #[test]

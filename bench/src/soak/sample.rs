@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::proc;
+use crate::proc::{self, status_number};
 use crate::scrape::Page;
 
 /// Gauges of client activity and queued work, which are 0 at rest.
@@ -157,12 +157,6 @@ impl OpenFiles {
     }
 }
 
-/// A number from `/proc/<pid>/status`, in the file's own unit.
-fn status_number(status: &str, name: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    line.split_whitespace().next()?.parse().ok()
-}
-
 /// A thread that tracks the largest of repeated samples. It stops when this is dropped.
 #[derive(Debug)]
 pub struct Peak(Arc<AtomicU64>);
@@ -230,13 +224,6 @@ mod tests {
             format!("10-20 r--s 00 fe:00 7  {file}\nSize: {size} kB\nVmFlags: {flags} \n")
         });
         assert_eq!(locked_bytes(&smaps.concat(), Path::new("/d/data")), 14 << 10);
-    }
-
-    #[test]
-    fn a_status_is_read_by_whole_names() {
-        let status = "VmLck:\t      12 kB\nThreads:\t7\nVmPin:\t 0 kB\n";
-        assert_eq!((status_number(status, "VmLck"), status_number(status, "Threads")), (Some(12), Some(7)));
-        assert_eq!((status_number(status, "Vm"), status_number(status, "VmRSS")), (None, None));
     }
 
     #[test]
