@@ -121,14 +121,21 @@ fn table(
     Ok(Qualification { file_system, rows })
 }
 
-impl fmt::Display for DiskRow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl DiskRow {
+    /// The I/O pattern and the state of the blocks, in words.
+    pub(crate) fn labels(&self) -> (&'static str, &'static str) {
         let kind = match self.kind {
             RawKind::GroupSynced => "one sync a group",
             RawKind::EachSynced => "each synced",
             RawKind::Read => "read",
         };
-        let blocks = if self.recycled { "used" } else { "fresh" };
+        (kind, if self.recycled { "used" } else { "fresh" })
+    }
+}
+
+impl fmt::Display for DiskRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, blocks) = self.labels();
         write!(
             f,
             "{:>3} KiB x {:<2} {kind:<16} {blocks:<5} blocks: {:>6.0} MB/s, {:>6.0} a second, p50 {:.0} us, p99 {:.0} us",

@@ -6,7 +6,6 @@ use super::{CellCurves, plus_minus};
 use crate::campaign::{CellResult, CountedAt, RunResult, System, Trial};
 use crate::measure::Spread;
 use crate::preflight::Qualification;
-use crate::raw_disk::RawKind;
 use crate::shape::Shape;
 
 /// The limit on lines per chart; more would be indistinguishable.
@@ -219,12 +218,7 @@ pub fn cores(result: &RunResult) -> Vec<String> {
 pub fn disk(result: &RunResult) -> Vec<String> {
     let Some(found) = &result.preflight.disk else { return Vec::new() };
     let rows = found.rows.iter().map(|row| {
-        let kind = match row.kind {
-            RawKind::GroupSynced => "one sync",
-            RawKind::EachSynced => "each synced",
-            RawKind::Read => "read",
-        };
-        let blocks = if row.recycled { "used" } else { "fresh" };
+        let (kind, blocks) = row.labels();
         Bar {
             label: format!("{} KiB x {}, {kind}, {blocks}", row.op_bytes >> 10, row.depth),
             value: row.mb_per_s,
