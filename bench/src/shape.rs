@@ -220,23 +220,19 @@ impl Shape {
     /// A message for the first rule that is broken.
     pub fn check(&self) -> Result<(), ShapeError> {
         let broken = |rule: String| Err(self.breaks(rule));
-        for (what, value, max) in [
-            ("connections", self.connections, COUNT_MAX),
-            ("streams", self.streams, COUNT_MAX),
-            ("shards", self.shards, COUNT_MAX),
-            ("inflight", self.inflight, INFLIGHT_MAX),
-            ("subscriptions", self.subscriptions, COUNT_MAX),
-            ("batch_records", self.batch_records, BATCH_RECORDS_MAX),
+        for (what, value, min, max) in [
+            ("connections", self.connections, 1, COUNT_MAX),
+            ("streams", self.streams, 1, COUNT_MAX),
+            ("shards", self.shards, 1, COUNT_MAX),
+            ("inflight", self.inflight, 1, INFLIGHT_MAX),
+            ("subscriptions", self.subscriptions, 1, COUNT_MAX),
+            ("batch_records", self.batch_records, 1, BATCH_RECORDS_MAX),
+            ("subscribers", self.subscribers, 0, COUNT_MAX),
+            ("idle", self.idle, 0, COUNT_MAX),
         ] {
-            if !(1..=max).contains(&value) {
-                return broken(format!("{what} is {value}; it must be 1 to {max}"));
+            if !(min..=max).contains(&value) {
+                return broken(format!("{what} is {value}; it must be {min} to {max}"));
             }
-        }
-        if self.subscribers > COUNT_MAX {
-            return broken(format!("subscribers is {}; it must be 0 to {COUNT_MAX}", self.subscribers));
-        }
-        if self.idle > COUNT_MAX {
-            return broken(format!("idle is {}; it must be 0 to {COUNT_MAX}", self.idle));
         }
         if u64::from(self.subscribers) * u64::from(self.subscriptions) > u64::from(COUNT_MAX) {
             return broken(format!("more than {COUNT_MAX} subscriptions in all"));
