@@ -167,6 +167,12 @@ pub enum ShapeError {
     Rule { shape: String, rule: String },
 }
 
+impl Default for Shape {
+    fn default() -> Shape {
+        Shape::canonical()
+    }
+}
+
 impl Shape {
     /// The default workload.
     #[must_use]

@@ -162,14 +162,11 @@ impl Window {
             queueing_latency: self.latencies.queueing.summary(),
             server: measured.server.clone(),
             client_seconds: measured.client.seconds,
-            mtu: 0,
-            packets: (0, 0),
             sent_batches: sent.batches,
             refused_batches: sent.refused,
             unanswered_batches: sent.unanswered,
-            read: None,
-            idle_connection_bytes: None,
             histograms: self.latencies.clone(),
+            ..LoadReport::default()
         })
     }
 }

@@ -46,7 +46,7 @@ impl Histograms {
 }
 
 /// The result of one run.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct LoadReport {
     /// `broker` or `sink`.
     pub target: String,

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use crate::engine::Error;
 use crate::machine::Machine;
-use crate::measure::{CpuSample, Histograms, LatencySummary, LoadReport};
+use crate::measure::{CpuSample, LatencySummary, LoadReport};
 use crate::peers::programs::{Listener, REDIS_BENCHMARK, TASKSET};
 use crate::shape::Shape;
 
@@ -74,21 +74,11 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<L
         payload_bytes: requests * u64::from(shape.record_bytes),
         ack_latency: latency,
         service_latency: latency,
-        // It reports neither the time of its window nor other latencies.
-        window_unix_s: (0.0, 0.0),
-        queueing_latency: LatencySummary::default(),
-        histograms: Histograms::default(),
         server: Some(server),
-        // Its process has exited, so its CPU time is unknown.
-        client_seconds: 0.0,
-        mtu: 0,
-        packets: (0, 0),
         sent_batches: requests,
-        refused_batches: 0,
-        unanswered_batches: 0,
-        read: None,
-        idle_connection_bytes: None,
         shape,
+        // It reports neither the time of its window nor other latencies. It has exited, so its CPU time is unknown.
+        ..LoadReport::default()
     })
 }
 
