@@ -3,13 +3,13 @@
 //! Invariants: counts and CPU samples begin and end at the same moments; what is not in the window is not counted.
 //! Not here: losses, which are those of the whole run (`lane`, `reader`).
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use felix_runtime::Tick;
 
 use super::LoadError;
 use crate::machine::Machine;
-use crate::measure::{CpuSample, CpuUse, Histograms, LoadReport};
+use crate::measure::{CpuSample, CpuUse, Histograms, LoadReport, unix_s};
 use crate::shape::Shape;
 
 /// Batches of the whole run, including the warm-up.
@@ -62,15 +62,10 @@ impl Samples {
 #[derive(Debug, Clone)]
 pub struct Measured {
     pub length: Duration,
-    /// When the window ended, since 1970.
-    pub ended_unix: Duration,
+    /// When the window ended, in seconds since 1970.
+    pub ended_unix_s: f64,
     pub server: Option<CpuUse>,
     pub client: CpuUse,
-}
-
-/// Time since 1970 by this machine's clock.
-pub fn unix_now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 impl Window {
@@ -104,7 +99,7 @@ impl Window {
                 let server = last.server.zip(self.first.server.as_ref());
                 self.result = Some(Measured {
                     length,
-                    ended_unix: unix_now(),
+                    ended_unix_s: unix_s(),
                     server: server.map(|(last, first)| last.since(first, length)),
                     client: last.client.since(&self.first.client, length),
                 });
@@ -148,15 +143,15 @@ impl Window {
     /// The run's report, without datagram and subscriber figures. Fails unless the window is over.
     pub fn report(&self, name: &str, shape: &Shape, sent: Sent) -> Result<LoadReport, LoadError> {
         let measured = self.measured().ok_or(LoadError::NO_WINDOW)?;
-        let began = measured.ended_unix.saturating_sub(measured.length);
+        let seconds = measured.length.as_secs_f64();
         Ok(LoadReport {
             target: name.to_owned(),
             shape: shape.clone(),
             machine: Machine::look(),
-            seconds: measured.length.as_secs_f64(),
+            seconds,
             batches: self.batches,
             payload_bytes: self.payload_bytes,
-            window_unix_s: (began.as_secs_f64(), measured.ended_unix.as_secs_f64()),
+            window_unix_s: (measured.ended_unix_s - seconds, measured.ended_unix_s),
             ack_latency: self.latencies.ack.summary(),
             service_latency: self.latencies.service.summary(),
             queueing_latency: self.latencies.queueing.summary(),
