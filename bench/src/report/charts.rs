@@ -246,14 +246,7 @@ mod tests {
     use super::*;
 
     fn bar(label: &str, value: f64) -> Bar {
-        Bar {
-            label: label.to_owned(),
-            value,
-            range: Some((value * 0.9, value * 1.1)),
-            mark: None,
-            note: String::new(),
-            colour: 0,
-        }
+        Bar { label: label.to_owned(), value, range: Some((value * 0.9, value * 1.1)), ..Bar::default() }
     }
 
     #[test]

@@ -78,28 +78,20 @@ pub fn cpu(result: &RunResult) -> Vec<String> {
 pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
     let mut pictures = Vec::new();
     for (title, is_ack) in [("Ack latency", true), ("Delivery latency", false)] {
-        let all: Vec<(String, Vec<(f64, f64)>)> = result
-            .cells
-            .iter()
-            .zip(found)
-            .map(|(cell, part)| {
-                let points = if is_ack { &part.ack } else { &part.delivery };
-                (cell.cell.name.clone(), points.clone())
-            })
+        let cells = result.cells.iter().zip(found);
+        let lines: Vec<Curve> = cells
+            .map(|(cell, part)| (cell, if is_ack { &part.ack } else { &part.delivery }))
             .filter(|(_, points)| !points.is_empty())
+            .enumerate()
+            .map(|(index, (cell, points))| Curve {
+                label: cell.cell.name.clone(),
+                points: points.clone(),
+                dashed: false,
+                colour: index % CURVES_MAX,
+            })
             .collect();
-        for part in all.chunks(CURVES_MAX) {
-            let lines: Vec<Curve> = part
-                .iter()
-                .enumerate()
-                .map(|(colour, (label, points))| Curve {
-                    label: label.clone(),
-                    points: points.clone(),
-                    dashed: false,
-                    colour,
-                })
-                .collect();
-            pictures.extend(curves(title, ("quantile", "microseconds"), Across::Quantiles, &lines));
+        for part in lines.chunks(CURVES_MAX) {
+            pictures.extend(curves(title, ("quantile", "microseconds"), Across::Quantiles, part));
         }
     }
     pictures
