@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn the_campaign_reruns_every_load_of_the_table() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("campaigns/this-machine.toml");
-        let campaign = Campaign::read(&path).unwrap();
+        let campaign = Campaign::read(&path, None, false).unwrap();
         let plain = |shape: &Shape| Shape { name: String::new(), warmup_s: 0.0, ..shape.clone() };
         let same = |a: &Shape, b: &Shape| plain(a) == Shape { duration_s: a.duration_s, ..plain(b) };
         for row in table() {
