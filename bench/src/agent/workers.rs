@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::error::Error;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use felix_sdk::{Bytes, Cache, Client, Publisher, shard_for};
 use tokio::task::JoinSet;
@@ -15,11 +15,9 @@ use super::talk::Load;
 use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
 use crate::load::sdk::{self, Run};
-use crate::load::{LoadError, LoadPlan};
+use crate::load::{DRAIN_DEADLINE, LoadError, LoadPlan};
 
 const CACHE_KEYS: u64 = 256;
-/// How long operations may stay in flight after the window.
-const SETTLE_DEADLINE: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -95,7 +93,7 @@ pub fn run(kind: Kind, plan: &LoadPlan, start: SystemTime) -> Result<Load, LoadE
         for operation in (0..plan.shape.inflight).flat_map(|_| &operations) {
             workers.spawn_local(work(Rc::clone(&run), Arc::clone(operation), Rc::clone(&shared)));
         }
-        let report = run.finish(&plan.name, workers, SETTLE_DEADLINE).await;
+        let report = run.finish(&plan.name, workers, DRAIN_DEADLINE).await;
         for client in clients {
             client.close().await;
         }

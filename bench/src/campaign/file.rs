@@ -257,6 +257,12 @@ impl Campaign {
         if raw.with_sink {
             add_sinks(&mut cells);
         }
+        if raw.distributed.is_none() && raw.reference.as_ref().is_some_and(|reference| reference.published) {
+            // The published load overloads a broker on purpose, and slower drives make its queue longer.
+            for cell in &mut cells {
+                cell.broker.entry("publish_queue_wait_ms".to_owned()).or_insert("60000".to_owned());
+            }
+        }
         let campaign = Campaign {
             text: text.to_owned(),
             overrides: Vec::new(),

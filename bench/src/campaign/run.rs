@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use aws_lc_rs::digest;
 
-use super::result::{CellResult, HostFacts, Program, RESULT_VERSION, RunResult, Trial};
+use super::result::{CellResult, HostFacts, Ledger, Program, RESULT_VERSION, RunResult, Trial};
 use super::{Campaign, CampaignError, Cell, RunFolder, Site, trial};
 use crate::machine::commit_of;
 use crate::measure::unix_s;
@@ -172,16 +172,16 @@ fn order(trials: u32, cells: usize) -> Vec<(u32, usize)> {
 
 fn line(trial: &Trial) -> String {
     let cost = trial.server_s_per_gb.map_or(String::new(), |cost| format!(", {cost:.3} s/GB"));
-    let busy = trial.server.as_ref().map(|server| format!(", core {:.0} % busy", server.core_busy_percent));
-    let busy = busy.unwrap_or_default();
+    let busy = trial.usage.core_percent.map_or(String::new(), |busy| format!(", core {busy:.0} % busy"));
     let ack = if trial.ack.count > 0 {
         format!(", ack p50 {:.0} us p99 {:.0} us", trial.ack.p50_us, trial.ack.p99_us)
     } else {
         String::new()
     };
     let error = trial.generators.iter().find_map(|own| Some(format!(": {}", own.error.as_ref()?)));
-    let clean =
-        if trial.ledger.is_clean() { "" } else { &format!(", NOT CLEAN{}", error.unwrap_or_default()) };
+    let (Ledger { sent, refused, unanswered, .. }, error) = (trial.ledger, error.unwrap_or_default());
+    let unclean = format!(", NOT CLEAN ({refused} refused and {unanswered} unanswered of {sent}){error}");
+    let clean = if trial.ledger.is_clean() { "" } else { &unclean };
     format!("{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}", trial.mb_per_s, trial.messages_per_s)
 }
 

@@ -50,6 +50,9 @@ const CLIENT_FEATURES: Features = Features::ERROR_CODES
     .union(Features::STREAM_DELETED)
     .union(Features::CORE_HINTS);
 
+/// How long a campaign's load may stay in flight after its window. Its backlog can be a gigabyte.
+pub(crate) const DRAIN_DEADLINE: std::time::Duration = std::time::Duration::from_secs(120);
+
 /// One run.
 #[derive(Debug, Clone)]
 pub struct LoadPlan {

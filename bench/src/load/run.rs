@@ -304,8 +304,8 @@ impl<'p> Run<'p> {
                         self.lanes[index].stop();
                         enqueue(&mut self.ready, &mut self.queued, index);
                     }
-                    self.phase =
-                        Phase::Settling { until: now + SETTLE_DEADLINE, quiet_since: now, accounted: 0 };
+                    let until = now + self.start.map_or(SETTLE_DEADLINE, |_| super::DRAIN_DEADLINE);
+                    self.phase = Phase::Settling { until, quiet_since: now, accounted: 0 };
                 }
             }
             Phase::Settling { until, quiet_since, accounted } => {

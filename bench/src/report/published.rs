@@ -14,7 +14,8 @@ use crate::shape::Storage;
 
 /// What differs wherever the campaign runs.
 const METHOD: &str = "In every run, the control plane shares the first broker's machine, each publisher has one QUIC stream and one \
- shard, latency cells last a fixed time instead of 20,000 publishes, and the drives are not trimmed between trials. The \
+ shard, latency cells last a fixed time instead of 20,000 publishes, a publish may wait 60 s for room instead of 2 s, \
+ and the drives are not trimmed between trials. The \
  published cluster spanned three zones, and its quorum acks also waited for the control plane. Its failover percentages are of \
  bytes appended on all brokers, and 1.8 % of its records failed.";
 const PAIRS: &str = "Both sides use TLS, the same CPUs and the same number of clients, and their trials alternate. NATS has one \

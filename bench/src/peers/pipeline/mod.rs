@@ -20,11 +20,11 @@ use self::replies::{Replies, Reply};
 use self::socket::Socket;
 use super::programs::Listener;
 use crate::load::window::{Sent, Window};
-use crate::load::{LoadError, noise};
+use crate::load::{DRAIN_DEADLINE, LoadError, noise};
 use crate::measure::{LoadReport, ReadReport};
 use crate::shape::Shape;
 
-/// For connecting, for filling a key, and until everything sent is answered.
+/// For connecting and for filling a key.
 const DEADLINE: Duration = Duration::from_secs(15);
 /// Bytes written and read at once.
 const IO_BYTES: usize = 64 << 10;
@@ -290,7 +290,7 @@ impl Run<'_> {
                 lane.write()?;
             }
             if over {
-                let until = *give_up.get_or_insert(now + DEADLINE);
+                let until = *give_up.get_or_insert(now + DRAIN_DEADLINE);
                 let answered = self.lanes.iter().all(|lane| lane.waiting.is_empty());
                 if now >= until || (answered && self.undelivered.is_empty()) {
                     return Ok(());
