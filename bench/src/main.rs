@@ -52,11 +52,11 @@ fn main() -> ExitCode {
         Some(Command::Gate(preset)) => compare(|| preset.run()),
         Some(Command::Drift(preset)) => compare(|| preset.run()),
         Some(Command::Soak(args)) => felix_bench::soak::run(&args).map_err(Into::into),
-        Some(Command::Run(args)) => runs::one(&args),
-        Some(Command::Campaign(args)) => runs::campaign(&args),
-        Some(Command::Compare(args)) => runs::compare(&args),
-        Some(Command::Sweep(args)) => runs::sweep(&args),
-        Some(Command::Preflight(args)) => runs::preflight(&args),
+        Some(Command::Run(args)) => runs::one(&args).map_err(Into::into),
+        Some(Command::Campaign(args)) => runs::campaign(&args).map_err(Into::into),
+        Some(Command::Compare(args)) => runs::compare(&args).map_err(Into::into),
+        Some(Command::Sweep(args)) => runs::sweep(&args).map_err(Into::into),
+        Some(Command::Preflight(args)) => runs::preflight(&args).map_err(Into::into),
         Some(Command::Link(link)) => link.run().map(|never| match never {}).map_err(Into::into),
         Some(Command::Manual(manual)) => {
             manual.run(Args::command()).map(|()| ExitCode::SUCCESS).map_err(Into::into)
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
         Some(Command::Host) => {
             felix_bench::agent::host::serve().map(|()| ExitCode::SUCCESS).map_err(Into::into)
         }
-        Some(Command::Agent(args)) => runs::agent(&args),
+        Some(Command::Agent(args)) => runs::agent(&args).map_err(Into::into),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("felix-bench: {error:#}");

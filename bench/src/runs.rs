@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use felix_bench::agent::{Agent, read_token};
 use felix_bench::campaign::cell::parse_cores;
-use felix_bench::campaign::{self, Campaign, Cell, RunFolder, RunResult, Site, System};
+use felix_bench::campaign::{self, Campaign, CampaignError, Cell, RunFolder, RunResult, Site, System};
 use felix_bench::judge::judge;
 use felix_bench::machine::raise_priority;
 use felix_bench::peers::programs::NATS_SERVER;
@@ -19,6 +18,8 @@ use felix_bench::sweep::{self, Knob};
 use crate::args::runs::{
     AgentArgs, CampaignArgs, CompareRunsArgs, PlaceArgs, PreflightArgs, RunArgs, SharedArgs, SweepArgs,
 };
+
+type Result<T> = std::result::Result<T, CampaignError>;
 
 /// B is worse than A.
 const WORSE: u8 = 4;
@@ -44,13 +45,13 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     }
     let nats = args.nats_server.clone().or_else(|| NATS_SERVER.find().ok());
     if let Some(path) = &nats {
-        ensure!(path.is_file(), "--nats-server: there is no file {}", path.display());
+        require(path.is_file(), &format!("--nats-server: there is no file {}", path.display()))?;
     } else if campaign.cells.iter().any(|cell| cell.system == System::Nats) {
         const MISSING: &str = "the NATS pairs need a nats-server binary; pass it with --nats-server";
         campaign.cells.retain(|cell| campaign.name != "all" || !cell.name.starts_with("nats."));
         let can_run =
             !campaign.cells.is_empty() && campaign.cells.iter().all(|cell| cell.system != System::Nats);
-        ensure!(args.list || can_run, MISSING);
+        require(args.list || can_run, MISSING)?;
         eprintln!("Note: {MISSING}");
     }
     if args.list {
@@ -66,7 +67,7 @@ pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode> {
     let (_, b) = RunFolder::open(&args.b)?;
     let judgement = judge(&a, &b);
     if args.json {
-        println!("{}", serde_json::to_string(&judgement)?);
+        println!("{}", serde_json::to_string(&judgement).map_err(std::io::Error::from)?);
     } else {
         print!("{judgement}");
     }
@@ -83,9 +84,9 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
     let mut site = connect(&campaign, shared, None)?;
     let cpus = site.seats(&campaign.cells[0]).remove(0).cpus;
     if args.knob == Knob::Cores {
-        ensure!(cpus.len() > 1, "sweeping cores needs at least two CPUs in --server-cores");
+        require(cpus.len() > 1, "sweeping cores needs at least two CPUs in --server-cores")?;
         let shares = site.is_local && site.loads[0].facts.cpus.iter().any(|cpu| cpus.contains(cpu));
-        ensure!(!shares, "the load would share a CPU with the server; change --cpu");
+        require(!shares, "the load would share a CPU with the server; change --cpu")?;
     }
     let tries = sweep::tries(args.knob, &campaign.cells[0], &cpus)?;
     campaign.cells = tries.iter().map(|each| each.cell.clone()).collect();
@@ -94,7 +95,7 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
     eprintln!("{}", folder.report().display());
     if let Some(chart) = sweep::plot(&tries, &result.cells) {
         let path = folder.report().with_file_name("sweep.svg");
-        std::fs::write(&path, chart).with_context(|| path.display().to_string())?;
+        std::fs::write(&path, chart).map_err(|error| format!("{}: {error}", path.display()))?;
         eprintln!("{}", path.display());
     }
     let best = match sweep::best(&result.cells) {
@@ -110,7 +111,7 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
 }
 
 pub fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
-    let cpus = parse_cores(&args.cpus).context("--cpus must be a CPU list such as 0,2-3")?;
+    let cpus = parse_cores(&args.cpus).ok_or("--cpus must be a CPU list such as 0,2-3".to_owned())?;
     raise_priority();
     let found = Preflight::take(&PreflightPlan {
         server_cores: u16::try_from(cpus.len()).unwrap_or(u16::MAX),
@@ -122,7 +123,7 @@ pub fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
         disk_row: Duration::from_millis(500),
     })?;
     if args.json {
-        println!("{}", serde_json::to_string(&found)?);
+        println!("{}", serde_json::to_string(&found).map_err(std::io::Error::from)?);
     } else {
         print!("{found}");
     }
@@ -145,7 +146,7 @@ fn single(shape: &str, place: &PlaceArgs) -> Result<Campaign> {
     shape.batch_records = place.batch.unwrap_or(shape.batch_records);
     shape.storage = place.storage.unwrap_or(shape.storage);
     let mut campaign = Campaign {
-        text: toml::to_string(&shape)?,
+        text: toml::to_string(&shape).unwrap_or_default(),
         name: shape.name.clone(),
         trials: place.trials,
         client_cpu: place.cpu,
@@ -166,7 +167,7 @@ fn connect(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> R
     if shared.hosts.broker_hosts.is_empty() {
         raise_priority();
     }
-    Ok(Site::connect(&shared.hosts, campaign, nats)?)
+    Site::connect(&shared.hosts, campaign, nats)
 }
 
 fn kept(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Result<ExitCode> {
@@ -189,4 +190,8 @@ fn kept(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Resu
 
 fn status(result: &RunResult) -> ExitCode {
     if result.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn require(holds: bool, message: &str) -> Result<()> {
+    if holds { Ok(()) } else { Err(message.to_owned().into()) }
 }

@@ -29,6 +29,14 @@ pub use site::{Hosts, Site};
 #[derive(Debug, thiserror::Error)]
 pub enum CampaignError {
     #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Shape(#[from] crate::shape::ShapeError),
+    #[error(transparent)]
+    Sweep(#[from] crate::sweep::SweepError),
+    #[error(transparent)]
+    Preflight(#[from] crate::preflight::PreflightError),
+    #[error(transparent)]
     Folder(#[from] FolderError),
     #[error(transparent)]
     Cluster(#[from] crate::cluster::ClusterError),
