@@ -48,8 +48,9 @@ def broker_kind(pytestconfig):
 
 
 @pytest.fixture(autouse=True)
-def _deadline():
-    faulthandler.dump_traceback_later(_TEST_S, exit=True)
+def _deadline(request):
+    own = request.node.get_closest_marker("deadline")
+    faulthandler.dump_traceback_later(own.args[0] if own else _TEST_S, exit=True)
     yield
     faulthandler.cancel_dump_traceback_later()
 

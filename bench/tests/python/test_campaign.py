@@ -99,6 +99,7 @@ def test_an_unfit_host_is_reported_with_its_remedy_before_the_first_trial():
 
 @pytest.mark.long
 @pytest.mark.exclusive
+@pytest.mark.deadline(3600)
 def test_every_reference_campaign_runs_on_five_hosts_and_resumes():
     with SshHosts(5) as hosts:
         found = interrupt_and_resume(hosts, ALL, after=12)
