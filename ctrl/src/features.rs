@@ -3,7 +3,7 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE,
+    FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
     REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
@@ -28,6 +28,8 @@ pub enum Feature {
     CounterDelete,
     /// A new cluster enables it when a stream first gains shards, or the control plane first chooses a core.
     ShardScaling,
+    /// A new cluster enables it when its first broker registers.
+    Queues,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -47,7 +49,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 7] = [
+    pub const ALL: [Feature; 8] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -55,6 +57,7 @@ impl Feature {
         Feature::StorageMoves,
         Feature::CounterDelete,
         Feature::ShardScaling,
+        Feature::Queues,
     ];
 
     pub fn name(self) -> &'static str {
@@ -65,6 +68,7 @@ impl Feature {
             Feature::StorageMoves => STORAGE_MOVES_FEATURE,
             Feature::CounterDelete => COUNTER_DELETE_FEATURE,
             Feature::ShardScaling => SHARD_SCALING_FEATURE,
+            Feature::Queues => QUEUES_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -114,7 +118,7 @@ impl Feature {
 
     fn automatic_row(self) -> Key {
         match self {
-            Feature::StorageMoves | Feature::CounterDelete | Feature::ShardScaling => {
+            Feature::StorageMoves | Feature::CounterDelete | Feature::ShardScaling | Feature::Queues => {
                 row::automatic_storage_features()
             }
             _ => row::automatic_features(),

@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 2] = [Feature::RecordMetadata, Feature::CounterDelete];
+const FIRST_FEATURES: [Feature; 3] = [Feature::RecordMetadata, Feature::CounterDelete, Feature::Queues];
 
 /// Marks a serving node as draining.
 pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {

@@ -60,6 +60,7 @@ fn client_features() -> Features {
         .union(Features::LISTINGS)
         .union(Features::COUNTER_DELETE)
         .union(Features::SHARD_GROWTH)
+        .union(Features::QUEUES)
         .union(Features::RECORD_METADATA)
 }
 

@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
 use felix_wire::client::{Entry, Headers};
 
 /// What a broker lacks if it cannot read annotated publishes.
@@ -74,6 +75,32 @@ impl Record {
         self
     }
 
+    /// Sets the deduplication id, of 1 to 128 bytes. It is stored as the header `felix-id`.
+    #[must_use]
+    pub fn id(self, id: impl Into<Bytes>) -> Self {
+        self.replace_header(ID_HEADER, id.into())
+    }
+
+    /// Hides the record from consumer groups for this long after the broker appends it. Subscribers see it at once.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        self.replace_header(DELAY_HEADER, decimal_millis(delay))
+    }
+
+    /// Hides the record from consumer groups until this time, by the broker's clock. A past time delivers it at once.
+    #[must_use]
+    pub fn deliver_at(self, at: SystemTime) -> Self {
+        self.replace_header(
+            DELIVER_AT_HEADER,
+            decimal_millis(at.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        )
+    }
+
+    fn replace_header(mut self, name: &'static str, value: Bytes) -> Self {
+        self.headers.retain(|(other, _)| other != name);
+        self.header(name, value)
+    }
+
     /// A record as it was received: its payload, and its entry if it has metadata.
     pub(crate) fn received(payload: &Bytes, encoded: Option<&Bytes>) -> Self {
         let Some(encoded) = encoded else { return Self::new(payload.clone()) };
@@ -109,6 +136,11 @@ impl Record {
         };
         entry.to_bytes()
     }
+}
+
+/// Rounds up, so that a delay is never shortened.
+fn decimal_millis(time: Duration) -> Bytes {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).to_string().into()
 }
 
 #[cfg(test)]

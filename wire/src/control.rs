@@ -51,7 +51,7 @@ pub use grants::Grants;
 pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
 pub use health::{
     ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, PUBLISHER_PRINCIPAL_FEATURE,
-    RECORD_METADATA_FEATURE, ReplicaView, ShardStatus, ShardView,
+    QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView, ShardStatus, ShardView,
 };
 pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
 pub use join::{

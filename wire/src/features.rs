@@ -96,6 +96,10 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private, brokers only: the cluster has enabled the fleet feature `queues`.
+        QUEUES_ENABLED = (0, 0x0000_4000);
+        /// Private: group settings, reasserted claims, delays, deduplication ids and idempotent cache writes.
+        QUEUES = (0, 0x0000_8000);
         /// Private, clients only: a stream may go unread whatever the sizes of its QUIC frames, so the broker need not
         /// split them.
         BACKLOG_SAFE = (0, 0x0001_0000);

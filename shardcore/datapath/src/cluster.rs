@@ -34,6 +34,8 @@ pub struct Cluster {
     pub record_metadata: bool,
     /// Every broker can read a counter log that has deletes.
     pub counter_delete: bool,
+    /// Every broker can store group settings, delays, deduplication ids and idempotent cache writes.
+    pub queues: bool,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
     /// The cluster's id. Empty until this broker has registered.

@@ -32,6 +32,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::storage::STORAGE_MOVES_FEATURE,
             felix_wire::storage::COUNTER_DELETE_FEATURE,
             felix_wire::control::SHARD_SCALING_FEATURE,
+            felix_wire::control::QUEUES_FEATURE,
         ]
         .map(str::to_owned)
         .to_vec(),

@@ -11,6 +11,7 @@ pub mod binary;
 pub mod cache;
 pub mod commit;
 pub mod counter;
+pub mod directive;
 pub mod entry;
 pub mod events;
 pub mod extent;

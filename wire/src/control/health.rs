@@ -81,6 +81,8 @@ pub struct ClusterEvent {
 
 /// The fleet feature that lets brokers store keys, headers and event times, in a format that 0.1.0 cannot read.
 pub const RECORD_METADATA_FEATURE: &str = "record_metadata";
+/// The fleet feature of brokers that store group settings, delays, deduplication ids and idempotent cache writes.
+pub const QUEUES_FEATURE: &str = "queues";
 /// The fleet feature that makes every broker store the subject of the publisher's token with each record.
 pub const PUBLISHER_PRINCIPAL_FEATURE: &str = "publisher_principal";
 

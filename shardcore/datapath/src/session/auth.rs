@@ -66,6 +66,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::RECORD_METADATA)
     .union(Features::LISTINGS)
     .union(Features::COUNTER_DELETE)
+    .union(Features::QUEUES)
     .union(Features::SHARD_GROWTH);
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
@@ -102,6 +103,8 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::RECORD_METADATA)
     .union(Features::METADATA_ENABLED)
     .union(Features::LISTINGS)
+    .union(Features::QUEUES)
+    .union(Features::QUEUES_ENABLED)
     .union(Features::COUNTER_DELETE);
 
 impl Session {
@@ -284,6 +287,7 @@ impl Session {
         let served = if cx.limits.has_logs { SERVER_FEATURES.union(LOGGED) } else { SERVER_FEATURES };
         let served =
             if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
+        let served = if cx.routes.cluster.queues { served | Features::QUEUES_ENABLED } else { served };
         let offered_features = if words.features.intersection(PRIVATE) == Features::NONE {
             served.without(PRIVATE)
         } else {

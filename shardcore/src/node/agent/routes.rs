@@ -195,6 +195,7 @@ impl RouteMaker {
             barred,
             record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
+            queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
