@@ -102,6 +102,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// Reports a failed attempt that will be retried.
     pub(crate) fn retrying(&self, operation: &'static str, error: Error, elapsed: Duration) {
+        crate::trace::event!(DEBUG, operation, %error, ?elapsed, "retrying");
         if let Some(on_retry) = &self.on_retry {
             on_retry(&Retry { operation, error, elapsed });
         }

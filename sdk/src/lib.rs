@@ -72,6 +72,7 @@ mod subscribe;
 mod tls;
 mod token;
 mod topology;
+mod trace;
 
 pub use bytes::Bytes;
 pub use cache::keys::{CacheKey, CounterSum, KeyListing};
