@@ -42,6 +42,13 @@ pub enum AdminError {
     Refused { code: String, message: String },
 }
 
+impl AdminError {
+    /// Whether the tenant, namespace, stream or cache does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if code == "not_found")
+    }
+}
+
 /// A stream or cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

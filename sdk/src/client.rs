@@ -4,8 +4,10 @@
 //! Not here: connections (`broker`, `connection`), publishing, subscribing.
 
 mod builder;
+mod drain;
 pub(crate) mod env;
 mod monitor;
+mod status;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -29,6 +31,7 @@ use crate::subscribe::SubscribeBuilder;
 use crate::topology::{ShardOwner, unreachable_leader};
 
 pub use builder::ClientBuilder;
+pub use status::{ConnectionEvent, ConnectionState};
 
 /// How long `close` waits for the last packets to leave.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
@@ -83,7 +86,8 @@ impl Client {
     }
 
     /// Closes the connections of every clone and handle, and waits until the brokers are notified, which
-    /// takes a few milliseconds, and a second at most. Writes in flight get an unknown outcome, so flush publishers first.
+    /// takes a few milliseconds, and a second at most. Writes in flight get an unknown outcome;
+    /// [`Client::drain`] waits for them.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
         self.shared.monitor.stop();
@@ -103,7 +107,8 @@ impl Client {
                 }
             }
         };
-        drop(tokio::time::timeout(CLOSE_PATIENCE, all_notified).await);
+        let stopped = async { tokio::join!(self.shared.status.stop(), all_notified) };
+        drop(tokio::time::timeout(CLOSE_PATIENCE, stopped).await);
     }
 }
 
@@ -123,6 +128,8 @@ pub(crate) struct Shared {
     server_name: Option<Arc<str>>,
     brokers: Mutex<Brokers>,
     pub(crate) monitor: monitor::Monitor,
+    pub(crate) work: drain::Work,
+    status: status::Status,
     closed: AtomicBool,
 }
 
@@ -140,11 +147,12 @@ struct Known {
 }
 
 impl Shared {
-    pub(crate) fn new(
+    fn new(
         identity: Identity,
         namespace: Option<Arc<str>>,
         server_name: Option<Arc<str>>,
         seeds: Vec<HostPort>,
+        on_event: Option<status::OnEvent>,
     ) -> Arc<Self> {
         let identity = Arc::new(identity);
         let known = seeds
@@ -161,6 +169,8 @@ impl Shared {
             server_name,
             brokers,
             monitor: monitor::Monitor::default(),
+            work: drain::Work::default(),
+            status: status::Status::new(on_event),
             closed: AtomicBool::new(false),
         })
     }
@@ -407,6 +417,15 @@ impl Shared {
     fn lock(&self) -> std::sync::MutexGuard<'_, Brokers> {
         self.brokers.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Appends `handle`, and removes dropped handles before the list grows.
+fn push_weak<T>(handles: &mut Vec<Weak<T>>, handle: &Arc<T>) {
+    if handles.len() == handles.capacity() {
+        handles.retain(|handle| handle.strong_count() > 0);
+        handles.reserve(handles.len());
+    }
+    handles.push(Arc::downgrade(handle));
 }
 
 /// Whether another broker would return this error too.

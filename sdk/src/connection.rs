@@ -34,6 +34,7 @@ use crate::request::Pools;
 use crate::retry::{OnRetry, Retry};
 use crate::tls::Transport;
 use crate::token::{Tokens, explain_refusal};
+use crate::trace::event;
 
 use events::EventRouter;
 pub(crate) use stream::{AuthedStream, FrameRecv};
@@ -102,10 +103,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// Reports a failed attempt that will be retried.
     pub(crate) fn retrying(&self, operation: &'static str, error: Error, elapsed: Duration) {
-        crate::trace::event!(DEBUG, operation, %error, ?elapsed, "retrying");
-        if let Some(on_retry) = &self.on_retry {
-            on_retry(&Retry { operation, error, elapsed });
-        }
+        Retry { operation, error, elapsed }.report(self.on_retry.as_ref());
     }
 }
 
@@ -205,6 +203,7 @@ impl Link {
         link.pools = Pools::new(&link.granted);
         // Closes the stream on both sides. Its grants apply to the whole connection.
         drop(first.send.finish());
+        event!(DEBUG, %broker, core = ?link.granted.core, "connected");
         Ok(link)
     }
 
@@ -223,6 +222,12 @@ impl Link {
     /// Whether the connection is not yet known to be closed.
     pub(crate) fn is_live(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    /// Completes when the connection ends. Does not keep the link alive.
+    pub(crate) fn lost(&self) -> impl Future<Output = Error> + use<> {
+        let connection = self.connection.clone();
+        async move { Error::lost_by(connection.closed().await) }
     }
 
     pub(crate) fn router(&self) -> &EventRouter {

@@ -27,6 +27,11 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Whether the stream, cache or record does not exist.
+    pub fn is_not_found(&self) -> bool {
+        self.is(&ErrorCode::NotFound)
+    }
+
     pub(crate) fn is(&self, code: &ErrorCode) -> bool {
         self.code.as_ref() == Some(code)
     }
@@ -68,10 +73,10 @@ pub enum Error {
     },
     /// The broker rejected the token.
     #[error("authentication refused: {0}")]
-    Auth(Refusal),
+    Auth(#[source] Refusal),
     /// The broker refused the request.
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Refused(#[source] Refusal),
     /// The connection or stream ended before the response. A write may have been applied.
     #[error("connection lost: {message}")]
     Lost {
@@ -156,6 +161,11 @@ impl Error {
         }
     }
 
+    /// Whether the stream or cache does not exist.
+    pub fn is_not_found(&self) -> bool {
+        self.is_code(&ErrorCode::NotFound)
+    }
+
     /// Whether a write may have been applied despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         self.retry_class() == RetryClass::OutcomeUnknown
@@ -206,16 +216,17 @@ pub enum PublishError {
     },
     /// Nothing was written: the broker refused the publish, including any retries.
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Refused(#[source] Refusal),
     /// Nothing was written: no broker was available within the retry time.
     #[error("not sent: {0}")]
-    Unavailable(Error),
+    Unavailable(#[source] Error),
     /// The records may have been written: the ack was lost, or the broker reported an unknown outcome.
     #[error("outcome unknown: {cause}")]
     OutcomeUnknown {
         /// Why the outcome is unknown.
         cause: String,
         /// The broker's error response, if there was one.
+        #[source]
         refusal: Option<Refusal>,
     },
     /// The connection was lost with fire-and-forget records in flight. Some may not have arrived.
@@ -229,6 +240,7 @@ pub enum PublishError {
     #[error("{}: the broker rejected this producer: {reason}", if *.outcome_unknown { "outcome unknown" } else { "not written" })]
     ProducerEnded {
         /// The broker's reason.
+        #[source]
         reason: ProducerEnd,
         /// Whether an earlier, unacknowledged attempt may have been written. If false, nothing was written.
         outcome_unknown: bool,
@@ -295,6 +307,11 @@ impl PublishError {
         }
     }
 
+    /// Whether the stream does not exist.
+    pub fn is_not_found(&self) -> bool {
+        self.refusal().is_some_and(Refusal::is_not_found)
+    }
+
     /// Whether the records may have been written despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         self.retry_class() == RetryClass::OutcomeUnknown
@@ -310,6 +327,13 @@ pub enum TryPublishError {
     /// The publish was rejected. Nothing was sent.
     #[error(transparent)]
     Publish(#[from] PublishError),
+}
+
+impl TryPublishError {
+    /// Whether the stream does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Publish(error) if error.is_not_found())
+    }
 }
 
 /// The direction in which an offset is out of range.
@@ -365,6 +389,7 @@ pub enum SubscribeError {
         /// The shard.
         shard: u32,
         /// The underlying error.
+        #[source]
         error: Error,
     },
     /// The subscription could not be opened.
@@ -395,6 +420,12 @@ impl SubscribeError {
             Self::UnknownStream => RetryClass::RetryAfter,
             _ => RetryClass::Fatal,
         }
+    }
+
+    /// Whether the stream was deleted or does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::UnknownStream | Self::StreamDeleted { .. })
+            || self.code() == Some(&ErrorCode::NotFound)
     }
 
     /// Always `false`: reading writes nothing.

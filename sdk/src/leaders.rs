@@ -72,6 +72,7 @@ impl Leaders {
         if let Some(route) = self.seen() {
             return Ok(route);
         }
+        let _in_flight = self.shared.work.begin_request()?;
         let _one = self.lookups.lock().await;
         match self.seen() {
             Some(route) => Ok(route),

@@ -37,6 +37,25 @@
 //! states whether a failed request may have been applied.
 //!
 //! Everything runs on the caller's tokio runtime.
+//!
+//! # Running in a service
+//!
+//! [`ClientBuilder::retry_connect`] waits for a broker at startup, [`Client::connection_state`] serves a readiness
+//! probe, and [`Client::drain`] finishes writes at shutdown. Every operation's error has `is_not_found()`.
+//!
+//! # Cancellation
+//!
+//! A cancelled [`Publisher::send`] has queued nothing. Once it returns, dropping the [`Receipt`] does not stop the
+//! record. Any other cancelled write may or may not be applied.
+//!
+//! # Features
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `serde` | `Serialize` and `Deserialize` for [`Positions`] |
+//! | `tracing` | Logs of connections and retries, under the target `felix_sdk` |
+//! | `refresh` | Token renewal with a service key or refresh token |
+//! | `admin` | Creating and listing streams and caches |
 
 #![warn(missing_debug_implementations)]
 
@@ -78,7 +97,7 @@ pub use bytes::Bytes;
 pub use cache::keys::{CacheKey, CounterSum, KeyListing};
 pub use cache::watch::{Change, Watch, WatchBuilder, WatchError, WatchItem, WatchNotice, WatchStart};
 pub use cache::{Cache, Condition, Conditional, Entry};
-pub use client::{Client, ClientBuilder};
+pub use client::{Client, ClientBuilder, ConnectionEvent, ConnectionState};
 pub use connection::Deadlines;
 pub use counter::Counters;
 #[cfg(feature = "refresh")]
@@ -105,7 +124,7 @@ pub use retry::Retry;
 pub use state::{CommitBuilder, Committed, State, StateEntry};
 pub use subscribe::{
     Event, Gap, Item, Notice, Position, Positions, ShardProgress, Shards, Start, SubscribeBuilder,
-    Subscription,
+    Subscription, SubscriptionRecords,
 };
 pub use token::TokenResult;
 pub use topology::{BrokerInfo, ShardOwner, StreamShards};

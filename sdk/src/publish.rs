@@ -34,8 +34,9 @@ use crate::limits;
 use crate::name::StreamName;
 use crate::record::Record;
 use item::{Item, Payloads};
-use table::Core;
+pub(crate) use table::Core;
 use unreported::Failure;
+pub(crate) use unreported::Unreported;
 
 /// How publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -102,7 +103,7 @@ pub enum Unkeyed {
 }
 
 #[derive(Debug, Clone)]
-struct Options {
+pub(crate) struct Options {
     unkeyed: Unkeyed,
     ack: AckMode,
     budget_bytes: u32,
@@ -212,6 +213,7 @@ impl PublisherBuilder {
         }
         let name = self.shared.resolve(self.stream).map_err(PublishError::Unavailable)?;
         let core = Core::open(self.shared, name, self.options).await?;
+        core.shared().work.add_publisher(&core)?;
         let budget = Arc::new(Semaphore::new(core.options().budget_bytes as usize));
         let handle = Arc::new(CloseOnDrop(core.clone()));
         Ok(Publisher { core, budget, _handle: handle })

@@ -6,6 +6,7 @@
 
 mod cursor;
 mod growth;
+mod positions;
 mod progress;
 mod reader;
 
@@ -70,6 +71,9 @@ pub struct Position {
 }
 
 /// The position of each shard, where known. In-memory streams have none if the broker does not report their offsets.
+///
+/// `Display` and `FromStr` use the form `SHARD/OFFSET,...`, such as `0/12,1/7`, or `none`. A position in an in-memory
+/// stream ends in `@BOOT`. The `serde` feature serializes the same string.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Positions(pub BTreeMap<u32, Position>);
 
@@ -345,10 +349,12 @@ impl Subscription {
 
     /// Like [`Subscription::next`], but also returns the event's key, headers and other metadata.
     pub async fn next_record(&mut self) -> Option<Result<(Event, Record), SubscribeError>> {
-        Some(self.next().await?.map(|event| {
-            let record = self.record_of(&event);
-            (event, record)
-        }))
+        poll_fn(|cx| self.poll_record(cx)).await
+    }
+
+    /// Turns the subscription into a `Stream` of the items of [`Subscription::next_record`].
+    pub fn records(self) -> SubscriptionRecords {
+        SubscriptionRecords(self)
     }
 
     /// The metadata of `event`, which must be the one that was returned last.
@@ -377,6 +383,13 @@ impl Subscription {
     /// Shards that have not ended.
     pub fn live_shards(&self) -> usize {
         self.readers.len()
+    }
+
+    fn poll_record(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(Event, Record), SubscribeError>>> {
+        self.poll_result(cx).map_ok(|event| {
+            let record = self.record_of(&event);
+            (event, record)
+        })
     }
 
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Event, SubscribeError>>> {
@@ -467,5 +480,25 @@ impl futures_core::Stream for Subscription {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll_result(cx)
+    }
+}
+
+/// A stream of events with their keys, headers and other metadata. See [`Subscription::records`].
+#[derive(Debug)]
+#[must_use = "dropping it unsubscribes"]
+pub struct SubscriptionRecords(Subscription);
+
+impl SubscriptionRecords {
+    /// The subscription, for its positions and progress.
+    pub fn subscription(&self) -> &Subscription {
+        &self.0
+    }
+}
+
+impl futures_core::Stream for SubscriptionRecords {
+    type Item = Result<(Event, Record), SubscribeError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_record(cx)
     }
 }

@@ -17,6 +17,7 @@ use felix_wire::error_code::{ErrorCode, RetryClass};
 
 use crate::error::{Error, Refusal};
 use crate::limits::{IDENTITY_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
+use crate::trace::event;
 
 /// The return type of a token provider.
 pub type TokenResult = Result<String, Box<dyn std::error::Error + Send + Sync>>;
@@ -118,6 +119,7 @@ impl Tokens {
                 Ok(token)
             }
             Err(error) => {
+                event!(WARN, %error, "cannot get a token");
                 self.cell().failed(unix_millis());
                 fallback.ok_or(error)
             }

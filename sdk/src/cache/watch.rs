@@ -101,6 +101,7 @@ pub enum WatchError {
         /// The shard.
         shard: u32,
         /// The underlying error.
+        #[source]
         error: Error,
     },
     /// The watch could not be opened.
@@ -109,6 +110,16 @@ pub enum WatchError {
 }
 
 impl WatchError {
+    /// Whether the cache does not exist.
+    pub fn is_not_found(&self) -> bool {
+        match self {
+            Self::UnknownCache => true,
+            Self::Failed { error, .. } => error.is_not_found(),
+            Self::Open(error) => error.is_not_found(),
+            _ => false,
+        }
+    }
+
     /// Whether this error ends delivery from its shard.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::BeginsAnew { .. })

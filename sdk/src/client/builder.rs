@@ -5,9 +5,14 @@
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::CongestionControl;
 use crate::address::HostPort;
+use crate::backoff::{Backoff, jitter_seed};
+use crate::client::status::{ConnectionEvent, OnEvent};
 use crate::client::{Client, Shared, keep_identity_fresh};
 use crate::connection::{Deadlines, Identity};
 use crate::debug::debug_fields;
@@ -31,6 +36,8 @@ pub struct ClientBuilder {
     deadlines: Deadlines,
     congestion_control: CongestionControl,
     on_retry: Option<OnRetry>,
+    on_event: Option<OnEvent>,
+    retry_connect: Duration,
     learned: Option<Learned>,
 }
 
@@ -124,6 +131,24 @@ impl ClientBuilder {
         self
     }
 
+    /// Calls `callback` when the client connects, loses its last connection, or is closed. The client then reconnects
+    /// even while it is idle. The callback must not block.
+    pub fn on_connection_event(
+        mut self,
+        callback: impl Fn(&ConnectionEvent) + Send + Sync + 'static,
+    ) -> Self {
+        self.on_event = Some(Box::new(callback));
+        self
+    }
+
+    /// Sets how long `connect` starts new attempts while it cannot reach a broker or get a token; `Duration::MAX` never
+    /// gives up. The default is one attempt. Invalid settings and a failed authentication or certificate check are not
+    /// retried. [`ClientBuilder::on_retry`] reports each failure.
+    pub fn retry_connect(mut self, for_at_most: Duration) -> Self {
+        self.retry_connect = for_at_most;
+        self
+    }
+
     /// Also tries these brokers, and adds those that it discovers.
     pub(crate) fn learning(mut self, learned: Option<Learned>) -> Self {
         self.learned = learned;
@@ -140,11 +165,13 @@ impl ClientBuilder {
                 "no {setting} is configured; call `{setting}`, or set {variable} for `from_env`"
             ))
         };
+        let retries =
+            Retries { started: Instant::now(), limit: self.retry_connect, on_retry: self.on_retry.clone() };
         let tokens = self.token.map(Tokens::new);
         if let Some(learned) = self.learned.clone() {
             // The control plane names the brokers along with the first token.
             if let Some(tokens) = tokens.as_ref().filter(|_| self.brokers.is_empty()) {
-                tokens.current().await?;
+                retries.run(|| tokens.current()).await?;
             }
             let mut brokers = self.brokers;
             let read = tokio::task::spawn_blocking(move || {
@@ -175,8 +202,8 @@ impl ClientBuilder {
             cluster_changed: tokio::sync::Notify::new(),
         };
         let server_name = self.server_name.map(Into::into);
-        let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds);
-        let link = shared.entry().await?;
+        let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds, self.on_event);
+        let link = retries.run(|| shared.entry()).await?;
         // After a failure, the first route that names another broker triggers a new attempt.
         if let (Ok(mut found), Some(learned)) = (shared.discover(&link).await, self.learned) {
             // Those that are down stay, unless the list gets too long.
@@ -191,6 +218,43 @@ impl ClientBuilder {
             drop(tokio::task::spawn_blocking(add).await);
         }
         tokio::spawn(keep_identity_fresh(Arc::downgrade(&shared)));
+        shared.status.start(Arc::downgrade(&shared));
         Ok(Client { shared })
+    }
+}
+
+/// The retry policy of one `connect`.
+struct Retries {
+    started: Instant,
+    limit: Duration,
+    on_retry: Option<OnRetry>,
+}
+
+impl Retries {
+    async fn run<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let mut backoff = Backoff::default();
+        loop {
+            let error = match attempt().await {
+                Err(error) if is_temporary(&error) && self.started.elapsed() < self.limit => error,
+                result => return result,
+            };
+            Retry { operation: "connect", error, elapsed: self.started.elapsed() }
+                .report(self.on_retry.as_ref());
+            tokio::time::sleep(backoff.next_delay(jitter_seed())).await;
+        }
+    }
+}
+
+fn is_temporary(error: &Error) -> bool {
+    match error {
+        // quinn passes on only the text of a TLS error.
+        Error::Unreachable { message, .. } => !message.contains("cryptographic handshake failed"),
+        // The token's issuer may be starting too.
+        Error::Token { .. } => true,
+        Error::Auth(_) => false,
+        other => other.is_worth_another_read(),
     }
 }

@@ -44,12 +44,7 @@ impl Monitor {
     }
 
     pub(crate) fn register(&self, leaders: &Arc<Leaders>) {
-        let handles = &mut self.lock().handles;
-        if handles.len() == handles.capacity() {
-            handles.retain(|handle| handle.strong_count() > 0);
-            handles.reserve(handles.len());
-        }
-        handles.push(Arc::downgrade(leaders));
+        super::push_weak(&mut self.lock().handles, leaders);
     }
 
     pub(super) fn stop(&self) {

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use crate::connection::stream::FrameRecv;
 use crate::error::Error;
 use crate::limits::{REQUEST_TIMEOUT, UNCLAIMED_STREAM_AGE};
+use crate::trace::event;
 
 enum Slot {
     Waiting(oneshot::Sender<FrameRecv>),
@@ -47,6 +48,11 @@ impl EventRouter {
                     router.arrived(id, stream);
                 }
             });
+        }
+        if let Some(error) =
+            connection.close_reason().filter(|error| *error != quinn::ConnectionError::LocallyClosed)
+        {
+            event!(WARN, broker = %connection.remote_address(), %error, "connection lost");
         }
         let mut slots = self.lock();
         slots.lost = true;

@@ -36,7 +36,15 @@ pub struct PollError {
     /// The shard.
     pub shard: u32,
     /// The underlying error.
+    #[source]
     pub error: Box<RequestError>,
+}
+
+impl PollError {
+    /// Whether the stream does not exist.
+    pub fn is_not_found(&self) -> bool {
+        self.error.is_not_found()
+    }
 }
 
 /// Options for a consumer.

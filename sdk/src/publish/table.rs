@@ -82,6 +82,7 @@ impl Core {
             return Err(no_shard(shard, route.shards.shards));
         }
         let table = RwLock::new(Arc::new(Table::new(0, &route, Mode::Open)));
+        let unreported = shared.work.unreported.child();
         Ok(Arc::new(Self {
             shared,
             name,
@@ -91,7 +92,7 @@ impl Core {
             looking: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
             lost_frames: AtomicU64::new(0),
-            unreported: Arc::default(),
+            unreported,
             producer: tokio::sync::Mutex::default(),
             idempotent: AtomicBool::new(false),
             hurrying: AtomicUsize::new(0),
@@ -308,6 +309,14 @@ impl Core {
 
     fn table(&self) -> Arc<Table> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for Core {
+    fn drop(&mut self) {
+        if let frames @ 1.. = *self.lost_frames.get_mut() {
+            self.unreported.keep(PublishError::MayBeLost { frames });
+        }
     }
 }
 

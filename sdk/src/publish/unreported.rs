@@ -1,4 +1,4 @@
-//! Failed sends not yet reported to the application. Scope: per publisher.
+//! Failed sends not yet reported to the application. Scope: per publisher, and per client for its drain.
 //! Invariants: a failure stays here until its receipt returns it or a flush does; dropped receipts take no memory.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,11 @@ use crate::error::PublishError;
 
 /// The failures that the next flush must report.
 #[derive(Debug, Default)]
-pub(crate) struct Unreported(Mutex<State>);
+pub(crate) struct Unreported {
+    state: Mutex<State>,
+    /// Inherits the failures that are left when this list is dropped.
+    parent: Option<Arc<Unreported>>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -28,6 +32,16 @@ pub(crate) struct Failure {
 }
 
 impl Unreported {
+    pub(crate) fn child(self: &Arc<Self>) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::default(), parent: Some(self.clone()) })
+    }
+
+    /// Adds a failure that has no receipt.
+    pub(crate) fn keep(&self, error: PublishError) {
+        let mut state = self.lock();
+        state.dropped = state.dropped.take().into_iter().chain([error]).reduce(worse);
+    }
+
     pub(crate) fn add(self: Arc<Self>, error: PublishError) -> Box<Failure> {
         let mut state = self.lock();
         state.count += 1;
@@ -44,7 +58,15 @@ impl Unreported {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Unreported {
+    fn drop(&mut self) {
+        if let (Some(parent), Some(error)) = (&self.parent, self.take()) {
+            parent.keep(error);
+        }
     }
 }
 

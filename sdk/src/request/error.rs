@@ -25,16 +25,17 @@ pub enum RequestError {
     },
     /// Nothing was applied: the broker refused the request, including any retries.
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Refused(#[source] Refusal),
     /// Nothing was applied: no broker was reachable, or a read got no response.
     #[error("{0}")]
-    Unavailable(Error),
+    Unavailable(#[source] Error),
     /// The request may have been applied: the response was lost, or the broker reported an unknown outcome.
     #[error("outcome unknown: {cause}")]
     OutcomeUnknown {
         /// Why the outcome is unknown.
         cause: String,
         /// The broker's error response, if there was one.
+        #[source]
         refusal: Option<Refusal>,
     },
 }
@@ -105,6 +106,11 @@ pub enum ConditionError {
 }
 
 impl ConditionError {
+    /// Whether the stream does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Request(error) if error.is_not_found())
+    }
+
     /// Whether the write may have been applied despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::Request(error) if error.is_outcome_unknown())
@@ -130,4 +136,11 @@ pub enum ReadError {
     /// The request failed for another reason.
     #[error(transparent)]
     Request(#[from] RequestError),
+}
+
+impl ReadError {
+    /// Whether the stream does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Request(error) if error.is_not_found())
+    }
 }

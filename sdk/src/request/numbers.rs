@@ -68,6 +68,7 @@ impl Numbers {
         message: impl Fn(RequestId, Option<(ProducerId, Sequence)>) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<Written<T>, RequestError> {
+        let _in_flight = place.shared().work.begin_request()?;
         let served = Features::NUMBERED_WRITES.union(Features::IDEMPOTENT_PRODUCER);
         if !place.features().await?.contains(served) {
             let call = Call { repeat: Repeat::Twice, ..call };

@@ -125,6 +125,8 @@ impl Place {
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<Outcome<T>, RequestError> {
+        // A drain does not wait for long polls.
+        let _in_flight = call.waits.is_none().then_some(self.shared.work.begin_request()?);
         let deadlines = self.shared.identity.deadlines;
         let started = Instant::now();
         let mut plan = Plan::new(call.repeat, started, &deadlines);

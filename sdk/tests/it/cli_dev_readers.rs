@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use felix_sdk::{
-    Client, ClientBuilder, Item, Offset, PageLimits, Poll, Record, Settle, Start, SubscribeError, Target,
-    WatchError, WatchItem,
+    Client, ClientBuilder, Deadlines, Item, Offset, PageLimits, Poll, Record, Refusal, Settle, Start,
+    SubscribeError, Target, WatchError, WatchItem,
 };
 
 use crate::cli::{DEADLINE, Dev, Place, wait_for};
@@ -157,4 +157,52 @@ async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
         }
     };
     client.group("s", "w").unwrap().worker().concurrency(1).run_records(handler, check).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stream_of_records_resumes_from_saved_text() {
+    let place = Place::new();
+    let dev = place.start(&["--memory"]);
+    place.run(&["stream", "create", "s", "--shards", "1"]).ok();
+    let client = builder(&dev).connect().await.unwrap();
+    let mut records = client.subscribe("s").open().await.unwrap().records();
+    let sent = ["created", "paid"].map(|value| Record::new(value).key("order-7").header("step", value));
+    let publisher = client.publisher("s").open().await.unwrap();
+    publisher.send_records(&sent).await.unwrap().await.unwrap();
+    for expected in sent {
+        assert_eq!(soon(futures::StreamExt::next(&mut records)).await.unwrap().1, expected);
+        let saved = records.subscription().positions().to_string();
+        records = client
+            .subscribe("s")
+            .from(Start::Positions(saved.parse().unwrap()))
+            .open()
+            .await
+            .unwrap()
+            .records();
+    }
+}
+
+#[tokio::test]
+async fn every_call_reports_a_missing_stream_or_cache_as_not_found() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    let deadlines = Deadlines { not_found: Duration::ZERO, ..Deadlines::default() };
+    let client = builder(&dev).deadlines(deadlines).connect().await.unwrap();
+    let (log, cache, group) =
+        (client.log("x").unwrap(), client.cache("x").unwrap(), client.group("x", "g").unwrap());
+    assert!(client.subscribe("x").open().await.unwrap_err().is_not_found());
+    assert!(cache.watch("k").open().await.unwrap_err().is_not_found());
+    assert!(client.counters("x").unwrap().add("k", 1).await.unwrap_err().is_not_found());
+    assert!(log.read(0, Offset(0), PageLimits::default()).await.unwrap_err().is_not_found());
+    assert!(client.state("x").unwrap().commit("k", "v").send().await.unwrap_err().is_not_found());
+    assert!(group.poll(0, Poll::default()).await.unwrap_err().is_not_found());
+
+    let (open, get) = (client.publisher("x").open().await.unwrap_err(), cache.get("k").await.unwrap_err());
+    assert!(open.is_not_found() && get.is_not_found());
+    for error in [&open as &dyn std::error::Error, &get] {
+        let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap();
+        assert!(root.downcast_ref().is_some_and(Refusal::is_not_found), "{root:?}");
+    }
+    client.close().await;
+    assert!(!client.publisher("x").open().await.unwrap_err().is_not_found());
 }

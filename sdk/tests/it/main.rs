@@ -33,6 +33,7 @@ mod connect;
 mod fake;
 mod forms;
 mod group;
+mod lifecycle;
 mod publish;
 mod publish_idempotent;
 #[cfg(feature = "cli")]
