@@ -1,0 +1,281 @@
+//! Chooses the records of a group's polls. Sans-io. Scope: methods of [`Group`].
+//! Invariants: polls are served in arrival order; redeliveries go before new records.
+
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::planted::{self, Defect};
+use felix_wire::id::{LeaseId, Offset};
+
+use super::{Extent, Group, Outcome};
+use crate::group::claims::{ConnectionId, PollId, Run, Slot, State};
+use crate::group::{Fetch, GroupRefused, GroupSettings, Handed, POLLS_MAX, Poll};
+
+/// A poll that is waiting for records, or whose records are being read.
+#[derive(Debug, Clone)]
+pub(super) struct PollRequest {
+    pub poll: Poll,
+    visibility: Duration,
+    /// When to answer the poll even if there are no records.
+    until: Tick,
+    /// The runs being read for it, as (start, end).
+    pub wanted: Vec<(u64, u64)>,
+}
+
+impl Group {
+    /// Accepts a poll. The caller must then call [`Self::pump`], which reports the outcome.
+    ///
+    /// # Errors
+    /// `TooManyPolls`, `StaleLease`.
+    pub fn poll(
+        &mut self,
+        poll: Poll,
+        (now, extent): (Tick, Extent),
+        settings: &GroupSettings,
+    ) -> Result<(), GroupRefused> {
+        if self.waiting.len() + self.reading.len() >= POLLS_MAX {
+            return Err(GroupRefused::TooManyPolls);
+        }
+        self.check_lease(poll.lease)?;
+        self.used = now;
+        if let Some(lease) = poll.lease.filter(|lease| self.lease.is_none_or(|known| known < *lease)) {
+            self.fence(lease, poll.connection, now, extent, settings);
+        }
+        if let Some(member) = poll.member.as_deref().filter(|_| poll.reclaim) {
+            self.reclaim(member, poll.connection, extent, settings);
+        }
+        let request = if poll.visibility.is_zero() { settings.visibility } else { poll.visibility };
+        let visibility = request.min(settings.visibility_max);
+        let until = poll.wait_until.unwrap_or(now);
+        let place = self.waiting.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.wait(place, PollRequest { poll, visibility, until, wanted: Vec::new() });
+        Ok(())
+    }
+
+    /// # Errors
+    /// `StaleLease` if `lease` is lower than the highest that has polled.
+    pub fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), GroupRefused> {
+        match lease.is_some() && lease < self.lease {
+            true => Err(GroupRefused::StaleLease),
+            false => Ok(()),
+        }
+    }
+
+    /// Starts a newer lease: records claimed under earlier leases become ready at once, and their polls get nothing.
+    fn fence(
+        &mut self,
+        lease: LeaseId,
+        by: ConnectionId,
+        now: Tick,
+        extent: Extent,
+        settings: &GroupSettings,
+    ) {
+        self.lease = Some(lease);
+        for run in self.claims.under_other_leases(lease) {
+            // They must not overtake the records that the earlier holder has already released.
+            let then = State::Ready { reclaimed: false };
+            match run.slot.state {
+                // The holder is alive and has only rejoined, as it does after every broker restart.
+                State::Claimed { connection, .. } if connection == by => self.release(run, then),
+                _ => self.fail(run, then, settings, extent),
+            }
+        }
+        let leased = |request: &PollRequest| request.poll.lease.is_some();
+        let waiting = self.waiting.iter().filter(|(_, request)| leased(request)).map(|(place, _)| *place);
+        for place in waiting.collect::<Vec<_>>() {
+            let request = self.stop_waiting(place);
+            self.fenced.extend(request.map(|request| request.poll.id));
+        }
+        let reading = self.reading.iter_mut().filter(|(_, request)| leased(request));
+        let mut reserved = Vec::new();
+        for (id, request) in reading {
+            request.until = now;
+            reserved.push((*id, std::mem::take(&mut request.wanted)));
+        }
+        for (id, wanted) in reserved {
+            self.give_back(id, &wanted);
+        }
+    }
+
+    fn wait(&mut self, place: i64, request: PollRequest) {
+        self.waits.insert((request.until, place));
+        self.places.insert(request.poll.id, place);
+        self.waiting.insert(place, request);
+    }
+
+    fn stop_waiting(&mut self, place: i64) -> Option<PollRequest> {
+        let request = self.waiting.remove(&place)?;
+        self.waits.remove(&(request.until, place));
+        self.places.remove(&request.poll.id);
+        Some(request)
+    }
+
+    /// Assigns available records to waiting polls in arrival order, and ends expired waits.
+    pub fn pump(&mut self, now: Tick, extent: Extent, settings: &GroupSettings, out: &mut Vec<Outcome>) {
+        out.extend(self.fenced.drain(..).map(Outcome::Empty));
+        while let Some((place, first)) = self.waiting.first_key_value() {
+            let (place, id, most) = (*place, first.poll.id, first.poll.max_records as usize);
+            let wanted = self.gather(id, most as u64, extent, settings);
+            if wanted.is_empty() {
+                break;
+            }
+            let Some(mut request) = self.stop_waiting(place) else { break };
+            let offsets = wanted.iter().flat_map(|(start, end)| *start..*end).map(Offset).collect();
+            out.push(Outcome::Fetch(Fetch { poll: id, offsets }));
+            request.wanted = wanted;
+            self.reading.insert(id, request);
+        }
+        while let Some((_, place)) = self.waits.first().copied().filter(|(until, _)| *until <= now) {
+            if let Some(request) = self.stop_waiting(place) {
+                out.push(Outcome::Empty(request.poll.id));
+            }
+        }
+    }
+
+    /// Reserves records for a poll, redeliveries first, and returns their runs.
+    fn gather(
+        &mut self,
+        poll: PollId,
+        most: u64,
+        extent: Extent,
+        settings: &GroupSettings,
+    ) -> Vec<(u64, u64)> {
+        let in_flight_max = settings.in_flight_max;
+        let mut room = (in_flight_max.saturating_sub(self.claims.counts().in_flight) as u64).min(most);
+        let mut wanted = Vec::new();
+        while room > 0 {
+            let ready = self.claims.first_ready().and_then(|run| run.within(0, extent.end));
+            let Some(run) = ready.and_then(|run| run.within(0, run.start.saturating_add(room))) else {
+                break;
+            };
+            self.reserve(run.start, run.end, run.slot.attempts, poll);
+            wanted.push((run.start, run.end));
+            room -= run.records();
+        }
+        // A seek to a dead letter leaves the position past it.
+        self.next = self.next.max(extent.start).max(self.durable.position().unwrap_or(0));
+        while room > 0 && self.claims.len() < in_flight_max {
+            self.next = self.durable.unfinished_from(self.next);
+            if self.next >= extent.end {
+                break;
+            }
+            if let Some(run) = self.claims.run_of(self.next) {
+                self.next = run.end;
+                continue;
+            }
+            let (at, attempts) = (self.next, self.durable.attempts(self.next));
+            if attempts >= settings.attempts_max {
+                self.next += 1;
+                self.bury(at, attempts, extent);
+                continue;
+            }
+            let most = room.min((in_flight_max - self.claims.len()) as u64);
+            let end = self.durable.alike_until(at, extent.end.min(at.saturating_add(most)));
+            let end = self.claims.run_above(at).map_or(end, |run| end.min(run.start));
+            self.next = end;
+            self.reserve(at, end, attempts, poll);
+            wanted.push((at, end));
+            room -= end - at;
+        }
+        self.handed_end = self.handed_end.max(self.next);
+        wanted
+    }
+
+    fn reserve(&mut self, start: u64, end: u64, attempts: u32, poll: PollId) {
+        self.claims.set_run(Run { start, end, slot: Slot { attempts, state: State::Reserved { poll } } });
+    }
+
+    /// Completes a poll's read: `taken` are delivered, `gone` will never have a record, and the rest await redelivery.
+    /// Returns `None` if the poll waits again or was cancelled.
+    pub fn fetched(
+        &mut self,
+        id: PollId,
+        (taken, gone): (&[Offset], &[Offset]),
+        now: Tick,
+        extent: Extent,
+    ) -> Option<Vec<Handed>> {
+        let mut request = self.reading.remove(&id)?;
+        self.used = now;
+        for at in gone.iter().map(|at| at.0) {
+            if self.reserved(at, at + 1, id).is_some() {
+                self.claims.remove(at);
+                self.finish(at, 1, extent);
+            }
+        }
+        let member = request.poll.member.as_deref().map(|name| self.claims.member(name));
+        let until = if planted::is(Defect::ClaimNotHeld) { now } else { now + request.visibility };
+        let mut handed = Vec::with_capacity(taken.len());
+        let mut left = taken;
+        while let Some(at) = left.first().map(|at| at.0) {
+            let neighbours = left.iter().zip(at..).take_while(|(next, due)| next.0 == *due).count();
+            let run = self.reserved(at, at.saturating_add(neighbours as u64), id);
+            let Some(run) = run.filter(|run| run.start == at) else {
+                left = left.get(1..).unwrap_or_default();
+                continue;
+            };
+            let attempts = run.slot.attempts.saturating_add(1);
+            let Poll { connection, lease, .. } = request.poll;
+            let state = State::Claimed { until, member, connection, lease };
+            self.claims.set_run(Run { slot: Slot { attempts, state }, ..run });
+            handed.extend((run.start..run.end).map(|at| {
+                let skipped = (1..=at).take_while(|back| gone.binary_search(&Offset(at - back)).is_ok());
+                let first = at - skipped.count() as u64;
+                let first = if first == self.gap.end { self.gap.start } else { first };
+                Handed { offset: Offset(at), attempts, skipped_before: at - first }
+            }));
+            left = left.get(run.records() as usize..).unwrap_or_default();
+        }
+        if let Some(member) = member {
+            self.claims.release(member);
+        }
+        gone.iter().for_each(|at| self.note_gap(at.0..at.0 + 1));
+        self.give_back(id, &std::mem::take(&mut request.wanted));
+        if handed.is_empty() && request.until > now {
+            let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);
+            self.wait(place, request);
+            return None;
+        }
+        Some(handed)
+    }
+
+    /// Cancels a poll and releases the records that were being read for it.
+    pub fn cancel(&mut self, id: PollId) {
+        if let Some(place) = self.places.get(&id).copied() {
+            self.stop_waiting(place);
+        }
+        if let Some(request) = self.reading.remove(&id) {
+            self.give_back(id, &request.wanted);
+        }
+    }
+
+    /// Cancels and returns the polls of a closed connection. Its claims last until they expire.
+    pub fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
+        let of = |request: &PollRequest| request.poll.connection == connection;
+        let waiting = self.waiting.values().filter(|request| of(request)).map(|request| request.poll.id);
+        let reading = self.reading.values().filter(|request| of(request)).map(|request| request.poll.id);
+        let polls: Vec<PollId> = waiting.chain(reading).collect();
+        polls.iter().for_each(|id| self.cancel(*id));
+        let theirs =
+            (connection, Box::default())..(ConnectionId(connection.0.saturating_add(1)), Box::default());
+        let names: Vec<_> = self.reclaims.range(theirs).cloned().collect();
+        names.iter().for_each(|name| {
+            self.reclaims.remove(name);
+        });
+        polls
+    }
+
+    /// The first run in `start..end` that is reserved for a poll.
+    fn reserved(&self, start: u64, end: u64, id: PollId) -> Option<Run> {
+        let theirs = |run: &Run| matches!(run.slot.state, State::Reserved { poll } if poll == id);
+        self.claims.within(start, end).find(theirs)
+    }
+
+    /// Releases the parts of these runs that are still reserved for a poll, and so were not delivered.
+    fn give_back(&mut self, id: PollId, wanted: &[(u64, u64)]) {
+        for (start, end) in wanted {
+            while let Some(run) = self.reserved(*start, *end, id) {
+                self.owe(run, false);
+            }
+        }
+    }
+}
