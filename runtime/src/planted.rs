@@ -36,6 +36,16 @@ pub enum Defect {
     AckForgotten,
     /// A delivered record is not claimed.
     ClaimNotHeld,
+    /// A new leader delivers records without waiting for the workers that hold them.
+    NoGrace,
+    /// An ordered group does not restore the keys of reasserted claims.
+    KeyForgotten,
+    /// Replay of a group log ignores the due times of nacks.
+    DelayForgotten,
+    /// Groups ignore the delay headers of records.
+    DeliverAtIgnored,
+    /// A worker's crash dead-letters every record that was on its last attempt.
+    NeighbourBlamed,
     /// A watch that falls behind resumes one change too late.
     WatchGap,
     /// A watch begins without some of the current values.

@@ -308,6 +308,7 @@ impl Group {
                 reclaim: poll.reclaim,
                 visibility_ms: self.visibility.map_or(0, millis),
                 lease,
+                holder: None,
             })
         };
         let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {

@@ -64,6 +64,8 @@ number_id! {
     LeaseId(u64);
     /// One membership in a consumer group; a later one of the same name has a larger number.
     MembershipId(u64);
+    /// One run of a worker, which holds claims across changes of leader; random.
+    HolderId(u64);
 }
 
 /// Name of a broker process: 1 to 253 characters of `a-z`, `0-9`, `-`, `.`, `_`.

@@ -118,6 +118,7 @@ impl Work for Pages {
                     reclaim: false,
                     visibility_ms: 0,
                     lease: None,
+                    holder: None,
                 })
             }
             (None, _) => return false,

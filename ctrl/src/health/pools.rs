@@ -18,6 +18,11 @@ fn describe(pool: Pool) -> (&'static str, bool, &'static str) {
             true,
             "acknowledge records or delete groups, or raise group_memory_percent on {nodes}",
         ),
+        Pool::GroupBacklog => (
+            "room for the delayed and blocked records of a group",
+            false,
+            "newer records wait until some are settled; see `felix group ls` and `felix group describe`",
+        ),
         Pool::Members => {
             ("memory for group members", true, "stop some workers, or spread the streams over more cores")
         }

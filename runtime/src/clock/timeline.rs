@@ -60,6 +60,12 @@ impl Timeline {
         wall_ms.saturating_add_signed(self.current.skew_ms)
     }
 
+    /// Corrects a past wall-clock timestamp for the steps since then. `now_ms` is the steady time.
+    pub fn without_steps(&self, stamp_ms: u64, now_ms: u64) -> u64 {
+        self.last_write(stamp_ms, 0, now_ms)
+            .map_or(stamp_ms, |at_ms| at_ms.saturating_sub_signed(self.skew_ms()))
+    }
+
     pub(super) fn has_stepped(&self, now: Reading) -> bool {
         self.steady_ms(now.wall_ms).abs_diff(now.uptime_ms.saturating_add_signed(self.anchor_ms))
             > STEP_MIN_MS

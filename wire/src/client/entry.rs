@@ -98,6 +98,13 @@ impl<'a> Entry<'a> {
         (attributes & EVENT_TIME != 0).then(|| u64::from_le_bytes(time))
     }
 
+    /// Whether a valid entry has headers, without decoding it.
+    #[must_use]
+    #[inline]
+    pub fn has_headers(bytes: &[u8]) -> bool {
+        bytes.first().is_some_and(|attributes| attributes & HEADERS != 0)
+    }
+
     /// The bytes that `encode` writes.
     #[must_use]
     #[inline]

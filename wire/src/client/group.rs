@@ -1,5 +1,7 @@
 //! Consumer groups. One shard of one stream per request.
 
+pub mod claims;
+pub mod details;
 pub mod status;
 
 use std::borrow::Cow;
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json;
 use super::subscribe::StartPosition;
-use crate::id::{LeaseId, Offset, RequestId, ShardIndex};
+use crate::id::{HolderId, LeaseId, Offset, RequestId, ShardIndex};
 
 /// `group_poll`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +54,9 @@ pub struct GroupPoll<'a> {
     /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
+    /// Private, `QUEUES`: the worker will report these claims through [`claims`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<HolderId>,
 }
 
 /// `group_records`.

@@ -63,6 +63,8 @@ pub struct CoreLoad {
 pub enum Pool {
     Keys,
     Groups,
+    /// The delayed and blocked records of one group on one shard.
+    GroupBacklog,
     Members,
     Readers,
     WatchedKeys,

@@ -1927,6 +1927,7 @@ impl<'a> GroupPoll<'a> {
   pub const VT_RECLAIM: ::flatbuffers::VOffsetT = 12;
   pub const VT_VISIBILITY_MS: ::flatbuffers::VOffsetT = 14;
   pub const VT_LEASE: ::flatbuffers::VOffsetT = 16;
+  pub const VT_HOLDER: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1938,6 +1939,7 @@ impl<'a> GroupPoll<'a> {
     args: &'args GroupPollArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupPoll<'bldr>> {
     let mut builder = GroupPollBuilder::new(_fbb);
+    if let Some(x) = args.holder { builder.add_holder(x); }
     if let Some(x) = args.lease { builder.add_lease(x); }
     builder.add_visibility_ms(args.visibility_ms);
     builder.add_wait_ms(args.wait_ms);
@@ -1998,6 +2000,13 @@ impl<'a> GroupPoll<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupPoll::VT_LEASE, None)}
   }
+  #[inline]
+  pub fn holder(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupPoll::VT_HOLDER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupPoll<'_> {
@@ -2013,6 +2022,7 @@ impl ::flatbuffers::Verifiable for GroupPoll<'_> {
      .visit_field::<bool>("reclaim", Self::VT_RECLAIM, false)?
      .visit_field::<u64>("visibility_ms", Self::VT_VISIBILITY_MS, false)?
      .visit_field::<u64>("lease", Self::VT_LEASE, false)?
+     .visit_field::<u64>("holder", Self::VT_HOLDER, false)?
      .finish();
     Ok(())
   }
@@ -2025,6 +2035,7 @@ pub struct GroupPollArgs<'a> {
     pub reclaim: bool,
     pub visibility_ms: u64,
     pub lease: Option<u64>,
+    pub holder: Option<u64>,
 }
 impl<'a> Default for GroupPollArgs<'a> {
   #[inline]
@@ -2037,6 +2048,7 @@ impl<'a> Default for GroupPollArgs<'a> {
       reclaim: false,
       visibility_ms: 0,
       lease: None,
+      holder: None,
     }
   }
 }
@@ -2075,6 +2087,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupPollBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<u64>(GroupPoll::VT_LEASE, lease);
   }
   #[inline]
+  pub fn add_holder(&mut self, holder: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupPoll::VT_HOLDER, holder);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupPollBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupPollBuilder {
@@ -2100,6 +2116,7 @@ impl ::core::fmt::Debug for GroupPoll<'_> {
       ds.field("reclaim", &self.reclaim());
       ds.field("visibility_ms", &self.visibility_ms());
       ds.field("lease", &self.lease());
+      ds.field("holder", &self.holder());
       ds.finish()
   }
 }

@@ -326,7 +326,7 @@ impl Host {
             && let Some(records) = records.records(store)
         {
             store.serve(log.at(), self.id, LogRole::Groups);
-            let groups = groups.insert(Box::new(GroupShard::open(log, env.limits.groups, records)));
+            let groups = groups.insert(Box::new(GroupShard::open(log, records, env)));
             warm.into_iter().for_each(|projection| groups.adopt(projection));
             groups.set_full(self.groups_full);
             shared.groups(groups, env, |groups, cx| groups.read_on(cx));

@@ -317,6 +317,7 @@ impl Shared {
         env: &Env,
         call: impl FnOnce(&mut GroupShard, &mut ShardCx<'_>) -> T,
     ) -> T {
+        groups.set_conditions(env);
         let result = call(groups, &mut self.cx(env));
         self.groups_due = [self.groups_due, groups.next_deadline()].into_iter().flatten().min();
         result

@@ -185,13 +185,24 @@ impl Hosts {
             // The weights overstate small groups, and bind only when tenants share the pool.
             members.filter(|_| env.routes.tenant_count() > 1 || self.members.is_at_limit()),
         ];
+        let pools = pools.into_iter().chain([self.stalled_group()]);
         let over = stored_max.iter().filter(|(tenant, max)| stored.of(tenant) >= (**max).max(1));
         let over = over.map(|(tenant, _)| PoolUse {
             pool: Pool::StorageQuota,
             tenant: tenant.clone(),
             held: stored.of(tenant),
         });
-        pools.into_iter().flatten().chain(over).chain(self.exhausted_volume()).collect()
+        pools.flatten().chain(over).chain(self.exhausted_volume()).collect()
+    }
+
+    /// The tenant with the largest backlog that stops a group from reading on.
+    fn stalled_group(&self) -> Option<PoolUse> {
+        let stalled = self.all.values().filter_map(|host| {
+            let Machine::Stream { groups: Some(groups), .. } = &host.machine else { return None };
+            let held = groups.stalled_at()? as u64;
+            Some(PoolUse { pool: Pool::GroupBacklog, tenant: host.route.name.tenant.to_string(), held })
+        });
+        stalled.max_by_key(|own| own.held)
     }
 
     /// The tenant whose log has stopped furthest from the end of its volume.

@@ -191,7 +191,8 @@ impl Hosts {
 }
 
 /// Logs and counts a loss or a rewind. A loss to a trim was intended, so it is not counted.
-fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: Notice, trimmed: bool) {
+fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: bool) {
+    let Notice { lost, rewind, lacks_keys } = notice;
     let Some(name) = env.routes.route(id.stream).map(|route| &route.name) else { return };
     let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
     let (records, dead_letters) = (lost.records, lost.dead_letters);
@@ -216,6 +217,15 @@ fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: N
             records,
             dead_letters,
             "retention removed records that a group had not finished; raise the limit with `felix stream set`"
+        );
+    }
+    if lacks_keys {
+        log!(
+            WARN,
+            stream,
+            shard,
+            group,
+            "an ordered group is reading records without stored keys, which have no order"
         );
     }
     if let Some(rewind) = rewind {

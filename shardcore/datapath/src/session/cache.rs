@@ -17,7 +17,7 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{HEADER_LEN, whole_frame};
 use felix_wire::id::{Offset, RequestId};
 
-use super::group::{RecordFields, group_answer, write_polled, write_status};
+use super::group::{RecordFields, group_answer, write_extension, write_polled};
 use super::lease::lease_answer;
 use super::log::{LogAnswer, write_log_answer, write_log_refusal};
 use super::refusal::Refusal;
@@ -338,8 +338,10 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
         (Answering::Polled { request_id, told }, Reply::Polled(records)) => {
             return write_polled(records, (*request_id, *told), wording.form, out);
         }
-        (Answering::GroupStatus { request_id, incarnation }, Reply::GroupStatus(shard)) => {
-            return write_status(*request_id, *incarnation, shard, out);
+        (Answering::GroupStatus { request_id, incarnation }, reply)
+            if write_extension(*request_id, *incarnation, reply, out) =>
+        {
+            return;
         }
         (Answering::Log(told), reply) if write_log_answer(*told, reply, out) => return,
         (Answering::Lease { request_id }, Reply::Leases(_) | Reply::Members(_)) => {

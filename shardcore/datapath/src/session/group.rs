@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use felix_wire::client::group::status::{self, Body, ShardStatus, StatusRequest, StatusResponse};
+use felix_wire::client::group::claims::{self, ClaimsRequest};
+use felix_wire::client::group::details::{self, DetailsRequest};
+use felix_wire::client::group::status::{self, Body, StatusRequest, StatusResponse, decode_named};
 use felix_wire::client::{
     Extension, Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupOffset,
     GroupPosition, GroupRecord, GroupRecords, GroupView, Message, PageRecord, StartPosition, encode_page,
@@ -23,10 +25,11 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
-use crate::projection::group::{ConnectionId, GroupPage, Seek, check_member_name};
+use crate::projection::group::{ConnectionId, GroupPage, GroupSettings, Report, Seek, check_member_name};
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
+use crate::snapshot::StreamRoute;
 
 /// The target of a group request.
 struct Wanted<'m> {
@@ -68,28 +71,79 @@ pub(super) fn group_request(
     true
 }
 
-/// Handles the `group_status` extension. Returns false for any other extension.
-pub(super) fn status_request(
+/// Handles the group extensions. Returns false for any other extension.
+pub(super) fn extension_request(
     stream: &mut Stream,
-    principal: &Arc<Principal>,
+    (principal, connection): (&Arc<Principal>, ConnectionId),
     message: &Extension<'_>,
     cx: &mut Cx<'_>,
 ) -> bool {
-    if message.name != status::NAME {
+    if ![status::NAME, details::NAME, claims::NAME].contains(&&*message.name) {
         return false;
     }
-    match status::decode::<StatusRequest>(message) {
+    match read_extension(message, principal, connection) {
         _ if !stream.can_answer() => {}
-        Some((request_id, m)) => {
+        Ok(ExtensionRequest { request_id, target: m, what }) => {
             let (name, group) = ((&*m.tenant_id, &*m.namespace, &*m.stream), &*m.group);
-            let manages = principal.group(Right::GroupManage, name, group, ()).is_ok();
+            let is_added = |route: &StreamRoute| {
+                route.growth.iter().flat_map(|growth| growth.steps.first()).any(|step| m.shard.0 >= step.from)
+            };
+            let manages = match what {
+                GroupWhat::Report(_) => false,
+                GroupWhat::Configure { if_unset, .. }
+                    if !(if_unset
+                        && cx.routes.stream(name, cx.scratch).is_some_and(|route| is_added(route))) =>
+                {
+                    true
+                }
+                _ => principal.group(Right::GroupManage, name, group, ()).is_ok(),
+            };
             let right = if manages { Right::GroupManage } else { Right::GroupConsume };
             let wanted = Wanted { name, shard: m.shard, group, lease: None, request_id, right };
-            hand_on(stream, principal, &wanted, GroupWhat::Status, cx);
+            hand_on(stream, principal, &wanted, what, cx);
         }
-        None => write_error(stream, &Refusal::invalid("malformed group_status request")),
+        Err(refusal) => write_error(stream, &refusal),
     }
     true
+}
+
+struct ExtensionRequest {
+    request_id: RequestId,
+    target: StatusRequest,
+    what: GroupWhat,
+}
+
+fn read_extension(
+    message: &Extension<'_>,
+    principal: &Principal,
+    connection: ConnectionId,
+) -> Result<ExtensionRequest, Refusal> {
+    if let Some((request_id, ClaimsRequest { target, consumer, report })) =
+        decode_named(claims::NAME, message)
+    {
+        if report.claims.len() > claims::CLAIMS_MAX {
+            return Err(Refusal::limit("a request can list at most 16,384 claims"));
+        }
+        let member = consumer.map(|name| member(principal, &name)).transpose()?;
+        let what = GroupWhat::Report(Box::new(Report {
+            report,
+            connection,
+            member,
+            read_only: false,
+            retention_ms: None,
+        }));
+        return Ok(ExtensionRequest { request_id, target, what });
+    }
+    if let Some((request_id, DetailsRequest { target, set, inherit })) = decode_named(details::NAME, message)
+    {
+        let what =
+            set.map_or(GroupWhat::Details, |options| GroupWhat::Configure { options, if_unset: inherit });
+        return Ok(ExtensionRequest { request_id, target, what });
+    }
+    let malformed =
+        || Refusal { message: format!("malformed {} request", message.name).into(), ..Refusal::invalid("") };
+    let (request_id, target) = status::decode(message).ok_or_else(malformed)?;
+    Ok(ExtensionRequest { request_id, target, what: GroupWhat::Status })
 }
 
 fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
@@ -150,6 +204,7 @@ fn understood(
                 visibility: ms(m.visibility_ms),
                 reclaim: m.reclaim && member.is_some(),
                 member,
+                holder: m.holder,
             }
         }
         Message::GroupDeadLetter(GroupOffset { count: Some(_), .. })
@@ -200,7 +255,7 @@ fn hand_on(
     stream: &mut Stream,
     principal: &Arc<Principal>,
     wanted: &Wanted<'_>,
-    what: GroupWhat,
+    mut what: GroupWhat,
     cx: &mut Cx<'_>,
 ) {
     let Wanted { name, shard, group, lease, request_id, right } = *wanted;
@@ -226,6 +281,9 @@ fn hand_on(
     if !route.is_durable() {
         return write_error(stream, &Refusal::invalid("consumer groups need a durable stream"));
     }
+    if let Err(refusal) = check_delay(&mut what, route, &cx.limits.groups) {
+        return write_error(stream, &refusal);
+    }
     let placed = match place(route, Placing::Shard(shard)) {
         Ok(placed) => placed,
         Err(RouteError::OtherNode { node, addr, generation })
@@ -237,14 +295,28 @@ fn hand_on(
         }
         Err(error) => return write_error(stream, &Refusal::from_route(&error)),
     };
+    let answering = answering(&what, stream.features, request_id, incarnation);
+    let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
+    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+}
+
+/// The kind of response that a request gets.
+fn answering(
+    what: &GroupWhat,
+    features: Features,
+    request_id: RequestId,
+    incarnation: Incarnation,
+) -> Answering {
     let told = RecordFields {
-        skipped: stream.features.contains(Features::GROUP_SKIPPED),
-        times: stream.features.contains(Features::RECORD_TIMESTAMPS),
-        view: metadata::view(stream.features, stream.features.contains(Features::GROUP_PUBLISHER)),
+        skipped: features.contains(Features::GROUP_SKIPPED),
+        times: features.contains(Features::RECORD_TIMESTAMPS),
+        view: metadata::view(features, features.contains(Features::GROUP_PUBLISHER)),
     };
-    let answering = match what {
+    match what {
         GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
-        GroupWhat::Status => Answering::GroupStatus { request_id, incarnation },
+        GroupWhat::Status | GroupWhat::Details | GroupWhat::Configure { .. } | GroupWhat::Report(_) => {
+            Answering::GroupStatus { request_id, incarnation }
+        }
         GroupWhat::Extend { .. }
         | GroupWhat::DeadLetters
         | GroupWhat::Seek { .. }
@@ -257,19 +329,40 @@ fn hand_on(
         | GroupWhat::DeadLetter { .. }
         | GroupWhat::Discard { .. }
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
-    };
-    let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
-    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+    }
 }
 
-/// Writes the response to `group_status`.
-pub(super) fn write_status(
+/// Refuses a nack whose record would be removed before it is due. The shard checks those of a report one by one.
+fn check_delay(what: &mut GroupWhat, route: &StreamRoute, settings: &GroupSettings) -> Result<(), Refusal> {
+    let Some(age_ms) = route.log.and_then(|retention| retention.age_ms) else { return Ok(()) };
+    match what {
+        GroupWhat::Report(from) => from.retention_ms = Some(age_ms),
+        GroupWhat::Nack { delay, .. } if settings.outlasts(*delay, age_ms) => {
+            let message = format!("the delay exceeds the stream's retention age of {} s", age_ms / 1_000);
+            return Err(Refusal { message: message.into(), ..Refusal::invalid("") });
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Writes the response to a group extension. Returns false if `reply` is of another kind.
+pub(super) fn write_extension(
     request_id: RequestId,
     incarnation: Incarnation,
-    shard: &ShardStatus,
+    reply: &Reply,
     out: &mut BytesMut,
-) {
-    Body::new(&StatusResponse { incarnation, shard: *shard }).message(request_id).encode_frame(out);
+) -> bool {
+    let (name, body) = match reply {
+        Reply::GroupStatus(shard) => {
+            (status::NAME, Body::new(&StatusResponse { incarnation, shard: **shard }))
+        }
+        Reply::GroupDetails(found) | Reply::Configured(found) => (details::NAME, Body::new(found)),
+        Reply::Claims(response) => (claims::NAME, Body::new(response)),
+        _ => return false,
+    };
+    body.named(name, request_id).encode_frame(out);
+    true
 }
 
 /// Writes the response to a poll.

@@ -161,6 +161,10 @@ impl Refusal {
             | GroupRefused::MemberName
             | GroupRefused::NoRecords
             | GroupRefused::AckCount
+            | GroupRefused::NotEnabled
+            | GroupRefused::Setting(_)
+            | GroupRefused::TooShort
+            | GroupRefused::TooLong { .. }
             | GroupRefused::NeverHandedOut
             | GroupRefused::InFuture { .. }
             | GroupRefused::TooOld { .. } => ErrorCode::InvalidRequest,

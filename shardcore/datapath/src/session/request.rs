@@ -15,7 +15,7 @@ use felix_wire::flags::Flags;
 use felix_wire::id::ShardIndex;
 
 use super::cache::{cache_request, cache_shards};
-use super::group::{group_request, status_request};
+use super::group::{extension_request, group_request};
 use super::inspect::{shard_inspect, subscriptions_list};
 use super::keys::key_list;
 use super::lease::lease_request;
@@ -118,7 +118,7 @@ impl Session {
                 self.leader_watch = Some(id);
                 self.announce_leaders();
             }
-            Message::Extension(m) if status_request(stream, &principal, &m, cx) => {}
+            Message::Extension(m) if extension_request(stream, (&principal, self.number), &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),
             other if cache_request(stream, &principal, &other, cx) => {}
             other if group_request(stream, (&principal, number), &other, cx) => {}

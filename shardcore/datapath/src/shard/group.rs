@@ -27,9 +27,10 @@ use super::log::{Committed, Failure, ShardLog, Timeouts, Writer};
 use super::mail::PageLoss;
 use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
+use crate::env::Env;
 use crate::id::{RequestToken, Requester};
 use crate::projection::group::{
-    GroupOutput, GroupPage, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId,
+    Clock, GroupOutput, GroupPage, GroupRefused, GroupsCore, Notice, Poll, PollId,
 };
 use crate::store::LogAt;
 use ahead::Ahead;
@@ -77,9 +78,10 @@ pub struct GroupShard {
 
 impl GroupShard {
     /// The groups stored in `log`. Call `read_on` next.
-    pub fn open(log: ShardLog, settings: GroupSettings, records: RecordsAt) -> GroupShard {
-        let mut groups = GroupsCore::new(settings, records.start, records.end);
+    pub fn open(log: ShardLog, records: RecordsAt, env: &Env) -> GroupShard {
+        let mut groups = GroupsCore::new(env.limits.groups, records.start, records.end);
         groups.set_holes(&records.holes);
+        set_conditions(&mut groups, env);
         if !log.is_replaying() {
             groups.replayed();
         }
@@ -97,6 +99,16 @@ impl GroupShard {
             answers: Vec::new(),
             outputs: Vec::new(),
         }
+    }
+
+    /// Takes the time and the fleet features. Call it before anything that may change a group.
+    pub fn set_conditions(&mut self, env: &Env) {
+        set_conditions(&mut self.groups, env);
+    }
+
+    /// See [`GroupsCore::stalled_at`].
+    pub fn stalled_at(&self) -> Option<usize> {
+        self.groups.stalled_at()
     }
 
     /// Takes over from a standby, before `read_on`.
@@ -191,7 +203,7 @@ impl GroupShard {
 
     fn carry_out(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
         let Request::Group(request) = request else { return };
-        let GroupRequest { group, lease, what } = *request;
+        let GroupRequest { group, lease, mut what } = *request;
         if let Err(why) = self.groups.check_lease(&group, lease) {
             return self.answers.push((requester, Reply::Refused(RequestRefused::Group(why))));
         }
@@ -200,6 +212,9 @@ impl GroupShard {
         }
         if matches!(what, GroupWhat::Status | GroupWhat::List(_)) {
             self.update_holes(cx);
+        }
+        if let GroupWhat::Report(from) = &mut what {
+            from.read_only = self.has_no_space(cx);
         }
         let (now, out) = (cx.now, &mut self.outputs);
         let done = |done: Result<(), GroupRefused>| done.map(|()| Reply::Written);
@@ -232,6 +247,12 @@ impl GroupShard {
                 .map(|(offset, moved)| Reply::Position { offset, moved }),
             GroupWhat::Describe => self.groups.describe(&group).map(Reply::Group),
             GroupWhat::Status => self.groups.status(&group).map(Box::new).map(Reply::GroupStatus),
+            GroupWhat::Report(from) => self.groups.report(&group, &from, now, out).map(Reply::Claims),
+            GroupWhat::Details => self.groups.details(&group).map(Box::new).map(Reply::GroupDetails),
+            GroupWhat::Configure { options, if_unset } => {
+                let configured = self.groups.configure(&group, options, if_unset, now, out);
+                configured.and_then(|()| self.groups.details(&group)).map(Box::new).map(Reply::Configured)
+            }
             GroupWhat::Delete => self.groups.delete(&group, now, out).map(Reply::Existed),
             GroupWhat::List(managed) => {
                 Ok(Reply::Groups(self.groups.list(&group, GROUP_LIST_MAX, |name| managed.has(name))))
@@ -249,15 +270,24 @@ impl GroupShard {
         what: GroupWhat,
         cx: &mut ShardCx<'_>,
     ) {
-        let GroupWhat::Poll { connection, max_records, record_bytes_max, wait, visibility, member, reclaim } =
-            what
+        let GroupWhat::Poll {
+            connection,
+            max_records,
+            record_bytes_max,
+            wait,
+            visibility,
+            member,
+            reclaim,
+            holder,
+        } = what
         else {
             return;
         };
         let id = PollId(self.next_poll);
         self.next_poll += 1;
         let wait_until = (wait > Duration::ZERO).then(|| cx.now + wait);
-        let poll = Poll { id, connection, max_records, visibility, wait_until, member, reclaim, lease };
+        let poll =
+            Poll { id, connection, max_records, visibility, wait_until, member, reclaim, lease, holder };
         match self.groups.poll(&group, poll, cx.now, &mut self.outputs) {
             Ok(()) => {
                 self.polls.insert(id, OpenPoll { requester, group, record_bytes_max });
@@ -428,4 +458,9 @@ impl GroupShard {
             self.instance.reply(requester, Reply::Polled(Vec::new()), cx.out);
         }
     }
+}
+
+fn set_conditions(groups: &mut GroupsCore, env: &Env) {
+    let clock = Clock { now: env.now, steady_ms: env.steady_ms };
+    groups.set_conditions(clock, &env.timeline, env.routes.cluster.queues);
 }

@@ -12,15 +12,17 @@ use bytes::Bytes;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
+use felix_wire::client::group::claims::ClaimsResponse;
+use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::client::group::status::ShardStatus;
-use felix_wire::id::{LeaseId, Offset, ProducerId, Sequence};
+use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
 
 use super::mail::UnknownOutcome;
 use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
 use crate::id::Requester;
 use crate::projection::cache::Condition;
-use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Seek};
+use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Report, Seek};
 use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
 
@@ -225,6 +227,14 @@ pub enum GroupWhat {
         visibility: Duration,
         member: Option<Box<[u8]>>,
         reclaim: bool,
+        holder: Option<HolderId>,
+    },
+    /// Extends and settles a worker's claims.
+    Report(Box<Report>),
+    Details,
+    Configure {
+        options: GroupOptions,
+        if_unset: bool,
     },
     Ack {
         offset: Offset,
@@ -298,7 +308,11 @@ impl Request {
             }
             Request::Group(request) => matches!(
                 request.what,
-                GroupWhat::DeadLetters | GroupWhat::Describe | GroupWhat::Status | GroupWhat::List(_)
+                GroupWhat::DeadLetters
+                    | GroupWhat::Describe
+                    | GroupWhat::Status
+                    | GroupWhat::Details
+                    | GroupWhat::List(_)
             ),
         }
     }
@@ -316,6 +330,7 @@ impl Request {
             Request::Group(request) => {
                 let member = match &request.what {
                     GroupWhat::Poll { member, .. } => member.as_ref().map_or(0, |member| member.len()),
+                    GroupWhat::Report(from) => size_of_val(&from.report.claims[..]),
                     _ => 0,
                 };
                 request.group.len() + member
@@ -375,6 +390,10 @@ pub enum Reply {
     },
     Group(GroupInfo),
     GroupStatus(Box<ShardStatus>),
+    GroupDetails(Box<Details>),
+    /// The details after a change of settings.
+    Configured(Box<Details>),
+    Claims(ClaimsResponse),
     Groups(GroupPage),
     Existed(bool),
     /// A group member's leases.

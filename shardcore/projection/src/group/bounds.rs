@@ -13,7 +13,7 @@ use felix_wire::id::Offset;
 
 use super::durable::{Durable, Lost};
 use super::one::Group;
-use super::{GroupOutput, GroupRefused, GroupsCore, note};
+use super::{GroupOutput, GroupRefused, GroupsCore};
 
 /// A group was past the end of the log and was moved back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub struct Rewind {
 pub struct Notice {
     pub lost: Lost,
     pub rewind: Option<Rewind>,
+    /// An ordered group has read only records without keys.
+    pub lacks_keys: bool,
 }
 
 impl GroupsCore {
@@ -45,7 +47,8 @@ impl GroupsCore {
                 self.notices.entry(name.clone()).or_default().rewind = Some(rewind);
             }
             let lost = group.shard_starts(self.extent.start, self.extent, &self.holes);
-            note(&mut self.changed, at, group.has_changes());
+            let (now, found_end) = (self.clock.now, self.found_end);
+            self.with(at, now, &mut Vec::new(), |group, _, _, _| group.await_holders(now, found_end));
             self.note_lost(at, lost);
         }
     }
@@ -53,7 +56,8 @@ impl GroupsCore {
     /// Ends the replay with the groups that `other` replayed from the same log.
     pub fn adopt(&mut self, other: GroupsCore) {
         let holes = std::mem::take(&mut self.holes);
-        *self = GroupsCore { extent: self.extent, holes, found_end: self.found_end, ..other };
+        let GroupsCore { extent, found_end, clock, enabled, .. } = *self;
+        *self = GroupsCore { extent, holes, found_end, clock, enabled, ..other };
         self.replayed();
     }
 
@@ -111,10 +115,11 @@ impl GroupsCore {
         let lag = Some(self.describe(group)?.lag);
         let group = self.names.get(group).map(|at| &self.groups[*at].1);
         let lost = group.map(|group| group.durable.lost()).unwrap_or_default();
+        let settings = self.settings.with(group.map(|group| group.durable.options()).unwrap_or_default());
         Ok(ShardStatus {
             start: Offset(self.extent.start),
-            visibility_ms: u64::try_from(self.settings.visibility.as_millis()).unwrap_or(u64::MAX),
-            attempts_max: self.settings.attempts_max,
+            visibility_ms: u64::try_from(settings.visibility.as_millis()).unwrap_or(u64::MAX),
+            attempts_max: settings.attempts_max,
             lag,
             lost_records: lost.records,
             lost_dead_letters: lost.dead_letters,

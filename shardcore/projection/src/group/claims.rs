@@ -1,6 +1,6 @@
 //! Tracks which consumer holds which records of one group. Scope: one per group; none of it is durable.
 //! Owns: a slot for every unfinished record that was delivered or awaits redelivery, stored once per run of consecutive
-//! records with equal slots; the times at which claims and delays end.
+//! records with equal slots; the times at which claims end.
 //! Invariants: runs are non-empty and disjoint, so a record has at most one slot; a run appears once in `timers` if it
 //! waits for a time, in `ready` if it is ready, and in `held_by` if a named member holds it; an operation costs O(log
 //! runs) for each run that it changes.
@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_runtime::clock::Tick;
-use felix_wire::id::LeaseId;
+use felix_wire::id::{HolderId, LeaseId};
 
 /// Identifies a poll. The caller chooses the id and must not reuse it until the poll is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,13 +29,25 @@ pub enum State {
     /// Being read for a poll.
     Reserved { poll: PollId },
     /// Delivered to a consumer.
-    Claimed { until: Tick, member: Option<MemberId>, connection: ConnectionId, lease: Option<LeaseId> },
+    Claimed {
+        until: Tick,
+        member: Option<MemberId>,
+        connection: ConnectionId,
+        lease: Option<LeaseId>,
+        holding: Option<Holding>,
+    },
     /// Ready for redelivery. Records reclaimed from a predecessor go first.
     Ready { reclaimed: bool },
-    /// To be redelivered at `until`.
-    Delayed { until: Tick },
     /// Out of attempts, but the dead-letter list is full.
     Exhausted,
+}
+
+/// The worker that reports on a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holding {
+    pub holder: HolderId,
+    /// The worker runs no other record.
+    pub alone: bool,
 }
 
 /// An unfinished record.
@@ -44,6 +56,16 @@ pub struct Slot {
     /// How many times it has been delivered.
     pub attempts: u32,
     pub state: State,
+}
+
+impl Slot {
+    /// The worker that holds the record.
+    pub fn holder(&self) -> Option<HolderId> {
+        match self.state {
+            State::Claimed { holding, .. } => holding.map(|holding| holding.holder),
+            _ => None,
+        }
+    }
 }
 
 /// Consecutive records `start..end` with equal slots.
@@ -74,7 +96,7 @@ impl Run {
 pub struct Counts {
     /// Reserved or claimed.
     pub in_flight: usize,
-    /// Awaiting redelivery, now or later.
+    /// Awaiting redelivery.
     pub owed: usize,
 }
 
@@ -150,12 +172,12 @@ impl Claims {
         self.within(start, end).next()
     }
 
-    /// When the next claim or delay ends.
+    /// When the next claim ends.
     pub fn next_timer(&self) -> Option<Tick> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Records whose claim or delay has ended by `now`.
+    /// Records whose claim has ended by `now`.
     pub fn due(&self, now: Tick) -> Option<Run> {
         self.timers.first().filter(|(at, _)| *at <= now).and_then(|(_, at)| self.run_of(*at))
     }
@@ -220,9 +242,6 @@ impl Claims {
             State::Ready { reclaimed } => {
                 self.ready.insert((!reclaimed, start));
             }
-            State::Delayed { until } => {
-                self.timers.insert((until, start));
-            }
             State::Exhausted => {
                 self.exhausted.insert(start);
             }
@@ -245,9 +264,6 @@ impl Claims {
             }
             State::Ready { reclaimed } => {
                 self.ready.remove(&(!reclaimed, start));
-            }
-            State::Delayed { until } => {
-                self.timers.remove(&(until, start));
             }
             State::Exhausted => {
                 self.exhausted.remove(&start);
@@ -348,10 +364,16 @@ mod tests {
                 let name = [b"a", b"b"][rng.below(2) as usize];
                 let member = rng.chance(500_000).then(|| claims.member(name));
                 let lease = rng.chance(300_000).then(|| LeaseId(rng.below(2)));
-                State::Claimed { until: at, member, connection: ConnectionId(rng.below(2)), lease }
+                State::Claimed {
+                    until: at,
+                    member,
+                    connection: ConnectionId(rng.below(2)),
+                    lease,
+                    holding: None,
+                }
             }
             3 => State::Ready { reclaimed: rng.chance(500_000) },
-            _ => State::Delayed { until: at },
+            _ => State::Exhausted,
         }
     }
 
@@ -365,7 +387,7 @@ mod tests {
         let in_flight = count(|state| matches!(state, State::Reserved { .. } | State::Claimed { .. }));
         assert_eq!(claims.counts(), Counts { in_flight, owed: model.len() - in_flight });
         let timed = model.iter().filter_map(|(at, slot)| match slot.state {
-            State::Claimed { until, .. } | State::Delayed { until } => Some((until, *at)),
+            State::Claimed { until, .. } => Some((until, *at)),
             _ => None,
         });
         let first = timed.min();

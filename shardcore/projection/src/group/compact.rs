@@ -101,7 +101,7 @@ impl GroupsCore {
             let snapshot = group.durable.snapshot();
             changes += snapshot.len();
             run.step_bytes += bytes_of(&group.durable, name);
-            drafts.push(Draft { group: name.clone(), changes: snapshot });
+            drafts.push(Draft::new(name, snapshot, self.enabled));
         }
         if drafts.is_empty() {
             run.durable = Some(self.claimed_end);

@@ -5,8 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_wire::client::group::details::GroupOptions;
+use felix_wire::id::HolderId;
+
 use super::ranges::Ranges;
-use super::record::Change;
+use super::record::{Change, Setting};
 
 /// What retention took from a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,7 +33,15 @@ impl std::ops::AddAssign for Lost {
     }
 }
 
-/// A group's durable state: its position, finished records, dead letters and attempt counts.
+/// A record that has been delivered without being finished.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Retry {
+    attempts: u32,
+    /// Zero unless its last attempt ended in a worker's nack, or in one with a delay.
+    due_ms: u64,
+}
+
+/// A group's durable state: its settings, position, finished records, dead letters, retries and workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Durable {
     /// None before the first change.
@@ -39,10 +50,13 @@ pub struct Durable {
     done: Ranges,
     /// Finished and in the dead-letter list.
     dead: Ranges,
-    attempts: BTreeMap<u64, u32>,
+    attempts: BTreeMap<u64, Retry>,
     /// Not finished, below the position.
     redriven: BTreeSet<u64>,
     lost: Lost,
+    options: GroupOptions,
+    /// Each worker's grace period, in milliseconds.
+    holders: BTreeMap<HolderId, u64>,
 }
 
 impl Durable {
@@ -53,7 +67,51 @@ impl Durable {
 
     /// How many ranges and records it lists.
     pub fn entries(&self) -> usize {
-        self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
+        self.done.ranges()
+            + self.dead.ranges()
+            + self.attempts.len()
+            + self.redriven.len()
+            + self.holders.len()
+    }
+
+    /// The group's own settings.
+    pub fn options(&self) -> GroupOptions {
+        self.options
+    }
+
+    /// The workers that may hold claims, with their grace periods in milliseconds.
+    pub fn holders(&self) -> &BTreeMap<HolderId, u64> {
+        &self.holders
+    }
+
+    /// The number of acknowledged records above the position.
+    pub fn done_ahead(&self) -> u64 {
+        self.done.len()
+    }
+
+    /// The number of records that await another attempt.
+    pub fn retries(&self) -> usize {
+        self.attempts.len()
+    }
+
+    /// One past the last record that awaits another attempt.
+    pub fn retries_end(&self) -> u64 {
+        self.attempts.last_key_value().map_or(0, |(at, _)| at.saturating_add(1))
+    }
+
+    /// When a nacked record is due, in steady time.
+    pub fn due_ms(&self, at: u64) -> Option<u64> {
+        self.attempts.get(&at).map(|retry| retry.due_ms).filter(|due_ms| *due_ms > 0)
+    }
+
+    /// The due times of the retries from `at` on.
+    pub fn due_times_from(&self, at: u64) -> impl Iterator<Item = u64> {
+        self.attempts.range(at..).map(|(_, retry)| retry.due_ms)
+    }
+
+    /// Whether the record holds back later ones with its key in an ordered group.
+    pub fn needs_key(&self, at: u64) -> bool {
+        !self.is_finished(at) || self.options.block_on_dead_letter && self.dead.contains(at)
     }
 
     /// The dead letters.
@@ -68,7 +126,7 @@ impl Durable {
 
     /// The number of failed deliveries of a record, according to the log.
     pub fn attempts(&self, at: u64) -> u32 {
-        self.attempts.get(&at).copied().unwrap_or(0)
+        self.attempts.get(&at).map_or(0, |retry| retry.attempts)
     }
 
     /// The end of a run of finished records that starts at `at`, not necessarily the longest. `None` if `at` is
@@ -110,7 +168,7 @@ impl Durable {
     /// The approximate number of changes in a [`Self::snapshot`].
     pub fn changes(&self) -> usize {
         let fixed = if self.lost.is_empty() { 2 } else { 5 };
-        fixed + self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
+        fixed + self.entries()
     }
 
     /// Everything that retention has taken from the group.
@@ -132,8 +190,7 @@ impl Durable {
     /// One past the highest offset that the group has any state for.
     pub fn reach(&self) -> u64 {
         let finished = self.done.iter().chain(self.dead.iter()).map(|(_, end)| end);
-        let attempted = self.attempts.last_key_value().map(|(at, _)| at.saturating_add(1));
-        finished.chain(attempted).chain(self.position).max().unwrap_or(0)
+        finished.chain(self.position).fold(self.retries_end(), u64::max)
     }
 
     /// Forgets offsets from `end` on. The caller logs a [`Self::snapshot`] afterwards.
@@ -149,8 +206,8 @@ impl Durable {
         match change {
             Change::Forget => *self = Durable::default(),
             Change::Position { at } => {
-                let dead = std::mem::take(&mut self.dead);
-                *self = Durable { position: Some(at), dead, lost: self.lost, ..Durable::default() };
+                (self.done, self.attempts, self.redriven) = Default::default();
+                self.position = Some(at);
             }
             Change::Done { base, count } => {
                 let end = base.saturating_add(count);
@@ -161,9 +218,17 @@ impl Durable {
             }
             Change::Attempts { at, attempts } => {
                 if !self.is_finished(at) {
-                    self.attempts.insert(at, attempts);
+                    self.attempts.insert(at, Retry { attempts, due_ms: 0 });
                 }
             }
+            Change::Due { at, due_ms } => {
+                if !self.is_finished(at) {
+                    self.attempts.entry(at).or_default().due_ms = due_ms;
+                }
+            }
+            Change::Holder { holder, grace_ms: 0 } => _ = self.holders.remove(&holder),
+            Change::Holder { holder, grace_ms } => _ = self.holders.insert(holder, grace_ms),
+            Change::Set { setting, value } => setting.set(&mut self.options, value),
             Change::Dead { base, count } => {
                 let end = base.saturating_add(count);
                 self.finish(base, end);
@@ -233,9 +298,12 @@ impl Durable {
         let dead = self.dead.iter().map(|(base, end)| Change::Dead { base, count: end - base });
         changes.extend(done.chain(dead));
         changes.extend(self.redriven.iter().map(|at| Change::Redrive { at: *at }));
-        changes.extend(
-            self.attempts.iter().map(|(at, attempts)| Change::Attempts { at: *at, attempts: *attempts }),
-        );
+        for (&at, &Retry { attempts, due_ms }) in &self.attempts {
+            changes.push(Change::Attempts { at, attempts });
+            changes.extend((due_ms > 0).then_some(Change::Due { at, due_ms }));
+        }
+        changes.extend(self.holders.iter().map(|(&holder, &grace_ms)| Change::Holder { holder, grace_ms }));
+        changes.extend(Setting::changes(&GroupOptions::default(), &self.options));
         changes
     }
 }

@@ -3,14 +3,16 @@
 //! the shard's.
 //! Owns: the groups; which of them wait for a deadline or for records; the progress of their log's compaction.
 //! Invariants: replaying the log rebuilds a group's durable state (`tests.rs`); a change is logged before any response
-//! that reveals it; claims are in memory only, so at worst a record is redelivered.
+//! that reveals it; claims are in memory only, and workers reassert theirs to a new leader.
 //! Not here: reading the records to deliver (`shard`), members' names (`session`).
 
 mod bounds;
 pub mod claims;
 mod compact;
 pub mod durable;
+mod keys;
 mod one;
+mod queues;
 pub mod ranges;
 pub mod record;
 mod refusal;
@@ -23,9 +25,10 @@ use std::time::Duration;
 
 use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
-use felix_runtime::clock::Tick;
+use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::planted::{self, Defect};
-use felix_wire::id::{LeaseId, Offset};
+use felix_wire::client::group::details::Backoff;
+use felix_wire::id::{HolderId, LeaseId, Offset};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use slab::Slab;
 
@@ -35,6 +38,7 @@ pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
 use durable::Durable;
+pub use one::{Clock, Report, Seen};
 use one::{Extent, Group, Outcome};
 use record::Change;
 pub use refusal::{GroupRefused, check_group_name, check_member_name};
@@ -49,6 +53,18 @@ pub const DEAD_RANGES_MAX: usize = 65_536;
 pub const RECLAIMS_MAX: usize = 16_384;
 /// The records per group in flight while its tenant has no memory left. It keeps working, and that frees memory.
 pub const IN_FLIGHT_WHEN_FULL: usize = 64;
+/// The most delayed and blocked records per group, and the most that await another attempt. At either limit the group reads
+/// no further. A packed snapshot of both fits one batch.
+pub const BACKLOG_MAX: usize = 1 << 20;
+pub const RETRIES_MAX: usize = 1 << 18;
+/// A new leader waits for a worker for its visibility timeout, within these bounds. The shorter is four heartbeats. The
+/// longer is what a client needs to notice a dead connection and reconnect.
+pub const GRACE_MIN: Duration = Duration::from_secs(2);
+pub const GRACE_MAX: Duration = Duration::from_secs(8);
+/// No consumer could settle shorter claims, so every record would be dead-lettered.
+const VISIBILITY_MIN: Duration = Duration::from_millis(100);
+/// Drafts with more changes than this are packed.
+const UNPACKED_MAX: usize = 4_096;
 /// The most claims that expire in one step.
 const LAPSES_MAX: usize = 2_048;
 /// A group that is unused for this long keeps only its durable state.
@@ -95,10 +111,12 @@ pub struct Poll {
     pub reclaim: bool,
     /// The shard lease under which the client polls.
     pub lease: Option<LeaseId>,
+    /// The worker that will report on the claims.
+    pub holder: Option<HolderId>,
 }
 
 /// Records to read for a poll, in response order. Read as many as fit the response, but at least one, then call
-/// [`GroupsCore::fetched`].
+/// [`GroupsCore::screen`] and [`GroupsCore::fetched`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
     pub poll: PollId,
@@ -164,12 +182,22 @@ pub enum Seek {
 pub struct Draft {
     group: Box<str>,
     changes: Vec<Change>,
+    packed: bool,
 }
 
 impl Draft {
+    /// Unless `queues` is `enabled`, due times and workers stay in memory.
+    fn new(group: &str, mut changes: Vec<Change>, enabled: bool) -> Draft {
+        if !enabled {
+            changes.retain(|change| !matches!(change, Change::Due { .. } | Change::Holder { .. }));
+        }
+        Draft { group: group.into(), packed: enabled && changes.len() > UNPACKED_MAX, changes }
+    }
+
     /// Appends the payload of its record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        record::encode(&self.group, &self.changes, out);
+        let encode = if self.packed { record::encode_packed } else { record::encode };
+        encode(&self.group, &self.changes, out);
     }
 }
 
@@ -177,7 +205,7 @@ impl Draft {
 ///
 /// Memory: a group has at most twice `in_flight_max` unfinished records of about 200 bytes, [`DEAD_RANGES_MAX`]
 /// dead-letter ranges, [`POLLS_MAX`] polls and [`RECLAIMS_MAX`] names. Records finished out of order take one range
-/// between each two unfinished records.
+/// between each two unfinished records. Up to [`BACKLOG_MAX`] delayed records take 16 bytes each.
 #[derive(Debug)]
 pub struct GroupsCore {
     settings: GroupSettings,
@@ -200,6 +228,10 @@ pub struct GroupsCore {
     spare_last_attempts: bool,
     full: bool,
     notices: BTreeMap<Box<str>, Notice>,
+    clock: Clock,
+    timeline: Timeline,
+    /// The cluster has enabled the fleet feature `queues`.
+    enabled: bool,
 }
 
 impl GroupsCore {
@@ -223,6 +255,9 @@ impl GroupsCore {
             spare_last_attempts: false,
             full: false,
             notices: BTreeMap::new(),
+            clock: Clock::default(),
+            timeline: Timeline::default(),
+            enabled: false,
         }
     }
 
@@ -282,6 +317,7 @@ impl GroupsCore {
         let forgotten = |change: &&Change| match change {
             Change::Done { .. } => planted::is(Defect::AckForgotten),
             Change::Position { .. } => planted::is(Defect::SeekForgotten),
+            Change::Due { .. } => planted::is(Defect::DelayForgotten),
             _ => false,
         };
         changes.iter().filter(|change| !forgotten(change)).for_each(|change| group.durable.apply(*change));
@@ -332,14 +368,17 @@ impl GroupsCore {
         out: &mut Vec<GroupOutput>,
         work: impl FnOnce(&mut Group, Extent, &GroupSettings, &mut Vec<Outcome>) -> T,
     ) -> T {
-        let (extent, settings) = (self.extent, self.settings);
         let (_, group) = &mut self.groups[at];
+        let (extent, settings) = (self.extent, self.settings.with(group.durable.options()));
+        group.set_conditions(self.clock, self.full);
         let mut outcomes = Vec::new();
         let done = work(group, extent, &settings, &mut outcomes);
         let in_flight_max =
             settings.in_flight_max.min(if self.full { IN_FLIGHT_WHEN_FULL } else { usize::MAX });
-        group.pump(now, extent, &GroupSettings { in_flight_max, ..settings }, &mut outcomes);
-        let (deadline, waits, changed) = (group.next_deadline(), group.waiting() > 0, group.has_changes());
+        let settings = GroupSettings { in_flight_max, ..settings };
+        group.pump(now, extent, &settings, &mut outcomes);
+        let (deadline, waits, changed) =
+            (group.next_deadline(&settings), group.waiting() > 0, group.has_changes());
         for outcome in outcomes {
             out.push(match outcome {
                 Outcome::Fetch(fetch) => GroupOutput::Fetch(fetch),
@@ -463,8 +502,8 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, _, _| group.ack(offset.0, count, now, extent))
     }
 
-    /// Returns a record for redelivery after `delay`. A nonzero `attempts` must match the current claim. The attempt is
-    /// not counted if the record is `unread`.
+    /// Returns a record for redelivery after `delay`, or else the group's backoff. A nonzero `attempts` must match the
+    /// current claim. The attempt is not counted if the record is `unread`.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
@@ -478,6 +517,9 @@ impl GroupsCore {
     ) -> Result<(), GroupRefused> {
         let at = self.known(group, offset)?;
         self.with(at, now, out, |group, extent, settings, _| {
+            let backoff = group.durable.options().backoff(Backoff::default());
+            let attempt = group.durable.attempts(offset.0).saturating_add(1);
+            let delay = if delay.is_zero() && !unread { backoff.delay(attempt) } else { delay };
             group.nack((offset.0, attempts), (delay, unread), (now, extent), settings)
         })
     }
@@ -666,6 +708,7 @@ impl GroupsCore {
         self.idle_next = some.last().map_or(0, |last| last + 1);
         for at in some {
             let Some((_, group)) = self.groups.get_mut(at) else { continue };
+            group.shrink_backlog();
             if group.idle_since().is_some_and(|since| since + idle <= now) {
                 group.rest(self.extent);
                 if group.durable == Durable::default() {
@@ -680,7 +723,7 @@ impl GroupsCore {
         let mut drafts = Vec::new();
         for at in std::mem::take(&mut self.changed) {
             let Some((name, group)) = self.groups.get_mut(at) else { continue };
-            drafts.push(Draft { group: name.clone(), changes: group.take_changes() });
+            drafts.push(Draft::new(name, group.take_changes(), self.enabled));
             // The group was deleted and has no polls.
             if group.durable == Durable::default() && group.idle_since().is_some() {
                 self.remove(at);

@@ -4,6 +4,8 @@
 //! new records; the position passes a record only when it is finished.
 //! Not here: the records' bytes, the group log (`super`).
 
+mod backlog;
+mod holders;
 mod polls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +22,10 @@ use super::record::Change;
 use super::{
     DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, IN_FLIGHT_WHEN_FULL, RECLAIMS_MAX, Rewind,
 };
+use backlog::Backlog;
+pub use backlog::{Clock, Seen};
+use holders::Holders;
+pub use holders::Report;
 use polls::PollRequest;
 
 /// The memory of an attempt count or a range, and of a run of claims or a poll.
@@ -57,7 +63,10 @@ pub struct Group {
     /// The latest run of offsets without records. The record after it may go to a later poll.
     gap: Range<u64>,
     claims: Claims,
-    /// The first record not delivered since the group was loaded from the log.
+    backlog: Backlog,
+    holders: Holders,
+    clock: Clock,
+    /// The first record not reached since the group was loaded from the log.
     next: u64,
     /// Records at or above this offset were never delivered, by this process or an earlier one.
     handed_end: u64,
@@ -79,20 +88,16 @@ pub struct Group {
 impl Group {
     /// A group loaded from its log, or a new one. Records below `found_end` predate this process.
     pub fn new(durable: Durable, extent: Extent, found_end: u64) -> Group {
-        let next = durable.position().unwrap_or(extent.start);
-        let mut group = Group { durable, next, handed_end: found_end, ..Group::default() };
-        let redriven: Vec<u64> = group.durable.redriven().iter().copied().collect();
-        for at in redriven {
-            let attempts = group.durable.attempts(at);
-            group.claims.set(at, Slot { attempts, state: State::Ready { reclaimed: false } });
-        }
+        let mut group = Group { durable, handed_end: found_end, ..Group::default() };
+        group.rescan(extent);
         group
     }
 
     /// When the group was last used, or `None` if it holds state that the log lacks.
     pub fn idle_since(&self) -> Option<Tick> {
         let busy = self.claims.counts().in_flight > 0
-            || self.claims.next_timer().is_some()
+            || self.backlog.len() > 0
+            || self.holders.next_deadline().is_some()
             || !self.waiting.is_empty()
             || !self.reading.is_empty()
             || !self.changes.is_empty();
@@ -103,7 +108,10 @@ impl Group {
     pub fn memory_bytes(&self) -> usize {
         let entries = self.durable.entries().max(self.claims.len()).max(IN_FLIGHT_WHEN_FULL);
         let polls = self.waiting.len() + self.reading.len() + self.reclaims.len();
-        size_of::<Group>() + ENTRY_BYTES * entries + RUN_BYTES * (self.claims.runs() + polls)
+        size_of::<Group>()
+            + ENTRY_BYTES * entries
+            + RUN_BYTES * (self.claims.runs() + polls)
+            + self.backlog.memory_bytes()
     }
 
     /// Drops the non-durable state.
@@ -118,9 +126,10 @@ impl Group {
     }
 
     /// When the next claim, delay or wait ends.
-    pub fn next_deadline(&self) -> Option<Tick> {
-        let wait = self.waits.first().map(|(at, _)| *at);
-        self.claims.next_timer().into_iter().chain(wait).min()
+    pub fn next_deadline(&self, settings: &GroupSettings) -> Option<Tick> {
+        let earlier = |a: Option<Tick>, b: Option<Tick>| a.or(b).min(b.or(a));
+        let claims = earlier(self.claims.next_timer(), self.holders.next_deadline());
+        earlier(claims, earlier(self.next_wait_end(), self.next_due(settings)))
     }
 
     /// The number of waiting polls.
@@ -143,7 +152,7 @@ impl Group {
         self.claims.set_run(Run { slot, ..run });
     }
 
-    /// Ends claims and delays whose time has come, `budget` records at most, and returns how many. With `spare`, none is
+    /// Ends claims whose time has come, `budget` records at most, and returns how many. With `spare`, none is
     /// dead-lettered.
     pub fn lapse(
         &mut self,
@@ -159,12 +168,10 @@ impl Group {
             let Some(run) = due.and_then(|run| run.within(0, run.start + (budget - spent) as u64)) else {
                 return spent;
             };
-            match run.slot.state {
-                State::Delayed { .. } => self.owe(run, false),
-                _ if spare && run.slot.attempts >= settings.attempts_max => {
-                    self.release(run, State::Ready { reclaimed: false })
-                }
-                _ => self.fail(run, State::Ready { reclaimed: false }, settings, extent),
+            if spare && run.slot.attempts >= settings.attempts_max {
+                self.release(run, State::Ready { reclaimed: false });
+            } else {
+                self.expire(run, settings, extent);
             }
             spent += run.records() as usize;
         }
@@ -194,8 +201,15 @@ impl Group {
             self.claims.set(at, Slot { attempts, state: State::Exhausted });
             return self.change(Change::Attempts { at, attempts }, extent);
         }
+        self.list_as_dead(at, extent);
+    }
+
+    fn list_as_dead(&mut self, at: u64, extent: Extent) {
         self.claims.remove(at);
         self.change(Change::Dead { base: at, count: 1 }, extent);
+        if !self.durable.needs_key(at) {
+            self.release_keys([at]);
+        }
     }
 
     fn bury_exhausted(&mut self, extent: Extent) {
@@ -204,8 +218,7 @@ impl Group {
             if dead.ranges() >= DEAD_RANGES_MAX && dead.needs_range(at) {
                 return;
             }
-            self.claims.remove(at);
-            self.change(Change::Dead { base: at, count: 1 }, extent);
+            self.list_as_dead(at, extent);
         }
     }
 
@@ -251,6 +264,7 @@ impl Group {
         while let Some(run) = self.claims.first_within(from, end) {
             self.claims.remove_run(run.start, run.end);
             self.finish(run.start, run.records(), extent);
+            self.release_keys(run.start..run.end);
         }
         Ok(())
     }
@@ -281,15 +295,17 @@ impl Group {
     ) -> Result<(), GroupRefused> {
         self.used = now;
         let slot = self.held(at, attempts, extent)?;
-        let then = match delay.min(settings.visibility_max) {
-            Duration::ZERO => State::Ready { reclaimed: false },
-            delay => State::Delayed { until: now + delay },
-        };
+        let then = State::Ready { reclaimed: false };
         let run = Run { start: at, end: at + 1, slot };
         if unread {
             self.release(run, then);
         } else {
             self.fail(run, then, settings, extent);
+        }
+        // A worker's nack always leaves a due time, which shows that the attempt did not end in a crash.
+        let is_logged = !delay.is_zero() || !unread && slot.holder().is_some();
+        if is_logged && self.claims.get(at).is_some_and(|slot| slot.state == then) {
+            self.retry_after(at, delay.min(settings.visibility_max), now, extent);
         }
         Ok(())
     }
@@ -325,14 +341,17 @@ impl Group {
         if dead.contains(at) {
             return Ok(());
         }
-        if self.claims.get(at).is_none() {
+        let in_backlog = self.has_reached(at) && at >= extent.start || self.durable.due_ms(at).is_some();
+        if self.claims.get(at).is_none() && (!in_backlog || self.durable.is_finished(at)) {
             self.held(at, 0, extent)?;
         }
         if dead.ranges() >= DEAD_RANGES_MAX && dead.needs_range(at) {
             return Err(GroupRefused::TooManyDeadLetters);
         }
-        self.claims.remove(at);
-        self.change(Change::Dead { base: at, count: 1 }, extent);
+        if self.claims.get(at).is_none() {
+            self.cancel_delay(at);
+        }
+        self.list_as_dead(at, extent);
         Ok(())
     }
 
@@ -346,6 +365,7 @@ impl Group {
             return Err(GroupRefused::NotListed);
         }
         self.change(Change::Discard { base: at, count: 1 }, extent);
+        self.release_keys([at]);
         self.bury_exhausted(extent);
         Ok(())
     }
@@ -379,7 +399,9 @@ impl Group {
             return;
         }
         for run in self.claims.held_elsewhere(member, connection) {
-            self.fail(run, State::Ready { reclaimed: true }, settings, extent);
+            if !self.challenge(run) {
+                self.fail(run, State::Ready { reclaimed: true }, settings, extent);
+            }
         }
     }
 
@@ -391,12 +413,13 @@ impl Group {
         }
         self.void_claims();
         self.change(Change::Position { at: to }, extent);
-        self.next = to;
+        self.rescan(extent);
         (to, true)
     }
 
     fn void_claims(&mut self) {
         self.claims = Claims::default();
+        self.holders.void();
         for request in self.reading.values_mut() {
             request.wanted.clear();
         }
@@ -413,7 +436,8 @@ impl Group {
         out.extend(
             std::mem::take(&mut self.waiting).into_values().map(|request| Outcome::Empty(request.poll.id)),
         );
-        self.next = extent.start;
+        self.holders = Holders::default();
+        self.rescan(extent);
         existed
     }
 
@@ -464,6 +488,7 @@ impl Group {
         self.next = self.next.max(start);
         if below {
             self.change(Change::Start { at: start }, extent);
+            self.trim_backlog(start);
         }
         self.bury_exhausted(extent);
         lost
@@ -473,12 +498,17 @@ impl Group {
     pub fn info(&self, extent: Extent, holes: &Holes) -> GroupInfo {
         let counts = self.claims.counts();
         let position = self.durable.position().unwrap_or(0).max(extent.start);
+        let mut lag = holes.count_records(Offset(position)..Offset(extent.end));
+        if self.backlog.len() > 0 {
+            // One delayed record can hold the position back for days.
+            lag = lag.min(extent.end.saturating_sub(position).saturating_sub(self.durable.done_ahead()));
+        }
         GroupInfo {
             committed: self.durable.position().map(Offset),
             tail: Offset(extent.end),
-            lag: holes.count_records(Offset(position)..Offset(extent.end)),
+            lag,
             in_flight: counts.in_flight as u64,
-            owed: counts.owed as u64,
+            owed: (counts.owed + self.backlog.delayed()) as u64,
             dead_letters: self.durable.dead().len(),
         }
     }

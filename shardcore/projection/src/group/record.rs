@@ -1,13 +1,19 @@
 //! The records of a group log. Scope: values.
 //! Owns: the layout (`docs/reference/log-format.md`): version 1, kind 1, length of the group's name (1), the name, then changes of 17
-//! bytes: code (1), offset (8), count (8).
+//! bytes: code (1), offset (8), count (8). Kind 2 packs the same changes, so that a large snapshot fits one batch.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`durable`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use felix_wire::client::group::details::GroupOptions;
+use felix_wire::id::HolderId;
+
 use crate::record::{Fields, RECORD_VERSION, RecordFault};
 
 const CHANGES: u8 = 1;
+const PACKED: u8 = 2;
+/// The value of a setting that uses the default.
+const UNSET: u64 = u64::MAX;
 /// The maximum length of a group name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Bytes of one change.
@@ -32,6 +38,64 @@ pub enum Change {
     Redrive { at: u64 },
     /// The shard now starts at `at`; earlier records are gone.
     Start { at: u64 },
+    /// A record was nacked, and is due at this steady time. A later `Attempts` erases it.
+    Due { at: u64, due_ms: u64 },
+    /// A worker may hold claims, and a new leader waits this long for it. Zero removes the worker.
+    Holder { holder: HolderId, grace_ms: u64 },
+    /// One of the group's own settings has changed.
+    Set { setting: Setting, value: u64 },
+}
+
+/// A field of [`GroupOptions`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Setting {
+    Ordered = 1,
+    BlockOnDeadLetter,
+    MaxAttempts,
+    Visibility,
+    Backoff,
+    BackoffMax,
+}
+
+impl Setting {
+    const ALL: [Setting; 6] = [
+        Self::Ordered,
+        Self::BlockOnDeadLetter,
+        Self::MaxAttempts,
+        Self::Visibility,
+        Self::Backoff,
+        Self::BackoffMax,
+    ];
+
+    /// The changes that turn `before` into `after`.
+    pub fn changes(before: &GroupOptions, after: &GroupOptions) -> impl Iterator<Item = Change> {
+        let changed = Self::ALL.into_iter().filter(|setting| setting.get(before) != setting.get(after));
+        changed.map(|setting| Change::Set { setting, value: setting.get(after).unwrap_or(UNSET) })
+    }
+
+    fn get(self, options: &GroupOptions) -> Option<u64> {
+        match self {
+            Self::Ordered => options.ordered.then_some(1),
+            Self::BlockOnDeadLetter => options.block_on_dead_letter.then_some(1),
+            Self::MaxAttempts => options.max_attempts.map(u64::from),
+            Self::Visibility => options.visibility_ms,
+            Self::Backoff => options.backoff_ms,
+            Self::BackoffMax => options.backoff_max_ms,
+        }
+    }
+
+    /// Applies a stored value.
+    pub fn set(self, options: &mut GroupOptions, value: u64) {
+        let value = Some(value).filter(|value| *value != UNSET);
+        match self {
+            Self::Ordered => options.ordered = value == Some(1),
+            Self::BlockOnDeadLetter => options.block_on_dead_letter = value == Some(1),
+            Self::MaxAttempts => options.max_attempts = value.and_then(|value| value.max(1).try_into().ok()),
+            Self::Visibility => options.visibility_ms = value,
+            Self::Backoff => options.backoff_ms = value,
+            Self::BackoffMax => options.backoff_max_ms = value,
+        }
+    }
 }
 
 impl Change {
@@ -45,11 +109,13 @@ impl Change {
             Change::Discard { base, count } => (6, base, count),
             Change::Redrive { at } => (7, at, 0),
             Change::Start { at } => (8, at, 0),
+            Change::Due { at, due_ms } => (9, at, due_ms),
+            Change::Holder { holder, grace_ms } => (10, holder.0, grace_ms),
+            Change::Set { setting, value } => (11, setting as u64, value),
         }
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Change, RecordFault> {
-        let (code, at, count) = (fields.u8()?, fields.u64()?, fields.u64()?);
+    fn new(code: u8, at: u64, count: u64) -> Result<Change, RecordFault> {
         let change = match code {
             1 => Change::Forget,
             2 => Change::Position { at },
@@ -62,6 +128,15 @@ impl Change {
             6 => Change::Discard { base: at, count },
             7 => Change::Redrive { at },
             8 => Change::Start { at },
+            9 => Change::Due { at, due_ms: count },
+            10 => Change::Holder { holder: HolderId(at), grace_ms: count },
+            11 => {
+                let setting = Setting::ALL.into_iter().find(|setting| *setting as u64 == at);
+                Change::Set {
+                    setting: setting.ok_or(RecordFault::Malformed("a group setting"))?,
+                    value: count,
+                }
+            }
             other => return Err(RecordFault::Kind(other)),
         };
         let ranged = matches!(code, 3 | 5 | 6);
@@ -81,15 +156,19 @@ impl Change {
 /// The first fault in the payload.
 pub fn decode(payload: &[u8]) -> Result<(&str, Vec<Change>), RecordFault> {
     let (kind, mut fields) = Fields::open(payload)?;
-    if kind != CHANGES {
+    if kind != CHANGES && kind != PACKED {
         return Err(RecordFault::Kind(kind));
     }
     let name_len = usize::from(fields.u8()?);
     let name = std::str::from_utf8(fields.bytes(name_len)?);
     let name = name.map_err(|_| RecordFault::Malformed("the name of a group"))?;
     let mut changes = Vec::with_capacity(fields.left() / CHANGE_BYTES);
+    let mut at: u64 = 0;
     while fields.left() > 0 {
-        changes.push(Change::read(&mut fields)?);
+        let code = fields.u8()?;
+        at = if kind == PACKED { at.wrapping_add(read_varint(&mut fields)?) } else { fields.u64()? };
+        let count = if kind == PACKED { read_varint(&mut fields)? } else { fields.u64()? };
+        changes.push(Change::new(code, at, count)?);
     }
     Ok((name, changes))
 }
@@ -99,14 +178,51 @@ pub fn decode(payload: &[u8]) -> Result<(&str, Vec<Change>), RecordFault> {
 /// # Panics
 /// When the name is longer than [`NAME_BYTES_MAX`].
 pub fn encode(name: &str, changes: &[Change], out: &mut Vec<u8>) {
-    assert!(name.len() <= NAME_BYTES_MAX, "a name of {} bytes", name.len());
     out.reserve(3 + name.len() + changes.len() * CHANGE_BYTES);
-    out.extend_from_slice(&[RECORD_VERSION, CHANGES, name.len() as u8]);
-    out.extend_from_slice(name.as_bytes());
+    put_header(CHANGES, name, out);
     for change in changes {
         let (code, at, count) = change.fields();
         out.push(code);
         out.extend_from_slice(&at.to_le_bytes());
         out.extend_from_slice(&count.to_le_bytes());
     }
+}
+
+/// Like [`encode`], with each offset as its distance from the previous one and all numbers as varints.
+pub fn encode_packed(name: &str, changes: &[Change], out: &mut Vec<u8>) {
+    put_header(PACKED, name, out);
+    let mut previous = 0;
+    for change in changes {
+        let (code, at, count) = change.fields();
+        out.push(code);
+        for mut number in [at.wrapping_sub(std::mem::replace(&mut previous, at)), count] {
+            while number >= 0x80 {
+                out.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            out.push(number as u8);
+        }
+    }
+}
+
+fn put_header(kind: u8, name: &str, out: &mut Vec<u8>) {
+    assert!(name.len() <= NAME_BYTES_MAX, "a name of {} bytes", name.len());
+    out.extend_from_slice(&[RECORD_VERSION, kind, name.len() as u8]);
+    out.extend_from_slice(name.as_bytes());
+}
+
+/// Accepts only the shortest encoding.
+fn read_varint(fields: &mut Fields<'_>) -> Result<u64, RecordFault> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = fields.u8()?;
+        if shift == 63 && byte > 1 || shift > 0 && byte == 0 {
+            break;
+        }
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok(number);
+        }
+    }
+    Err(RecordFault::Malformed("a varint"))
 }

@@ -1,10 +1,12 @@
 //! Why group requests are refused. Scope: values.
 
+use std::time::Duration;
+
 use felix_wire::id::Offset;
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 
 use super::record::NAME_BYTES_MAX;
-use super::{GROUPS_MAX, POLLS_MAX};
+use super::{GROUPS_MAX, POLLS_MAX, VISIBILITY_MIN};
 
 /// Why a request is refused. Nothing changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +43,14 @@ pub enum GroupRefused {
     InFuture { tail: Offset },
     #[error("the shard begins at {start}")]
     TooOld { start: Offset },
+    #[error("group settings are not enabled; upgrade every broker, then run `felix cluster upgrade finish`")]
+    NotEnabled,
+    #[error("{0}")]
+    Setting(&'static str),
+    #[error("a group's visibility timeout must be at least {VISIBILITY_MIN:?}")]
+    TooShort,
+    #[error("a group's visibility timeout and backoff must not exceed the broker's limit of {max:?}")]
+    TooLong { max: Duration },
 }
 
 /// Checks the name of a group.

@@ -38,6 +38,7 @@ impl Shard {
             member: None,
             reclaim: false,
             lease: None,
+            holder: None,
         }
     }
 

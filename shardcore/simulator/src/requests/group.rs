@@ -137,6 +137,7 @@ impl GroupWorkload {
             reclaim: reclaim.is_some(),
             visibility_ms: self.plan.visibility_ms,
             lease: None,
+            holder: None,
         };
         Message::GroupPoll(poll).encode_frame(out);
         Ticket::Poll { call: around.now, holds, reclaim }

@@ -83,6 +83,7 @@ fn group_request<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
             consumer: m.consumer().map(Cow::Borrowed),
             reclaim: m.reclaim(),
             visibility_ms: m.visibility_ms(),
+            holder: m.holder().map(Into::into),
             lease: m.lease().map(LeaseId),
         })));
     }

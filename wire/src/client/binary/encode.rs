@@ -138,6 +138,7 @@ fn group_request(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
                 consumer,
                 reclaim: m.reclaim,
                 visibility_ms: m.visibility_ms,
+                holder: m.holder.map(|holder| holder.0),
                 lease: m.lease.map(LeaseId::get),
             };
             (fb::Body::GroupPoll, fb::GroupPoll::create(b, &args).as_union_value(), m.request_id)

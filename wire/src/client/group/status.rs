@@ -16,6 +16,9 @@ pub const NAME: &str = "group_status";
 /// The reason of the `stale_claim` refusal for a request that names another incarnation.
 pub const STREAM_RECREATED: &str = "stream_recreated";
 
+/// Larger bodies are not parsed. The longest list of claims fits.
+const BODY_LEN_MAX: usize = 2 << 20;
+
 /// The request body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusRequest {
@@ -61,7 +64,7 @@ pub struct ShardStatus {
     pub rewound_to: Option<Offset>,
 }
 
-/// An encoded [`StatusRequest`] or [`StatusResponse`].
+/// The encoded request or response of a group extension.
 #[derive(Debug)]
 pub struct Body(Option<Box<RawValue>>);
 
@@ -74,15 +77,27 @@ impl Body {
     /// The message that carries this body.
     #[must_use]
     pub fn message(&self, request_id: RequestId) -> Message<'_> {
+        self.named(NAME, request_id)
+    }
+
+    /// The message of another group extension that carries this body.
+    #[must_use]
+    pub fn named(&self, name: &'static str, request_id: RequestId) -> Message<'_> {
         let body = self.0.as_deref().map(RawJson);
-        Message::Extension(Extension { name: NAME.into(), request_id: Some(request_id), body })
+        Message::Extension(Extension { name: name.into(), request_id: Some(request_id), body })
     }
 }
 
 /// Decodes a request or response. Returns `None` for another extension or a malformed body.
 #[must_use]
 pub fn decode<T: DeserializeOwned>(message: &Extension<'_>) -> Option<(RequestId, T)> {
-    let body = message.body.filter(|_| message.name == NAME)?;
+    decode_named(NAME, message)
+}
+
+/// Like [`decode`], for another group extension.
+#[must_use]
+pub fn decode_named<T: DeserializeOwned>(name: &str, message: &Extension<'_>) -> Option<(RequestId, T)> {
+    let body = message.body.filter(|body| message.name == name && body.0.get().len() <= BODY_LEN_MAX)?;
     Some((message.request_id?, serde_json::from_str(body.0.get()).ok()?))
 }
 

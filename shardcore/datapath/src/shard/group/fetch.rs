@@ -16,7 +16,7 @@ use super::GroupShard;
 use super::ahead::Plan;
 use crate::logging::log;
 use crate::projection::commit::record::event_of;
-use crate::projection::group::{Fetch, PollId};
+use crate::projection::group::{Fetch, PollId, Seen};
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
@@ -224,30 +224,29 @@ impl Fetching {
         offsets
     }
 
-    /// The first record of the response, if it exceeds `bytes_max`. A record that large is always sent alone.
-    fn oversized(&self, bytes_max: usize) -> Option<Offset> {
-        let first = self.wanted.iter().zip(&self.found).find_map(|(offset, found)| match found {
-            Found::Record { payload, annotated, .. } => {
-                Some((*offset, Entry::stored(payload, *annotated).payload().len()))
+    /// Whether the record at `offset` exceeds `bytes_max`. A record that large is always sent alone.
+    fn is_oversized(&self, offset: Offset, bytes_max: usize) -> bool {
+        match self.wanted.iter().position(|wanted| *wanted == offset).map(|place| &self.found[place]) {
+            Some(Found::Record { payload, annotated, .. }) => {
+                Entry::stored(payload, *annotated).payload().len() > bytes_max
             }
-            _ => None,
-        });
-        first.filter(|(_, len)| *len > bytes_max).map(|(offset, _)| offset)
+            _ => false,
+        }
     }
 
-    /// The offsets that fit the response, in response order.
-    fn taken(&self) -> Vec<Offset> {
-        let mut bytes = 0;
-        let mut taken = Vec::with_capacity(self.wanted.len());
-        for (offset, found) in self.wanted.iter().zip(&self.found) {
-            let Found::Record { payload, .. } = found else { continue };
+    /// The records that fit the response, in response order.
+    fn seen(&self) -> impl Iterator<Item = Seen<'_>> {
+        let (mut bytes, mut first) = (0, true);
+        self.wanted[..self.at].iter().zip(&self.found).filter_map(move |(offset, found)| {
+            let Found::Record { payload, annotated, timestamp_ms } = found else { return None };
             bytes += payload.len();
-            if bytes > ANSWER_BYTES && !taken.is_empty() {
-                break;
-            }
-            taken.push(*offset);
-        }
-        taken
+            let seen = Seen {
+                offset: *offset,
+                entry: annotated.then_some(&payload[..]),
+                appended_ms: *timestamp_ms,
+            };
+            (std::mem::take(&mut first) || bytes <= ANSWER_BYTES).then_some(seen)
+        })
     }
 }
 
@@ -343,8 +342,10 @@ impl GroupShard {
                 let _ = self.groups.dead_letter(group, offset, cx.now, &mut self.outputs);
             }
         }
+        let taken = self.groups.screen(poll, fetching.seen(), cx.now);
         if let Some(open) = self.polls.get(&poll)
-            && let Some(offset) = fetching.oversized(open.record_bytes_max)
+            && let Some(&offset) =
+                taken.first().filter(|first| fetching.is_oversized(**first, open.record_bytes_max))
         {
             let why = format!(
                 "the record at offset {offset} exceeds the {} bytes that this client can poll and was dead-lettered; \
@@ -362,7 +363,7 @@ impl GroupShard {
         if let (Some(group), Some(hole)) = (&group, &fetching.hole) {
             self.groups.pass_hole(group, hole, cx.now, &mut self.outputs);
         }
-        let (taken, gone) = (fetching.taken(), fetching.which(&Found::Gone));
+        let gone = fetching.which(&Found::Gone);
         let handed = self.groups.fetched(poll, (&taken, &gone), cx.now, &mut self.outputs);
         let Some(handed) = handed else { return };
         let mut found = fetching.wanted.into_iter().zip(fetching.found);

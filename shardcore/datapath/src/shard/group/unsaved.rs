@@ -5,6 +5,7 @@
 //! Not here: the changes themselves (`projection::group`).
 
 use felix_logstore::record::BatchKind;
+use felix_wire::client::group::claims::ClaimOutcome;
 
 use super::GroupShard;
 use crate::projection::group::Draft;
@@ -55,6 +56,8 @@ impl GroupShard {
             | GroupWhat::DeadLetters
             | GroupWhat::Describe
             | GroupWhat::Status
+            | GroupWhat::Details
+            | GroupWhat::Report(_)
             | GroupWhat::Release(_)
             | GroupWhat::List(_) => false,
             // An unread nack does not change the log.
@@ -64,6 +67,7 @@ impl GroupShard {
             | GroupWhat::Discard { .. }
             | GroupWhat::Redrive { .. }
             | GroupWhat::Seek { .. }
+            | GroupWhat::Configure { .. }
             | GroupWhat::Delete => true,
         };
         (writes && self.has_no_space(cx))
@@ -124,8 +128,16 @@ impl GroupShard {
     /// Reports an unknown outcome for writes that found no space after all. Their changes are written once there is
     /// space.
     pub(super) fn doubt_writes(&mut self, cx: &mut ShardCx<'_>) {
-        let writes =
-            |reply: &Reply| matches!(reply, Reply::Written | Reply::Position { .. } | Reply::Existed(_));
+        let writes = |reply: &Reply| match reply {
+            Reply::Claims(claims) => claims
+                .outcomes
+                .iter()
+                .any(|own| matches!(own, ClaimOutcome::Settled | ClaimOutcome::DeadLettered)),
+            _ => matches!(
+                reply,
+                Reply::Written | Reply::Position { .. } | Reply::Existed(_) | Reply::Configured(_)
+            ),
+        };
         let answers = std::mem::take(&mut self.answers);
         let (doubted, rest): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, reply)| writes(reply));
         self.answers = rest;

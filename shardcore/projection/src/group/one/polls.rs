@@ -7,9 +7,14 @@ use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{LeaseId, Offset};
 
+use super::backlog::Scan;
 use super::{Extent, Group, Outcome};
-use crate::group::claims::{ConnectionId, PollId, Run, Slot, State};
+use crate::group::claims::{ConnectionId, Holding, PollId, Run, Slot, State};
 use crate::group::{Fetch, GroupRefused, GroupSettings, Handed, POLLS_MAX, Poll};
+
+/// How long a poll may outlast its wait while the group cannot tell yet whether there are records for it. An empty response
+/// would suggest that the queue is drained. It is well below the request timeout of clients.
+const OVERTIME: Duration = Duration::from_secs(5);
 
 /// A poll that is waiting for records, or whose records are being read.
 #[derive(Debug, Clone)]
@@ -20,6 +25,8 @@ pub(super) struct PollRequest {
     until: Tick,
     /// The runs being read for it, as (start, end).
     pub wanted: Vec<(u64, u64)>,
+    /// Its last read set records aside, so there may be more to find.
+    pub reads_on: bool,
 }
 
 impl Group {
@@ -44,11 +51,15 @@ impl Group {
         if let Some(member) = poll.member.as_deref().filter(|_| poll.reclaim) {
             self.reclaim(member, poll.connection, extent, settings);
         }
-        let request = if poll.visibility.is_zero() { settings.visibility } else { poll.visibility };
-        let visibility = request.min(settings.visibility_max);
+        if poll.holder.is_some() && poll.wait_until.is_none() && self.holders.is_waiting() {
+            // The worker has reserved handlers for this poll, which its other shards can use.
+            self.fenced.push(poll.id);
+            return Ok(());
+        }
+        let visibility = settings.claim_time(poll.visibility);
         let until = poll.wait_until.unwrap_or(now);
         let place = self.waiting.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.wait(place, PollRequest { poll, visibility, until, wanted: Vec::new() });
+        self.wait(place, PollRequest { poll, visibility, until, wanted: Vec::new(), reads_on: false });
         Ok(())
     }
 
@@ -61,7 +72,7 @@ impl Group {
         }
     }
 
-    /// Starts a newer lease: records claimed under earlier leases become ready at once, and their polls get nothing.
+    /// Starts a newer lease: polls under earlier leases get nothing, and their claims end unless a live worker holds them.
     fn fence(
         &mut self,
         lease: LeaseId,
@@ -72,6 +83,9 @@ impl Group {
     ) {
         self.lease = Some(lease);
         for run in self.claims.under_other_leases(lease) {
+            if self.challenge(run) {
+                continue;
+            }
             // They must not overtake the records that the earlier holder has already released.
             let then = State::Ready { reclaimed: false };
             match run.slot.state {
@@ -89,7 +103,7 @@ impl Group {
         let reading = self.reading.iter_mut().filter(|(_, request)| leased(request));
         let mut reserved = Vec::new();
         for (id, request) in reading {
-            request.until = now;
+            (request.until, request.reads_on) = (now, false);
             reserved.push((*id, std::mem::take(&mut request.wanted)));
         }
         for (id, wanted) in reserved {
@@ -113,9 +127,15 @@ impl Group {
     /// Assigns available records to waiting polls in arrival order, and ends expired waits.
     pub fn pump(&mut self, now: Tick, extent: Extent, settings: &GroupSettings, out: &mut Vec<Outcome>) {
         out.extend(self.fenced.drain(..).map(Outcome::Empty));
-        while let Some((place, first)) = self.waiting.first_key_value() {
-            let (place, id, most) = (*place, first.poll.id, first.poll.max_records as usize);
-            let wanted = self.gather(id, most as u64, extent, settings);
+        self.check_holders(now, extent, settings);
+        self.wake_due(now, settings);
+        while let Some((place, first)) = self.waiting.first_key_value().filter(|_| !self.holders.is_waiting())
+        {
+            let (place, id, most) = (*place, first.poll.id, u64::from(first.poll.max_records));
+            let wanted = match self.backlog.unread() {
+                Some(unread) => self.read_keys(id, unread),
+                None => self.gather(id, most + self.backlog.surplus, now, extent, settings),
+            };
             if wanted.is_empty() {
                 break;
             }
@@ -125,11 +145,29 @@ impl Group {
             request.wanted = wanted;
             self.reading.insert(id, request);
         }
-        while let Some((_, place)) = self.waits.first().copied().filter(|(until, _)| *until <= now) {
+        while self.next_wait_end().is_some_and(|until| until <= now)
+            && let Some((_, place)) = self.waits.first().copied()
+        {
             if let Some(request) = self.stop_waiting(place) {
                 out.push(Outcome::Empty(request.poll.id));
             }
         }
+    }
+
+    /// When the first waiting poll gets an empty response.
+    pub(super) fn next_wait_end(&self) -> Option<Tick> {
+        let (until, _) = *self.waits.first()?;
+        Some(if self.holders.is_waiting() || self.backlog.scan.is_some() { until + OVERTIME } else { until })
+    }
+
+    /// Has a poll read the keys of `unread`, unless another poll is reading keys.
+    fn read_keys(&mut self, poll: PollId, unread: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
+        self.backlog.stalled = self.is_backlog_full(0);
+        if self.backlog.scan.is_some() || self.backlog.stalled {
+            return Vec::new();
+        }
+        self.backlog.scan = Some(Scan { poll, from: None });
+        unread
     }
 
     /// Reserves records for a poll, redeliveries first, and returns their runs.
@@ -137,6 +175,7 @@ impl Group {
         &mut self,
         poll: PollId,
         most: u64,
+        now: Tick,
         extent: Extent,
         settings: &GroupSettings,
     ) -> Vec<(u64, u64)> {
@@ -154,9 +193,14 @@ impl Group {
         }
         // A seek to a dead letter leaves the position past it.
         self.next = self.next.max(extent.start).max(self.durable.position().unwrap_or(0));
-        while room > 0 && self.claims.len() < in_flight_max {
+        let ordered = self.durable.options().ordered;
+        while room > 0
+            && self.claims.len() < in_flight_max
+            && self.backlog.scan.is_none_or(|scan| scan.poll == poll)
+        {
             self.next = self.durable.unfinished_from(self.next);
-            if self.next >= extent.end {
+            self.backlog.stalled = self.next < extent.end && self.is_backlog_full(self.next);
+            if self.next >= extent.end || self.backlog.stalled {
                 break;
             }
             if let Some(run) = self.claims.run_of(self.next) {
@@ -164,7 +208,15 @@ impl Group {
                 continue;
             }
             let (at, attempts) = (self.next, self.durable.attempts(self.next));
-            if attempts >= settings.attempts_max {
+            if ordered {
+                self.backlog.scan.get_or_insert(Scan { poll, from: Some(at) });
+            } else if let Some(due_ms) =
+                self.durable.due_ms(at).filter(|due_ms| *due_ms > self.clock.steady_ms(now))
+            {
+                self.next += 1;
+                self.delay(at, due_ms);
+                continue;
+            } else if attempts >= settings.attempts_max {
                 self.next += 1;
                 self.bury(at, attempts, extent);
                 continue;
@@ -200,6 +252,7 @@ impl Group {
             if self.reserved(at, at + 1, id).is_some() {
                 self.claims.remove(at);
                 self.finish(at, 1, extent);
+                self.release_keys([at]);
             }
         }
         let member = request.poll.member.as_deref().map(|name| self.claims.member(name));
@@ -214,8 +267,9 @@ impl Group {
                 continue;
             };
             let attempts = run.slot.attempts.saturating_add(1);
-            let Poll { connection, lease, .. } = request.poll;
-            let state = State::Claimed { until, member, connection, lease };
+            let Poll { connection, lease, holder, .. } = request.poll;
+            let holding = holder.map(|holder| Holding { holder, alone: false });
+            let state = State::Claimed { until, member, connection, lease, holding };
             self.claims.set_run(Run { slot: Slot { attempts, state }, ..run });
             handed.extend((run.start..run.end).map(|at| {
                 let skipped = (1..=at).take_while(|back| gone.binary_search(&Offset(at - back)).is_ok());
@@ -230,7 +284,11 @@ impl Group {
         }
         gone.iter().for_each(|at| self.note_gap(at.0..at.0 + 1));
         self.give_back(id, &std::mem::take(&mut request.wanted));
-        if handed.is_empty() && request.until > now {
+        if let Some(holder) = request.poll.holder.filter(|_| !handed.is_empty()) {
+            self.register(holder, request.visibility, now, extent);
+        }
+        let overtime = if std::mem::take(&mut request.reads_on) { OVERTIME } else { Duration::ZERO };
+        if handed.is_empty() && request.until + overtime > now {
             let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);
             self.wait(place, request);
             return None;
@@ -272,9 +330,16 @@ impl Group {
 
     /// Releases the parts of these runs that are still reserved for a poll, and so were not delivered.
     fn give_back(&mut self, id: PollId, wanted: &[(u64, u64)]) {
+        let scan_from = self.backlog.scan.take_if(|scan| scan.poll == id).and_then(|scan| scan.from);
         for (start, end) in wanted {
             while let Some(run) = self.reserved(*start, *end, id) {
-                self.owe(run, false);
+                if scan_from.is_some_and(|from| run.start >= from) {
+                    // Their keys are unknown, so the next scan must begin with them.
+                    self.claims.remove_run(run.start, run.end);
+                    self.next = self.next.min(run.start);
+                } else {
+                    self.owe(run, false);
+                }
             }
         }
     }

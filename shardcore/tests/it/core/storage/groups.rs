@@ -58,6 +58,7 @@ pub(super) fn poll(most: u32, wait: Duration) -> GroupWhat {
 pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat {
     GroupWhat::Poll {
         connection: ConnectionId(connection),
+        holder: None,
         max_records: most,
         record_bytes_max: usize::MAX,
         wait,
