@@ -32,6 +32,12 @@ pub enum Defect {
     LifeForgotten,
     /// A retried idempotent add is applied twice.
     AddCountedTwice,
+    /// Replay of a counter log ignores deduplication ids.
+    AddIdsForgotten,
+    /// Replay of a stream's log ignores deduplication ids.
+    RecordIdsForgotten,
+    /// Replay of a cache log ignores the tags that identify retried writes.
+    WriteTagsForgotten,
     /// Replay of a group log ignores acks.
     AckForgotten,
     /// A delivered record is not claimed.
@@ -112,6 +118,10 @@ impl Defect {
         Defect::OpenBatchShipped,
         Defect::ForwardReordered,
     ];
+
+    /// The defects that show only when clients repeat writes.
+    pub const REPEATS: [Defect; 3] =
+        [Defect::AddIdsForgotten, Defect::RecordIdsForgotten, Defect::WriteTagsForgotten];
 
     /// The defects that show only while a stream gains shards.
     pub const GROWTH: [Defect; 3] =

@@ -1,7 +1,7 @@
 //! Keys and values of one cache. Scope: per handle.
 //! Owns: building cache requests and interpreting their responses.
-//! Invariants: a write is retried only if it was not applied, since a second put could overwrite another client's, and
-//! a second delete would return a different value.
+//! Invariants: a write that may have been applied is retried only with its tag, since a second put could overwrite
+//! another client's, and a second delete would return a different value.
 //! Not here: routing requests (`request`), watching changes (`watch`).
 
 pub(crate) mod keys;
@@ -16,6 +16,7 @@ use felix_wire::client::{
     CacheCondition, CacheDelete, CacheDeleteIf, CacheGet, CachePut, CachePutIf, Message, ShardKind,
 };
 use felix_wire::features::Features;
+use felix_wire::id::RequestId;
 use felix_wire::limits::KEY_LEN_MAX;
 
 use crate::cache::watch::{WatchBuilder, Watched};
@@ -24,7 +25,7 @@ use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
-use crate::request::{Call, Place, Repeat, RequestError};
+use crate::request::{Call, Place, Read, Repeat, RequestError};
 
 /// A cache value with its version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +55,9 @@ pub struct Conditional {
 }
 
 /// A handle to a cache. Clones share their state.
+///
+/// If the response to a write is lost, the write is retried for up to a minute. It is applied once and returns its first
+/// result. In a cluster that has not finished its upgrade, the outcome is unknown instead.
 #[derive(Clone)]
 pub struct Cache {
     place: Arc<Place>,
@@ -104,6 +108,9 @@ impl Cache {
     ///
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes, or a TTL that overflows 64 bits of milliseconds, is `Invalid`.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the write may still be applied, at most once. Read the key to find out.
     pub async fn put(
         &self,
         key: &str,
@@ -117,18 +124,20 @@ impl Cache {
             let (value, request_id) = (value.clone(), Some(id));
             Message::CachePut(CachePut { tenant_id, namespace, cache, key, value, request_id, ttl_ms })
         };
-        self.place
-            .answer(call, message, |answer| match answer {
-                Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
-                _ => None,
-            })
-            .await
+        self.write(call, message, |answer| match answer {
+            Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
+            _ => None,
+        })
+        .await
     }
 
     /// Sets a key if `condition` holds.
     ///
     /// # Errors
     /// As [`Cache::put`]. A failed condition is not an error; check [`Conditional::applied`].
+    ///
+    /// # Cancellation
+    /// As [`Cache::put`].
     pub async fn put_if(
         &self,
         key: &str,
@@ -156,38 +165,43 @@ impl Cache {
                 request_id,
             })
         };
-        self.place.answer(call, message, conditional).await
+        self.write(call, message, conditional).await
     }
 
     /// Removes a key and returns its previous value.
     ///
     /// # Errors
     /// As [`Cache::get`].
+    ///
+    /// # Cancellation
+    /// As [`Cache::put`].
     pub async fn delete(&self, key: &str) -> Result<Option<Bytes>, RequestError> {
         let call = self.call("cache_delete", Features::CACHE_DELETE, key, Repeat::Twice).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id: Some(id) })
         };
-        self.place
-            .answer(call, message, |answer| match answer {
-                Message::CacheValue(value) => Some((value.request_id, value.value.as_ref().map(kept))),
-                _ => None,
-            })
-            .await
+        self.write(call, message, |answer| match answer {
+            Message::CacheValue(value) => Some((value.request_id, value.value.as_ref().map(kept))),
+            _ => None,
+        })
+        .await
     }
 
     /// Removes a key whose value has this version.
     ///
     /// # Errors
     /// As [`Cache::put_if`].
+    ///
+    /// # Cancellation
+    /// As [`Cache::put`].
     pub async fn delete_if(&self, key: &str, version: u64) -> Result<Conditional, RequestError> {
         let call = self.call("cache_delete_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDeleteIf(CacheDeleteIf { tenant_id, namespace, cache, key, version, request_id })
         };
-        self.place.answer(call, message, conditional).await
+        self.write(call, message, conditional).await
     }
 
     /// Builds a watch on one key.
@@ -206,6 +220,20 @@ impl Cache {
     /// See [`RequestError`]. The code is `not_found` if the cache does not exist.
     pub async fn shard_count(&self) -> Result<u32, RequestError> {
         self.place.shard_count().await
+    }
+
+    /// Sends a write, with a tag if the cluster accepts that.
+    async fn write<'m, T: Send + 'static>(
+        &self,
+        mut call: Call,
+        message: impl Fn(RequestId) -> Message<'m> + Sync,
+        read: Read<T>,
+    ) -> Result<T, RequestError> {
+        let writer = self.place.shared().identity.writers.take();
+        if let Some(writer) = &writer {
+            (call.repeat, call.needs) = (Repeat::Tagged(writer.tag), call.needs.union(Features::QUEUES));
+        }
+        self.place.answer(call, message, read).await
     }
 
     async fn call(
@@ -249,7 +277,7 @@ pub(crate) fn check_key(key: &str) -> Result<(), RequestError> {
     Ok(())
 }
 
-fn conditional(answer: &Message<'_>) -> Option<(Option<felix_wire::id::RequestId>, Conditional)> {
+fn conditional(answer: &Message<'_>) -> Option<(Option<RequestId>, Conditional)> {
     match answer {
         Message::CacheConditionResult(result) => {
             let (applied, version) = (result.applied, result.version);

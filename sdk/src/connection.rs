@@ -6,6 +6,7 @@
 
 mod dial;
 mod events;
+mod pulse;
 mod stream;
 
 use std::borrow::Cow;
@@ -30,13 +31,14 @@ use crate::limits::{
     CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_PER_CONNECTION, LANES_PER_CONNECTION,
     STREAM_WINDOW_BYTES,
 };
-use crate::request::Pools;
+use crate::request::{Pools, Writers};
 use crate::retry::{OnRetry, Retry};
 use crate::tls::Transport;
 use crate::token::{Tokens, explain_refusal};
 use crate::trace::event;
 
 use events::EventRouter;
+use pulse::Pulse;
 pub(crate) use stream::{AuthedStream, FrameRecv};
 
 /// Binary layouts this client reads: all but publisher, which annotated frames carry, and append time.
@@ -91,6 +93,7 @@ impl Default for Deadlines {
 
 /// What every connection of a client shares.
 pub(crate) struct Identity {
+    pub(crate) writers: Writers,
     pub(crate) tenant: Arc<str>,
     pub(crate) tokens: Tokens,
     pub(crate) transport: Transport,
@@ -163,6 +166,7 @@ pub(crate) struct Link {
     granted: Granted,
     pools: Pools,
     router: EventRouter,
+    pulse: Arc<Pulse>,
     subscriptions: Arc<AtomicU32>,
     lanes: Arc<AtomicU32>,
     /// Falls when the broker turns out to allow fewer streams.
@@ -195,6 +199,7 @@ impl Link {
             router,
             subscriptions: Arc::default(),
             lanes: Arc::default(),
+            pulse: Pulse::start(),
             lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
             opening: Arc::default(),
         };
@@ -219,9 +224,9 @@ impl Link {
         self.connection.remote_address()
     }
 
-    /// Whether the connection is not yet known to be closed.
+    /// Whether the connection is not yet known to be closed or to have expired.
     pub(crate) fn is_live(&self) -> bool {
-        self.connection.close_reason().is_none()
+        self.connection.close_reason().is_none() && !self.pulse.has_stopped()
     }
 
     /// Completes when the connection ends. Does not keep the link alive.
@@ -338,6 +343,7 @@ impl Link {
             }
             other => return Err(unexpected("auth", &other)),
         };
+        self.identity.writers.learn(stream.granted.features);
         if stream.granted.form() == Form::Binary {
             stream.recv.take_binary_messages();
         }

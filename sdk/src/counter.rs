@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use felix_wire::client::{CounterAdd, CounterGet, Message, ShardKind};
 use felix_wire::features::Features;
 use felix_wire::id::RequestId;
@@ -13,7 +14,8 @@ use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
-use crate::request::{Call, Numbers, Place, Repeat, RequestError, Written};
+use crate::record::check_id;
+use crate::request::{Call, Numbers, Once, Place, Repeat, RequestError, Written};
 
 /// A handle to a cache's counters. Clones share their state.
 #[derive(Clone)]
@@ -23,6 +25,16 @@ pub struct Counters {
 }
 
 debug_fields!(Counters { place });
+
+/// The result of [`Counters::add_once`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Added {
+    /// The sum right after the first add with this id.
+    pub sum: i64,
+    /// An earlier call had the same id, so this one added nothing.
+    pub duplicate: bool,
+}
 
 impl Client {
     /// Returns a handle to a cache's counters without contacting the broker. Counter keys are separate from the
@@ -42,10 +54,33 @@ impl Counters {
     ///
     /// # Errors
     /// See [`RequestError`]. An add that would overflow 64 bits is refused and changes nothing.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the add may still count, at most once. Use [`Counters::add_once`] to repeat it safely.
     pub async fn add(&self, key: &str, delta: i64) -> Result<i64, RequestError> {
+        Ok(self.send_add(key, delta, None).await?.sum)
+    }
+
+    /// Like [`Counters::add`], unless an add to this counter had the same `id` within the cache's deduplication window,
+    /// which is 10 minutes by default. The id has 1 to 128 bytes.
+    ///
+    /// # Errors
+    /// As [`Counters::add`]. It fails if the cluster does not support ids.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the add may still count. It is safe to repeat the call with the same id.
+    pub async fn add_once(&self, key: &str, delta: i64, id: impl AsRef<[u8]>) -> Result<Added, RequestError> {
+        check_id(id.as_ref()).map_err(RequestError::invalid)?;
+        self.send_add(key, delta, Some(Bytes::copy_from_slice(id.as_ref()))).await
+    }
+
+    async fn send_add(&self, key: &str, delta: i64, id: Option<Bytes>) -> Result<Added, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let call = Call::new("counter_add", Features::COUNTERS, shard, Repeat::Twice);
+        let call = match id {
+            Some(_) => Call::new("counter_add with an id", Features::QUEUES, shard, Repeat::Twice),
+            None => Call::new("counter_add", Features::COUNTERS, shard, Repeat::Twice),
+        };
         let message = |request_id, number: Option<_>| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             let (producer_id, sequence) = number.unzip();
@@ -58,11 +93,12 @@ impl Counters {
                 request_id,
                 producer_id,
                 sequence,
+                id: id.clone(),
             })
         };
-        match self.numbers.write(&self.place, call, message, value).await? {
-            Written::Answer(Some(sum)) => Ok(sum),
-            Written::Answer(None) => Err(unknown("the response to counter_add has no sum")),
+        match self.numbers.write(&self.place, call, message, added).await? {
+            Written::Answer(Once { result: Some(sum), duplicate }) => Ok(Added { sum, duplicate }),
+            Written::Answer(_) => Err(unknown("the response to counter_add has no sum")),
             Written::OffsetMismatch(_) => {
                 Err(unknown("the response to counter_add has an unexpected offset"))
             }
@@ -88,6 +124,9 @@ impl Counters {
     ///
     /// # Errors
     /// See [`RequestError`]. If the response is lost, the outcome is unknown.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the counter may still be deleted.
     pub async fn delete(&self, key: &str) -> Result<Option<i64>, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
@@ -105,6 +144,11 @@ fn value(answer: &Message<'_>) -> Option<(Option<RequestId>, Option<i64>)> {
         Message::CounterValue(value) => Some((Some(value.request_id), value.value)),
         _ => None,
     }
+}
+
+fn added(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Option<i64>>)> {
+    let Message::CounterValue(sum) = answer else { return None };
+    Some((Some(sum.request_id), Once { result: sum.value, duplicate: sum.duplicate }))
 }
 
 fn unknown(cause: &str) -> RequestError {

@@ -99,7 +99,7 @@ pub use cache::watch::{Change, Watch, WatchBuilder, WatchError, WatchItem, Watch
 pub use cache::{Cache, Condition, Conditional, Entry};
 pub use client::{Client, ClientBuilder, ConnectionEvent, ConnectionState};
 pub use connection::Deadlines;
-pub use counter::Counters;
+pub use counter::{Added, Counters};
 #[cfg(feature = "refresh")]
 pub use credential::Credential;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
@@ -116,12 +116,12 @@ pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
 pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};
 pub use name::StreamName;
 pub use publish::{
-    AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt, Unkeyed,
+    AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt, Stored, Unkeyed,
 };
 pub use record::Record;
 pub use request::{ConditionError, ReadError, RequestError};
 pub use retry::Retry;
-pub use state::{CommitBuilder, Committed, State, StateEntry};
+pub use state::{CommitBuilder, Committed, CommittedOnce, State, StateEntry};
 pub use subscribe::{
     Event, Gap, Item, Notice, Position, Positions, ShardProgress, Shards, Start, SubscribeBuilder,
     Subscription, SubscriptionRecords,

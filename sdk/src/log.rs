@@ -197,6 +197,9 @@ impl Log {
     ///
     /// # Errors
     /// [`ConditionError::OffsetMismatch`] if the offset differs; otherwise see [`RequestError`].
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the whole batch may still be stored. A repeat with the same offset cannot store it twice.
     pub async fn publish_if(
         &self,
         target: Target,
@@ -210,6 +213,10 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::publish_if`]. It fails if the broker is too old for metadata or the cluster has not enabled it.
+    /// Records with ids are refused.
+    ///
+    /// # Cancellation
+    /// As [`Log::publish_if`].
     pub async fn publish_records_if(
         &self,
         target: Target,
@@ -242,6 +249,9 @@ impl Log {
             Target::Shard(shard) => (self.place.checked_shard(shard).await?, None, Some(ShardIndex(shard))),
         };
         let mut needs = Features::PUBLISH_CONDITIONAL;
+        if payloads.entries().any(|entry| entry.has_directives()) {
+            needs = needs.union(Features::QUEUES);
+        }
         if named.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }

@@ -22,6 +22,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_wire::client::directive::ID_HEADER;
 use felix_wire::id::Offset;
 use felix_wire::limits::BATCH_RECORDS_MAX;
 use tokio::sync::{Semaphore, TryAcquireError, oneshot};
@@ -104,6 +105,7 @@ pub enum Unkeyed {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
+    store_keys: bool,
     unkeyed: Unkeyed,
     ack: AckMode,
     budget_bytes: u32,
@@ -133,6 +135,7 @@ debug_fields!(PublisherBuilder { stream });
 impl PublisherBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
         let options = Options {
+            store_keys: false,
             unkeyed: Unkeyed::Shard(0),
             ack: AckMode::default(),
             budget_bytes: limits::PUBLISH_BUDGET_BYTES,
@@ -154,6 +157,13 @@ impl PublisherBuilder {
     /// Sets where records without a key go; shard 0 by default.
     pub fn unkeyed(mut self, unkeyed: Unkeyed) -> Self {
         self.options.unkeyed = unkeyed;
+        self
+    }
+
+    /// Sets whether [`Publisher::send`] and the other sends of bare payloads store their key with each record. By default
+    /// the key only selects the shard. Ordered groups need stored keys.
+    pub fn store_keys(mut self, store: bool) -> Self {
+        self.options.store_keys = store;
         self
     }
 
@@ -238,6 +248,9 @@ impl Publisher {
     /// # Errors
     /// Fails if the record or key is too large, or with [`PublishError::Closed`]. The receipt reports all other
     /// errors.
+    ///
+    /// # Cancellation
+    /// If this future is dropped before it completes, nothing is sent. Dropping the receipt does not cancel the send.
     pub async fn send(
         &self,
         record: impl Into<Bytes>,
@@ -249,6 +262,9 @@ impl Publisher {
     /// Queues 1 to 65,536 records as one atomic batch for the shard of `key`.
     ///
     /// # Errors
+    /// As [`Publisher::send`].
+    ///
+    /// # Cancellation
     /// As [`Publisher::send`].
     pub async fn send_batch(
         &self,
@@ -263,23 +279,38 @@ impl Publisher {
     /// # Errors
     /// As [`Publisher::send`]. The receipt fails with [`Error::NotServed`] if the broker is too old for metadata, and
     /// with [`PublishError::Refused`] if the cluster has not enabled it.
+    ///
+    /// # Cancellation
+    /// As [`Publisher::send`].
     pub async fn send_record(&self, record: &Record) -> Result<Receipt, PublishError> {
         let payloads = match record.is_plain() {
             true => Payloads::One(record.encode(false)),
             false => Payloads::Entry(record.encode(true)),
         };
-        self.send_payloads(payloads, record.key.clone()).await
+        self.send_payloads(payloads, self.routing_key(record)?.cloned()).await
     }
 
     /// Queues 1 to 65,536 records with the same key as one atomic batch. Use [`Publisher::send_record`] for different
-    /// keys; the publisher still merges them into frames.
+    /// keys; the publisher still merges them into frames. Records that repeat an id are left out of the batch.
     ///
     /// # Errors
-    /// [`Error::Config`] if the keys differ; otherwise as [`Publisher::send_record`].
+    /// [`Error::Config`] if the keys differ, or unkeyed records have different ids; otherwise
+    /// as [`Publisher::send_record`].
+    ///
+    /// # Cancellation
+    /// As [`Publisher::send`].
     pub async fn send_records(&self, records: &[Record]) -> Result<Receipt, PublishError> {
-        let key = records.first().and_then(|record| record.key.clone());
-        if records.iter().any(|record| record.key != key) {
-            return Err(Error::config("the records of one batch must have the same key").into());
+        let key = records.first().map_or(Ok(None), |first| self.routing_key(first))?.cloned();
+        for record in records {
+            if record.key != records[0].key {
+                return Err(Error::config("the records of one batch must have the same key").into());
+            }
+            if self.routing_key(record)? != key.as_ref() {
+                return Err(Error::config(
+                    "a batch of records with ids needs a key; or send each record by itself",
+                )
+                .into());
+            }
         }
         let annotated = !records.iter().all(Record::is_plain);
         let encoded = records.iter().map(|record| record.encode(annotated)).collect();
@@ -317,6 +348,9 @@ impl Publisher {
     /// The error of a send, from any clone, that has failed since the last flush and whose receipt was dropped or has not
     /// been awaited yet. If there are several, an unknown outcome takes precedence. Receipts still return their own errors.
     /// With [`AckMode::None`], [`PublishError::MayBeLost`] if frames may have been lost since the last flush.
+    ///
+    /// # Cancellation
+    /// Dropping the future ends only the wait. Queued records are still sent.
     pub async fn flush(&self) -> Result<(), PublishError> {
         self.core.flush().await
     }
@@ -325,6 +359,9 @@ impl Publisher {
     ///
     /// # Errors
     /// As [`Publisher::flush`].
+    ///
+    /// # Cancellation
+    /// If the future is dropped, queued records are still sent while the runtime lives, and other clones stay open.
     pub async fn close(self) -> Result<(), PublishError> {
         let outcome = self.core.flush().await;
         self.core.close();
@@ -347,7 +384,19 @@ impl Publisher {
         self.core.hurry()
     }
 
+    fn routing_key<'r>(&self, record: &'r Record) -> Result<Option<&'r Bytes>, Error> {
+        // Without acks, the broker's refusal would go unnoticed.
+        if !self.core.options().acked()
+            && record.headers.iter().any(|(name, _)| name == ID_HEADER)
+            && self.core.durable() == Some(false)
+        {
+            return Err(Error::config("deduplication ids need a durable stream"));
+        }
+        record.routing_key().map_err(Error::config)
+    }
+
     async fn send_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, PublishError> {
+        let payloads = payloads.with_key(key.as_ref().filter(|_| self.core.options().store_keys));
         payloads.check(key.as_ref(), self.core.names_len())?;
         let charge = self.charge(&payloads);
         let permit = match self.budget.clone().try_acquire_many_owned(charge) {
@@ -364,6 +413,7 @@ impl Publisher {
     }
 
     fn try_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, TryPublishError> {
+        let payloads = payloads.with_key(key.as_ref().filter(|_| self.core.options().store_keys));
         payloads.check(key.as_ref(), self.core.names_len())?;
         match self.budget.clone().try_acquire_many_owned(self.charge(&payloads)) {
             Ok(permit) => {
@@ -414,17 +464,47 @@ pub struct Published {
     pub offset: Option<Offset>,
 }
 
+/// Like [`Published`], for records with [ids](Record::id).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stored {
+    /// The shard.
+    pub shard: u32,
+    /// The offset of the send's first record or, if that is a duplicate, of its original.
+    pub offset: Option<Offset>,
+    /// How many of the send's records were left out because they repeat an id.
+    pub duplicates: u32,
+}
+
 /// A future for the result of one send. Dropping it does not cancel the send, and leaves a failure to
 /// [`Publisher::flush`]. With [`AckMode::None`] it is ready at once, with shard 0 and no offset, and means only
 /// that the send was queued.
 #[must_use = "the outcome of the send is here"]
 #[derive(Debug)]
 pub struct Receipt {
-    wait: Option<oneshot::Receiver<Result<Published, Box<Failure>>>>,
+    wait: Option<oneshot::Receiver<Result<Stored, Box<Failure>>>>,
 }
 
 impl Receipt {
-    fn waiting(wait: oneshot::Receiver<Result<Published, Box<Failure>>>) -> Self {
+    /// Like awaiting the receipt, and also reports duplicates.
+    ///
+    /// # Errors
+    /// The send failed.
+    pub async fn stored(mut self) -> Result<Stored, PublishError> {
+        std::future::poll_fn(|cx| self.poll_stored(cx)).await
+    }
+
+    fn poll_stored(&mut self, cx: &mut Context<'_>) -> Poll<Result<Stored, PublishError>> {
+        let Some(wait) = &mut self.wait else {
+            return Poll::Ready(Ok(Stored { shard: 0, offset: None, duplicates: 0 }));
+        };
+        Poll::Ready(match ready!(Pin::new(wait).poll(cx)) {
+            Ok(outcome) => outcome.map_err(|failure| failure.report()),
+            Err(_) => Err(PublishError::Closed),
+        })
+    }
+
+    fn waiting(wait: oneshot::Receiver<Result<Stored, Box<Failure>>>) -> Self {
         Self { wait: Some(wait) }
     }
 
@@ -437,13 +517,7 @@ impl Future for Receipt {
     type Output = Result<Published, PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(wait) = &mut self.wait else {
-            return Poll::Ready(Ok(Published { shard: 0, offset: None }));
-        };
-        Poll::Ready(match ready!(Pin::new(wait).poll(cx)) {
-            Ok(outcome) => outcome.map_err(|failure| failure.report()),
-            Err(_) => Err(PublishError::Closed),
-        })
+        self.poll_stored(cx).map_ok(|Stored { shard, offset, .. }| Published { shard, offset })
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
+use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER, INVALID_ID, is_valid_id};
 use felix_wire::client::{Entry, Headers};
 
 /// What a broker lacks if it cannot read annotated publishes.
@@ -76,6 +76,9 @@ impl Record {
     }
 
     /// Sets the deduplication id, of 1 to 128 bytes. It is stored as the header `felix-id`.
+    ///
+    /// A durable stream leaves out a record whose id its shard has stored within the deduplication window, which is 10
+    /// minutes by default. [`Receipt::stored`](crate::Receipt::stored) reports that. Without a key, the id selects the shard.
     #[must_use]
     pub fn id(self, id: impl Into<Bytes>) -> Self {
         self.replace_header(ID_HEADER, id.into())
@@ -114,6 +117,17 @@ impl Record {
         }
     }
 
+    /// What selects its shard: the key, or else the id.
+    ///
+    /// # Errors The id is invalid.
+    pub(crate) fn routing_key(&self) -> Result<Option<&Bytes>, String> {
+        let Some((_, id)) = self.headers.iter().rfind(|(name, _)| name == ID_HEADER) else {
+            return Ok(self.key.as_ref());
+        };
+        check_id(id.as_deref().unwrap_or_default())?;
+        Ok(self.key.as_ref().or(id.as_ref()))
+    }
+
     /// Whether it can be sent as a bare value.
     pub(crate) fn is_plain(&self) -> bool {
         self.value.is_some() && self.key.is_none() && self.headers.is_empty() && self.event_time.is_none()
@@ -124,7 +138,9 @@ impl Record {
         if !annotated {
             return self.value.clone().unwrap_or_default();
         }
-        let mut headers = Vec::new();
+        let size =
+            |(name, value): &(Bytes, Option<Bytes>)| 8 + name.len() + value.as_ref().map_or(0, Bytes::len);
+        let mut headers = Vec::with_capacity(self.headers.iter().map(size).sum());
         self.headers.iter().for_each(|(name, value)| Headers::push(&mut headers, name, value.as_deref()));
         let since_1970 = self.event_time.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
         let entry = Entry {
@@ -136,6 +152,11 @@ impl Record {
         };
         entry.to_bytes()
     }
+}
+
+/// # Errors The id is empty or too long.
+pub(crate) fn check_id(id: &[u8]) -> Result<(), String> {
+    if is_valid_id(id) { Ok(()) } else { Err(format!("{INVALID_ID}, not {}", id.len())) }
 }
 
 /// Rounds up, so that a delay is never shortened.

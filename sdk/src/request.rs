@@ -13,10 +13,12 @@ mod pipe;
 mod place;
 mod plan;
 mod pool;
+mod writers;
 
 pub use error::{ConditionError, ReadError, RequestError};
-pub(crate) use exchange::{Said, owner_of};
-pub(crate) use numbers::{Numbers, Written};
+pub(crate) use exchange::{Read, Said, owner_of};
+pub(crate) use numbers::{Numbers, Once, Written};
 pub(crate) use place::{Call, Place};
 pub(crate) use plan::Repeat;
 pub(crate) use pool::Pools;
+pub(crate) use writers::Writers;

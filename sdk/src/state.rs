@@ -15,7 +15,8 @@ use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
-use crate::request::{Call, ConditionError, Numbers, Place, Repeat, RequestError, Written};
+use crate::record::check_id;
+use crate::request::{Call, ConditionError, Numbers, Once, Place, Repeat, RequestError, Written};
 
 /// A handle to a stream's keyed state. Clones share their state.
 #[derive(Clone)]
@@ -44,6 +45,18 @@ pub struct Committed {
     pub shard: u32,
     /// The offset of its event, and the version of what it wrote.
     pub offset: Offset,
+}
+
+/// The result of [`CommitBuilder::send_once`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CommittedOnce {
+    /// The shard.
+    pub shard: u32,
+    /// The offset of the first write with this id.
+    pub offset: Offset,
+    /// An earlier write had the same id, so this commit changed nothing.
+    pub duplicate: bool,
 }
 
 /// One change of a commit.
@@ -165,7 +178,30 @@ impl CommitBuilder {
     /// # Errors
     /// [`ConditionError::OffsetMismatch`] if the shard's next offset is not the expected one; otherwise see
     /// [`RequestError`]. A key over 65,535 bytes or an unknown shard is `Invalid`.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the whole commit may still be applied, at most once. Use [`CommitBuilder::send_once`] to
+    /// repeat it safely.
     pub async fn send(self) -> Result<Committed, ConditionError> {
+        let CommittedOnce { shard, offset, .. } = self.send_with(None).await?;
+        Ok(Committed { shard, offset })
+    }
+
+    /// Like [`CommitBuilder::send`], unless a commit or record on this shard had the same `id` within the stream's
+    /// deduplication window, which is 10 minutes by default. The id has 1 to 128 bytes. A duplicate succeeds whatever offset
+    /// it expects.
+    ///
+    /// # Errors
+    /// As [`CommitBuilder::send`]. It fails if the cluster does not support ids.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the commit may still be applied. It is safe to repeat it with the same id.
+    pub async fn send_once(self, id: impl AsRef<[u8]>) -> Result<CommittedOnce, ConditionError> {
+        check_id(id.as_ref()).map_err(RequestError::invalid)?;
+        self.send_with(Some(Bytes::copy_from_slice(id.as_ref()))).await
+    }
+
+    pub(crate) async fn send_with(self, id: Option<Bytes>) -> Result<CommittedOnce, ConditionError> {
         check(self.entity_key.len())?;
         for change in &self.changes {
             let (Change::Put(key, _) | Change::Delete(key)) = change;
@@ -183,7 +219,10 @@ impl CommitBuilder {
         if self.shard.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
-        let call = Call::new("commit", needs, shard, Repeat::Twice);
+        let call = match id {
+            Some(_) => Call::new("commit with an id", needs.union(Features::QUEUES), shard, Repeat::Twice),
+            None => Call::new("commit", needs, shard, Repeat::Twice),
+        };
         let message = |request_id, number: Option<_>| {
             let (tenant_id, namespace, stream) = self.state.names();
             let (producer_id, sequence) = number.unzip();
@@ -199,10 +238,13 @@ impl CommitBuilder {
                 shard: self.shard.map(ShardIndex),
                 producer_id,
                 sequence,
+                id: id.clone(),
             })
         };
         match self.state.numbers.write(place, call, message, committed).await? {
-            Written::Answer(offset) => Ok(Committed { shard, offset }),
+            Written::Answer(Once { result: offset, duplicate }) => {
+                Ok(CommittedOnce { shard, offset, duplicate })
+            }
             Written::OffsetMismatch(tail) => Err(ConditionError::OffsetMismatch { tail }),
         }
     }
@@ -215,9 +257,11 @@ fn wire_change(change: &Change) -> WireChange<'_> {
     }
 }
 
-fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Offset)> {
+fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Offset>)> {
     match answer {
-        Message::CommitOk(ok) => Some((Some(ok.request_id), ok.offset)),
+        Message::CommitOk(ok) => {
+            Some((Some(ok.request_id), Once { result: ok.offset, duplicate: ok.duplicate }))
+        }
         _ => None,
     }
 }

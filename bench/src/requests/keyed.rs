@@ -71,6 +71,7 @@ impl Work for Keyed<'_> {
                 request_id: id,
                 producer_id: None,
                 sequence: None,
+                id: None,
             }),
             RequestKind::CacheGet | RequestKind::GroupPage => {
                 Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id: Some(id) })

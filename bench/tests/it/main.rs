@@ -2,6 +2,7 @@
 
 mod authorization;
 mod client;
+mod dedup;
 mod dev;
 mod durable;
 mod durable_faults;

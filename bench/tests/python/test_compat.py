@@ -154,6 +154,8 @@ def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finish
     with cluster(tmp_path, stored="clean") as dev:
         assert request(dev, register)[0] == 200
         assert request(dev, "POST /v1/nodes/extra/deregister")[0] == 200
+        for line in ["counter add sessions k --id a", "commit orders k e --id a", "pub orders --delay 1s"]:
+            assert "upgrade finish" in str(command(dev, f"{line} -o json")), line
         assert command(dev, "cluster upgrade finish")[0] == 0
         added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling", "queues"]
         assert request(dev, "GET /v1/fleet/features")[1]["enabled"][3:] == added

@@ -46,6 +46,16 @@ def test_records_arrive_in_order_at_the_acknowledged_offsets(dev, settings):
         assert [message.offset() for message in messages] == offsets
 
 
+def test_ids_are_remembered_but_never_drop_a_kafka_record_and_bad_directives_are_refused(dev):
+    topic = dev.topic()
+    record = {"value": b"v", "headers": [("felix-id", b"a"), ("felix-delay", b"5")]}
+    assert dev.produce(topic, [record, record], {"enable.idempotence": True}) == [0, 1]
+    assert json.loads(dev.felix(f"pub {topic} --id a -o json", "v"))["duplicates"] == 1
+    for header in [("felix-id", b"a" * 129), ("felix-delay", b"soon")]:
+        with fails_with(KafkaError.INVALID_RECORD):
+            dev.produce(topic, [{"value": b"v", "headers": [header]}])
+
+
 def test_keys_headers_timestamps_and_nulls_survive_a_restart_after_which_kcat_still_finds_the_end(dev):
     topic = dev.topic()
     headers = [("b", b"1"), ("a", None), ("b", b"")]

@@ -20,7 +20,7 @@ from ports import free_block
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
-DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
+DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "deduplication", "clients"]
 # The sections of the manual setup that come before any broker.
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
 ONE_BROKER = [*CONTROL_PLANE, "Start one broker", "Connect"]

@@ -1,5 +1,6 @@
 """One tenant fills each pool of a broker, and another is not refused."""
 
+import json
 import socket
 import ssl
 import struct
@@ -44,6 +45,21 @@ def test_a_small_tenant_keeps_its_share_of_a_pool_that_another_has_filled(shared
     for _ in range(20 if pool == "disk" else 1):
         shared.small.take(pool)
     assert shared.small.held != [0], "the group got no records"
+
+
+def test_a_small_tenant_keeps_its_ids_when_another_has_filled_their_memory(shared):
+    def duplicates(tenant, count):
+        lines = "".join(f'{{"n": {number}}}\n' for number in range(count))
+        return json.loads(tenant.run("pub jobs --id-field n -o json", lines).stdout)["duplicates"]
+
+    def shortened():
+        findings = shared.plane.operate("GET", "cluster/health")["findings"]
+        return [finding["problem"] for finding in findings if finding["code"] == "dedup_window_shortened"]
+
+    assert [duplicates(shared.small, 1_000), duplicates(shared.greedy, 30_000)] == [0, 0]
+    [problem] = until("health reports the shortened window", shortened)
+    assert f"`{shared.greedy.name}`" in problem
+    assert [duplicates(shared.small, 1_000), duplicates(shared.greedy, 1_000)] == [1_000, 0]
 
 
 def test_a_small_tenant_can_watch_when_another_has_filled_the_memory_for_watched_keys(brokers):

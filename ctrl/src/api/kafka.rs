@@ -159,6 +159,7 @@ fn create(
         routing: None,
         tier: None,
         growth: Vec::new(),
+        dedup_window_seconds: None,
     };
     match catalog::create_stream(tx, &body.tenant_id, &body.namespace, &stream) {
         Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),

@@ -39,6 +39,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
         routing: None,
         tier: None,
         growth: Vec::new(),
+        dedup_window_seconds: None,
     };
     ledger.write(move |tx| create_stream(tx, "t", "n", &body)).await.unwrap();
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation

@@ -6,8 +6,8 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_region, check_shape, check_text, next_incarnation, release_shards,
-    require_namespace,
+    CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, next_incarnation,
+    release_shards, require_namespace,
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
@@ -25,6 +25,7 @@ pub fn create_cache(
     check_shape(body.shards, body.replication_factor)?;
     check_text(&body.display_name)?;
     check_region(body.region.as_deref())?;
+    check_dedup_window(tx, body.dedup_window_seconds)?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::cache(tenant, namespace, &body.cache);
     if let Some(found) = tx.get::<Cache>(&key)? {
@@ -56,6 +57,7 @@ pub fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, Catal
         replication_factor: KAFKA_REPLICAS,
         consistency: Consistency::Quorum,
         region: None,
+        dedup_window_seconds: None,
     };
     let cache = cache_of(tenant, KAFKA_NAMESPACE, &body, next_incarnation(tx)?);
     tx.put(key, &cache);
@@ -71,12 +73,14 @@ pub fn patch_cache(
     name: &str,
     patch: &CachePatch,
 ) -> Result<Cache, CatalogError> {
+    check_dedup_window(tx, patch.dedup_window_seconds)?;
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     let cache = Cache {
         display_name: patch.display_name.clone().unwrap_or_else(|| found.display_name.clone()),
         replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
         consistency: patch.consistency.unwrap_or(found.consistency),
+        dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
         ..found.clone()
     };
     check_text(&cache.display_name)?;
@@ -142,5 +146,6 @@ fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64)
         region: body.region.clone(),
         incarnation,
         revision: Revision::default(),
+        dedup_window_seconds: body.dedup_window_seconds,
     }
 }

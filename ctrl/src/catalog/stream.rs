@@ -6,8 +6,8 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_region, check_shape, check_text, growth, next_incarnation, release_shards,
-    require_namespace, tier,
+    CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, growth,
+    next_incarnation, release_shards, require_namespace, tier,
 };
 use crate::features::Feature;
 use crate::feed::Feed;
@@ -26,6 +26,7 @@ pub fn create_stream(
     check_shape(body.shards, body.replication_factor)?;
     check_retention(body.retention)?;
     check_region(body.region.as_deref())?;
+    check_dedup_window(tx, body.dedup_window_seconds)?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::stream(tenant, namespace, &body.stream);
     if let Some(found) = tx.get::<Stream>(&key)? {
@@ -65,6 +66,7 @@ pub fn patch_stream(
     if let Some(retention) = patch.retention {
         check_retention(retention)?;
     }
+    check_dedup_window(tx, patch.dedup_window_seconds)?;
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     let mut patched = Stream {
@@ -74,6 +76,7 @@ pub fn patch_stream(
         durable: patch.durable.unwrap_or(found.durable),
         replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
         tier: tier::patched(&found, patch.tier.as_ref())?,
+        dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
         ..found.clone()
     };
     if let Some(shards) = patch.shards
@@ -174,6 +177,7 @@ fn stream_of(
         revision: Revision::default(),
         tier: body.tier.as_ref().map(tier::requested),
         growth: growth::restored(body),
+        dedup_window_seconds: body.dedup_window_seconds,
     }
 }
 

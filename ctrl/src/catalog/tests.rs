@@ -55,6 +55,7 @@ fn stream(name: &str) -> StreamCreate {
         routing: None,
         tier: None,
         growth: Vec::new(),
+        dedup_window_seconds: None,
     }
 }
 
@@ -66,6 +67,7 @@ fn cache(name: &str) -> CacheCreate {
         replication_factor: 1,
         consistency: Consistency::Leader,
         region: None,
+        dedup_window_seconds: None,
     }
 }
 

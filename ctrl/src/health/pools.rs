@@ -44,6 +44,11 @@ fn describe(pool: Pool) -> (&'static str, bool, &'static str) {
             true,
             "delete keys or groups, or raise --stored-bytes with `felix tenant quota`",
         ),
+        Pool::Ids => (
+            "memory for deduplication ids",
+            true,
+            "lower --dedup-window, use more shards, or raise key_memory_percent on {nodes}",
+        ),
         Pool::Other => ("pool that this control plane does not know", false, "see the log of {nodes}"),
     }
 }
@@ -66,6 +71,14 @@ pub fn check_pools(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec
         }
         findings.extend(full.into_iter().map(|((pool, tenant), cores)| {
             let (name, _, action) = describe(pool);
+            if pool == Pool::Ids {
+                let kind = Kind { severity: WARNING, code: "dedup_window_shortened", problem: "", action };
+                let problem = format!(
+                    "tenant `{tenant}` lacks {name}, so a late repeat is applied twice; it holds {}",
+                    cores.join(", ")
+                );
+                return kind.finding(node, &problem, node);
+            }
             let kind = Kind { severity: WARNING, code: "pool_full", problem: "", action };
             let problem = format!("tenant `{tenant}` gets no more {name}; it holds {}", cores.join(", "));
             kind.finding(node, &problem, node)

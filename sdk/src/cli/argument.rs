@@ -5,9 +5,11 @@ use std::fs::File;
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use felix_wire::input;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::failure::{Failure, Outcome};
+use crate::record::check_id;
 
 /// Reads a value: literal text, `@FILE` for a file's bytes, or `-` or nothing for standard input.
 ///
@@ -57,6 +59,17 @@ fn read(name: &str, source: impl Read) -> Outcome<Bytes> {
         return Err(Failure::usage(format!("{name}: more than the {most} bytes that fit in one request")));
     }
     Ok(bytes.into())
+}
+
+/// Parses a deduplication id.
+pub fn id(text: &str) -> Result<Bytes, String> {
+    check_id(text.as_bytes()).map(|()| text.to_owned().into())
+}
+
+/// Parses a deduplication window, and rounds it up to seconds.
+pub fn window_seconds(text: &str) -> Result<u32, String> {
+    let window = input::positive_duration(text).map_err(|error| error.to_string())?;
+    u32::try_from(window.as_nanos().div_ceil(1_000_000_000)).map_err(|_| "the window is too long".to_owned())
 }
 
 #[cfg(test)]

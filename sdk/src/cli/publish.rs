@@ -112,6 +112,8 @@ struct Summary {
     sent: u64,
     /// Records that were answered; without acknowledgements, those that arrived.
     acknowledged: u64,
+    /// Acknowledged records that were not stored because they repeat an id.
+    duplicates: u64,
     /// Records that may or may not have been written.
     unknown: u64,
     /// Records that were certainly not written.
@@ -130,7 +132,7 @@ struct Summary {
 impl PubArgs {
     /// # Errors The failure that kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
-        let layout = self.layout.clone().layout()?;
+        let layout = self.layout.clone().layout(self.metadata.id_field.is_some())?;
         let client =
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher =
@@ -227,6 +229,9 @@ impl PubArgs {
             };
             let Some(chunk) = chunk else { break };
             let mut chunk = chunk?;
+            if self.metadata.id.is_some() && summary.sent + chunk.len() as u64 > 1 {
+                return Err(Failure::usage("--id is for one record; use --id-field, or --framing whole"));
+            }
             let mut rest = &mut chunk[..];
             while let Some(run) = rest.split_off_mut(..if joins { source::joinable(rest) } else { 1 }) {
                 if *failed.borrow() {
@@ -239,7 +244,8 @@ impl PubArgs {
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
                 }
-                summary.has_keys |= run[0].key.is_some();
+                self.metadata.set_id(&mut template, &run[0].payload, summary.sent + 1)?;
+                summary.has_keys |= run[0].key.is_some() || self.metadata.has_ids();
                 let (count, bytes) =
                     (run.len() as u64, run.iter().map(|record| record.payload.len() as u64).sum::<u64>());
                 let receipt = self.send(publisher, run, template.as_mut(), &mut failed).await?;
@@ -304,6 +310,9 @@ impl PubArgs {
         }
         let seconds = summary.seconds.max(1e-9);
         let mut lost = String::new();
+        if summary.duplicates > 0 {
+            lost += &format!(" ({} skipped as duplicates)", summary.duplicates);
+        }
         if summary.unknown > 0 {
             lost += &format!(" ({} may or may not have been written)", summary.unknown);
         }
@@ -337,6 +346,7 @@ impl Summary {
     /// `unconfirmed`: records were sent without acks and some may be lost, so none of them is certain.
     fn count(&mut self, settled: &Settled, unconfirmed: bool) {
         self.acknowledged = settled.acknowledged;
+        self.duplicates = settled.duplicates;
         self.unknown = settled.unknown;
         self.first_unacknowledged = settled.first_unacknowledged;
         if unconfirmed {

@@ -194,6 +194,7 @@ impl ClientBuilder {
         .await
         .map_err(|e| Error::config(e.to_string()))??;
         let identity = Identity {
+            writers: Default::default(),
             tenant: tenant.into(),
             tokens,
             transport,

@@ -100,6 +100,9 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::stats`]. The code is `invalid_request` if `before` is past the end. Repeating a trim is safe.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the records may still be removed.
     pub async fn trim(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
@@ -117,6 +120,9 @@ impl Log {
     /// Removes all records that a shard holds now, and returns its new start. See [`Log::trim`].
     ///
     /// # Errors
+    /// As [`Log::trim`].
+    ///
+    /// # Cancellation
     /// As [`Log::trim`].
     pub async fn purge(&self, shard: u32) -> Result<Offset, RequestError> {
         self.trim(shard, self.stats(shard).await?.tail).await

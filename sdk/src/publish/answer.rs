@@ -39,6 +39,9 @@ pub(crate) fn read_answer(frame: &Frame, shard: u32) -> Result<Answered, Error> 
     }
     match decode(frame)? {
         Message::PublishOk(ok) => Ok(Answered::new(ok.request_id, Answer::Stored { offset: ok.offset })),
+        Message::PublishDuplicates(ack) => {
+            Ok(Answered::new(ack.request_id, Answer::Deduplicated(ack.duplicates)))
+        }
         Message::PublishError(error) => {
             let coded = felix_wire::client::Error {
                 message: Cow::Borrowed(&error.message),

@@ -509,6 +509,12 @@ fn grant(granted: &Granted, options: &Options) -> StreamGrant {
         ordered: window.is_some(),
         merge_keys: granted.features.contains(Features::PUBLISH_WIDTH),
         metadata: granted.features.contains(Features::RECORD_METADATA),
+        // With acks the broker decides, which also covers a feature that is enabled after the stream has opened.
+        directives: granted.features.contains(if options.acked() {
+            Features::QUEUES
+        } else {
+            Features::QUEUES_ENABLED
+        }),
     }
 }
 

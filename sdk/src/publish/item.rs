@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_wire::client::annotated::ENVELOPE_LEN;
+use felix_wire::client::{Duplicate, Entry};
 use felix_wire::id::Offset;
 use felix_wire::limits::{BATCH_RECORDS_MAX, FRAME_PAYLOAD_MAX, KEY_LEN_MAX, RECORD_LEN_MAX};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::error::PublishError;
 use crate::publish::unreported::{Failure, Unreported};
-use crate::publish::{Published, Receipt};
+use crate::publish::{Receipt, Stored};
 
 /// Bytes of a publish frame besides names, key and records: request id, mode, producer and
 /// sequence, lengths, count.
@@ -42,6 +43,23 @@ impl Payloads {
 
     pub(crate) fn is_annotated(&self) -> bool {
         matches!(self, Self::Entry(_) | Self::Entries(_))
+    }
+
+    /// Whether a record has an id or a delay.
+    pub(crate) fn has_directives(&self) -> bool {
+        self.is_annotated()
+            && self.as_slice().iter().any(|record| Entry::stored(record, true).has_directives())
+    }
+
+    /// Stores `key` with bare payloads.
+    pub(crate) fn with_key(self, key: Option<&Bytes>) -> Self {
+        let Some(key) = key else { return self };
+        let entry = |value: Bytes| Entry { key: Some(key), ..Entry::plain(&value) }.to_bytes();
+        match self {
+            Self::One(value) => Self::Entry(entry(value)),
+            Self::Many(values) => Self::Entries(values.into_iter().map(entry).collect()),
+            annotated => annotated,
+        }
     }
 
     /// Bytes of the encoded record run.
@@ -91,12 +109,12 @@ pub(crate) struct Item {
 /// Where the outcome of a send goes.
 #[derive(Debug)]
 struct Done {
-    receipt: oneshot::Sender<Result<Published, Box<Failure>>>,
+    receipt: oneshot::Sender<Result<Stored, Box<Failure>>>,
     unreported: Arc<Unreported>,
 }
 
 impl Done {
-    fn send(self, outcome: Result<Published, PublishError>) {
+    fn send(self, outcome: Result<Stored, PublishError>) {
         drop(self.receipt.send(outcome.map_err(|error| self.unreported.add(error))));
     }
 }
@@ -134,7 +152,7 @@ impl Item {
     }
 
     /// Completes the receipt.
-    pub(crate) fn settle(mut self, outcome: Result<Published, PublishError>) {
+    pub(crate) fn settle(mut self, outcome: Result<Stored, PublishError>) {
         if let Some(done) = self.done.take() {
             done.send(outcome);
         }
@@ -184,13 +202,17 @@ impl Items {
         }
     }
 
-    /// Every item was stored; `base` is the offset of the frame's first record.
-    pub(crate) fn settle_stored(self, shard: u32, base: Option<Offset>) {
-        let mut next = base;
+    /// Every record but `duplicates` was stored, starting at `base`.
+    pub(crate) fn settle_stored(self, shard: u32, base: Option<Offset>, mut duplicates: &[Duplicate]) {
+        let (mut next, mut index) = (base, 0);
         let mut stored = |item: Item| {
-            let records = item.records() as u64;
-            item.settle(Ok(Published { shard, offset: next }));
-            next = next.map(|offset| Offset(offset.get() + records));
+            let end = index + item.records() as u32;
+            let (own, later) =
+                duplicates.split_at(duplicates.partition_point(|duplicate| duplicate.index < end));
+            let offset = own.first().filter(|first| first.index == index).map_or(next, |first| first.offset);
+            next = next.map(|next| Offset(next.get() + item.records().saturating_sub(own.len()) as u64));
+            (duplicates, index) = (later, end);
+            item.settle(Ok(Stored { shard, offset, duplicates: own.len() as u32 }));
         };
         match self {
             Self::One(item) => stored(item),

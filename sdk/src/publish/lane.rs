@@ -10,6 +10,7 @@ mod returns;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use felix_wire::client::{Duplicate, Duplicates};
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence};
 use tokio::time::Instant;
 
@@ -54,6 +55,8 @@ pub(crate) struct StreamGrant {
     pub(crate) merge_keys: bool,
     /// The broker reads annotated frames.
     pub(crate) metadata: bool,
+    /// The broker acts on ids and delays, or refuses them.
+    pub(crate) directives: bool,
 }
 
 /// The broker's response to one frame.
@@ -62,6 +65,7 @@ pub(crate) enum Answer {
     Stored {
         offset: Option<Offset>,
     },
+    Deduplicated(Duplicates),
     Refused(Refusal),
     /// The frame's sequence number was refused.
     Ended(ProducerEnd),
@@ -137,7 +141,13 @@ impl Lane {
     pub(crate) fn new(rules: LaneRules) -> Self {
         Self {
             rules,
-            grant: StreamGrant { window: 0, ordered: true, merge_keys: false, metadata: false },
+            grant: StreamGrant {
+                window: 0,
+                ordered: true,
+                merge_keys: false,
+                metadata: false,
+                directives: false,
+            },
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             waiting_records: 0,
@@ -305,7 +315,15 @@ impl Lane {
         match answer {
             Answer::Stored { offset } => {
                 self.fail_overtaken(request);
-                self.stored(batch, offset);
+                self.stored(batch, offset, &[]);
+            }
+            Answer::Deduplicated(Duplicates { base, records }) => {
+                if base.is_some() {
+                    self.fail_overtaken(request);
+                } else if let Some((numbering, number)) = self.numbers.numbering_mut().zip(batch.number) {
+                    numbering.skip(number);
+                }
+                self.stored(batch, base, &records);
             }
             Answer::Refused(refusal) => self.refused(request, batch, refusal, now, random),
             Answer::Ended(reason) => self.producer_ended(request, batch, reason),
@@ -324,7 +342,10 @@ impl Lane {
                 numbering.is_out_of_order(number, *base, batch.items.records())
             }
             Answer::Ended(ProducerEnd::SequenceGap { expected }) => *expected >= number.get(),
-            Answer::Stored { offset: None } | Answer::Ended(_) | Answer::Refused(_) => false,
+            Answer::Stored { offset: None }
+            | Answer::Deduplicated(_)
+            | Answer::Ended(_)
+            | Answer::Refused(_) => false,
         }
     }
 
@@ -339,14 +360,14 @@ impl Lane {
         Some(batch)
     }
 
-    fn stored(&mut self, batch: Batch, offset: Option<Offset>) {
+    fn stored(&mut self, batch: Batch, offset: Option<Offset>, duplicates: &[Duplicate]) {
         self.backoff.reset();
         self.unknown_since = None;
         if let Some(((numbering, number), base)) = self.numbers.numbering_mut().zip(batch.number).zip(offset)
         {
-            numbering.stored(number, base, batch.items.records());
+            numbering.stored(number, base, batch.items.records().saturating_sub(duplicates.len() as u64));
         }
-        batch.items.settle_stored(self.rules.shard, offset);
+        batch.items.settle_stored(self.rules.shard, offset, duplicates);
     }
 
     /// Handles a lost stream or connection, or a protocol violation. Plain frames that the transport took whole have an
@@ -520,6 +541,10 @@ impl Lane {
                 item.payloads.is_annotated()
             });
         }
+        if !self.grant.directives && self.waiting.front()?.payloads.has_directives() {
+            let error = Error::NotServed { what: "deduplication ids and delays" }.into();
+            self.fail_waiting(&error, |item| item.payloads.has_directives());
+        }
         let first = self.pop_waiting()?;
         let mut records = first.records();
         let mut bytes = first.run_len;
@@ -544,6 +569,7 @@ impl Lane {
         let merges = self.grant.merge_keys && next.key.is_some() && first.key.is_some();
         fits && (merges || next.key == first.key)
             && next.payloads.is_annotated() == first.payloads.is_annotated()
+            && (self.grant.directives || !next.payloads.has_directives())
     }
 
     fn fail_waiting(&mut self, error: &PublishError, doomed: impl Fn(&Item) -> bool) {

@@ -77,6 +77,8 @@ pub(crate) struct Numbering {
     /// The lowest abandoned sequence number. Nothing was written under it or any later number, so later frames are
     /// renumbered.
     hole: Option<Sequence>,
+    /// A frame of only duplicates has left that hole or a later one.
+    skipped: bool,
     /// The highest number that was acknowledged with an offset.
     stored: Option<Stored>,
     /// The shard has stored nothing from this number on, and never will, because the stream has gained shards.
@@ -90,6 +92,7 @@ impl Numbering {
             next: Sequence(0),
             again: VecDeque::new(),
             hole: None,
+            skipped: false,
             stored: None,
             closed_at: None,
         }
@@ -146,10 +149,22 @@ impl Numbering {
         self.hole = Some(self.hole.map_or(number, |hole| hole.min(number)));
     }
 
+    /// The frame `number` had only duplicates, so the shard still expects that number.
+    pub(crate) fn skip(&mut self, number: Sequence) {
+        self.give_up(number);
+        self.skipped = true;
+    }
+
+    /// Whether a frame after a skipped number may still reach the shard. Reusing that number would let the shard store it.
+    pub(crate) fn has_stray(&self) -> bool {
+        self.skipped && self.again.iter().any(|batch| batch.maybe_written && batch.number > self.hole)
+    }
+
     /// Removes the frames after an abandoned number, for renumbering. Nothing may be in flight.
     pub(crate) fn close_hole(&mut self) -> VecDeque<Batch> {
         let Some(hole) = self.hole.take() else { return VecDeque::new() };
         self.next = hole;
+        self.skipped = false;
         let kept = self.again.iter().take_while(|batch| batch.number < Some(hole)).count();
         self.again.split_off(kept)
     }

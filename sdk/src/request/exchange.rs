@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{Form, Message, NotLeader, RefusalReason};
+use felix_wire::client::{Form, Message, NotLeader, RefusalReason, WriteTag};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::frame::{Frame, HEADER_LEN};
 use felix_wire::id::RequestId;
@@ -45,6 +45,7 @@ pub(crate) struct Terms {
     pub(crate) shard: u32,
     pub(crate) pace: Pace,
     pub(crate) due: Instant,
+    pub(crate) tag: Option<WriteTag>,
 }
 
 /// Why there is no answer.
@@ -73,7 +74,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     read: Read<T>,
     deposed: impl Future<Output = Error>,
 ) -> Result<Said<T>, Failed> {
-    let Terms { what, shard, pace, due } = terms;
+    let Terms { what, shard, pace, due, tag } = terms;
     let began = Instant::now();
     let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(began) });
     tokio::pin!(deposed);
@@ -84,7 +85,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     };
     let (lane, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
     let id = lane.next_id();
-    let (frame, tail) = encode(&message(id), lane.form());
+    let (frame, tail) = encode(&message(id), lane.form(), tag);
     let bytes = frame.len() + tail.len();
     if bytes > FRAME_PAYLOAD_MAX as usize + HEADER_LEN {
         return Err(Failed::TooLarge { bytes });
@@ -110,9 +111,10 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
 }
 
 /// Encodes a request as a frame, plus a zero-copy tail if it ends in a large payload.
-fn encode(message: &Message<'_>, form: Form) -> (BytesMut, Bytes) {
+fn encode(message: &Message<'_>, form: Form, tag: Option<WriteTag>) -> (BytesMut, Bytes) {
     let mut frame = BytesMut::new();
     let tail = match form {
+        _ if let Some(tag) = tag => tag.encode(message, &mut frame),
         Form::Binary => message.encode_binary(&mut frame),
         Form::Json => None,
     };

@@ -45,6 +45,12 @@ pub(crate) enum Written<T> {
     OffsetMismatch(felix_wire::id::Offset),
 }
 
+/// The result of a write, or of an earlier write with the same deduplication id.
+pub(crate) struct Once<T> {
+    pub(crate) result: T,
+    pub(crate) duplicate: bool,
+}
+
 /// A pool of idempotent producers.
 pub(crate) struct Numbers {
     idle: Mutex<Vec<Producer>>,
@@ -66,8 +72,8 @@ impl Numbers {
         place: &Place,
         call: Call,
         message: impl Fn(RequestId, Option<(ProducerId, Sequence)>) -> Message<'m> + Sync,
-        read: Read<T>,
-    ) -> Result<Written<T>, RequestError> {
+        read: Read<Once<T>>,
+    ) -> Result<Written<Once<T>>, RequestError> {
         let _in_flight = place.shared().work.begin_request()?;
         let served = Features::NUMBERED_WRITES.union(Features::IDEMPOTENT_PRODUCER);
         if !place.features().await?.contains(served) {
@@ -93,11 +99,13 @@ impl Numbers {
                 }
             };
             match &outcome.said {
+                Said::Answer(Once { duplicate: true, .. })
+                | Said::Number(RefusalReason::OffsetMismatch { .. }) => self.put_back(producer),
                 Said::Answer(_) => {
                     producer.next.insert(call.shard, number.1.get() + 1);
                     self.put_back(producer);
                 }
-                Said::Number(RefusalReason::OffsetMismatch { .. }) => self.put_back(producer),
+
                 // Nothing was written, and the shard does not know the producer's state: it evicted the producer, or
                 // serves an older state.
                 Said::Number(_) if !outcome.maybe_applied => continue,

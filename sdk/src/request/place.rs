@@ -137,7 +137,7 @@ impl Place {
         }
         loop {
             let owner = self.leaders.owner(call.shard, named.take());
-            let outcome = self.attempt(owner, call, &message, read).await;
+            let outcome = self.attempt(owner, Call { repeat: plan.repeat(), ..call }, &message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
                 Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
@@ -209,7 +209,8 @@ impl Place {
         link.granted().require(call.needs, call.what).map_err(Failed::unsent)?;
         let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + call.waits.unwrap_or_default();
-        let terms = Terms { what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
+        let tag = if let Repeat::Tagged(tag) = call.repeat { Some(tag) } else { None };
+        let terms = Terms { tag, what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
         let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
         let said = exchange(&link, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         match &said {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use felix_wire::client::WriteTag;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use tokio::time::Instant;
 
@@ -24,6 +25,8 @@ pub(crate) enum Repeat {
     Read,
     /// None beyond the first: it has a sequence number or is naturally idempotent.
     Same,
+    /// As `Same`, by a tag. It gets the longer retry time only once an attempt may have been applied.
+    Tagged(WriteTag),
     /// It could be applied twice, so it is resent only if nothing was applied.
     Twice,
 }
@@ -62,7 +65,7 @@ impl Plan {
         let patience = match repeat {
             Repeat::Read => deadlines.request,
             Repeat::Same => RETRY_IDEMPOTENT,
-            Repeat::Twice => RETRY_REFUSED,
+            Repeat::Twice | Repeat::Tagged(_) => RETRY_REFUSED,
         };
         Self {
             repeat,
@@ -79,6 +82,11 @@ impl Plan {
     /// Whether an earlier attempt may have been applied.
     pub(crate) fn maybe_applied(&self) -> bool {
         self.maybe_applied
+    }
+
+    /// How the next attempt may be repeated.
+    pub(crate) fn repeat(&self) -> Repeat {
+        self.repeat
     }
 
     /// Handles a redirect to the leader.
@@ -112,7 +120,7 @@ impl Plan {
             Some(ErrorCode::StaleClaim) => Duration::ZERO,
             Some(ErrorCode::NotFound) => self.not_found,
             _ if refusal.retry == RetryClass::OutcomeUnknown => {
-                self.maybe_applied |= self.repeat != Repeat::Read;
+                self.doubt();
                 if self.repeat == Repeat::Twice { Duration::ZERO } else { self.patience }
             }
             _ if refusal.is_retryable() => self.patience,
@@ -140,13 +148,23 @@ impl Plan {
                 _ => self.refused(refusal.clone(), now, random),
             };
         }
-        self.maybe_applied |= sent && self.repeat != Repeat::Read;
+        if sent {
+            self.doubt();
+        }
         let passes = match error {
             Error::Config { .. } | Error::Token { .. } | Error::NotServed { .. } | Error::Closed => false,
             _ => !sent || self.repeat != Repeat::Twice,
         };
         let patience = if passes { self.patience } else { Duration::ZERO };
         self.again(patience, (Duration::ZERO, true), (now, random)).unwrap_or_else(|| self.failed(error))
+    }
+
+    /// Notes that an attempt may have been applied.
+    fn doubt(&mut self) {
+        self.maybe_applied = self.repeat != Repeat::Read;
+        if let Repeat::Tagged(tag) = &mut self.repeat {
+            (tag.is_retry, self.patience) = (true, RETRY_IDEMPOTENT);
+        }
     }
 
     fn failed(&self, error: Error) -> Next {

@@ -16,6 +16,8 @@ mod cli_dev_clock;
 #[cfg(feature = "cli")]
 mod cli_dev_commits;
 #[cfg(feature = "cli")]
+mod cli_dev_ids;
+#[cfg(feature = "cli")]
 mod cli_dev_listing;
 #[cfg(feature = "cli")]
 mod cli_dev_readers;

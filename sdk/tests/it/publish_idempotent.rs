@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::fake::{Answers, DEADLINE, FakeBroker, Trick};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Client, Deadlines, Error, ErrorCode, Idempotence, Offset, ProducerEnd,
-    PublishError, Published, Publisher, PublisherBuilder, Receipt,
+    PublishError, Published, Publisher, PublisherBuilder, Receipt, Record, RequestError,
 };
 use felix_wire::client::RefusalReason;
 use felix_wire::features::Features;
@@ -366,4 +366,24 @@ async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
     assert_eq!(outcome(receipt).await.unwrap().offset, Some(Offset(1)));
     assert_log(&new, 0..2);
     assert_eq!(new.state.lock().publishes[0].number.unwrap().1, 1);
+}
+
+#[tokio::test]
+async fn ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them() {
+    let broker = durable(1).await;
+    broker.state.change(|state| {
+        state.features = state.features | Features::RECORD_METADATA | Features::ATOMIC_COMMIT
+    });
+    let client = broker.client().connect().await.unwrap();
+    let publisher = client.publisher("s").open().await.unwrap();
+    for record in [Record::new("x").id("a"), Record::new("x").delay(DEADLINE)] {
+        let refused = outcome(publisher.send_record(&record).await.unwrap()).await;
+        assert_eq!(refused, Err(Error::NotServed { what: "deduplication ids and delays" }.into()));
+    }
+    let refused = client.state("s").unwrap().commit("entity", "x").send_once("a").await;
+    assert_eq!(
+        refused,
+        Err(RequestError::Unavailable(Error::NotServed { what: "commit with an id" }).into())
+    );
+    assert_log(&broker, 0..0);
 }

@@ -23,6 +23,7 @@ pub enum Budget {
     Groups,
     CacheValues,
     SubscriberQueues,
+    Ids,
     CommitState,
 }
 
@@ -53,7 +54,7 @@ pub struct Claim {
 impl Budget {
     /// Whether a core above its limit frees the excess, rather than only refusing more.
     fn is_reclaimed(self) -> bool {
-        matches!(self, Budget::CacheValues | Budget::SubscriberQueues | Budget::CommitState)
+        matches!(self, Budget::CacheValues | Budget::SubscriberQueues | Budget::CommitState | Budget::Ids)
     }
 }
 

@@ -36,6 +36,8 @@ pub struct Cluster {
     pub counter_delete: bool,
     /// Every broker can store group settings, delays, deduplication ids and idempotent cache writes.
     pub queues: bool,
+    /// The streams and caches that set their own deduplication window.
+    pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
     /// The cluster's id. Empty until this broker has registered.

@@ -412,7 +412,7 @@ impl CoreLimits {
             Budget::Groups => self.groups_bytes_max,
             Budget::CacheValues => self.cache_bytes_max,
             Budget::SubscriberQueues => self.subscriber_queues_bytes_max,
-            Budget::CommitState => self.state_bytes_max,
+            Budget::CommitState | Budget::Ids => self.state_bytes_max,
         }
     }
 

@@ -4,6 +4,7 @@
 pub mod cache;
 pub mod commit;
 pub mod counter;
+pub mod dedup;
 pub mod group;
 pub mod hash;
 pub mod id;

@@ -304,6 +304,8 @@ impl Client {
         } else {
             PYTHON_FEATURES_HI
         };
+        let repeats = matches!(role, Role::Requests(at) if self.askers[at].plan.repeats);
+        let hi = if repeats { hi | Features::BINARY_MESSAGES.hi | Features::QUEUES.hi } else { hi };
         let auth = Auth {
             tenant_id: TENANT.into(),
             token: (&*token).into(),
@@ -312,6 +314,9 @@ impl Client {
             client_features_hi: Some(hi),
         };
         let mut wire = Wire { expires_s: self.token.0, ..Wire::new(role) };
+        if repeats {
+            wire.reader.take_binary_messages();
+        }
         Message::Auth(auth).encode_frame(&mut wire.out);
         self.wires.insert((conn, stream), wire);
         Some((conn, stream))

@@ -41,6 +41,7 @@ pub use self::history::register;
 pub use plan::{Kind, Plan};
 #[doc(hidden)]
 pub use request_plan as ask_plan;
+pub use requests::repeats;
 pub use world::{Failure, Report, World};
 
 /// Seeds that have failed before, and are therefore always run.

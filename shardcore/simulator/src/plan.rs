@@ -11,6 +11,7 @@ use felix_runtime::sim::{Faults, SimRng};
 use crate::cluster_plan::{self, ClusterFault};
 use crate::growth::{self, GrowthPlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
+use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
 use crate::{pins, rough};
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
@@ -280,6 +281,9 @@ impl Plan {
         let mut plan = Plan::without_pins(seed, kind);
         if seed >= growth::FIRST_SEED && plan.storage.is_some() {
             growth::add(&mut plan);
+        }
+        if repeats::SEEDS.contains(&seed) {
+            repeats::add(&mut plan);
         }
         if seed >= pins::FIRST_SEED {
             pins::add(&mut plan);

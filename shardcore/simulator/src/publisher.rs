@@ -538,7 +538,7 @@ fn may_be_forgotten(batch: &Batch, around: &Surroundings<'_>) -> bool {
 }
 
 /// A key of the shard: the first of a fixed list that routes there.
-fn key_of(shard: u32, shards: u32) -> String {
+pub fn key_of(shard: u32, shards: u32) -> String {
     let routes = |key: &String| shard_for(Some(key.as_bytes()), shards, KeyMapping::JumpHash).0 == shard;
     (0..).map(|i| format!("k{i}")).find(routes).unwrap_or_default()
 }

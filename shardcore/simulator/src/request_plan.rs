@@ -120,6 +120,8 @@ pub struct RequesterPlan {
     pub pace: Duration,
     /// It performs the final reads at the end of the run.
     pub last: bool,
+    /// It gives its writes ids or tags, and repeats them.
+    pub repeats: bool,
 }
 
 #[doc(hidden)]
@@ -204,6 +206,7 @@ fn commit(plan: &mut Plan, asks: &RequestPlan) {
                 depth: 1 + rng.below(4) as usize,
                 pace: MS * rng.below(60) as u32,
                 last: false,
+                repeats: false,
             });
         }
     }
@@ -374,6 +377,7 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
         depth: 1 + rng.below(4) as usize,
         pace: MS * rng.below(60) as u32,
         last: false,
+        repeats: false,
     };
     workloads.into_iter().map(requester).collect()
 }
@@ -387,7 +391,7 @@ pub fn last_askers(
 ) -> Vec<RequesterPlan> {
     let requester = |errand, requests| {
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);
-        RequesterPlan { errand, begins, requests, depth, pace, last }
+        RequesterPlan { errand, begins, requests, depth, pace, last, repeats: false }
     };
     let (keys, reads_all) = (asks.keys, true);
     let mut all = Vec::new();

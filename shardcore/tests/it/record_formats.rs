@@ -1,13 +1,20 @@
 //! Checks that cache, counter, group and commit records match the examples in `docs/reference/log-format.md`.
 
+use std::num::NonZeroU64;
 use std::path::Path;
 
 use bytes::Bytes;
 use felix_shardcore::projection::cache::expiry::Expiry;
-use felix_shardcore::projection::cache::record::CacheRecord;
+use felix_shardcore::projection::cache::receipts::Receipt;
+use felix_shardcore::projection::cache::record::{
+    CacheRecord, encode_delete_tag, encode_put_tag, receipt_of,
+};
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
+use felix_shardcore::projection::dedup::{Fingerprint, IdWindow};
 use felix_shardcore::projection::group::record::{self, Change};
+use felix_wire::client::WriteTag;
+use felix_wire::id::Offset;
 
 /// The bytes of the page's examples, in order. The first is a batch.
 fn examples() -> Vec<Bytes> {
@@ -40,7 +47,56 @@ fn the_examples_of_the_page_are_the_records_that_it_says() {
 
     let changes =
         vec![StateChange::Put { key: b"state", value: b"open" }, StateChange::Delete { key: b"cart" }];
-    let written = CommitRecord { event: b"paid", changes };
+    let written = CommitRecord { event: b"paid", changes, id: None };
     assert_eq!(written.encode(1 << 20).as_ref(), Ok(commit));
     assert_eq!(CommitRecord::decode(commit), Ok(written));
+}
+
+const WRITTEN_MS: u64 = 1_700_000_000_000;
+
+/// Checks that `encode` writes the golden record `name`, and returns it.
+fn golden(name: &str, encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    let line = format!("{name} {:x}", Bytes::from(bytes.clone()));
+    assert!(include_str!("../golden/dedup.txt").lines().any(|golden| golden == line), "{line}");
+    bytes
+}
+
+#[test]
+fn records_with_ids_match_the_golden_file() {
+    let (id, mut window) = (Fingerprint::of_add(b"felix", b"job-7"), IdWindow::default());
+    window.insert(id, 41, WRITTEN_MS);
+    let ids: Vec<_> = window.stored(0..1).collect();
+    let add = CounterRecord::AddOnce { key: b"felix", delta: -1, sum: 41, id };
+    for (name, record) in [("add", add), ("ids", CounterRecord::Ids { ids: &ids })] {
+        assert_eq!(CounterRecord::decode(&golden(name, |out| record.encode(out))), Ok(record));
+    }
+    let commit = CommitRecord { event: b"paid", changes: Vec::new(), id: Some(b"job-7") };
+    let stored = golden("commit", |out| out.extend(commit.encode(100).unwrap()));
+    assert_eq!(CommitRecord::decode(&stored), Ok(commit));
+}
+
+#[test]
+fn tagged_cache_records_match_the_golden_file() {
+    let tag = WriteTag { writer: NonZeroU64::MIN, sequence: 2, is_retry: false };
+    let receipt = Receipt::of_put(tag, Offset(41), WRITTEN_MS);
+    let put = CacheRecord::Put { key: b"felix", value: b"log", expiry: Expiry::NEVER };
+    let stored = golden("put", |out| {
+        encode_put_tag(tag, out);
+        put.encode(out);
+    });
+    assert_eq!(CacheRecord::decode(&stored), Ok(put));
+    assert_eq!(receipt_of(&stored, Offset(41), WRITTEN_MS), Some(receipt));
+
+    let (delete, receipt) = (CacheRecord::Delete { key: b"felix" }, Receipt { version: None, ..receipt });
+    let stored = golden("delete", |out| {
+        encode_delete_tag(tag, Some(Offset(41)), out);
+        delete.encode(out);
+    });
+    assert_eq!(CacheRecord::decode(&stored), Ok(delete));
+    assert_eq!(receipt_of(&stored, Offset(50), WRITTEN_MS), Some(receipt));
+
+    let restated = CacheRecord::Receipt { receipt: Receipt { at: Offset(0), ..receipt }, value: b"log" };
+    assert_eq!(CacheRecord::decode(&golden("receipt", |out| restated.encode(out))), Ok(restated));
 }

@@ -43,6 +43,9 @@ pub struct Commit<'a> {
     /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<Sequence>,
+    /// Private, `QUEUES`: the deduplication id.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+    pub id: Option<Bytes>,
 }
 
 /// One change of keyed state.
@@ -73,6 +76,9 @@ pub struct CommitOk {
     pub request_id: RequestId,
     /// The commit's offset, also the version of what it wrote.
     pub offset: Offset,
+    /// Private, `QUEUES`: nothing was written, and this is the result of an earlier request with the same id.
+    #[serde(default, skip_serializing_if = "json::is_default")]
+    pub duplicate: bool,
 }
 
 /// `state_get`.

@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::json;
 use crate::id::{ProducerId, RequestId, Sequence};
 
 /// `counter_add`.
@@ -31,6 +33,9 @@ pub struct CounterAdd<'a> {
     /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<Sequence>,
+    /// Private, `QUEUES`: the deduplication id.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+    pub id: Option<Bytes>,
 }
 
 /// `counter_get` and `counter_delete`.
@@ -58,6 +63,9 @@ pub struct CounterValue {
     /// The sum; absent when never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<i64>,
+    /// Private, `QUEUES`: nothing was written, and this is the result of an earlier request with the same id.
+    #[serde(default, skip_serializing_if = "json::is_default")]
+    pub duplicate: bool,
     /// The request id, echoed in the response.
     pub request_id: RequestId,
 }

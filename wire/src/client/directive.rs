@@ -15,6 +15,17 @@ pub const DELAY_HEADER: &str = "felix-delay";
 /// The longest deduplication id, in bytes.
 pub const ID_LEN_MAX: usize = 128;
 
+/// The error message for an id that [`is_valid_id`] rejects.
+pub const INVALID_ID: &str = "a deduplication id must have 1 to 128 bytes";
+/// The start of the name of every header that brokers act on.
+pub const HEADER_PREFIX: &[u8] = b"felix-";
+
+/// Whether a deduplication id has an allowed length.
+#[must_use]
+pub fn is_valid_id(id: &[u8]) -> bool {
+    (1..=ID_LEN_MAX).contains(&id.len())
+}
+
 /// A delay header whose value is not a decimal number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidDelay;
@@ -25,6 +36,12 @@ impl<'a> Entry<'a> {
     #[inline]
     pub fn id(&self) -> Option<&'a [u8]> {
         self.last_header(ID_HEADER)
+    }
+
+    /// Whether it has an id or a delay.
+    #[must_use]
+    pub fn has_directives(&self) -> bool {
+        self.id().is_some() || self.due_ms(0) != Ok(None)
     }
 
     /// When a record that was appended at `appended_ms` is due, if it has a delay. With both headers, the later time counts.

@@ -114,8 +114,17 @@ impl<'a> KeyRequest<'a> {
             }
             KeyWhat::Add { delta, producer_id, sequence } => {
                 let request_id = id;
-                let of =
-                    CounterAdd { tenant_id, namespace, cache, key, delta, request_id, producer_id, sequence };
+                let of = CounterAdd {
+                    tenant_id,
+                    namespace,
+                    cache,
+                    key,
+                    delta,
+                    request_id,
+                    producer_id,
+                    sequence,
+                    id: None,
+                };
                 Message::CounterAdd(of)
             }
             KeyWhat::CounterDelete => {

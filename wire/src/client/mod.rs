@@ -31,6 +31,7 @@ pub mod reply;
 mod scan;
 pub mod subscribe;
 pub mod topology;
+mod write_tag;
 
 use std::borrow::Cow;
 
@@ -64,8 +65,9 @@ pub use lease::{
 };
 pub use listing::{GroupList, GroupListPage, GroupView, KeyList, KeyListPage, KeyPlace, KeyView};
 pub use publish::{
-    AckRequest, ProducerInit, ProducerInitOk, Publish, PublishBatch, PublishError, PublishIdempotent,
-    PublishIf, PublishOk, PublishRefused, PublishWidth, RefusalReason,
+    AckRequest, Duplicate, Duplicates, ProducerInit, ProducerInitOk, Publish, PublishBatch,
+    PublishDuplicates, PublishError, PublishIdempotent, PublishIf, PublishOk, PublishRefused, PublishWidth,
+    RefusalReason,
 };
 pub use publish_ack::{AckCode, AckOutcome, AckOwner, PublishAck, encode_ok};
 pub use publish_frame::{
@@ -83,6 +85,7 @@ pub use topology::{
     Broker, CacheShards, CacheShardsView, ShardKind, ShardOwner, ShardOwners, ShardOwnersView, StreamShards,
     StreamShardsView, TopologyView,
 };
+pub use write_tag::WriteTag;
 
 /// A request or response whose type this build does not know. Not a failure: a broker answers `unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -187,6 +190,8 @@ messages! {
     PublishBatch(PublishBatch<'a>) = "publish_batch";
     /// A publish was accepted.
     PublishOk(PublishOk) = "publish_ok";
+    /// Private, `QUEUES`: a publish was accepted, except for the records that repeat an id.
+    PublishDuplicates(PublishDuplicates) = "publish_duplicates";
     /// A publish was refused.
     PublishError(PublishError<'a>) = "publish_error";
     /// Requests a producer id.

@@ -265,3 +265,30 @@ pub enum RefusalReason<'a> {
         addr: Option<Cow<'a, str>>,
     },
 }
+
+/// `publish_duplicates`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishDuplicates {
+    /// The publish that it acknowledges.
+    pub request_id: RequestId,
+    /// What was left out.
+    pub duplicates: Duplicates,
+}
+
+/// The records of a batch that were left out because they repeat an id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Duplicates {
+    /// The first offset of the other records. If there are none, the batch has not used up its sequence number.
+    pub base: Option<Offset>,
+    /// In batch order.
+    pub records: Vec<Duplicate>,
+}
+
+/// A record that repeats an id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Duplicate {
+    /// Its place in the batch, from 0.
+    pub index: u32,
+    /// The offset of the original. `None` if the id expired between two attempts of the batch.
+    pub offset: Option<Offset>,
+}

@@ -93,6 +93,9 @@ pub struct Stream {
     pub durable: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
     /// Absent means modulo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routing: Option<KeyRouting>,
@@ -140,6 +143,9 @@ pub struct StreamCreate {
     pub durable: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
     /// Absent: the control plane's default for new streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routing: Option<KeyRouting>,
@@ -164,6 +170,9 @@ pub struct StreamPatch {
     pub durable: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<u32>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
     /// Starts adding shards up to this count. The stream's `growth` shows the progress.
@@ -190,6 +199,9 @@ pub struct Cache {
     pub consistency: Consistency,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
     /// As for a stream.
     #[serde(default)]
     pub incarnation: u64,
@@ -223,6 +235,9 @@ pub struct CacheCreate {
     pub consistency: Consistency,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
 }
 
 /// Body of `PATCH .../caches/{c}`.
@@ -233,6 +248,9 @@ pub struct CachePatch {
     pub display_name: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<u32>,
+    /// How long deduplication ids are remembered. The default is 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_window_seconds: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
 }

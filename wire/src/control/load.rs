@@ -73,6 +73,8 @@ pub enum Pool {
     Disk,
     /// The core's part of one tenant's quota.
     StorageQuota,
+    /// Deduplication ids. The oldest are evicted, and nothing is refused.
+    Ids,
     #[serde(other)]
     Other,
 }

@@ -11,6 +11,7 @@ use super::batch::{
     take_varint,
 };
 use super::decompress::{Codec, Decompressor};
+use crate::client::directive::HEADER_PREFIX;
 use crate::client::{Entry, Headers, RECORD_PREFIX_LEN, Records, RecordsBuilder};
 use crate::limits::RECORD_LEN_MAX;
 
@@ -65,7 +66,14 @@ impl BatchReader {
             return Err(BatchError::invalid("the batch has a producer id but a negative epoch or sequence"));
         }
         let (records, headers) = Default::default();
-        let converter = Converter { count: count as u32, base_time_ms, publisher, records, headers };
+        let converter = Converter {
+            count: count as u32,
+            base_time_ms,
+            publisher,
+            records,
+            headers,
+            has_directives: false,
+        };
         let body = batch.slice(HEADER_LEN..);
         Ok(BatchReader { producer, codec, body, decompressor: None, pending: Vec::new(), converter })
     }
@@ -74,6 +82,12 @@ impl BatchReader {
     #[must_use]
     pub fn producer(&self) -> Option<Producer> {
         self.producer
+    }
+
+    /// Whether a converted record may have a header that brokers act on.
+    #[must_use]
+    pub fn has_directives(&self) -> bool {
+        self.converter.has_directives
     }
 
     /// Converts about `*budget` uncompressed bytes and subtracts them. A record, or a block of lz4 or snappy, is never
@@ -177,6 +191,7 @@ struct Converter {
     records: RecordsBuilder,
     /// The current record's headers, in our layout.
     headers: Vec<u8>,
+    has_directives: bool,
 }
 
 impl Converter {
@@ -223,7 +238,9 @@ impl Converter {
         let room = BATCH_BYTES_MAX - self.records.encoded_len();
         self.headers.clear();
         for _ in 0..take_varint(rest).filter(|count| *count >= 0).ok_or(MALFORMED)? {
-            Headers::push(&mut self.headers, take_field(rest)?.ok_or(MALFORMED)?, take_field(rest)?);
+            let name = take_field(rest)?.ok_or(MALFORMED)?;
+            self.has_directives |= name.starts_with(HEADER_PREFIX);
+            Headers::push(&mut self.headers, name, take_field(rest)?);
             if self.headers.len() > room {
                 return Err(BatchError::TOO_LARGE);
             }

@@ -1,13 +1,14 @@
 //! How each type is laid out in a peer frame.
 
 use std::borrow::Cow;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
 use super::{Malformed, Writer};
-use crate::client::{Records, RefusalReason};
+use crate::client::{Duplicate, Duplicates, Records, RefusalReason, WriteTag};
 use crate::error_code::{ErrorCode, RetryClass};
 use crate::id::{CoreId, Generation, Incarnation, NodeId, Offset, ProducerId, Sequence, ShardIndex};
 
@@ -120,6 +121,9 @@ peer_layout!(struct Offset { 0 });
 peer_layout!(struct ProducerId { 0 });
 peer_layout!(struct Sequence { 0 });
 peer_layout!(struct ShardIndex { 0 });
+peer_layout!(struct Duplicate { index, offset });
+peer_layout!(struct Duplicates { base, records });
+peer_layout!(struct WriteTag { writer, sequence, is_retry });
 
 type OwnedReason = RefusalReason<'static>;
 peer_layout!(enum OwnedReason {
@@ -139,6 +143,16 @@ impl Field for usize {
 
     fn get(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(u32::get(from)? as usize)
+    }
+}
+
+impl Field for NonZeroU64 {
+    fn put(&self, out: &mut Writer) {
+        self.get().put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Self::new(u64::get(from)?).ok_or(Malformed::Value("nonzero number"))
     }
 }
 

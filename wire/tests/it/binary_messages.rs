@@ -277,7 +277,7 @@ fn an_answer_about_a_key_is_written_as_the_builder_writes_it() {
             });
         }
         for value in [None, some.map(u64::cast_signed)] {
-            check(Message::CounterValue(CounterValue { value, request_id }), b"", &|b| {
+            check(Message::CounterValue(CounterValue { value, request_id, duplicate: false }), b"", &|b| {
                 let args = fb::CounterValueArgs { value };
                 (fb::Body::CounterValue, Some(fb::CounterValue::create(b, &args).as_union_value()))
             });

@@ -139,6 +139,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         growth: Vec::new(),
         revision: Default::default(),
         incarnation: 1,
+        dedup_window_seconds: None,
     };
     let assignment = Assignment {
         key: AssignmentKey {

@@ -167,6 +167,7 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         routing: None,
         tier: None,
         growth: Vec::new(),
+        dedup_window_seconds: None,
     }
 }
 

@@ -45,6 +45,9 @@ pub enum Verb {
         /// Which replicas must store a write before it is acknowledged
         #[arg(long, value_enum)]
         consistency: Option<ConsistencyArg>,
+        /// How long deduplication ids are remembered, such as 1h [default: 10m]
+        #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+        dedup_window: Option<u32>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -104,6 +107,9 @@ pub struct CreateArgs {
     /// `quorum` instead of the default [default: leader]
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
+    /// How long deduplication ids are remembered, such as 1h [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+    dedup_window: Option<u32>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -220,9 +226,14 @@ impl Verb {
                 wait_until_known(&context.settings, &args.cache);
                 show_created(context.format, &response)
             }
-            Verb::Set { cache, replication_factor, consistency, .. } => {
+            Verb::Set { cache, replication_factor, consistency, dedup_window, .. } => {
                 let consistency = consistency.map(Into::into);
-                let patch = CachePatch { display_name: None, replication_factor, consistency };
+                let patch = CachePatch {
+                    display_name: None,
+                    replication_factor,
+                    consistency,
+                    dedup_window_seconds: dedup_window,
+                };
                 if patch == CachePatch::default() {
                     return Err(Failure::usage(
                         "nothing to set: give at least one setting; `felix cache put` sets a key",
@@ -256,6 +267,7 @@ impl CreateArgs {
                 replication_factor,
                 consistency,
                 region: self.region.clone(),
+                dedup_window_seconds: self.dedup_window,
             };
             api.post(route, &body)
         })

@@ -9,7 +9,7 @@ use crate::cli::argument;
 use crate::cli::connect::connect;
 use crate::cli::named::Named;
 use crate::cli::on_runtime;
-use crate::cli::output::{Shown, print_line, write_value};
+use crate::cli::output::{Shown, print_line, remark, write_value};
 use crate::state::State;
 
 /// Help for users who expect each entity to have its own key space.
@@ -35,6 +35,9 @@ pub struct CommitArgs {
     /// Commit only if this is the shard's next offset
     #[arg(long, value_name = "OFFSET")]
     expect_offset: Option<u64>,
+    /// Deduplication id. A repeat within the stream's window changes nothing, and prints the first offset
+    #[arg(long, value_parser = argument::id)]
+    id: Option<bytes::Bytes>,
     #[command(flatten)]
     pub output: OutputArgs,
 }
@@ -43,6 +46,9 @@ pub struct CommitArgs {
 struct Committed {
     shard: u32,
     offset: u64,
+    /// Present if there was an id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
 }
 
 impl CommitArgs {
@@ -62,13 +68,18 @@ impl CommitArgs {
             if let Some(offset) = self.expect_offset {
                 commit = commit.expect_offset(Offset(offset));
             }
-            Ok(commit.send().await?)
+            Ok(commit.send_with(self.id.clone()).await?)
         })?;
+        if committed.duplicate && context.format == Format::Table {
+            remark("duplicate: an earlier write had this id, so nothing was committed");
+        }
         match context.format {
             Format::Table => print_line(&format!("{}/{}", committed.shard, committed.offset)),
-            Format::Json => {
-                context.format.one(&Committed { shard: committed.shard, offset: committed.offset.get() })
-            }
+            Format::Json => context.format.one(&Committed {
+                shard: committed.shard,
+                offset: committed.offset.get(),
+                duplicate: self.id.map(|_| committed.duplicate),
+            }),
         }
     }
 

@@ -1,5 +1,6 @@
 //! `felix counter`: a cache's counters.
 
+use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -9,7 +10,7 @@ use crate::cli::connect::connect;
 use crate::cli::keys::KeysArgs;
 use crate::cli::named::Named;
 use crate::cli::on_runtime;
-use crate::cli::output::print_line;
+use crate::cli::output::{print_line, remark};
 use crate::cli::watch::Rendering;
 use crate::counter::Counters;
 
@@ -26,6 +27,9 @@ pub enum Verb {
         /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         delta: i64,
+        /// Deduplication id. A repeat within the cache's window adds nothing, and prints the first sum
+        #[arg(long, value_parser = argument::id)]
+        id: Option<Bytes>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -53,6 +57,9 @@ pub enum Verb {
 struct Sum<'a> {
     key: &'a str,
     value: i64,
+    /// Present if there was an id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
 }
 
 impl Verb {
@@ -68,6 +75,22 @@ impl Verb {
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Ls(args) => on_runtime(args.counters(&context.settings)),
+            Verb::Add { cache, key, delta, id: Some(id), .. } => {
+                let key = argument::key(&key)?;
+                let added =
+                    with(context, &cache, async |counters| Ok(counters.add_once(&key, delta, id).await?))?;
+                if context.format == Format::Json {
+                    return context.format.one(&Sum {
+                        key: &key,
+                        value: added.sum,
+                        duplicate: Some(added.duplicate),
+                    });
+                }
+                if added.duplicate {
+                    remark("duplicate: an earlier add had this id, so nothing was added");
+                }
+                show(context.format, &key, added.sum)
+            }
             Verb::Add { cache, key, delta, .. } => {
                 let key = argument::key(&key)?;
                 let sum = with(context, &cache, async |counters| Ok(counters.add(&key, delta).await?))?;
@@ -92,7 +115,7 @@ impl Verb {
 fn show(format: Format, key: &str, value: i64) -> Outcome {
     match format {
         Format::Table => print_line(&value.to_string()),
-        Format::Json => format.one(&Sum { key, value }),
+        Format::Json => format.one(&Sum { key, value, duplicate: None }),
     }
 }
 

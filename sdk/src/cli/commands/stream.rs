@@ -29,8 +29,8 @@ use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark,
 use crate::cli::api::{Answer, encode};
 use crate::cli::connect::connect;
 use crate::cli::named::{Named, absent, absent_in};
-use crate::cli::on_runtime;
 use crate::cli::output::show_bytes;
+use crate::cli::{argument, on_runtime};
 use crate::log::Log;
 
 /// Shards that have a request in flight at once.
@@ -181,6 +181,9 @@ struct MutableArgs {
     /// cluster has three brokers
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
+    /// How long deduplication ids are remembered, such as 1h [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+    dedup_window: Option<u32>,
     /// Delivery guarantee (recorded, not enforced)
     #[arg(long, value_enum)]
     delivery: Option<DeliveryArg>,
@@ -537,6 +540,7 @@ impl CreateArgs {
             routing: self.routing.map(Into::into),
             tier: self.mutable.tier(None),
             growth: Vec::new(),
+            dedup_window_seconds: self.mutable.dedup_window,
         }
     }
 }
@@ -556,6 +560,7 @@ impl SetArgs {
             shards: self.shards,
             accept_state_loss: self.accept_state_loss,
             replication_factor: self.mutable.replication_factor,
+            dedup_window_seconds: self.mutable.dedup_window,
         };
         if patch == StreamPatch::default() {
             return Err(Failure::usage("nothing to set: give at least one setting"));
@@ -571,6 +576,7 @@ mod tests {
     #[test]
     fn retention_is_for_streams_on_disk() {
         let none = MutableArgs {
+            dedup_window: None,
             retention_age: None,
             retention_bytes: None,
             tier: None,

@@ -86,6 +86,7 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         routing: None,
         tier: None,
         growth: Vec::new(),
+        dedup_window_seconds: None,
     };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }

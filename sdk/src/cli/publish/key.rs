@@ -6,6 +6,8 @@ use bytes::Bytes;
 use felix_wire::input::excerpt;
 use serde_json::value::RawValue;
 
+use crate::record::check_id;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeySource {
     None,
@@ -35,7 +37,7 @@ impl KeySource {
             }
             KeySource::Json { field } => {
                 let value = serde_json::from_slice(record).map_err(|error| invalid_json(record, &error))?;
-                field.as_deref().map(|path| json_key(value, path)).transpose()
+                field.as_deref().map(|path| json_key(value, path, "key")).transpose()
             }
         }
     }
@@ -77,8 +79,17 @@ fn invalid_json(record: &[u8], error: &serde_json::Error) -> String {
     format!("invalid JSON near `{}`: {}", excerpt(&context), error.to_string().replace(" at line 1 ", " at "))
 }
 
+/// The deduplication id in the field `path` of a JSON record.
+///
+/// # Errors
+/// Why the record has no valid id.
+pub fn json_id(record: &[u8], path: &str) -> Result<Bytes, String> {
+    let value = serde_json::from_slice(record).map_err(|error| invalid_json(record, &error))?;
+    json_key(value, path, "id").and_then(|id| check_id(&id).map(|()| id))
+}
+
 /// Numbers keep their digits as written, so `7` and `"7"` are the same key and large ids stay exact.
-fn json_key(value: &RawValue, path: &str) -> Result<Bytes, String> {
+fn json_key(value: &RawValue, path: &str, role: &str) -> Result<Bytes, String> {
     let members: BTreeMap<String, &RawValue> = serde_json::from_str(value.get()).map_err(|_| {
         let hint =
             if value.get().starts_with('[') { "; `jq -c '.[]'` turns an array into lines" } else { "" };
@@ -88,14 +99,17 @@ fn json_key(value: &RawValue, path: &str) -> Result<Bytes, String> {
         if let Some((outer, inner)) = path.split_once('.')
             && let Some(value) = members.get(outer)
         {
-            return json_key(value, inner);
+            return json_key(value, inner, role);
         }
         let names: Vec<String> = members.into_keys().collect();
-        return Err(format!("no field `{path}` among `{}`; check --key-field", excerpt(&names.join(", "))));
+        return Err(format!(
+            "no field `{path}` among `{}`; check --{role}-field",
+            excerpt(&names.join(", "))
+        ));
     };
     if text == "null" || text.starts_with(['{', '[']) {
         return Err(format!(
-            "the field `{path}` is `{}`; a key must be a string, number or boolean",
+            "the field `{path}` is `{}`; an id or a key must be a string, number or boolean",
             excerpt(text)
         ));
     }

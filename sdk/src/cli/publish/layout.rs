@@ -72,13 +72,13 @@ pub enum Syntax {
 impl LayoutArgs {
     /// # Errors
     /// `Usage` for flags that contradict each other.
-    pub fn layout(self) -> Outcome<Layout> {
+    pub fn layout(self, has_id_field: bool) -> Outcome<Layout> {
         use FramingArg::{Csv, Jsonl, Length, Line, Tsv, Whole};
         let named = matches!(self.key_column, Some(Column::Name(_)));
         let format = match self.framing {
             Some(format) => format,
             None if named => Csv,
-            None if self.key_field.is_some() => Jsonl,
+            None if self.key_field.is_some() || has_id_field => Jsonl,
             None => Line,
         };
         let framing = match format {

@@ -1,14 +1,16 @@
 //! The flags of `felix pub` that add metadata to every record.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
 use felix_wire::features::Features;
+use felix_wire::input;
 
+use super::key::json_id;
 use crate::Client;
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::moment;
+use crate::cli::{argument, moment};
 use crate::record::Record;
 
 #[derive(Clone, Debug, Args)]
@@ -22,11 +24,47 @@ pub struct MetadataArgs {
     /// Send a null value for each input record, keeping only its key
     #[arg(long)]
     pub null: bool,
+    /// Deduplication id of a single record. A repeat within the stream's window is not stored
+    #[arg(long, value_parser = argument::id, conflicts_with_all = ["id_field", "shard", "spread"])]
+    pub id: Option<Bytes>,
+    /// Take each deduplication id from this JSON field. Without a key, the id selects the shard
+    #[arg(long, value_name = "FIELD", conflicts_with_all = ["shard", "spread"])]
+    pub id_field: Option<String>,
+    /// Hide each record from consumer groups for this long, such as 10m
+    #[arg(long, value_name = "TIME", value_parser = input::duration, conflicts_with = "deliver_at")]
+    delay: Option<Duration>,
+    /// Hide each record from consumer groups until this time: 2026-03-01 or RFC 3339 (UTC without a zone)
+    #[arg(long, value_name = "TIME", value_parser = deliver_at)]
+    deliver_at: Option<SystemTime>,
 }
 
 impl MetadataArgs {
     pub fn is_empty(&self) -> bool {
-        self.headers.is_empty() && self.event_time.is_none() && !self.null
+        self.headers.is_empty() && self.event_time.is_none() && !self.null && !self.has_directives()
+    }
+
+    pub fn has_ids(&self) -> bool {
+        self.id.is_some() || self.id_field.is_some()
+    }
+
+    fn has_directives(&self) -> bool {
+        self.has_ids() || self.delay.is_some() || self.deliver_at.is_some()
+    }
+
+    /// Gives the template the id of the input record `number`, counted from 1.
+    ///
+    /// # Errors
+    /// `Usage` if the record has no valid id.
+    pub fn set_id(&self, template: &mut Option<Record>, payload: &[u8], number: u64) -> Outcome {
+        let id = match (&self.id, &self.id_field) {
+            (_, Some(field)) => {
+                json_id(payload, field).map_err(|why| Failure::usage(format!("record {number}: {why}")))?
+            }
+            (Some(id), None) => id.clone(),
+            (None, None) => return Ok(()),
+        };
+        *template = template.take().map(|record| record.id(id));
+        Ok(())
     }
 
     /// The metadata that all records share, or `None` if the cluster cannot store any. Keys then only select shards.
@@ -34,9 +72,19 @@ impl MetadataArgs {
     /// # Errors
     /// `Refused` if the flags ask for metadata that the cluster cannot store.
     pub async fn template(&self, client: &Client) -> Outcome<Option<Record>> {
-        if client.shared.entry().await?.granted().features.contains(Features::METADATA_ENABLED) {
+        let features = client.shared.entry().await?.granted().features;
+        if self.has_directives() && !features.contains(Features::QUEUES_ENABLED) {
+            let message = "ids and delays are not enabled; upgrade every broker, then run `felix cluster upgrade finish`";
+            return Err(Failure::new(Kind::Refused, message));
+        }
+        if features.contains(Features::METADATA_ENABLED) {
             let (headers, event_time) = (self.headers.clone(), self.event_time);
-            return Ok(Some(Record { headers, event_time, ..Record::null() }));
+            let record = Record { headers, event_time, ..Record::null() };
+            return Ok(Some(match (self.delay, self.deliver_at) {
+                (Some(delay), _) => record.delay(delay),
+                (None, Some(at)) => record.deliver_at(at),
+                (None, None) => record,
+            }));
         }
         if self.is_empty() {
             return Ok(None);
@@ -53,4 +101,12 @@ fn header(text: &str) -> Result<(Bytes, Option<Bytes>), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned().into(), Some(value.to_owned().into())))
+}
+
+/// Other flags read `10m` as ten minutes ago, which would deliver the record at once.
+fn deliver_at(text: &str) -> Result<SystemTime, String> {
+    if text.trim().get(4..5) != Some("-") {
+        return Err("expected a time such as 2026-03-01T09:00:00Z; for a duration, use --delay".to_owned());
+    }
+    moment::since_1970(text)
 }

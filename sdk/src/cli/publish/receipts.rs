@@ -49,6 +49,7 @@ impl Receipts {
 #[derive(Debug, Default)]
 pub struct Settled {
     pub acknowledged: u64,
+    pub duplicates: u64,
     pub unknown: u64,
     pub failed: u64,
     pub first_unacknowledged: Option<u64>,
@@ -67,13 +68,14 @@ async fn settle(
     while let Some(Queued { receipt, records }) = receipts.recv().await {
         let outcome = tokio::select! {
             biased;
-            outcome = tokio::task::coop::unconstrained(receipt) => Some(outcome),
+            outcome = tokio::task::coop::unconstrained(receipt.stored()) => Some(outcome),
             () = std::future::ready(()), if !waits => None,
             () = &mut overdue, if waits => None,
         };
         waits &= outcome.is_some();
         let (count, failure) = match outcome {
-            Some(Ok(_)) => {
+            Some(Ok(stored)) => {
+                settled.duplicates += u64::from(stored.duplicates);
                 settled.acknowledged += records.num_permits() as u64;
                 continue;
             }

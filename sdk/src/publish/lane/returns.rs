@@ -242,6 +242,9 @@ impl Lane {
             Some(numbering) => numbering.bring_back(batches),
             None => self.wait_again(batches.into()),
         }
+        if self.numbers.numbering().is_some_and(Numbering::has_stray) {
+            self.numbers_after.get_or_insert(Numbers::Wanted);
+        }
         self.close_hole();
         if let Some(next) = self.numbers_after.take() {
             self.forsake(next, "an earlier record has an unknown outcome");

@@ -58,7 +58,7 @@ impl Rig {
     }
 
     fn acked(window: usize, ordered: bool) -> Self {
-        let grant = StreamGrant { window, ordered, merge_keys: true, metadata: true };
+        let grant = StreamGrant { window, ordered, merge_keys: true, metadata: true, directives: true };
         Self::new(true, BatchLimits::one_send_per_frame(), grant)
     }
 
@@ -103,7 +103,13 @@ impl Rig {
     }
 
     fn reopen(&mut self) {
-        self.lane.stream_opened(StreamGrant { window: 64, ordered: true, merge_keys: true, metadata: true });
+        self.lane.stream_opened(StreamGrant {
+            window: 64,
+            ordered: true,
+            merge_keys: true,
+            metadata: true,
+            directives: true,
+        });
     }
 }
 
@@ -181,8 +187,11 @@ fn an_answer_to_a_frame_that_was_not_sent_whole_is_a_violation() {
 #[test]
 fn merged_sends_get_the_offsets_of_their_own_records() {
     let batch = BatchLimits { max_records: 3, max_bytes: 1 << 20, linger: Duration::ZERO };
-    let mut rig =
-        Rig::new(true, batch, StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true });
+    let mut rig = Rig::new(
+        true,
+        batch,
+        StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true },
+    );
     for record in ["a", "b", "c", "d"] {
         rig.offer(record);
     }
@@ -198,8 +207,11 @@ fn merged_sends_get_the_offsets_of_their_own_records() {
 fn keys_share_a_frame_only_when_a_wrong_width_would_be_refused() {
     let batch = BatchLimits::default();
     for merge_keys in [true, false] {
-        let mut rig =
-            Rig::new(true, batch, StreamGrant { window: 8, ordered: true, merge_keys, metadata: true });
+        let mut rig = Rig::new(
+            true,
+            batch,
+            StreamGrant { window: 8, ordered: true, merge_keys, metadata: true, directives: true },
+        );
         rig.offer_keyed("a", Some("k1"));
         rig.offer_keyed("b", Some("k1"));
         rig.offer_keyed("c", Some("k2"));
@@ -213,8 +225,11 @@ fn keys_share_a_frame_only_when_a_wrong_width_would_be_refused() {
 #[test]
 fn a_full_frame_goes_at_once_and_a_partial_one_lingers() {
     let batch = BatchLimits { max_records: 2, max_bytes: 1 << 20, linger: Duration::from_millis(5) };
-    let mut rig =
-        Rig::new(true, batch, StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true });
+    let mut rig = Rig::new(
+        true,
+        batch,
+        StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true },
+    );
     rig.offer("a");
     assert!(rig.send_whole().is_empty());
     assert_eq!(rig.lane.next_timeout(), Some(rig.now + batch.linger));
@@ -361,7 +376,7 @@ fn unreachable_brokers_fail_only_what_has_waited_long_enough_and_a_bad_token_fai
 
 #[test]
 fn unacknowledged_frames_leave_when_the_transport_has_them_and_count_as_lost_with_it() {
-    let grant = StreamGrant { window: 1, ordered: true, merge_keys: true, metadata: true };
+    let grant = StreamGrant { window: 1, ordered: true, merge_keys: true, metadata: true, directives: true };
     let mut rig = Rig::new(false, BatchLimits::one_send_per_frame(), grant);
     for record in ["a", "b", "c"] {
         rig.offer(record);

@@ -186,7 +186,7 @@ fn condition(applied: bool, version: Option<u64>, request_id: RequestId) -> Mess
 }
 
 fn counter(value: Option<i64>, request_id: RequestId) -> Message<'static> {
-    Message::CounterValue(CounterValue { value, request_id })
+    Message::CounterValue(CounterValue { value, request_id, duplicate: false })
 }
 
 pub fn refused(request_id: RequestId, reason: RefusalReason<'static>) -> Message<'static> {

@@ -6,6 +6,7 @@
 mod commit;
 mod compaction;
 mod confirm;
+mod dedup;
 mod faults;
 mod figures;
 mod growth;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use felix_replica::Replica;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::client::{KeyRequest, Records};
+use felix_wire::client::{KeyRequest, Records, WriteTag};
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::confirm::Unconfirmed;
@@ -103,7 +103,8 @@ impl Hosts {
                 return self.shared.out.extend(denial(Admission::Retry, to.what).map(reply));
             }
             // Its own commit proves the leadership.
-            ShardInput::Ask { ask: Request::CachePut { condition: Condition::Always, .. }, .. } => {}
+            ShardInput::Ask { ask, .. }
+                if matches!(ask.inner(), Request::CachePut { condition: Condition::Always, .. }) => {}
             // Committed records are the same on every replica.
             ShardInput::Ask { ask: Request::Stream(request), .. }
                 if matches!(**request, StreamRequest::Fetch(Fetch { confirm: false, .. })) => {}
@@ -171,8 +172,10 @@ impl Hosts {
         let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
         let mut host = self.all.get_mut(&id);
         if let (ShardInput::Ask { ask, .. }, Some(host)) = (&input, &mut host) {
-            host.work +=
-                request_work(if let Request::CachePut { value, .. } = ask { value.len() } else { 0 }, 0);
+            host.work += request_work(
+                if let Request::CachePut { value, .. } = ask.inner() { value.len() } else { 0 },
+                0,
+            );
         }
         host.take_if(|host| host.tiered.as_ref().is_some_and(|tiered| tiered.holds_back(&input)));
         match (admit(host, generation, needs, shared, env), input) {
@@ -244,6 +247,7 @@ impl Hosts {
         &mut self,
         place: &Granted<Place>,
         request: &KeyRequest<'_>,
+        tag: Option<WriteTag>,
         env: &Env,
     ) -> Served<KeyReply<'_>> {
         let place = place.get();
@@ -257,7 +261,7 @@ impl Hosts {
             Admission::Cache(_)
         );
         let (Machine::Cache(cache), true) = (&mut host.machine, admitted) else { return Served::Later(()) };
-        let served = cache.key_now(request, env.steady_ms);
+        let served = cache.key_now(request, tag, env.steady_ms);
         match served {
             Served::Now(KeyReply::Value(seen)) => {
                 host.work += request_work(0, seen.value.map_or(0, |value| value.len()))

@@ -30,6 +30,8 @@ pub const HEADROOM_MAX: u64 = 4;
 pub(super) struct Tenancy {
     /// The keys that followers keep in order to take over quickly.
     pub standby_key_bytes: u64,
+    /// The tenants whose deduplication windows are shortened.
+    pub short_of_ids: Vec<PoolUse>,
     keys: Holdings,
     groups: Holdings,
     /// The live bytes of caches, counters and groups, on all their replicas.
@@ -192,7 +194,8 @@ impl Hosts {
             tenant: tenant.clone(),
             held: stored.of(tenant),
         });
-        pools.flatten().chain(over).chain(self.exhausted_volume()).collect()
+        let ids = self.tenancy.short_of_ids.iter().max_by_key(|pool| pool.held).cloned();
+        pools.flatten().chain(ids).chain(over).chain(self.exhausted_volume()).collect()
     }
 
     /// The tenant with the largest backlog that stops a group from reading on.

@@ -60,6 +60,7 @@ impl Hosts {
         let figures_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_FIGURES_PAUSES };
         self.sweep_machines(env);
         self.bound_state(env);
+        self.bound_ids(env);
         self.bound_caches(env);
         self.bound_tenants(env);
         self.save_snapshots(Some(env.now));

@@ -62,6 +62,8 @@ pub struct Publish {
     pub place: Granted<Place>,
     pub records: Records,
     pub producer: Option<(ProducerId, Sequence)>,
+    /// A record may have an id or a delay.
+    pub has_directives: bool,
 }
 
 /// The result of a call.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_wire::client::Records;
 use felix_wire::control::Action as Right;
+use felix_wire::error_code::ErrorCode;
 use felix_wire::id::ProducerId;
 use felix_wire::kafka::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use felix_wire::kafka::messages::{
@@ -173,7 +174,14 @@ impl Produce {
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
         self.converted_bytes += bytes;
         let call = cx.call(batch.part, records.encoded_len());
-        let publish = Publish { call, tenant: self.client.tenant, place: batch.place, records, producer };
+        let publish = Publish {
+            call,
+            tenant: self.client.tenant,
+            place: batch.place,
+            records,
+            producer,
+            has_directives: reader.has_directives(),
+        };
         cx.shared.actions.push(Action::Publish(publish));
     }
 }
@@ -186,7 +194,10 @@ impl Work for Produce {
                 (response.error_code, response.base_offset) = (0, base.0.cast_signed());
             }
             Outcome::Published(acks::Outcome::Refused(refusal)) => {
-                self.fail(part, errors::of_refusal(&refusal), Some(text(&refusal.message)));
+                let is_invalid = refusal.code == ErrorCode::InvalidRequest && refusal.number.is_none();
+                let error =
+                    if is_invalid { ResponseError::InvalidRecord } else { errors::of_refusal(&refusal) };
+                self.fail(part, error, Some(text(&refusal.message)));
             }
             _ => {}
         }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use felix_wire::client::{
-    AckCode, AckOutcome, AckOwner, Message, PublishAck, PublishError, PublishOk, PublishRefused, encode_ok,
+    AckCode, AckOutcome, AckOwner, Duplicates, Message, PublishAck, PublishDuplicates, PublishError,
+    PublishOk, PublishRefused, encode_ok,
 };
 use felix_wire::flags::Flags;
 use felix_wire::id::{Offset, RequestId};
@@ -43,6 +44,7 @@ pub enum Outcome {
         logged: bool,
         owner: Arc<AckOwner<'static>>,
     },
+    Deduplicated(Box<Duplicates>),
     Refused(Box<Refusal>),
 }
 
@@ -159,6 +161,10 @@ fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out:
                     Message::PublishOk(PublishOk { request_id: entry.request_id, offset }).encode_frame(out);
                 }
             }
+        }
+        (Outcome::Deduplicated(duplicates), _) => {
+            let ack = PublishDuplicates { request_id: entry.request_id, duplicates: (**duplicates).clone() };
+            Message::PublishDuplicates(ack).encode_frame(out);
         }
         (Outcome::Refused(refusal), AckForm::Binary) => {
             binary_refusal(entry.request_id, refusal, dialect).encode_frame(out);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use felix_wire::client::{
     CacheCondition, CacheConditionResult, CacheOk, CacheShards, CacheShardsView, CacheValue, CounterValue,
-    Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, encode_value,
+    Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, WriteTag, encode_value,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
@@ -20,6 +20,7 @@ use felix_wire::id::{Offset, RequestId};
 use super::group::{RecordFields, group_answer, write_extension, write_polled};
 use super::lease::lease_answer;
 use super::log::{LogAnswer, write_log_answer, write_log_refusal};
+use super::metadata::check_id;
 use super::refusal::Refusal;
 use super::stream::{CacheMemo, Stream};
 use super::{Cx, is_full, queue_request, write_error};
@@ -27,12 +28,13 @@ use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::logging::log;
 use crate::projection::cache::Condition;
+use crate::projection::dedup::Fingerprint;
 use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
 use crate::shard::cache::{KeyReply, Seen};
 use crate::shard::mail::Served;
-use crate::shard::request::{Reply, Request};
+use crate::shard::request::{OnceBy, Reply, Request};
 use crate::snapshot::{StreamName, StreamRoute};
 
 /// Frames with larger payloads are not taken in place.
@@ -100,8 +102,9 @@ pub(super) fn cache_request(
     cx: &mut Cx<'_>,
 ) -> bool {
     let Some((request, value)) = KeyRequest::of(message) else { return false };
+    let id = if let Message::CounterAdd(add) = message { add.id.as_deref() } else { None };
     if stream.can_answer()
-        && let Err(refusal) = authorize(stream, principal, &request, value, cx)
+        && let Err(refusal) = authorize(stream, principal, &request, value, id, cx)
     {
         write_error(stream, &refusal);
     }
@@ -123,9 +126,11 @@ pub(super) fn take_in_place(
     stream.asked.form = Form::Binary;
     let (max, mut taken) = (stream.reader.max_payload().min(IN_PLACE_BYTES_MAX), 0);
     while !is_full(stream, cx.limits)
-        && let Some((flags, payload)) = whole_frame(piece, max)
+        && let Some((flags, mut payload)) = whole_frame(piece, max)
         && Flags(flags) == Flags::BINARY_MESSAGE
     {
+        let frame_len = HEADER_LEN + payload.len();
+        stream.tag = WriteTag::take(&mut payload);
         let request = match memo.heads.read(payload) {
             Some(request) => request,
             None => match KeyRequest::read(payload) {
@@ -137,10 +142,10 @@ pub(super) fn take_in_place(
             },
         };
         let Some(granted) = memo.granted(&request) else { break };
-        if submit(stream, &request, None, granted.map(|()| &*memo.route), cx).is_err() {
+        if submit(stream, &request, None, None, granted.map(|()| &*memo.route), cx).is_err() {
             break;
         }
-        piece.advance(HEADER_LEN + payload.len());
+        piece.advance(frame_len);
         taken += 1;
     }
     stream.cache_memo = Some(memo);
@@ -152,6 +157,7 @@ fn authorize(
     principal: &Arc<Principal>,
     request: &KeyRequest<'_>,
     value: Option<&Bytes>,
+    id: Option<&[u8]>,
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
     let name = (request.tenant, request.namespace, request.cache);
@@ -163,6 +169,7 @@ fn authorize(
         return Err(Refusal::key_too_long());
     }
     let route = cx.routes.cache(name, cx.scratch).ok_or_else(|| Refusal::no_cache(cx.routes))?;
+    id.map_or(Ok(()), |id| check_id(id, &cx.routes.cluster))?;
     let is_known = |memo: &CacheMemo| memo.holds(principal, cx.routes.version) && memo.is_named(request);
     if !stream.cache_memo.as_ref().is_some_and(is_known) {
         let every_key = |right| principal.cache_prefix(right, name, b"", ()).ok();
@@ -176,7 +183,7 @@ fn authorize(
         });
     }
     let decoded = value.filter(|_| stream.asked.form == Form::Json);
-    submit(stream, request, decoded, granted.map(|()| &**route), cx)
+    submit(stream, request, decoded, id, granted.map(|()| &**route), cx)
 }
 
 /// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
@@ -186,7 +193,7 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
     if !stream.asked.is_empty() || stream.asked.form != Form::Binary {
         return false;
     }
-    match cx.hosts.key_now(place, request, cx.env) {
+    match cx.hosts.key_now(place, request, stream.tag, cx.env) {
         // Large values take the queued path, which bounds unread replies.
         Served::Now(KeyReply::Value(Seen { value, version }))
             if value.is_none_or(|value| value.len() <= IN_PLACE_BYTES_MAX) =>
@@ -210,21 +217,33 @@ fn submit(
     stream: &mut Stream,
     request: &KeyRequest<'_>,
     decoded: Option<&Bytes>,
+    id: Option<&[u8]>,
     route: Granted<&StreamRoute>,
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
-    let by = Placing::Key { key: Some(request.key.as_bytes()), declared: None };
+    let key = request.key.as_bytes();
+    let by = Placing::Key { key: Some(key), declared: None };
     let place = route
         .try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
         .map_err(|error| Refusal::from_route(&error))?;
     if request.what == KeyWhat::CounterDelete && !cx.routes.cluster.counter_delete {
         return Err(Refusal::invalid("counters cannot be deleted before `felix cluster upgrade finish`"));
     }
+    if stream.tag.is_some() {
+        if request.what.is_read() || matches!(request.what, KeyWhat::Add { .. } | KeyWhat::CounterDelete) {
+            return Err(Refusal::invalid("only cache puts and deletes can have a write tag"));
+        } else if !cx.routes.cluster.queues {
+            // Another broker has already reported the feature as enabled.
+            return Err(Refusal::unavailable("stale"));
+        }
+    }
     if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.
         let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
         let (request, answering) = understood(request, value, route.get(), stream)?;
-        queue_request(stream, place, request, answering, cx);
+        let id = id.map(|id| OnceBy::Id(Fingerprint::of_add(key, id)));
+        let by = stream.tag.map(OnceBy::Tag).or(id);
+        queue_request(stream, place, request.once(by), answering, cx);
     }
     Ok(())
 }
@@ -333,7 +352,10 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
             Message::CacheConditionResult(CacheConditionResult { applied, version, request_id: *request_id })
         }
         (Answering::Sum { request_id, .. }, Reply::Sum(value)) => {
-            Message::CounterValue(CounterValue { value: *value, request_id: *request_id })
+            Message::CounterValue(CounterValue { value: *value, request_id: *request_id, duplicate: false })
+        }
+        (&Answering::Sum { request_id, .. }, &Reply::AddedBefore(sum)) => {
+            Message::CounterValue(CounterValue { value: Some(sum), duplicate: true, request_id })
         }
         (Answering::Polled { request_id, told }, Reply::Polled(records)) => {
             return write_polled(records, (*request_id, *told), wording.form, out);

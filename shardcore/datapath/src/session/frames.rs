@@ -3,7 +3,7 @@
 //! broken envelope ends the stream; only repeated violations close the connection.
 
 use felix_runtime::quic::StreamId;
-use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, annotated};
+use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, WriteTag, annotated};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
@@ -102,7 +102,7 @@ impl Session {
         frames > 0
     }
 
-    fn take_frame(&mut self, id: StreamId, frame: Frame, cx: &mut Cx<'_>) {
+    fn take_frame(&mut self, id: StreamId, mut frame: Frame, cx: &mut Cx<'_>) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Phase::Open { identity } = stream.phase else { return self.authenticate(id, frame, cx) };
         cx.counters.add(Counter::FramesIn, 1);
@@ -125,6 +125,11 @@ impl Session {
         if !matches!(flags, Flags::JSON | Flags::BINARY_MESSAGE) {
             self.violation(cx);
             return self.refuse_frame(id, &Refusal::invalid("clients cannot send this frame type"), cx);
+        }
+        let mut rest = &frame.payload[..];
+        stream.tag = WriteTag::take(&mut rest).filter(|_| flags == Flags::BINARY_MESSAGE);
+        if stream.tag.is_some() {
+            frame.payload = frame.payload.slice_ref(rest);
         }
         match Message::decode_frame(&frame) {
             Ok(message) => self.request(id, identity, message, cx),

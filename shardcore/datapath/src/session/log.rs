@@ -28,6 +28,7 @@ use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
+use crate::shard::mail::Ids;
 use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
 
 /// The largest encoded commit. In base64, its event and values must fit the frames that deliver them to clients.
@@ -162,9 +163,16 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
+    if let Message::Commit(Commit { id: Some(id), .. }) = message {
+        metadata::check_id(id, &cx.routes.cluster)?;
+    }
     let mut request = understood(message, stream.features, placed.routed_by)?;
-    if let StreamRequest::PublishIf { records, .. } = &mut request {
-        metadata::admit(records, &principal.subject, &cx.routes.cluster)?;
+    if let StreamRequest::PublishIf { records, .. } = &mut request
+        && metadata::admit(records, &principal.subject, route, stream.features, cx)? != Ids::None
+    {
+        return Err(Refusal::invalid(
+            "a conditional publish cannot have ids; its offset already rules out a repeat",
+        ));
     }
     let written = match (&request, message) {
         (StreamRequest::Commit { record, .. }, _) => Some(record.len()),
@@ -214,7 +222,7 @@ fn commit(m: &Commit<'_>, routed_by: u32) -> Result<StreamRequest, Refusal> {
         _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
     };
     let changes = m.changes.iter().map(change).collect();
-    let record = CommitRecord { event: &m.event, changes }.encode(COMMIT_BYTES_MAX);
+    let record = CommitRecord { event: &m.event, changes, id: m.id.as_deref() }.encode(COMMIT_BYTES_MAX);
     let record = record.map_err(|why| match why {
         CommitRefused::KeyTooLong => Refusal::key_too_long(),
         CommitRefused::TooLarge { .. } => Refusal::limit("a commit must be at most 11 MiB"),
@@ -313,7 +321,10 @@ pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut B
     let request_id = log_answer.request_id;
     let message = match (log_answer.of, reply) {
         (Answered::Commit, Reply::Placed(offset)) => {
-            Message::CommitOk(CommitOk { request_id, offset: *offset })
+            Message::CommitOk(CommitOk { request_id, offset: *offset, duplicate: false })
+        }
+        (Answered::Commit, &Reply::PlacedBefore(offset)) => {
+            Message::CommitOk(CommitOk { request_id, offset, duplicate: true })
         }
         (Answered::Publish, Reply::Placed(offset)) => {
             Message::PublishOk(PublishOk { request_id, offset: Some(*offset) })

@@ -5,27 +5,98 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use felix_wire::client::directive::{HEADER_PREFIX, INVALID_ID, is_valid_id};
 use felix_wire::client::{Entry, Records, RecordsBuilder};
 use felix_wire::features::Features;
 use felix_wire::limits::{FRAME_PAYLOAD_MAX, JSON_RECORD_LEN_MAX, PUBLISHER_LEN_MAX, RECORD_LEN_MAX};
 
+use super::Cx;
 use super::refusal::Refusal;
 use crate::cluster::Cluster;
+use crate::env::Env;
 use crate::projection::stream::frame::View;
+use crate::shard::mail::Ids;
+use crate::snapshot::StreamRoute;
+use crate::store::Store;
+
+const NOT_ENABLED: &str =
+    "ids and delays are not enabled; upgrade every broker, then run `felix cluster upgrade finish`";
+const MALFORMED_DELAY: &str =
+    "the headers felix-delay and felix-deliver-at must be decimal numbers of milliseconds";
 
 /// Checks a client's records, and adds `subject` as their publisher if the cluster records publishers.
 ///
 /// # Errors
 /// The records have metadata that is not allowed, or are too large. They are unchanged.
 #[inline]
-pub fn admit(records: &mut Records, subject: &str, cluster: &Cluster) -> Result<(), Refusal> {
-    if records.is_annotated() {
-        check(records, cluster)?;
+pub fn admit(
+    records: &mut Records,
+    subject: &str,
+    route: &StreamRoute,
+    features: Features,
+    cx: &Cx<'_>,
+) -> Result<Ids, Refusal> {
+    let (cluster, mut ids) = (&cx.routes.cluster, Ids::None);
+    if records.is_annotated() && check(records, cluster)? {
+        ids =
+            check_directives(records, route, features.contains(Features::QUEUES), cx.hosts.store(), cx.env)?;
     }
     if cluster.record_publishers {
         *records = with_publisher(records, subject)?;
     }
-    Ok(())
+    Ok(ids)
+}
+
+/// Checks the ids and delays in the records' headers. `negotiated`: the client has `Features::QUEUES`, and relies on them.
+///
+/// # Errors
+/// An id or delay is invalid, or would have no effect.
+pub fn check_directives(
+    records: &Records,
+    route: &StreamRoute,
+    negotiated: bool,
+    store: Option<&Store>,
+    env: &Env,
+) -> Result<Ids, Refusal> {
+    let (cluster, mut has_ids) = (&env.routes.cluster, false);
+    if !cluster.queues && !negotiated {
+        return Ok(Ids::None);
+    }
+    let age_ms =
+        route.log.and_then(|retention| retention.age_ms.or_else(|| store?.settings().retention.age_ms));
+    for entry in records.entries() {
+        if let Some(id) = entry.id() {
+            check_id(id, cluster)?;
+            has_ids = true;
+        }
+        match (entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?, age_ms) {
+            (Some(_), _) if !cluster.queues => return Err(Refusal::invalid(NOT_ENABLED)),
+            // `due_ms` rounds up by a millisecond.
+            (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
+                let message = format!("the delay exceeds the stream's retention age of {} s", age_ms / 1_000);
+                return Err(Refusal { message: message.into(), ..Refusal::invalid("") });
+            }
+            _ => {}
+        }
+    }
+    match (has_ids, route.is_durable(), negotiated) {
+        (true, true, true) => Ok(Ids::Check),
+        (true, true, false) => Ok(Ids::Remember),
+        (true, false, true) => Err(Refusal::invalid("deduplication ids need a durable stream")),
+        _ => Ok(Ids::None),
+    }
+}
+
+pub(super) fn check_id(id: &[u8], cluster: &Cluster) -> Result<(), Refusal> {
+    if !cluster.queues {
+        // A broker learns the fleet features when it registers.
+        return Err(if cluster.node.is_none() {
+            Refusal::unavailable("stale")
+        } else {
+            Refusal::invalid(NOT_ENABLED)
+        });
+    }
+    if is_valid_id(id) { Ok(()) } else { Err(Refusal::invalid(INVALID_ID)) }
 }
 
 /// Adds the publisher to forwarded records, if the sender had not yet learned that the cluster records it.
@@ -37,19 +108,26 @@ pub fn admit_forwarded(records: Records, subject: &str, cluster: &Cluster) -> Re
     if lacks { with_publisher(&records, subject) } else { Ok(records) }
 }
 
-fn check(records: &Records, cluster: &Cluster) -> Result<(), Refusal> {
+/// Returns whether a record may have a header that brokers act on.
+fn check(records: &Records, cluster: &Cluster) -> Result<bool, Refusal> {
     if !cluster.record_metadata {
         return Err(Refusal::invalid(
             "record metadata is not enabled; upgrade every broker, then run `felix cluster upgrade finish`",
         ));
     }
-    if records.entries().any(|entry| entry.publisher.is_some()) {
-        return Err(Refusal::invalid("a client cannot set the publisher of a record"));
+    let mut has_directives = false;
+    for record in records {
+        let entry = Entry::stored(record, true);
+        if entry.publisher.is_some() {
+            return Err(Refusal::invalid("a client cannot set the publisher of a record"));
+        }
+        if record.len() > RECORD_LEN_MAX {
+            return Err(Refusal::limit("a record and its metadata must fit one frame"));
+        }
+        has_directives =
+            has_directives || entry.headers.iter().any(|(name, _)| name.starts_with(HEADER_PREFIX));
     }
-    if records.iter().any(|entry| entry.len() > RECORD_LEN_MAX) {
-        return Err(Refusal::limit("a record and its metadata must fit one frame"));
-    }
-    Ok(())
+    Ok(has_directives)
 }
 
 fn with_publisher(records: &Records, subject: &str) -> Result<Records, Refusal> {

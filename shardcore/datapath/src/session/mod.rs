@@ -48,7 +48,7 @@ use crate::projection::hash::HashState;
 use crate::projection::producer::ProducerIds;
 use crate::projection::stream::frame::View;
 use crate::route::Place;
-use crate::shard::mail::Start;
+use crate::shard::mail::{Ids, Start};
 use crate::shard::request::{Reply, Request};
 use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
@@ -143,6 +143,7 @@ pub struct Publish {
     pub place: Granted<Place>,
     pub records: Records,
     pub producer: Option<(ProducerId, Sequence)>,
+    pub ids: Ids,
     pub ack: Option<AckSlot>,
 }
 

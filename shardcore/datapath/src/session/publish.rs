@@ -30,6 +30,7 @@ use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::quota::Quotas;
 use crate::route::{ELSEWHERE, Place, Placing, RouteError, place_or_forward};
+use crate::shard::mail::Ids;
 
 /// Twice as long as the Python client avoids an owner that refused a publish.
 const OWNER_REVISIT_MAX: Duration = Duration::from_secs(60);
@@ -109,7 +110,7 @@ impl Session {
         let Incoming { records, producer, ack, .. } = incoming;
         let ack = receive(stream, ack, records.count(), sent_bytes, cx);
         match decided {
-            Ok(place) => {
+            Ok((place, ids)) => {
                 stream.begin_publish(records.encoded_len());
                 stream.paused =
                     cx.tenants.quotas.charge(&self.identities[identity].principal.tenant, sent_bytes);
@@ -119,6 +120,7 @@ impl Session {
                     place,
                     records,
                     producer,
+                    ids,
                     ack,
                 }));
             }
@@ -167,7 +169,7 @@ impl Session {
         identity: usize,
         incoming: &mut Incoming<'_>,
         cx: &mut Cx<'_>,
-    ) -> Result<Granted<Place>, Refusal> {
+    ) -> Result<(Granted<Place>, Ids), Refusal> {
         let Some((identity, stream)) = self.identities.get(identity).zip(self.streams.get_mut(&id)) else {
             return Err(Refusal::unauthenticated());
         };
@@ -177,12 +179,20 @@ impl Session {
         check_count(incoming.records.count())?;
         publish_route(&mut stream.memo, &identity.principal, incoming.name, cx)?;
         let Some(memo) = &stream.memo else { return Err(Refusal::unauthenticated()) };
-        metadata::admit(&mut incoming.records, &identity.principal.subject, &cx.routes.cluster)?;
+        let ids = metadata::admit(
+            &mut incoming.records,
+            &identity.principal.subject,
+            memo.granted.get(),
+            stream.features,
+            cx,
+        )?;
         let refuse = |error: RouteError<'_>| match incoming.producer {
             Some(_) => Refusal::of_numbered(&error),
             None => Refusal::from_route(&error),
         };
-        place_publish(stream, memo, incoming.shard, incoming.key.as_deref(), cx).map_err(refuse)
+        place_publish(stream, memo, incoming.shard, incoming.key.as_deref(), cx)
+            .map(|place| (place, ids))
+            .map_err(refuse)
     }
 }
 
@@ -313,7 +323,15 @@ impl Run<'_> {
             (parts, _) => Records::joined(parts.iter().map(|(records, _)| *records)),
         };
         actions.push(match self.parts[..] {
-            [(_, ack)] => Action::Publish(Publish { stream, tenant, place, records, producer: None, ack }),
+            [(_, ack)] => Action::Publish(Publish {
+                stream,
+                tenant,
+                place,
+                records,
+                producer: None,
+                ids: Ids::None,
+                ack,
+            }),
             _ => {
                 let part = |(records, ack): &(RecordRun<'_>, _)| Part { records: records.count(), ack: *ack };
                 let parts = self.parts.iter().map(part).collect();

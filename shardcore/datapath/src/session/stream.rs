@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Quic, StreamId, WriteState};
-use felix_wire::client::{KeyHeads, KeyRequest, Message};
+use felix_wire::client::{KeyHeads, KeyRequest, Message, WriteTag};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::FrameReader;
@@ -136,6 +136,8 @@ pub struct Stream {
     pub declared: Option<Declared>,
     pub memo: Option<Memo>,
     pub cache_memo: Option<CacheMemo>,
+    /// The tag of the message that was read last.
+    pub tag: Option<WriteTag>,
     /// Publishes handed to the core and not yet settled.
     pub unsettled: usize,
     pub unsettled_bytes: usize,
@@ -188,6 +190,7 @@ impl Stream {
             declared: None,
             memo: None,
             cache_memo: None,
+            tag: None,
             unsettled: 0,
             unsettled_bytes: 0,
             asked: AnswerRing::default(),

@@ -8,26 +8,33 @@ mod compact;
 mod list;
 mod now;
 mod replay;
+mod retries;
 pub mod watch;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_logstore::record::Batch;
-use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
+use felix_wire::client::WriteTag;
+use felix_wire::id::{Generation, Offset};
 use slab::Slab;
 
 use super::ShardCx;
 use super::instance::Instance;
 use super::log::{Committed, Failure, NoClaim, ShardLog, Timeouts};
 use super::mail::{Ending, PageLoss};
-use super::request::{Parked, Reply, Request, RequestRefused};
+use super::request::{Once, OnceBy, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
 use crate::id::{LogRole, Requester, ShardId};
 use crate::logging::log;
 use crate::projection::cache::expiry::Expiry;
-use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
-use crate::projection::counter::{self, Absent, AddRefused, CounterCore, IdempotentAdd};
+use crate::projection::cache::receipts::{Attempt, Receipt};
+use crate::projection::cache::record::{encode_delete_tag, encode_put_tag};
+use crate::projection::cache::{
+    CacheCore, Condition, Delete, Found, Keeping, Newest, Put, Unmet, WriteRefused,
+};
+use crate::projection::counter::{self, Absent, AddId, AddRefused, CounterCore, IdempotentAdd};
+use crate::projection::dedup::{Fingerprint, IdWindow};
 use crate::projection::producer::Verdict;
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
@@ -134,6 +141,11 @@ impl CacheShard {
     /// Identifies the shard and this opening of it.
     pub fn instance(&self) -> &Instance {
         &self.instance
+    }
+
+    /// The deduplication ids of its counters.
+    pub fn ids(&mut self) -> &mut IdWindow {
+        &mut self.counters.ids
     }
 
     /// Its logs, if it has any.
@@ -265,21 +277,40 @@ impl CacheShard {
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), Request> {
+        let (by, request) = match request {
+            Request::Once(once) => {
+                let Once { by, write } = *once;
+                (Some(by), write)
+            }
+            plain => (None, plain),
+        };
+        let (tag, id) = match by {
+            Some(OnceBy::Tag(tag)) => (Some(tag), None),
+            Some(OnceBy::Id(id)) => (None, Some(id)),
+            None => (None, None),
+        };
+        let attempt = tag.map_or(Attempt::New, |tag| self.cache.receipts.check(tag));
         let outcome = match request {
-            Request::CachePut { .. } => self.put(requester, request, cx),
-            Request::CacheDelete { ref key, condition } => {
-                match self.delete(requester, key, condition, known, cx) {
-                    Ok(None) => Ok(()),
-                    Ok(Some((at, version))) => {
-                        self.read_value(Reading { requester, request, at, version, looks: 0 }, cx);
-                        return Ok(());
-                    }
-                    Err(why) => Err((why, request)),
+            _ if let Attempt::Repeated(receipt) = attempt => {
+                self.repeat(requester, request.once(by), receipt, known, cx);
+                Ok(())
+            }
+            _ if attempt == Attempt::Unknown => {
+                Err((NotApplied::Refused(RequestRefused::Limit(retries::FORGOTTEN.into())), request))
+            }
+            Request::CachePut { .. } => self.put(requester, request, tag, cx),
+            Request::CacheDelete { .. } => match self.delete(requester, &request, tag, known, cx) {
+                Ok(None) => Ok(()),
+                Ok(Some((at, version))) => {
+                    self.read_value(
+                        Reading { requester, request: request.once(by), at, version, looks: 0 },
+                        cx,
+                    );
+                    return Ok(());
                 }
-            }
-            Request::CounterAdd { ref key, delta, number } => {
-                self.add(requester, key, delta, number, cx).map_err(|why| (why, request))
-            }
+                Err(why) => Err((why, request)),
+            },
+            Request::CounterAdd { .. } => self.add(requester, &request, id, cx).map_err(|why| (why, request)),
             Request::CounterDelete { ref key } => {
                 self.delete_counter(requester, key, cx).map_err(|why| (why, request))
             }
@@ -288,13 +319,14 @@ impl CacheShard {
             | Request::Keys(_)
             | Request::Group(_)
             | Request::Lease(_)
+            | Request::Once(_)
             | Request::Stream(_) => Ok(()),
         };
         match outcome {
             Ok(()) => Ok(()),
-            Err((NotApplied::Full, request)) => Err(request),
+            Err((NotApplied::Full, request)) => Err(request.once(by)),
             Err((NotApplied::Gone, request)) => {
-                self.instance.give_back(requester, request, cx.out);
+                self.instance.give_back(requester, request.once(by), cx.out);
                 Ok(())
             }
             Err((NotApplied::Refused(why), _)) => {
@@ -309,8 +341,11 @@ impl CacheShard {
         &mut self,
         requester: Requester,
         request: Request,
+        tag: Option<WriteTag>,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), (NotApplied, Request)> {
+        // Only a retry can fail after its condition did, and must then be returned.
+        let retry = tag.is_some_and(|tag| tag.is_retry).then(|| request.clone());
         let Request::CachePut { key, value, ttl_ms, condition } = request else { return Ok(()) };
         if self.over_quota {
             self.instance.refuse(requester, RequestRefused::Limit(OVER_QUOTA.into()), cx.out);
@@ -324,9 +359,11 @@ impl CacheShard {
         let draft = match decided {
             Ok(Put::Append(draft)) => draft,
             Ok(Put::Unmet(unmet)) => {
-                let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
-                return Ok(());
+                return self
+                    .decline(requester, tag, condition, unmet, cx)
+                    .err()
+                    .zip(retry)
+                    .map_or(Ok(()), Err);
             }
             Err(why) => {
                 self.instance.refuse(requester, why, cx.out);
@@ -336,6 +373,9 @@ impl CacheShard {
         let at = match &mut self.logs {
             Some([log, _]) => {
                 self.scratch.clear();
+                if let Some(tag) = tag {
+                    encode_put_tag(tag, &mut self.scratch);
+                }
                 draft.encode(&mut self.scratch);
                 match log.append(None, &self.scratch, cx) {
                     Ok(at) => {
@@ -351,6 +391,9 @@ impl CacheShard {
             }
             None => self.cache.apply(draft, cx.unix_ms),
         };
+        if let Some(tag) = tag {
+            self.cache.receipts.insert(Receipt::of_put(tag, at, cx.unix_ms));
+        }
         let reply = match condition {
             Condition::Always => Reply::Written,
             Condition::Absent | Condition::Version(_) => {
@@ -365,30 +408,29 @@ impl CacheShard {
     fn delete(
         &mut self,
         requester: Requester,
-        key: &Bytes,
-        condition: Condition,
+        request: &Request,
+        tag: Option<WriteTag>,
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
     ) -> Result<Option<(Offset, Offset)>, NotApplied> {
+        let Request::CacheDelete { ref key, condition } = *request else { return Ok(None) };
         let wanted = condition == Condition::Always;
         let (draft, removed) = match self.cache.delete(key, condition, (wanted, known), cx.unix_ms)? {
             Delete::Append { draft, removed } => (draft, removed),
             Delete::Read { at, version } => return Ok(Some((at, version))),
             Delete::Absent { after } => {
-                let reply = match wanted {
-                    true => Reply::Value { value: None, version: None },
-                    false => Reply::Condition { applied: false, version: None },
-                };
-                self.reply_after(LogRole::Cache, after, requester, reply, cx);
-                return Ok(None);
+                return self
+                    .decline(requester, tag, condition, Unmet { version: None, after }, cx)
+                    .map(|()| None);
             }
-            Delete::Unmet(unmet) => {
-                let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
-                return Ok(None);
-            }
+            Delete::Unmet(unmet) => return self.decline(requester, tag, condition, unmet, cx).map(|()| None),
         };
+        let value_at =
+            (tag.is_some() && wanted && self.logs.is_some()).then(|| self.cache.value_at(key, cx.unix_ms));
         self.scratch.clear();
+        if let Some(tag) = tag {
+            encode_delete_tag(tag, value_at, &mut self.scratch);
+        }
         draft.encode(&mut self.scratch);
         let at = match &mut self.logs {
             Some([log, _]) => {
@@ -398,6 +440,15 @@ impl CacheShard {
             }
             None => self.cache.apply(draft, cx.unix_ms),
         };
+        if let Some(tag) = tag {
+            self.cache.receipts.insert(Receipt {
+                version: None,
+                ..Receipt::of_put(tag, value_at.unwrap_or(at), cx.unix_ms)
+            });
+            if let (Some(value), None) = (&removed, value_at) {
+                self.cache.receipts.keep_removed(at, value);
+            }
+        }
         let reply = match wanted {
             true => Reply::Value { value: removed, version: None },
             false => Reply::Condition { applied: true, version: None },
@@ -410,12 +461,15 @@ impl CacheShard {
     fn add(
         &mut self,
         requester: Requester,
-        key: &Bytes,
-        delta: i64,
-        number: Option<(ProducerId, Sequence)>,
+        request: &Request,
+        id: Option<Fingerprint>,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), NotApplied> {
+        let Request::CounterAdd { ref key, delta, number } = *request else { return Ok(()) };
         let decided = match number {
+            _ if let Some(id) = id => {
+                self.counters.add_once(AddId { id, at_ms: cx.unix_ms }, number, key, delta)
+            }
             None => self.counters.add(key, delta).map(IdempotentAdd::Append),
             Some(number) => self.counters.add_numbered(number, key, delta),
         };
@@ -426,6 +480,10 @@ impl CacheShard {
             }
             Ok(IdempotentAdd::Again { sum, after }) => {
                 self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
+                return Ok(());
+            }
+            Ok(IdempotentAdd::Duplicate { sum, after }) => {
+                self.reply_after(LogRole::Counters, after, requester, Reply::AddedBefore(sum), cx);
                 return Ok(());
             }
             Err(AddRefused::Overflow { after, .. }) => {
@@ -531,7 +589,7 @@ impl CacheShard {
                 _ => self.write_or_park(requester, request, None, cx),
             };
         };
-        let (Request::CacheGet { key } | Request::CacheDelete { key, .. }) = &request else { return };
+        let (Request::CacheGet { key } | Request::CacheDelete { key, .. }) = request.inner() else { return };
         let value = match self.cache.read_back(key, at, &record.payload) {
             Ok(value) => value,
             Err(error) => {
@@ -609,6 +667,9 @@ impl CacheShard {
     /// Fails requests that have waited too long, and removes expired values.
     pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         self.logs.iter_mut().flatten().for_each(|log| log.handle_timeout(timeouts, cx));
+        if !self.is_replaying() {
+            self.cache.receipts.sweep(cx.unix_ms);
+        }
         if !self.is_replaying() && self.cache.next_sweep_ms().is_some_and(|at| at <= cx.unix_ms) {
             self.cache.sweep(cx.unix_ms);
         }
@@ -679,6 +740,7 @@ fn number_refusal(why: Verdict) -> NumberRefusal {
 fn role_of(request: &Request) -> LogRole {
     match request {
         Request::CacheGet { .. } | Request::CachePut { .. } | Request::CacheDelete { .. } => LogRole::Cache,
+        Request::Once(once) => role_of(&once.write),
         // Leases are never logged.
         Request::Group(_) | Request::Lease(_) => LogRole::Groups,
         Request::Stream(_) => LogRole::Records,

@@ -82,8 +82,10 @@ impl Shard {
 
     /// Takes over from a standby, which leaves `load` nothing to do.
     pub fn adopt(&mut self, projection: Projection) {
-        if let (Projection::Producers { producers, records_end }, Some(gap)) = (projection, &mut self.gap) {
-            self.numbers.adopt(producers);
+        if let (Projection::Producers { producers, ids, records_end }, Some(gap)) =
+            (projection, &mut self.gap)
+        {
+            self.numbers.adopt(producers, *ids);
             gap.records_end = gap.records_end.min(records_end);
         }
     }

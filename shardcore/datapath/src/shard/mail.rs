@@ -2,7 +2,7 @@
 //! Scope: values. A publish carries item and byte credit of its pair of cores, and gets exactly one answer
 //! (`Published`, `Bounced`, `Refused` or `Unknown`), which gives the credit back.
 
-use felix_wire::client::Records;
+use felix_wire::client::{Duplicates, Records};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::cache::watch::{WatchReply, WatchRequest};
@@ -43,12 +43,24 @@ pub struct Job {
     pub routed_by: u32,
     /// How many publishes were joined to form it.
     pub publishes: u32,
+    pub ids: Ids,
+}
+
+/// What a shard does with the deduplication ids of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ids {
+    /// The batch has none.
+    None,
+    /// Stores every record, because the client's protocol cannot report duplicates.
+    Remember,
+    /// Leaves out the records that repeat an id.
+    Check,
 }
 
 impl Job {
     /// A batch whose shard was not chosen by key.
     pub fn new(token: JobToken, records: Records, producer: Option<(ProducerId, Sequence)>) -> Job {
-        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1 }
+        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1, ids: Ids::None }
     }
 }
 
@@ -194,6 +206,11 @@ pub enum ShardOutput {
         token: JobToken,
         base: Offset,
         logged: bool,
+    },
+    /// Like `Published`, with some or all records left out.
+    Deduplicated {
+        token: JobToken,
+        duplicates: Box<Duplicates>,
     },
     /// Refused permanently.
     Refused {

@@ -6,6 +6,7 @@
 //! Not here: routing requests between cores (`turn`), subscribers (`projection::stream`).
 
 pub mod cache;
+mod dedup;
 pub mod durable;
 mod gate;
 pub mod group;
@@ -44,7 +45,7 @@ use durable::{Claimed, Gap};
 use group::RecordsAt;
 use instance::Instance;
 use log::{Committed, Failure, NoClaim, ShardLog, Writer};
-use mail::{Bounce, Ending, FromShard, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
+use mail::{Bounce, Ending, FromShard, Ids, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
 use numbers::{Content, Numbering, Numbers, Sent};
 use records::Requests;
 use request::Request;
@@ -228,6 +229,9 @@ impl Shard {
         }
         // A bounce undoes this.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
+        if job.ids != Ids::None {
+            return self.publish_with_ids(from, job, cx);
+        }
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
         let idempotent = match self.check_sequence(Writer::Publish(from, job.token), sent, job.routed_by, cx)
         {

@@ -17,6 +17,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
+use crate::projection::dedup::{IdWindow, STORED_ID_BYTES};
 use crate::projection::producer::{Digest, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
@@ -37,6 +38,9 @@ enum State {
         again: Tick,
     },
 }
+
+/// Starts the ids of a snapshot. Earlier releases reject it, and replay the log.
+const IDS_MAGIC: &[u8] = b"FLXD";
 
 /// How long to wait before retrying a failed load.
 const READ_AGAIN: Duration = Duration::from_secs(1);
@@ -117,6 +121,10 @@ pub struct Numbers {
     /// `Some` for a shard with a log. Its `end` is 0 if nothing is damaged.
     damage: Option<Damage>,
     strangers: Strangers,
+    /// Loaded and saved with the producers.
+    pub ids: IdWindow,
+    /// The last producer whose first batch had only duplicates. It is unknown because it has stored nothing.
+    pub unstarted: Option<ProducerId>,
 }
 
 impl Numbers {
@@ -126,6 +134,8 @@ impl Numbers {
             state: State::Known(Box::new(ProducerCore::new())),
             damage: None,
             strangers: Strangers::default(),
+            ids: IdWindow::default(),
+            unstarted: None,
         }
     }
 
@@ -136,13 +146,13 @@ impl Numbers {
             return Numbers::in_memory();
         }
         let damage = Damage { end: Offset(0), found_end, own_ids };
-        Numbers { state: State::Unread, damage: Some(damage), strangers: Strangers::default() }
+        Numbers { state: State::Unread, damage: Some(damage), ..Numbers::in_memory() }
     }
 
     /// Takes the producers that a standby kept current.
-    pub fn adopt(&mut self, producers: Box<ProducerCore>) {
+    pub fn adopt(&mut self, producers: Box<ProducerCore>, ids: IdWindow) {
         if !self.is_loaded() {
-            self.state = State::Known(producers);
+            (self.state, self.ids) = (State::Known(producers), ids);
         }
     }
 
@@ -151,16 +161,8 @@ impl Numbers {
         let (Some((producer, sequence)), Some(count)) = (job.producer, job.content.count()) else {
             return Numbering::Refused(NotWritten::Number(NumberRefusal::Unknown));
         };
-        let producers = match &self.state {
-            State::Known(producers) => producers,
-            State::Reading { .. } => return Numbering::Wait,
-            State::Lost { again } if now < *again => return Numbering::Refused(NotWritten::Unreadable),
-            State::Unread | State::Lost { .. } => {
-                if self.begin_load(readable.start, readable.end) {
-                    return Numbering::Read;
-                }
-                return self.check(now, job, readable);
-            }
+        let State::Known(producers) = &self.state else {
+            return self.load(now, readable.clone()).unwrap_or_else(|| self.check(now, job, readable));
         };
         let sent = IdempotentBatch::new((producer, sequence), count, || job.content.digest());
         let mut verdict = producers.check(&sent, readable.end);
@@ -187,9 +189,27 @@ impl Numbers {
         }
     }
 
+    /// Why a write that needs the producers or ids cannot be decided yet. Starts loading them if necessary.
+    pub fn load(&mut self, now: Tick, readable: Range<Offset>) -> Option<Numbering> {
+        match self.state {
+            State::Known(_) => None,
+            State::Reading { .. } => Some(Numbering::Wait),
+            State::Lost { again } if now < again => Some(Numbering::Refused(NotWritten::Unreadable)),
+            State::Unread | State::Lost { .. } => {
+                self.begin_load(readable.start, readable.end).then_some(Numbering::Read)
+            }
+        }
+    }
+
+    /// The producers, once they are loaded.
+    pub fn producers(&self) -> Option<&ProducerCore> {
+        if let State::Known(producers) = &self.state { Some(producers) } else { None }
+    }
+
     /// Starts loading from a log that holds `start..end`. Returns whether there is anything to read.
     pub fn begin_load(&mut self, start: Offset, end: Offset) -> bool {
         if matches!(self.state, State::Unread | State::Lost { .. }) {
+            self.ids = IdWindow::default();
             self.state = State::Reading { producers: Box::default(), at: start, until: end };
         }
         self.take_page(&[], start).is_some()
@@ -208,14 +228,14 @@ impl Numbers {
     /// A snapshot at `end`, the end of all claims.
     pub fn snapshot(&self, end: Offset) -> Option<Snapshot> {
         let State::Known(producers) = &self.state else { return None };
-        Some(encode_snapshot(producers, self.damage.as_ref()?.end, end))
+        Some(encode_snapshot(producers, &self.ids, self.damage.as_ref()?.end, end))
     }
 
     /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
     pub fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) -> Option<(Offset, Offset)> {
         if let (State::Reading { producers, at, .. }, Some(damage)) = (&mut self.state, &mut self.damage)
             && let Some(snapshot) = snapshot
-            && let Some((restored, damage_end)) = decode_snapshot(snapshot)
+            && let Some((restored, damage_end)) = decode_snapshot(snapshot, &mut self.ids)
         {
             (*producers, *at, damage.end) = (restored, snapshot.end, damage_end);
             self.forget_below(start);
@@ -237,6 +257,7 @@ impl Numbers {
     pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
         let State::Reading { producers, at, until } = &mut self.state else { return None };
         for batch in batches.iter().filter(|batch| batch.head().base < *until) {
+            self.ids.replay(batch);
             if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
                 producers.replay(&idempotent, base);
             }
@@ -281,17 +302,34 @@ impl Numbers {
     }
 }
 
-/// A snapshot at `end`: the end of the damaged ranges (8 bytes), then the producers.
-pub fn encode_snapshot(producers: &ProducerCore, damage_end: Offset, end: Offset) -> Snapshot {
+/// A snapshot at `end`: the end of the damaged ranges (8 bytes), the ids if there are any, then the producers.
+pub fn encode_snapshot(
+    producers: &ProducerCore,
+    ids: &IdWindow,
+    damage_end: Offset,
+    end: Offset,
+) -> Snapshot {
     let mut body = damage_end.0.to_le_bytes().to_vec();
+    if !ids.is_empty() {
+        body.extend(IDS_MAGIC.iter().chain(&(ids.len() as u32).to_le_bytes()));
+        body.reserve(ids.len() * STORED_ID_BYTES);
+        ids.stored(0..u64::MAX).for_each(|id| body.extend_from_slice(&id));
+    }
     producers.encode(end, &mut body);
     Snapshot { end, body: body.into() }
 }
 
-/// The producers of a snapshot, and the end of the damaged ranges.
-pub fn decode_snapshot(snapshot: &Snapshot) -> Option<(Box<ProducerCore>, Offset)> {
+/// The producers of a snapshot, and the end of the damaged ranges. Its ids are added to `ids`.
+pub fn decode_snapshot(snapshot: &Snapshot, ids: &mut IdWindow) -> Option<(Box<ProducerCore>, Offset)> {
     let (damage_end, body) = snapshot.body.split_first_chunk()?;
+    let (stored, body) = match body.strip_prefix(IDS_MAGIC).and_then(<[u8]>::split_first_chunk) {
+        Some((count, rest)) => {
+            rest.split_at_checked(u32::from_le_bytes(*count) as usize * STORED_ID_BYTES)?
+        }
+        None => body.split_at(0),
+    };
     let (producers, _) = ProducerCore::decode(body).ok().filter(|(_, end)| *end == snapshot.end)?;
+    ids.restore(stored.as_chunks().0);
     Some((Box::new(producers), Offset(u64::from_le_bytes(*damage_end))))
 }
 
@@ -300,18 +338,25 @@ mod tests {
     use felix_wire::client::RecordsBuilder;
 
     use super::*;
+    use crate::projection::dedup::Fingerprint;
 
     #[test]
     fn the_golden_snapshot_is_restored_and_written_unchanged() {
-        let dump = include_str!("../../../../logstore/tests/golden/v1-producers.txt");
+        round_trip(include_str!("../../../../logstore/tests/golden/v1-producers.txt"), 64);
+        let with_ids = round_trip(include_str!("../../../tests/golden/dedup.txt"), 0);
+        assert_eq!(with_ids.ids.get(Fingerprint::of(b"job-7")), Some(41));
+    }
+
+    fn round_trip(dump: &str, header_bytes: usize) -> Numbers {
         let digits = dump.split_whitespace().last().unwrap();
         let bytes =
             (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
-        let snapshot = Snapshot { end: Offset(60), body: bytes.skip(64).collect() };
+        let snapshot = Snapshot { end: Offset(60), body: bytes.skip(header_bytes).collect() };
         let mut numbers = Numbers::in_log(snapshot.end, OwnIds::new(5, 1));
         assert!(numbers.begin_load(Offset(0), snapshot.end));
         assert_eq!(numbers.restore(Some(&snapshot), Offset(0)), None);
         assert_eq!(numbers.snapshot(snapshot.end), Some(snapshot));
+        numbers
     }
 
     #[test]

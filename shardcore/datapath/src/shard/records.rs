@@ -32,7 +32,8 @@ use super::request::{Fetch, Parked, Reply, Request, RequestRefused, StreamReques
 use super::{Checked, Outputs, Shard, ShardCx};
 use crate::id::Requester;
 use crate::projection::commit::StateCore;
-use crate::projection::commit::record::event_of;
+use crate::projection::commit::record::{event_of, id_of};
+use crate::projection::dedup::Fingerprint;
 use crate::projection::hash::Map;
 use crate::store::history::Filter;
 use crate::store::{PageFor, PageReader};
@@ -149,6 +150,16 @@ impl Shard {
             _ => return None,
         };
         let writer = Writer::Request(parked.asker);
+        let id = write.commit.as_deref().and_then(id_of).map(Fingerprint::of);
+        match id.map_or(Ok(false), |id| self.answer_duplicate(id, write.producer, parked.asker, cx)) {
+            Ok(false) => {}
+            Ok(true) => return None,
+            Err(NoClaim::Full | NoClaim::Gone) => return Some(parked),
+            Err(NoClaim::Refused(why)) => {
+                writer.refuse(&self.instance, why, cx.out);
+                return None;
+            }
+        }
         let content = write.commit.as_ref().map_or(Content::Records(&write.records), Content::Commit);
         let idempotent =
             match self.check_sequence(writer, Sent { producer: write.producer, content }, routed_by, cx) {
@@ -169,6 +180,7 @@ impl Shard {
             Ok(base) => {
                 if write.commit.is_some() {
                     self.has_commits = true;
+                    self.numbers.ids.appended(&[id], base, cx.unix_ms);
                     self.track_state(cx);
                 }
                 if let Some(idempotent) = idempotent {

@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
-use felix_wire::client::Records;
 use felix_wire::client::group::claims::ClaimsResponse;
 use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::client::group::status::ShardStatus;
+use felix_wire::client::{Records, WriteTag};
 use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
 
 use super::mail::UnknownOutcome;
@@ -22,6 +22,7 @@ use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
 use crate::id::Requester;
 use crate::projection::cache::Condition;
+use crate::projection::dedup::Fingerprint;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Report, Seek};
 use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
@@ -59,12 +60,29 @@ pub enum Request {
     CounterGet {
         key: Bytes,
     },
+    Once(Box<Once>),
     /// Lists a page of a cache's keys or counters.
     Keys(Box<KeysRequest>),
     Group(Box<GroupRequest>),
     /// For the core that leads shard 0 of the stream.
     Lease(Box<LeaseRequest>),
     Stream(Box<StreamRequest>),
+}
+
+/// A put, delete or add that is applied once, however often it is sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Once {
+    pub by: OnceBy,
+    pub write: Request,
+}
+
+/// How repeats of a write are recognized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnceBy {
+    /// For a put or delete.
+    Tag(WriteTag),
+    /// For an add.
+    Id(Fingerprint),
 }
 
 /// A request about a durable shard's records, other than a plain publish or a subscription.
@@ -288,6 +306,22 @@ pub struct PolledRecord {
 }
 
 impl Request {
+    /// Wraps a write in [`Request::Once`], if `by` is set.
+    #[must_use]
+    #[inline]
+    pub fn once(self, by: Option<OnceBy>) -> Request {
+        match by {
+            Some(by) => Request::Once(Box::new(Once { by, write: self })),
+            None => self,
+        }
+    }
+
+    /// The request without its [`Request::Once`].
+    #[inline]
+    pub fn inner(&self) -> &Request {
+        if let Request::Once(once) = self { &once.write } else { self }
+    }
+
     /// Whether it is addressed to a stream rather than a cache.
     pub fn is_of_stream(&self) -> bool {
         matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
@@ -302,7 +336,8 @@ impl Request {
             Request::CachePut { .. }
             | Request::CacheDelete { .. }
             | Request::CounterAdd { .. }
-            | Request::CounterDelete { .. } => false,
+            | Request::CounterDelete { .. }
+            | Request::Once(_) => false,
             Request::Stream(request) => {
                 !matches!(**request, StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. })
             }
@@ -320,6 +355,7 @@ impl Request {
     /// Bytes of memory that the request holds, including overhead.
     pub fn bytes(&self) -> usize {
         let held = match self {
+            Request::Once(once) => return once.write.bytes(),
             Request::CachePut { key, value, .. } => key.len() + value.len(),
             Request::CacheGet { key }
             | Request::CacheDelete { key, .. }
@@ -378,6 +414,8 @@ pub enum Reply {
     },
     /// A counter's sum; `None` if nothing was ever added.
     Sum(Option<i64>),
+    /// The sum that an earlier add with the same id returned.
+    AddedBefore(i64),
     Keys(KeysPage),
     /// A poll's records, possibly none.
     Polled(Vec<PolledRecord>),
@@ -401,6 +439,8 @@ pub enum Reply {
     Members(Vec<MemberView>),
     /// Written at this offset.
     Placed(Offset),
+    /// The offset of an earlier write with the same id.
+    PlacedBefore(Offset),
     /// The next offset was not the expected one; nothing was written.
     OffsetMismatch {
         tail: Offset,

@@ -21,6 +21,7 @@ use crate::id::LogRole;
 use crate::projection::cache::{CacheCore, Keeping};
 use crate::projection::commit::StateCore;
 use crate::projection::counter::{self, CounterCore};
+use crate::projection::dedup::IdWindow;
 use crate::projection::group::{GroupSettings, GroupsCore};
 use crate::projection::producer::{IdempotentBatch, ProducerCore};
 use crate::store::{LogAt, PageReader, Store};
@@ -35,6 +36,7 @@ const TAIL_BYTES_MAX: usize = 16 << 20;
 pub enum Projection {
     Producers {
         producers: Box<ProducerCore>,
+        ids: Box<IdWindow>,
         records_end: Offset,
     },
     /// Kept only for its snapshots, which a leader loads on demand.
@@ -48,7 +50,9 @@ impl Projection {
     /// The main projection of a log that begins at `start`.
     pub fn new(role: LogRole, start: Offset, groups: GroupSettings) -> Projection {
         match role {
-            LogRole::Records => Projection::Producers { producers: Box::default(), records_end: start },
+            LogRole::Records => {
+                Projection::Producers { producers: Box::default(), ids: Box::default(), records_end: start }
+            }
             LogRole::Groups => Projection::Groups(Box::new(GroupsCore::new(groups, Offset(0), Offset(0)))),
             LogRole::Cache => {
                 Projection::Cache(Box::new(CacheCore::new(Keeping::Logged { hot_bytes_max: 0 }, start)))
@@ -67,7 +71,8 @@ impl Projection {
     /// Returns false if the batch cannot be applied.
     fn apply(&mut self, batch: &Batch) -> bool {
         match self {
-            Projection::Producers { producers, records_end } => {
+            Projection::Producers { producers, ids, records_end } => {
+                ids.replay(batch);
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {
                     *records_end = batch.head().end();
                 }
@@ -85,7 +90,7 @@ impl Projection {
 
     fn log_starts(&mut self, start: Offset) {
         match self {
-            Projection::Producers { producers, records_end } => {
+            Projection::Producers { producers, records_end, .. } => {
                 producers.forget_below(start);
                 *records_end = start.max(*records_end);
             }
@@ -107,9 +112,10 @@ impl Projection {
         match self {
             Projection::State(state) => **state = StateCore::decode(&snapshot.body, 0, start..snapshot.end)?,
             _ => {
+                let mut ids = Box::default();
                 let (producers, _) =
-                    decode_snapshot(snapshot).filter(|(_, damage_end)| *damage_end <= start)?;
-                *self = Projection::Producers { producers, records_end: snapshot.end };
+                    decode_snapshot(snapshot, &mut ids).filter(|(_, damage_end)| *damage_end <= start)?;
+                *self = Projection::Producers { producers, ids, records_end: snapshot.end };
             }
         }
         self.log_starts(start);
@@ -189,6 +195,15 @@ impl Standby {
     pub fn take(&mut self) -> Option<Projection> {
         (self.tail, self.tail_bytes) = Default::default();
         self.projection.take()
+    }
+
+    /// The deduplication ids, if its projection has any.
+    pub fn ids(&mut self) -> Option<&mut IdWindow> {
+        match self.projection.as_mut()? {
+            Projection::Producers { ids, .. } => Some(ids),
+            Projection::Counters(counters) => Some(&mut counters.ids),
+            _ => None,
+        }
     }
 
     /// Bytes of the keys that it holds.
@@ -279,8 +294,8 @@ impl Standby {
         let Some((kind, engine)) = kind.zip(store.engine(self.at)) else { return false };
         let snapshot = match &self.projection {
             _ if now.is_some() && engine.is_saving_snapshot(self.at.log, kind) => return false,
-            Some(Projection::Producers { producers, records_end }) => {
-                encode_snapshot(producers, Offset(0), *records_end)
+            Some(Projection::Producers { producers, ids, records_end }) => {
+                encode_snapshot(producers, ids, Offset(0), *records_end)
             }
             Some(Projection::State(state)) if state.encoded_len() <= SNAPSHOT_BYTES_MAX => {
                 Snapshot { end: self.applied, body: state.encode().into() }

@@ -329,7 +329,7 @@ fn a_closed_shard_sends_each_linked_core_its_remaining_records_once() {
 #[test]
 fn a_page_shows_the_events_of_commits_at_their_offsets() {
     let change = StateChange::Put { key: b"k", value: b"v" };
-    let commit = CommitRecord { event: b"event", changes: vec![change] }.encode(1 << 20).unwrap();
+    let commit = CommitRecord { event: b"event", changes: vec![change], id: None }.encode(1 << 20).unwrap();
     let mut log = TestLog::default();
     log.append(&[b"before".to_vec()], 1);
     log.append_as(BatchKind::Commit, &[commit.to_vec()], 2, None);

@@ -30,10 +30,12 @@ use crate::projection::hash::Map;
 use crate::projection::producer::native_sequence;
 use crate::route::{ELSEWHERE, Place};
 use crate::session::acks::{AckSlot, Outcome};
+use crate::session::metadata::check_directives;
 use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
-use crate::shard::mail::{FromShard, Job, Served, ShardInput, ShardOutput, ToShard};
+use crate::shard::mail::{FromShard, Ids, Job, Served, ShardInput, ShardOutput, ToShard};
 use crate::snapshot::Owner;
+pub use forwarding::Forwarded;
 
 /// The publishes that a core has accepted and not yet completed.
 pub struct Publishes {
@@ -138,7 +140,7 @@ impl Publishes {
 
     /// Takes a granted publish.
     pub fn publish(&mut self, conn: ConnKey, mut publish: Publish, cx: &mut Context) {
-        if publish.producer.is_none() {
+        if publish.producer.is_none() && publish.ids == Ids::None {
             let receipt = Receipt::new(conn, publish.stream, publish.tenant, &publish.records);
             let part = Part { records: receipt.records, ack: publish.ack };
             let Served::Later(records) =
@@ -153,9 +155,15 @@ impl Publishes {
 
     /// Takes a Kafka client's batch, which is never forwarded.
     pub fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
-        let kafka::Publish { call, tenant, place, records, producer } = publish;
+        let kafka::Publish { call, tenant, place, records, producer, has_directives } = publish;
         let token = self.track(Receipt::of(Origin::Kafka(call), tenant, &records), Acks::Remote, false, cx);
-        self.enqueue(place.get(), Job::new(token, records, producer), cx);
+        let route = if has_directives { cx.env.routes.route(place.get().shard.stream) } else { None };
+        match route.map_or(Ok(Ids::None), |route| {
+            check_directives(&records, route, false, cx.hosts.store(), &cx.env)
+        }) {
+            Ok(ids) => self.enqueue(place.get(), Job { ids, ..Job::new(token, records, producer) }, cx),
+            Err(refusal) => self.refuse(token, refusal, cx),
+        }
     }
 
     /// Takes consecutive publishes to one shard.
@@ -179,7 +187,11 @@ impl Publishes {
         for Part { records, ack } in parts {
             let (records, after) = rest.split_at_record(records);
             rest = after;
-            self.submit(conn, Publish { stream, tenant, place, records, producer: None, ack }, cx);
+            self.submit(
+                conn,
+                Publish { stream, tenant, place, records, producer: None, ids: Ids::None, ack },
+                cx,
+            );
         }
     }
 
@@ -284,12 +296,15 @@ impl Publishes {
     }
 
     fn submit(&mut self, conn: ConnKey, publish: Publish, cx: &mut Context) {
-        let Publish { stream, tenant, place, records, producer, ack } = publish;
+        let Publish { stream, tenant, place, records, producer, ids, ack } = publish;
         let receipt = Receipt::new(conn, stream, tenant, &records);
         let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
         let producer = producer.map(|(id, sequence)| (id, native_sequence(sequence)));
-        let job =
-            Job { routed_by: routed_by(place.get(), ack.is_some()), ..Job::new(token, records, producer) };
+        let job = Job {
+            routed_by: routed_by(place.get(), ack.is_some()),
+            ids,
+            ..Job::new(token, records, producer)
+        };
         if producer.is_some() && place.get().core == ELSEWHERE {
             return self.redirect(place.get().shard, &job, cx);
         }
@@ -380,6 +395,9 @@ impl Publishes {
         match reply.what {
             ShardOutput::Published { token, base, logged } => {
                 self.complete(token, Outcome::Written { base, logged }, cx)
+            }
+            ShardOutput::Deduplicated { token, duplicates } => {
+                self.complete(token, Outcome::Deduplicated(duplicates), cx)
             }
             ShardOutput::Refused { token, why } => {
                 self.refuse(token, Refusal::not_written_here(why, &cx.env), cx)

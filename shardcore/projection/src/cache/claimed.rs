@@ -99,7 +99,7 @@ impl Claimed {
         self.end = Offset(at.0 + 1);
         let number = self.first + self.queue.len() as u64;
         let hash = self.hasher.hash_one(&*draft.key);
-        let moves_only = matches!(draft.change, Change::Copy { .. });
+        let moves_only = matches!(draft.change, Change::Copy { .. } | Change::Receipt { .. });
         self.queue.push_back(Pending { at, draft });
         if moves_only {
             return;
@@ -135,6 +135,12 @@ impl Claimed {
             }
             _ => Newest::absent(after),
         })
+    }
+
+    /// The offset of the newest queued write or copy of the key. It searches the whole queue.
+    pub fn last_of(&self, key: &[u8]) -> Option<Offset> {
+        let is_of_key = |draft: &Draft| *draft.key == *key && !matches!(draft.change, Change::Receipt { .. });
+        self.queue.iter().rfind(|pending| is_of_key(&pending.draft)).map(|pending| pending.at)
     }
 
     /// Whether a write of the key is in flight.

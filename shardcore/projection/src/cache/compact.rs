@@ -174,10 +174,17 @@ impl CacheCore {
         let Some(run) = self.compaction.run else { return Ok(Vec::new()) };
         let now_ms = self.advance(now_ms);
         let mut copies = Vec::new();
+        let mut receipts = self.receipts.within(run.next..run.end.min(end)).into_iter().peekable();
         for batch in batches.iter().filter(|batch| batch.head().kind == BatchKind::Data) {
             for record in batch.records().filter(|record| (run.next..run.end).contains(&record.offset)) {
                 match CacheRecord::decode(&record.payload) {
-                    Ok(found) => copies.extend(self.copy_of(found, &record, now_ms)),
+                    Ok(found) => {
+                        copies.extend(self.copy_of(found, &record, now_ms));
+                        while let Some(receipt) = receipts.next_if(|receipt| receipt.at <= record.offset) {
+                            let value = found.value().filter(|_| receipt.has_removed()).unwrap_or_default();
+                            copies.push(Draft::receipt(receipt, record.payload.slice_ref(value)));
+                        }
+                    }
                     Err(fault) => {
                         self.compaction.stopped = true;
                         return Err(BadRecord { offset: record.offset, fault });
@@ -189,6 +196,13 @@ impl CacheCore {
             run.next = run.next.max(end);
         }
         Ok(copies)
+    }
+
+    /// The offset of a record that holds the key's newest value, and that compaction has not passed.
+    pub fn value_at(&mut self, key: &[u8], now_ms: u64) -> Offset {
+        let at = self.newest(key, now_ms).at;
+        let passed = self.compaction.run.is_some_and(|run| at < run.next);
+        if passed { self.claimed.last_of(key).unwrap_or(at) } else { at }
     }
 
     /// Drafts a copy of the record's value, if it is the live value and no claimed write replaces it.

@@ -12,6 +12,7 @@ pub mod delivery;
 pub mod event;
 pub mod expiry;
 pub mod interest;
+pub mod receipts;
 pub mod record;
 mod retain;
 #[cfg(test)]
@@ -32,7 +33,8 @@ pub use claimed::Newest;
 use claimed::{Claimed, Pending};
 use compact::Compaction;
 use expiry::{Clock, Expiry};
-use record::{CacheRecord, put_len};
+use receipts::{Receipt, Receipts};
+use record::{CacheRecord, put_len, receipt_of};
 use retain::Collecting;
 use values::{VALUE_OVERHEAD_BYTES, ValueId, Values};
 use watch::Watches;
@@ -125,9 +127,15 @@ enum Change {
     Put { value: Bytes, expiry: Expiry },
     Delete,
     Copy { value: Bytes, expiry: Expiry, version: Offset },
+    Receipt { receipt: Box<Receipt>, value: Bytes },
 }
 
 impl Draft {
+    /// Stores the result of a write, and the value that it removed.
+    pub fn receipt(receipt: Receipt, value: Bytes) -> Draft {
+        Draft { key: Box::default(), change: Change::Receipt { receipt: Box::new(receipt), value } }
+    }
+
     /// Appends the payload of its record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.record().encode(out);
@@ -142,7 +150,7 @@ impl Draft {
     pub fn into_parts(self) -> (Box<[u8]>, Option<Bytes>) {
         let value = match self.change {
             Change::Put { value, .. } | Change::Copy { value, .. } => Some(value),
-            Change::Delete => None,
+            Change::Delete | Change::Receipt { .. } => None,
         };
         (self.key, value)
     }
@@ -152,6 +160,7 @@ impl Draft {
         match &self.change {
             Change::Put { value, expiry } => CacheRecord::Put { key, value, expiry: *expiry },
             Change::Delete => CacheRecord::Delete { key },
+            Change::Receipt { receipt, value } => CacheRecord::Receipt { receipt: **receipt, value },
             Change::Copy { value, expiry, version } => {
                 CacheRecord::Copy { key, value, expiry: *expiry, version: *version }
             }
@@ -218,6 +227,7 @@ pub struct CacheCore {
     table: KeyTable<Entry>,
     values: Values,
     claimed: Claimed,
+    pub receipts: Receipts,
     watches: Watches,
     collecting: VecDeque<Collecting>,
     compaction: Compaction,
@@ -246,6 +256,7 @@ impl CacheCore {
             table: KeyTable::new(),
             values: Values::default(),
             claimed: Claimed::new(start),
+            receipts: Receipts::default(),
             watches: Watches::new(matches!(keeping, Keeping::Memory { .. }), start),
             collecting: VecDeque::new(),
             compaction: Compaction::default(),
@@ -277,6 +288,11 @@ impl CacheCore {
     /// Every write below this offset is settled.
     pub fn settled_end(&self) -> Offset {
         self.settled_end
+    }
+
+    /// Every write has an offset below this one.
+    pub fn claimed_end(&self) -> Offset {
+        self.claimed.end()
     }
 
     /// The number of keys with a value, including expired ones not yet removed.
@@ -351,6 +367,7 @@ impl CacheCore {
             {
                 payload.slice_ref(value)
             }
+            CacheRecord::Receipt { value, .. } => payload.slice_ref(value),
             _ => {
                 return Err(bad(crate::record::RecordFault::Malformed("the value of another key")));
             }
@@ -423,6 +440,9 @@ impl CacheCore {
     /// # Panics
     /// If offsets do not increase.
     pub fn claimed(&mut self, draft: Draft, at: Offset) {
+        if let Change::Receipt { receipt, .. } = &draft.change {
+            self.receipts.insert(Receipt { at, ..**receipt });
+        }
         self.claimed.push(draft, at);
     }
 
@@ -484,6 +504,7 @@ impl CacheCore {
                 }
             }
             Change::Copy { version, .. } => self.moved(&key, version, at),
+            Change::Receipt { .. } => {}
         }
         self.sweep_slots(SWEEP_PER_WRITE);
     }
@@ -512,6 +533,11 @@ impl CacheCore {
                 let found = CacheRecord::decode(record.payload)
                     .map_err(|fault| BadRecord { offset: record.offset, fault })?;
                 self.replay_record(found, record.offset);
+                if let Some(receipt) = receipt_of(record.payload, record.offset, record.timestamp_ms)
+                    && !planted::is(Defect::WriteTagsForgotten)
+                {
+                    self.receipts.insert(receipt);
+                }
             }
         }
         self.settled_end = self.settled_end.max(head.end());
@@ -522,6 +548,7 @@ impl CacheCore {
 
     fn replay_record(&mut self, record: CacheRecord<'_>, at: Offset) {
         let (key, value, entry) = match record {
+            CacheRecord::Receipt { receipt, .. } => return self.receipts.insert(Receipt { at, ..receipt }),
             CacheRecord::Put { key, value, expiry } => {
                 let forgotten = planted::is(Defect::LifeForgotten);
                 let expiry = if forgotten { Expiry::NEVER } else { expiry };

@@ -582,7 +582,7 @@ impl Watch {
                 (key, Some(value), version, expiry)
             }
             // Compaction changes nothing.
-            CacheRecord::Copy { .. } => return,
+            CacheRecord::Copy { .. } | CacheRecord::Receipt { .. } => return,
             CacheRecord::Delete { key } => (key, None, offset, Expiry::NEVER),
         };
         if self.interest.covers(key) {

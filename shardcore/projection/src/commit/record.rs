@@ -2,6 +2,7 @@
 //! Owns: the layout (`docs/reference/log-format.md`): version 1, kind 1, event length (4), number of changes (4), the event, then
 //! for each change: code (1 put, 2 delete), key length (2), value length (4, puts only), key, value. These records are
 //! stored in batches of kind 3 (commit) in a stream's log.
+//! Kind 2 has a deduplication id before the event length: its length (1), then its bytes.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`super`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use crate::record::{Fields, KEY_BYTES_MAX, RECORD_VERSION, RecordFault};
 
 const COMMIT: u8 = 1;
+const COMMIT_ONCE: u8 = 2;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const HEAD_BYTES: usize = 10;
@@ -57,6 +59,8 @@ impl<'a> StateChange<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommitRecord<'a> {
     pub event: &'a [u8],
+    /// The deduplication id, of at most 255 bytes.
+    pub id: Option<&'a [u8]>,
     /// In the order in which they apply.
     pub changes: Vec<StateChange<'a>>,
 }
@@ -86,7 +90,7 @@ impl<'a> CommitRecord<'a> {
             changes.push(StateChange::read(&mut fields)?);
         }
         fields.end()?;
-        Ok(CommitRecord { event, changes })
+        Ok(CommitRecord { event, changes, id: id_of(payload) })
     }
 
     /// The encoded length in bytes.
@@ -95,7 +99,10 @@ impl<'a> CommitRecord<'a> {
             StateChange::Put { key, value } => 7 + key.len() + value.len(),
             StateChange::Delete { key } => 3 + key.len(),
         };
-        HEAD_BYTES + self.event.len() + self.changes.iter().map(change).sum::<usize>()
+        HEAD_BYTES
+            + self.id.map_or(0, |id| 1 + id.len())
+            + self.event.len()
+            + self.changes.iter().map(change).sum::<usize>()
     }
 
     /// Encodes the commit.
@@ -111,7 +118,10 @@ impl<'a> CommitRecord<'a> {
             return Err(CommitRefused::KeyTooLong);
         }
         let mut out = Vec::with_capacity(len);
-        out.extend_from_slice(&[RECORD_VERSION, COMMIT]);
+        match self.id {
+            Some(id) => out.extend([RECORD_VERSION, COMMIT_ONCE, id.len() as u8].iter().chain(id)),
+            None => out.extend_from_slice(&[RECORD_VERSION, COMMIT]),
+        }
         out.extend_from_slice(&(self.event.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.changes.len() as u32).to_le_bytes());
         out.extend_from_slice(self.event);
@@ -137,10 +147,18 @@ pub fn event_of(payload: &Bytes) -> Result<Bytes, RecordFault> {
     Ok(payload.slice_ref(event))
 }
 
+/// A commit's deduplication id.
+pub fn id_of(payload: &[u8]) -> Option<&[u8]> {
+    let [RECORD_VERSION, COMMIT_ONCE, len, rest @ ..] = payload else { return None };
+    rest.get(..usize::from(*len))
+}
+
 /// The event, the number of changes, and the changes.
 fn open(payload: &[u8]) -> Result<(&[u8], usize, Fields<'_>), RecordFault> {
     let (kind, mut fields) = Fields::open(payload)?;
-    if kind != COMMIT {
+    if kind == COMMIT_ONCE {
+        fields.u8().and_then(|len| fields.bytes(len.into()))?;
+    } else if kind != COMMIT {
         return Err(RecordFault::Kind(kind));
     }
     let (event_len, count) = (fields.u32()? as usize, fields.u32()? as usize);

@@ -24,7 +24,7 @@ impl Logged {
     }
 
     fn claim(&mut self, event: &[u8], changes: &[StateChange<'_>]) -> Offset {
-        let payload = CommitRecord { event, changes: changes.to_vec() }.encode(MAX).unwrap();
+        let payload = CommitRecord { event, changes: changes.to_vec(), id: None }.encode(MAX).unwrap();
         let at = self.log.append_as(BatchKind::Commit, &[payload.to_vec()], 5, None);
         self.core.claimed(payload, at);
         at
@@ -75,11 +75,11 @@ fn a_commit_changes_all_of_its_keys_at_its_offset_or_none() {
 
 #[test]
 fn the_event_is_what_subscribers_see_of_a_commit() {
-    let commit = CommitRecord { event: b"event", changes: vec![put(b"k", b"v")] };
+    let commit = CommitRecord { event: b"event", changes: vec![put(b"k", b"v")], id: None };
     let payload = commit.encode(MAX).unwrap();
     assert_eq!(event_of(&payload).as_deref(), Ok(b"event".as_slice()));
     assert_eq!(event_of(&payload.slice(..12)), Err(RecordFault::Short));
-    let none = CommitRecord { event: b"", changes: Vec::new() }.encode(MAX).unwrap();
+    let none = CommitRecord { event: b"", changes: Vec::new(), id: None }.encode(MAX).unwrap();
     assert_eq!(event_of(&none).as_deref(), Ok(b"".as_slice()));
 }
 
@@ -87,7 +87,7 @@ fn the_event_is_what_subscribers_see_of_a_commit() {
 fn limits_are_reported_before_anything_is_claimed() {
     let long = vec![0; KEY_BYTES_MAX + 1];
     let commit = |key, value, bytes_max| {
-        CommitRecord { event: b"", changes: vec![put(key, value)] }.encode(bytes_max).map(|_| ())
+        CommitRecord { event: b"", changes: vec![put(key, value)], id: None }.encode(bytes_max).map(|_| ())
     };
     assert_eq!(commit(&long, b"", MAX), Err(CommitRefused::KeyTooLong));
     assert_eq!(commit(&long[1..], b"", MAX), Ok(()));
@@ -127,7 +127,7 @@ fn values_in_memory_are_bounded_and_the_log_has_the_others() {
 #[test]
 fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
     let changes = vec![put(b"k", b"value"), StateChange::Delete { key: b"gone" }, put(b"", b"")];
-    let commit = CommitRecord { event: b"event", changes };
+    let commit = CommitRecord { event: b"event", changes, id: None };
     let bytes = commit.encode(MAX).unwrap();
     assert_eq!(bytes.len(), commit.encoded_len());
     assert_eq!(CommitRecord::decode(&bytes), Ok(commit));

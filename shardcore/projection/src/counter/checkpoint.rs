@@ -1,12 +1,15 @@
 //! Counter log compaction: appends a checkpoint for each counter whose newest record is in a sealed segment, then
 //! removes those segments. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
-//! Invariants: no segment is removed until every counter, the producers and their answers are durable elsewhere.
+//! Invariants: no segment is removed until all counters, producers, answers and ids are durable elsewhere.
 //! Not here: pacing (`host::compaction`), removing segments (`shard`).
+
+use std::ops::Range;
 
 use felix_wire::id::Offset;
 
 use super::{ANSWER_BYTES, Change, CounterCore, Draft, RECORD_OVERHEAD_BYTES, add_len};
 use crate::cache::compact::{LogShape, Threshold};
+use crate::dedup::STORED_ID_BYTES;
 
 /// The most counters checked, and checkpoints drafted, in one step.
 const STEP_SLOTS: u32 = 16_384;
@@ -14,6 +17,7 @@ const STEP_DRAFTS: usize = 4_096;
 /// A step ends after this many bytes of checkpoints, so that no add waits long behind them.
 const STEP_BYTES: u64 = 256 << 10;
 const STEP_ANSWERS: usize = STEP_BYTES as usize / ANSWER_BYTES;
+const STEP_IDS: u64 = STEP_BYTES / STORED_ID_BYTES as u64;
 
 /// The next step of a counter log's compaction.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,17 +34,20 @@ pub enum CounterStep {
     Trim { start: Offset },
 }
 
-/// A run's progress: counters first, then producers, then answers.
+/// A run's progress: counters first, then producers, answers and ids.
 #[derive(Debug, Clone, Copy, Default)]
 struct Place {
     slot: u32,
     producers_done: bool,
     answer: Offset,
+    id: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Run {
     end: Offset,
+    /// Ids from this position on were written after the run began.
+    ids_end: u64,
     /// Where the last step began; `next` is where the next step begins.
     step: Place,
     next: Place,
@@ -51,8 +58,9 @@ struct Run {
 }
 
 impl Run {
-    fn new(end: Offset) -> Run {
-        Run { end, step: Place::default(), next: Place::default(), step_bytes: 0, durable: None }
+    fn new(end: Offset, ids: Range<u64>) -> Run {
+        let start = Place { id: ids.start, ..Place::default() };
+        Run { end, ids_end: ids.end, step: start, next: start, step_bytes: 0, durable: None }
     }
 }
 
@@ -71,7 +79,7 @@ impl CounterCore {
         let mut run = match (self.checkpointing.run, shape.sealed_end) {
             (Some(run), _) => run,
             (None, Some(end)) if self.checkpointing.threshold.exceeded(shape, live_bytes, log_bytes_min) => {
-                Run::new(end)
+                Run::new(end, self.ids.positions())
             }
             _ => return CounterStep::Idle,
         };
@@ -120,6 +128,15 @@ impl CounterCore {
             run.step_bytes = (answers.len() * ANSWER_BYTES) as u64;
             drafts.push(Draft { change: Change::Answers { answers }, number: None });
             return drafts;
+        }
+        while run.next.id < run.ids_end {
+            let page = run.next.id..run.ids_end.min(run.next.id + STEP_IDS);
+            run.next.id = page.end;
+            let ids: Vec<_> = self.ids.stored(page).collect();
+            if !ids.is_empty() {
+                run.step_bytes = (ids.len() * STORED_ID_BYTES) as u64;
+                return vec![Draft { change: Change::Ids { ids }, number: None }];
+            }
         }
         run.durable.get_or_insert(self.claimed_end);
         drafts

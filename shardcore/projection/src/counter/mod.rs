@@ -19,6 +19,7 @@ use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
+use crate::dedup::{Fingerprint, IdWindow, STORED_ID_BYTES, StoredId};
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::producer::{IdempotentBatch, PRODUCER_BYTES_MAX, ProducerCore, Verdict};
 use crate::record::{BadRecord, KEY_BYTES_MAX, RecordFault};
@@ -74,11 +75,19 @@ pub struct Draft {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
-    Add { key: Box<[u8]>, delta: i64, sum: i64 },
+    Add { key: Box<[u8]>, delta: i64, sum: i64, id: Option<AddId> },
+    Ids { ids: Vec<StoredId> },
     Checkpoint { key: Box<[u8]>, sum: i64 },
     Delete { key: Box<[u8]>, sum: i64 },
     Producers { snapshot: Vec<u8> },
     Answers { answers: Vec<AnswerBytes> },
+}
+
+/// The deduplication id of an add, and when the add arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AddId {
+    pub id: Fingerprint,
+    pub at_ms: u64,
 }
 
 impl Draft {
@@ -86,7 +95,11 @@ impl Draft {
     /// [`Self::producer`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         match &self.change {
-            Change::Add { key, delta, sum } => {
+            Change::Add { key, delta, sum, id: Some(AddId { id, .. }) } => {
+                CounterRecord::AddOnce { key, delta: *delta, sum: *sum, id: *id }.encode(out)
+            }
+            Change::Ids { ids } => CounterRecord::Ids { ids }.encode(out),
+            Change::Add { key, delta, sum, id: None } => {
                 CounterRecord::Add { key, delta: *delta, sum: *sum }.encode(out)
             }
             Change::Checkpoint { key, sum } => CounterRecord::Checkpoint { key, sum: *sum }.encode(out),
@@ -105,7 +118,7 @@ impl Draft {
     pub fn sum(&self) -> i64 {
         match self.change {
             Change::Add { sum, .. } | Change::Checkpoint { sum, .. } | Change::Delete { sum, .. } => sum,
-            Change::Producers { .. } | Change::Answers { .. } => 0,
+            Change::Producers { .. } | Change::Answers { .. } | Change::Ids { .. } => 0,
         }
     }
 }
@@ -139,6 +152,11 @@ pub enum IdempotentAdd {
         sum: Option<i64>,
         after: Offset,
     },
+    /// An earlier add had the same id and returned `sum`. No sequence number is used up.
+    Duplicate {
+        sum: i64,
+        after: Offset,
+    },
 }
 
 #[doc(hidden)]
@@ -156,6 +174,7 @@ pub struct CounterCore {
     pending: VecDeque<(Offset, Slot, Option<i64>)>,
     producers: ProducerCore,
     answers: Answers,
+    pub ids: IdWindow,
     checkpointing: Checkpointing,
     settled_end: Offset,
     claimed_end: Offset,
@@ -172,6 +191,7 @@ impl CounterCore {
             pending: VecDeque::new(),
             producers: ProducerCore::new(),
             answers: Answers::default(),
+            ids: IdWindow::default(),
             checkpointing: Checkpointing::default(),
             settled_end: start,
             claimed_end: start,
@@ -210,7 +230,7 @@ impl CounterCore {
     pub fn live_bytes(&self) -> u64 {
         let each = add_len(0) as u64 + RECORD_OVERHEAD_BYTES;
         let producers = self.producers.producers() as u64 * PRODUCER_BYTES_MAX;
-        let answers = (self.answers.len() * ANSWER_BYTES) as u64;
+        let answers = (self.answers.len() * ANSWER_BYTES + self.ids.len() * STORED_ID_BYTES) as u64;
         self.table.len() as u64 * each + self.table.key_bytes() as u64 + producers + answers
     }
 
@@ -252,7 +272,7 @@ impl CounterCore {
         };
         let overflow = AddRefused::Overflow { sum: before, delta, after: self.claimed_end };
         let sum = before.checked_add(delta).ok_or(overflow)?;
-        Ok(Draft { change: Change::Add { key: key.into(), delta, sum }, number: None })
+        Ok(Draft { change: Change::Add { key: key.into(), delta, sum, id: None }, number: None })
     }
 
     /// Decides an idempotent add.
@@ -280,6 +300,34 @@ impl CounterCore {
             }
             refused => Err(AddRefused::Number(refused)),
         }
+    }
+
+    /// Decides an add with a deduplication id. A retry with the same sequence number is not reported as a duplicate.
+    ///
+    /// # Errors
+    /// See [`AddRefused`].
+    pub fn add_once(
+        &self,
+        once: AddId,
+        number: Option<(ProducerId, Sequence)>,
+        key: &[u8],
+        delta: i64,
+    ) -> Result<IdempotentAdd, AddRefused> {
+        let mut decided = match number {
+            Some(number) => self.add_numbered(number, key, delta),
+            None => self.add(key, delta).map(IdempotentAdd::Append),
+        };
+        match (&mut decided, self.ids.get(once.id)) {
+            (Ok(IdempotentAdd::Again { sum: Some(_), .. }), _) => {}
+            (_, Some(sum)) => {
+                return Ok(IdempotentAdd::Duplicate { sum: sum.cast_signed(), after: self.claimed_end });
+            }
+            (Ok(IdempotentAdd::Append(Draft { change: Change::Add { id, .. }, .. })), None) => {
+                *id = Some(once)
+            }
+            _ => {}
+        }
+        decided
     }
 
     /// Decides a delete.
@@ -321,7 +369,10 @@ impl CounterCore {
             self.answers.claimed(&mut self.producers, &number, (at, draft_sum));
         }
         match change {
-            Change::Add { key, delta, sum } => {
+            Change::Add { key, delta, sum, id } => {
+                if let Some(AddId { id, at_ms }) = id {
+                    self.ids.insert(id, sum.cast_unsigned(), at_ms);
+                }
                 let slot = match self.table.find(&key) {
                     Some(slot) => slot,
                     None => self.table.insert(key, Sum { settled: None, claimed: 0, record: at }),
@@ -343,7 +394,7 @@ impl CounterCore {
                 assert_eq!(known.claimed, sum, "a draft is claimed before the next");
                 known.record = at;
             }
-            Change::Producers { .. } | Change::Answers { .. } => {}
+            Change::Producers { .. } | Change::Answers { .. } | Change::Ids { .. } => {}
         }
     }
 
@@ -387,8 +438,9 @@ impl CounterCore {
         if head.kind == BatchKind::Data {
             let known_end = self.settled_end;
             for record in batch.records().filter(|record| record.offset >= known_end) {
-                let taken = CounterRecord::decode(&record.payload)
-                    .and_then(|found| self.replay_record(found, record.offset, head.producer));
+                let taken = CounterRecord::decode(&record.payload).and_then(|found| {
+                    self.replay_record(found, record.offset, record.timestamp_ms, head.producer)
+                });
                 taken.map_err(|fault| BadRecord { offset: record.offset, fault })?;
             }
         }
@@ -400,10 +452,21 @@ impl CounterCore {
         &mut self,
         record: CounterRecord<'_>,
         at: Offset,
+        at_ms: u64,
         producer: Option<(ProducerId, Sequence)>,
     ) -> Result<(), RecordFault> {
         let (key, delta, sum) = match record {
             CounterRecord::Add { key, delta, sum } => (key, delta, sum),
+            CounterRecord::AddOnce { key, delta, sum, id } => {
+                if !planted::is(Defect::AddIdsForgotten) {
+                    self.ids.insert(id, sum.cast_unsigned(), at_ms);
+                }
+                (key, delta, sum)
+            }
+            CounterRecord::Ids { ids } => {
+                self.ids.restore(ids);
+                return Ok(());
+            }
             CounterRecord::Checkpoint { key, sum } => (key, 0, sum),
             CounterRecord::Delete { key } => {
                 // Compaction may have removed its adds.

@@ -2,12 +2,14 @@
 //! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers, 5 delete),
 //! then for an add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for
 //! producers: their snapshot; for each answer: the offset of its add (8), sum (8); for a delete: key length (2), key.
+//! Kind 6 is an add followed by its id's fingerprint (16), and kind 7 is a list of stored ids.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: the snapshot of producers (`producer::snapshot`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::Offset;
 
+use crate::dedup::{Fingerprint, StoredId};
 use crate::producer::Digest;
 use crate::record::{Fields, KEY_BYTES_MAX, RECORD_VERSION, RecordFault};
 
@@ -16,6 +18,8 @@ const CHECKPOINT: u8 = 2;
 const PRODUCERS: u8 = 3;
 const ANSWERS: u8 = 4;
 const DELETE: u8 = 5;
+const ADD_ONCE: u8 = 6;
+const IDS: u8 = 7;
 
 /// Bytes of one answer.
 pub const ANSWER_BYTES: usize = 16;
@@ -36,6 +40,10 @@ pub enum CounterRecord<'a> {
     Answers { answers: &'a [AnswerBytes] },
     /// Removes the counter.
     Delete { key: &'a [u8] },
+    /// An add with a deduplication id.
+    AddOnce { key: &'a [u8], delta: i64, sum: i64, id: Fingerprint },
+    /// The ids of adds that may have left the log.
+    Ids { ids: &'a [StoredId] },
 }
 
 impl<'a> CounterRecord<'a> {
@@ -56,7 +64,11 @@ impl<'a> CounterRecord<'a> {
                 Err(RecordFault::Short)
             };
         }
-        if !matches!(kind, ADD | CHECKPOINT | DELETE) {
+        if kind == IDS {
+            let (ids, rest) = fields.rest().as_chunks();
+            return if rest.is_empty() { Ok(CounterRecord::Ids { ids }) } else { Err(RecordFault::Short) };
+        }
+        if !matches!(kind, ADD | ADD_ONCE | CHECKPOINT | DELETE) {
             return Err(RecordFault::Kind(kind));
         }
         let key_len = usize::from(fields.u16()?);
@@ -64,13 +76,15 @@ impl<'a> CounterRecord<'a> {
             let key = fields.bytes(key_len)?;
             return fields.end().map(|()| CounterRecord::Delete { key });
         }
-        let delta = if kind == ADD { Some(fields.i64()?) } else { None };
+        let delta = if kind != CHECKPOINT { Some(fields.i64()?) } else { None };
         let sum = fields.i64()?;
         let key = fields.bytes(key_len)?;
+        let id = if kind == ADD_ONCE { Some(Fingerprint([fields.u64()?, fields.u64()?])) } else { None };
         fields.end()?;
-        Ok(match delta {
-            Some(delta) => CounterRecord::Add { key, delta, sum },
-            None => CounterRecord::Checkpoint { key, sum },
+        Ok(match (delta, id) {
+            (Some(delta), Some(id)) => CounterRecord::AddOnce { key, delta, sum, id },
+            (Some(delta), None) => CounterRecord::Add { key, delta, sum },
+            (None, _) => CounterRecord::Checkpoint { key, sum },
         })
     }
 
@@ -85,6 +99,16 @@ impl<'a> CounterRecord<'a> {
                 out.extend_from_slice(&delta.to_le_bytes());
                 out.extend_from_slice(&sum.to_le_bytes());
                 out.extend_from_slice(key);
+            }
+            CounterRecord::AddOnce { key, delta, sum, id } => {
+                head(out, ADD_ONCE, key);
+                out.extend_from_slice([*delta, *sum].map(i64::to_le_bytes).as_flattened());
+                out.extend_from_slice(key);
+                out.extend_from_slice(id.0.map(u64::to_le_bytes).as_flattened());
+            }
+            CounterRecord::Ids { ids } => {
+                out.extend_from_slice(&[RECORD_VERSION, IDS]);
+                out.extend_from_slice(ids.as_flattened());
             }
             CounterRecord::Checkpoint { key, sum } => {
                 head(out, CHECKPOINT, key);

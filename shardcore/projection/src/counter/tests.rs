@@ -52,6 +52,7 @@ impl Logged {
     ) -> Result<(i64, bool), AddRefused> {
         let number = (ProducerId(number.0), Sequence(number.1));
         match self.core.add_numbered(number, key, delta)? {
+            IdempotentAdd::Duplicate { .. } => unreachable!("the add has no id"),
             IdempotentAdd::Append(draft) => {
                 let sum = draft.sum();
                 self.claim(draft);
@@ -265,7 +266,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         }
     }
     assert_eq!(CounterRecord::decode(&[3]), Err(RecordFault::Version(3)));
-    assert_eq!(CounterRecord::decode(&[1, 6]), Err(RecordFault::Kind(6)));
+    assert_eq!(CounterRecord::decode(&[1, 8]), Err(RecordFault::Kind(8)));
     assert_eq!(CounterRecord::decode(&[1, 5, 1, 0, b'k']), Ok(CounterRecord::Delete { key: b"k" }));
     assert_eq!(CounterRecord::decode(&[1, 4, 0]), Err(RecordFault::Short));
     let mut rng = SimRng::new(4);

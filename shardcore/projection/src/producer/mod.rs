@@ -15,6 +15,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::ops::Range;
 
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
@@ -228,6 +229,16 @@ impl ProducerCore {
     /// The first offset of a producer's newest batch.
     pub fn newest_of(&self, producer: ProducerId) -> Option<Offset> {
         self.producers.get(&producer).map(|history| history.newest().base)
+    }
+
+    /// The offsets of a producer's batch, if it is remembered.
+    pub fn offsets_of(&self, producer: ProducerId, sequence: Sequence) -> Option<Range<Offset>> {
+        self.producers.get(&producer)?.find(sequence).map(|batch| batch.base..batch.end())
+    }
+
+    /// The sequence of a producer's next batch, if the producer is remembered.
+    pub fn next_of(&self, producer: ProducerId) -> Option<Sequence> {
+        self.producers.get(&producer).map(History::next)
     }
 
     /// The end of the newest remembered batch, or 0 if there is none.

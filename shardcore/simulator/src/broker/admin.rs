@@ -130,6 +130,7 @@ impl Broker {
         let mut routes = Routes::new(self.version, streams.into_iter().map(Arc::new), [Arc::from(TENANT)]);
         routes.cluster = cluster;
         routes.cluster.id_mask = self.id_mask;
+        (routes.cluster.record_metadata, routes.cluster.queues) = (true, true);
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
             storage.book.follow(&routes, &mut storage.orders);

@@ -4,7 +4,10 @@
 //! Not here: the stream (`super`), checking the responses (`history::commit`).
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{Change, Commit, Message, StateGet};
+use felix_wire::client::directive::ID_HEADER;
+use felix_wire::client::{
+    AckMode, Change, Commit, Entry, Headers, Message, PublishHead, StateGet, annotated, encode_publish,
+};
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
@@ -12,7 +15,7 @@ use crate::catalog::stream_name;
 use crate::check::{Fate, RecordId, ShardKey};
 use crate::client::Surroundings;
 use crate::history::commit::{Changes, StateRead};
-use crate::publisher::{RECORD_HEAD, read_record, record};
+use crate::publisher::{RECORD_HEAD, key_of, read_record, record};
 use crate::request_plan::CommitPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
@@ -23,12 +26,14 @@ pub struct CommitWorkload {
     /// The next key, for a workload that reads every key.
     next_key: u32,
     again: Vec<u32>,
+    /// The last record that it published with an id.
+    published: Option<Bytes>,
 }
 
 impl CommitWorkload {
     /// A workload that has committed nothing yet.
     pub fn new(plan: CommitPlan) -> CommitWorkload {
-        CommitWorkload { plan, next_key: 0, again: Vec::new() }
+        CommitWorkload { plan, next_key: 0, again: Vec::new(), published: None }
     }
 
     fn shard(&self) -> ShardKey {
@@ -66,6 +71,30 @@ impl CommitWorkload {
         Ticket::State { key, call: around.now }
     }
 
+    /// Publishes a batch with ids: the previous record again, then a new record twice.
+    pub fn publish(
+        &mut self,
+        request_id: RequestId,
+        around: &mut Surroundings<'_>,
+        out: &mut BytesMut,
+    ) -> Ticket {
+        let (shard, lane) = (self.shard(), around.model.lane());
+        let id = RecordId { lane, seq: around.model.send(around.now, shard, lane, true) };
+        let (value, mut headers) = (record(id, shard, RECORD_HEAD), Vec::new());
+        Headers::push(&mut headers, ID_HEADER.as_bytes(), Some(&value));
+        let new = Entry { headers: Headers::decode(&headers).unwrap_or_default(), ..Entry::plain(&value) }
+            .to_bytes();
+        let previous = self.published.replace(new.clone()).unwrap_or_else(|| new.clone());
+        let (stream, key) =
+            (stream_name(shard.0), key_of(shard.1, around.catalog.streams[shard.0].shards.len() as u32));
+        let (key, acked) = (Some(key.as_bytes()), Some((request_id, AckMode::PerBatch)));
+        let head =
+            PublishHead { tenant: TENANT, namespace: NAMESPACE, stream: &stream, key, acked, producer: None };
+        annotated::wrap(out, 0, |out| encode_publish(&head, [&previous[..], &new, &new], out))
+            .expect("the names are short");
+        Ticket::Commit(id)
+    }
+
     fn commit(&self, request_id: RequestId, around: &mut Surroundings<'_>, out: &mut BytesMut) -> Ticket {
         let shard = self.shard();
         let lane = around.model.lane();
@@ -91,6 +120,7 @@ impl CommitWorkload {
             shard: Some(ShardIndex(self.plan.shard)),
             producer_id: None,
             sequence: None,
+            id: None,
         };
         Message::Commit(commit).encode_frame(out);
         around.histories.commits.commit(shard, commit_id, changes);
@@ -112,6 +142,15 @@ impl CommitWorkload {
             (Ticket::Commit(commit_id), Message::CommitOk(ok)) => {
                 around.model.settle(around.now, (shard, commit_id, 1), Fate::Acked, Some(ok.offset.0));
                 around.histories.commits.committed(shard, commit_id, ok.offset.0, around.now);
+            }
+            (Ticket::Commit(id), Message::PublishDuplicates(ack)) => {
+                let offset = ack
+                    .duplicates
+                    .records
+                    .last()
+                    .and_then(|new| new.offset)
+                    .ok_or("a duplicate has no offset")?;
+                around.model.settle(around.now, (shard, id, 1), Fate::Acked, Some(offset.0));
             }
             (Ticket::State { key, call }, Message::StateValue(state)) => {
                 let value = match (&state.value, state.version) {

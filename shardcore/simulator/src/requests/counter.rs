@@ -148,6 +148,7 @@ impl CounterWorkload {
             request_id,
             producer_id: number.map(|(producer, _)| producer),
             sequence: number.map(|(_, sequence)| sequence),
+            id: None,
         };
         Message::CounterAdd(add).encode_frame(out);
     }

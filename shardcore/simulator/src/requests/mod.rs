@@ -9,6 +9,7 @@ pub mod cache;
 pub mod commit;
 pub mod counter;
 pub mod group;
+pub mod repeats;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use self::cache::CacheWorkload;
 use self::commit::CommitWorkload;
 use self::counter::CounterWorkload;
 use self::group::GroupWorkload;
+use self::repeats::Repeater;
 use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
@@ -104,6 +106,7 @@ pub struct Requester {
     next_at: Tick,
     retry_at: Tick,
     errand: Workload,
+    repeater: Repeater,
     /// The broker's reason for not serving its target, if no other response has come since.
     stuck: Option<String>,
     /// It ends its stream and tries any broker next.
@@ -128,6 +131,7 @@ impl Requester {
             next_request: 0,
             due: VecDeque::new(),
             next_at: Tick::ZERO,
+            repeater: Repeater::default(),
             errand,
             stuck: None,
             redirected: false,
@@ -152,6 +156,7 @@ impl Requester {
     /// Whether one of its requests has no outcome yet and will be resent.
     fn owes(&self) -> bool {
         match &self.errand {
+            _ if self.repeater.is_open() => true,
             Workload::Counter(counter) => counter.owes(),
             Workload::Cache(_) | Workload::Group(_) | Workload::Commit(_) => false,
         }
@@ -190,6 +195,7 @@ impl Requester {
     pub fn wants_request(&self, now: Tick) -> Option<(ConnKey, StreamId)> {
         let room = self.due.len() < self.plan.depth && now >= self.next_at;
         let wants = match &self.errand {
+            _ if self.repeater.is_open() => true,
             Workload::Counter(counter) => counter.may_ask(self.left > 0),
             Workload::Cache(_) | Workload::Group(_) | Workload::Commit(_) => self.left > 0,
         };
@@ -198,6 +204,10 @@ impl Requester {
 
     /// The next request.
     pub fn request(&mut self, around: &mut Surroundings<'_>) -> BytesMut {
+        if let Some((due, attempt)) = self.repeater.again() {
+            self.due.push_back(due);
+            return attempt;
+        }
         self.next_request += 1;
         let request_id = RequestId(self.next_request);
         let mut out = BytesMut::new();
@@ -206,6 +216,9 @@ impl Requester {
             Workload::Cache(cache) => cache.request(request_id, around, &mut out),
             Workload::Counter(counter) => counter.request(request_id, around, &mut out),
             Workload::Group(group) => group.request(request_id, around, &mut out),
+            Workload::Commit(commit) if self.plan.repeats && around.rng.chance(400_000) => {
+                commit.publish(request_id, around, &mut out)
+            }
             Workload::Commit(commit) => commit.request(request_id, around, &mut out),
         };
         if !before && !matches!(ticket, Ticket::Producer) {
@@ -214,7 +227,7 @@ impl Requester {
         self.due.push_back(Due { request_id, ticket });
         self.next_at = around.now + around.rng.duration(self.plan.pace * 2);
         around.trace.note(around.now, "ask", [request_id.0, out.len() as u64, kind_of(ticket)]);
-        out
+        if self.plan.repeats { self.repeater.begin(Due { request_id, ticket }, out, around) } else { out }
     }
 
     /// Handles a response.
@@ -222,7 +235,7 @@ impl Requester {
     /// # Errors
     /// It is out of order, or is not a valid response to this request.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
+        let message = repeats::decode(frame)?;
         let Some(due) = self.due.pop_front() else {
             return Err(format!("an answer to nothing: {}", message.type_name()));
         };
@@ -248,6 +261,10 @@ impl Requester {
         let named = request_of(&message);
         if named != Some(due.request_id) {
             return Err(format!("{} {named:?} where {due:?} is due", message.type_name()));
+        }
+        if let Some(pause) = self.repeater.answer(&message, around)? {
+            self.next_at = around.now + pause;
+            return Ok(());
         }
         match &mut self.errand {
             Workload::Cache(cache) => cache.answer(due.ticket, &message, around),
@@ -306,6 +323,10 @@ impl Requester {
     }
 
     fn fail(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+        if self.repeater.is_open() && refused.code != ErrorCode::InvalidRequest {
+            return;
+        }
+        self.repeater.close();
         match &mut self.errand {
             Workload::Cache(cache) => cache.refused(ticket, refused, around),
             Workload::Counter(counter) => counter.refused(ticket, refused, around),
@@ -371,6 +392,7 @@ fn request_of(message: &Message<'_>) -> Option<RequestId> {
         Message::CacheValue(m) => m.request_id?,
         Message::CacheOk(m) => m.request_id,
         Message::CommitOk(m) => m.request_id,
+        Message::PublishDuplicates(m) => m.request_id,
         Message::StateValue(m) => m.request_id,
         Message::CacheConditionResult(m) => m.request_id,
         Message::CounterValue(m) => m.request_id,

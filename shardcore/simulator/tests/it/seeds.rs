@@ -120,6 +120,7 @@ fn isolated_broker(seed: u64) -> Plan {
         depth: 1,
         pace: MS * 200,
         last: false,
+        repeats: false,
     };
     plan.clients = vec![ClientPlan { askers: (0..7).map(requester).collect(), ..ClientPlan::idle() }];
     (plan.brokers, plan.heal_at) = (3, at(8_000));
@@ -379,6 +380,28 @@ mod slow {
                 |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).growth_steps;
             let steps: u64 = (growth::FIRST_SEED..).take(count).map(steps).sum();
             assert!(steps > count as u64, "only {steps} increases in {kind:?}");
+        }
+    }
+
+    #[test]
+    fn repeated_writes_apply_once_across_crashes_and_failovers() {
+        for kind in [Kind::Asks, Kind::Cluster] {
+            // Only the odd seeds of a cluster make requests.
+            for seed in repeats::SEEDS.skip(1).step_by(2).take(seeds("FELIX_SIM_REPEAT_SEEDS", 25) as usize) {
+                if let Err(failure) = check(seed, kind) {
+                    fail(&failure, kind.flag());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn each_defect_in_recognizing_repeats_is_found() {
+        for defect in Defect::REPEATS {
+            plant(Some(defect));
+            let found = repeats::SEEDS.skip(1).step_by(2).take(10).any(|seed| run(seed, Kind::Asks).is_err());
+            plant(None);
+            assert!(found, "no seed finds {defect:?}");
         }
     }
 

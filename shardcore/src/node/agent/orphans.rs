@@ -245,6 +245,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             growth: Vec::new(),
             incarnation,
             revision: Revision::default(),
+            dedup_window_seconds: None,
         }),
         LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {
             tenant_id,
@@ -257,6 +258,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             region: None,
             incarnation,
             revision: Revision::default(),
+            dedup_window_seconds: None,
         }),
     }
 }

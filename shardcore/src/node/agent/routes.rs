@@ -41,6 +41,7 @@ struct Spec {
     mapping: KeyMapping,
     log: Option<Retention>,
     region: Option<String>,
+    dedup_window_seconds: Option<u32>,
     routed_shards: u32,
     growth: Vec<Growth>,
 }
@@ -62,6 +63,7 @@ impl Spec {
         Spec {
             key: (Resource::Stream, key),
             shards: stream.shards,
+            dedup_window_seconds: stream.dedup_window_seconds,
             incarnation: stream.incarnation,
             mapping: match stream.routing {
                 Some(KeyRouting::JumpHash) => KeyMapping::JumpHash,
@@ -84,6 +86,7 @@ impl Spec {
         Spec {
             key: (Resource::Cache, key),
             shards: cache.shards,
+            dedup_window_seconds: cache.dedup_window_seconds,
             incarnation: cache.incarnation,
             mapping: KeyMapping::Modulo,
             log: (!logs.roots().is_empty()).then(Retention::default),
@@ -157,8 +160,10 @@ impl RouteMaker {
         let replica_sets = self.replica_sets(catalog, &specs);
         let mut shared = Vec::with_capacity(specs.len());
         let (mut barred, mut by_region) = (BTreeMap::new(), BTreeMap::new());
+        let mut dedup_window_seconds = BTreeMap::new();
         for spec in specs {
             let Some(known) = self.incarnations.get(&spec.key) else { continue };
+            dedup_window_seconds.extend(spec.dedup_window_seconds.map(|seconds| (known.uid, seconds)));
             if let Some(home) = &spec.region {
                 let nodes = by_region.entry(home.clone()).or_insert_with(|| catalog.barred_from(home));
                 barred.insert(known.uid, Arc::clone(nodes));
@@ -193,6 +198,7 @@ impl RouteMaker {
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
             barred,
+            dedup_window_seconds,
             record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),

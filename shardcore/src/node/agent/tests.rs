@@ -34,6 +34,7 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         growth: Vec::new(),
         revision: Default::default(),
         incarnation,
+        dedup_window_seconds: None,
     }
 }
 

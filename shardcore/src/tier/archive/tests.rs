@@ -318,7 +318,8 @@ fn a_repair_replaces_any_object_index_or_newest_manifest() {
 }
 
 fn commit(log: &mut TestLog, key: &[u8]) -> Offset {
-    let record = CommitRecord { event: b"event", changes: vec![StateChange::Put { key, value: b"value" }] };
+    let record =
+        CommitRecord { event: b"event", changes: vec![StateChange::Put { key, value: b"value" }], id: None };
     log.append_as(BatchKind::Commit, &[record.encode(1 << 20).unwrap().to_vec()], 1, None)
 }
 

@@ -82,6 +82,7 @@ fn unreadable(key: &StreamKey, error: Error) -> Backup {
         growth: Vec::new(),
         incarnation: 0,
         revision: Default::default(),
+        dedup_window_seconds: None,
     };
     Backup { problem: Some(error.into()), ..empty(unknown) }
 }

@@ -15,7 +15,7 @@ use felix_shardcore::fixtures::cores::{bare_core, conn_key, granted};
 use felix_shardcore::id::{Resource, ShardId, StreamUid, SubToken};
 use felix_shardcore::route::Place;
 use felix_shardcore::session::Publish;
-use felix_shardcore::shard::mail::{ShardInput, Start, ToShard};
+use felix_shardcore::shard::mail::{Ids, ShardInput, Start, ToShard};
 use felix_shardcore::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
 use felix_shardcore::turn::core::{Core, Mail};
 
@@ -66,7 +66,8 @@ impl Node {
         let records = Records::from_payloads([vec![0; bytes]]);
         let tenant = self.cores[core].tenants().slot(&"t".into());
         let place = granted(place);
-        let publish = Publish { stream: id, tenant, place, records, producer: None, ack: None };
+        let publish =
+            Publish { ids: Ids::None, stream: id, tenant, place, records, producer: None, ack: None };
         self.cores[core].inject_publish(self.conn, publish);
     }
 

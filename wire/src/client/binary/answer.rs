@@ -62,7 +62,11 @@ fn heads() -> &'static [Head; 8] {
             condition(true, Some(NUMBER)),
             condition(false, Some(NUMBER)),
             condition(false, None),
-            Message::CounterValue(CounterValue { value: Some(NUMBER.cast_signed()), request_id: REQUEST_ID }),
+            Message::CounterValue(CounterValue {
+                value: Some(NUMBER.cast_signed()),
+                request_id: REQUEST_ID,
+                duplicate: false,
+            }),
         ]
         .map(|message| Head::of(&message))
     })
@@ -85,7 +89,7 @@ fn shape(message: &Message<'_>) -> Option<(usize, RequestId, Option<u64>)> {
             };
             (index, m.request_id, m.version)
         }
-        Message::CounterValue(m) => (7, m.request_id, Some(m.value?.cast_unsigned())),
+        Message::CounterValue(m) if !m.duplicate => (7, m.request_id, Some(m.value?.cast_unsigned())),
         _ => return None,
     })
 }

@@ -158,7 +158,7 @@ fn cache_answer<'a>(head: &fb::Head<'a>, value: Bytes) -> Decoded<'a> {
         return Ok(Message::CacheConditionResult(CacheConditionResult { applied, version, request_id }));
     }
     let m = head.body_as_counter_value().ok_or(UNKNOWN_BODY)?;
-    Ok(Message::CounterValue(CounterValue { value: m.value(), request_id }))
+    Ok(Message::CounterValue(CounterValue { value: m.value(), request_id, duplicate: false }))
 }
 
 fn records<'a>(head: &fb::Head<'a>, tail: &Bytes) -> Decoded<'a> {

@@ -93,7 +93,7 @@ fn cache_request(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
             let key = key_of!(m);
             body!(b, m.request_id, CacheDeleteIf, CacheDeleteIfArgs { key, version: m.version })
         }
-        Message::CounterAdd(m) => {
+        Message::CounterAdd(m) if m.id.is_none() => {
             let key = key_of!(m);
             let producer_id = m.producer_id.map(ProducerId::get);
             let sequence = m.sequence.map(Sequence::get);
@@ -203,7 +203,9 @@ fn answer(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
             let (applied, version) = (m.applied, m.version);
             body!(b, m.request_id, CacheCondition, CacheConditionArgs { applied, version })
         }
-        Message::CounterValue(m) => body!(b, m.request_id, CounterValue, CounterValueArgs { value: m.value }),
+        Message::CounterValue(m) if !m.duplicate => {
+            body!(b, m.request_id, CounterValue, CounterValueArgs { value: m.value })
+        }
         Message::GroupExtended(m) => {
             body!(b, m.request_id, GroupExtended, GroupExtendedArgs { visible_ms: m.visible_ms })
         }

@@ -427,6 +427,7 @@ impl RestoreArgs {
             routing: routing.or(Some(KeyRouting::Modulo)),
             tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
             growth: growth.clone(),
+            dedup_window_seconds: backup.stream.dedup_window_seconds,
         })
     }
 

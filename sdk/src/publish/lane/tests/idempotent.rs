@@ -15,7 +15,8 @@ impl Rig {
     }
 
     fn idempotent_in(batch: BatchLimits) -> Self {
-        let grant = StreamGrant { window: 1_024, ordered: true, merge_keys: true, metadata: true };
+        let grant =
+            StreamGrant { window: 1_024, ordered: true, merge_keys: true, metadata: true, directives: true };
         let mut rig = Self::new(true, batch, grant);
         rig.lane.set_idempotent(true);
         rig.lane.start_producer(P1);
@@ -117,7 +118,13 @@ fn no_more_frames_are_open_than_the_shard_remembers() {
     assert_eq!(rig.send_idempotent().len(), 1);
     // With unordered responses, the oldest unanswered frame sets the limit.
     rig.lane.stream_lost("lost");
-    rig.lane.stream_opened(StreamGrant { window: 1_024, ordered: false, merge_keys: true, metadata: true });
+    rig.lane.stream_opened(StreamGrant {
+        window: 1_024,
+        ordered: false,
+        merge_keys: true,
+        metadata: true,
+        directives: true,
+    });
     assert_eq!(rig.send_idempotent().len(), 64);
     for request in 2..=64 {
         rig.answer(request, stored(request)).unwrap();
@@ -512,4 +519,27 @@ fn check(seed: u64, rig: &mut Rig, shard: &Shard, offered: usize) {
             Err(error) => assert_eq!(copies, 0, "seed {seed}: {name}: {error}"),
         }
     }
+}
+
+#[test]
+fn a_frame_of_duplicates_passes_its_number_on_unless_a_later_frame_may_still_arrive() {
+    let duplicate = || {
+        Answer::Deduplicated(Duplicates {
+            base: None,
+            records: vec![Duplicate { index: 0, offset: Some(Offset(4)) }],
+        })
+    };
+    let mut rig = Rig::idempotent();
+    rig.offer_all(&["a", "b", "c"]);
+    rig.send_idempotent();
+    for (request, answer) in [(1, duplicate()), (2, gap(0)), (3, gap(0))] {
+        rig.answer(request, answer).unwrap();
+    }
+    assert_eq!(rig.offset(0), 4);
+    assert_eq!(sequences(&rig.send_idempotent()), [(0, "b"), (1, "c")]);
+    rig.answer(4, duplicate()).unwrap();
+    rig.lane.stream_lost("reset");
+    rig.lane.start_producer(P2);
+    rig.reopen();
+    assert_eq!(rig.send_idempotent(), [(1, P2, 0, vec!["c".to_owned()])]);
 }

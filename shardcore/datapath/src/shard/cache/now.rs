@@ -2,12 +2,13 @@
 //! Invariants: anything that waits, fails or notifies a watch is left to [`CacheShard::request`].
 
 use bytes::Bytes;
-use felix_wire::client::{KeyRequest, KeyWhat};
+use felix_wire::client::{KeyRequest, KeyWhat, WriteTag};
 use felix_wire::id::Offset;
 
 use super::CacheShard;
 use crate::projection::cache::Found;
 use crate::projection::cache::expiry::Expiry;
+use crate::projection::cache::receipts::{Attempt, Receipt};
 use crate::shard::mail::Served;
 
 /// The result of a get.
@@ -26,7 +27,12 @@ pub enum KeyReply<'a> {
 
 impl CacheShard {
     /// Serves a request from memory. `Later` means that nothing was done.
-    pub fn key_now(&mut self, request: &KeyRequest<'_>, now_ms: u64) -> Served<KeyReply<'_>> {
+    pub fn key_now(
+        &mut self,
+        request: &KeyRequest<'_>,
+        tag: Option<WriteTag>,
+        now_ms: u64,
+    ) -> Served<KeyReply<'_>> {
         let key = request.key.as_bytes();
         let found = |value, version| Served::Now(KeyReply::Value(Seen { value, version }));
         match request.what {
@@ -35,10 +41,18 @@ impl CacheShard {
                 Found::Here { value, version, .. } => found(Some(value), Some(version)),
                 Found::Claimed(_) | Found::InLog { .. } => Served::Later(()),
             },
-            KeyWhat::Put { ttl_ms } => {
+            KeyWhat::Put { ttl_ms }
+                if tag.is_none_or(|tag| {
+                    self.logs.is_none() && self.cache.receipts.check(tag) == Attempt::New
+                }) =>
+            {
+                let at = self.cache.claimed_end();
                 let value = (request.value.len(), || Bytes::copy_from_slice(request.value));
                 match Expiry::after(now_ms, ttl_ms) {
                     Ok(expiry) if self.cache.put_at_once(key, value, expiry, now_ms) => {
+                        if let Some(tag) = tag {
+                            self.cache.receipts.insert(Receipt::of_put(tag, at, now_ms));
+                        }
                         Served::Now(KeyReply::Written)
                     }
                     _ => Served::Later(()),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
+use felix_wire::client::Duplicates;
 use felix_wire::id::{CoreId, Offset};
 
 use super::{Committed, ShardLog};
@@ -88,12 +89,14 @@ struct Held {
 enum HeldReply {
     Ack(Writer, Offset),
     Other(Requester, Reply),
+    Duplicates(CoreId, JobToken, Box<Duplicates>),
 }
 
 impl HeldReply {
     fn writer(&self) -> Writer {
         match self {
             HeldReply::Ack(writer, _) => *writer,
+            HeldReply::Duplicates(to, token, _) => Writer::Publish(*to, *token),
             HeldReply::Other(requester, _) => Writer::Request(*requester),
         }
     }
@@ -123,6 +126,9 @@ impl ShardLog {
             match held.reply {
                 HeldReply::Ack(writer, base) => writer.ack(&self.shard, base, true, out),
                 HeldReply::Other(requester, reply) => self.shard.reply(requester, reply, out),
+                HeldReply::Duplicates(to, token, duplicates) => {
+                    self.shard.send(to, ShardOutput::Deduplicated { token, duplicates }, out)
+                }
             }
         }
         while let Some(Mismatch { tail, parked }) =
@@ -150,6 +156,14 @@ impl ShardLog {
             return held.insert(held.partition_point(|other| other.end <= ack.end), ack);
         }
         held.push_back(ack);
+    }
+
+    /// Makes the ack that a publish waits for report `duplicates`.
+    pub fn report_duplicates(&mut self, to: CoreId, token: JobToken, duplicates: Box<Duplicates>) {
+        let writer = Writer::Publish(to, token);
+        if let Some(held) = self.pending.held.iter_mut().rfind(|held| held.reply.writer() == writer) {
+            held.reply = HeldReply::Duplicates(to, token, duplicates);
+        }
     }
 
     /// Sends `reply` as soon as everything below `end` is committed.

@@ -228,6 +228,7 @@ impl Core {
         let cx = &mut self.cx;
         match output.what {
             ShardOutput::Published { .. }
+            | ShardOutput::Deduplicated { .. }
             | ShardOutput::Bounced { .. }
             | ShardOutput::Refused { .. }
             | ShardOutput::Unknown { .. }

@@ -7,6 +7,7 @@ use crate::session::metadata;
 use crate::session::refusal::Refusal;
 use crate::turn::context::Context;
 use crate::turn::forward::{Admitted, Finished, Response, Token, Work};
+use crate::turn::publishes::Forwarded;
 
 impl Core {
     /// Serves the forwards of other brokers, completes our own, and sends those that waited for a link or for credit.
@@ -62,11 +63,14 @@ impl Core {
     fn serve_forward(&mut self, Admitted { from, place, work }: Admitted) {
         let cx = &mut self.cx;
         let place = if self.drain.takes_requests() { place } else { Err(Refusal::unavailable("moving")) };
+        let once = matches!(work, Work::PublishOnce { .. });
         match (place, work) {
-            (Ok(place), Work::Publish { acked, records }) => {
+            (Ok(place), Work::Publish { acked, records } | Work::PublishOnce { acked, records }) => {
                 let subject = from.principal.as_ref().map_or("", |principal| &principal.subject);
                 match metadata::admit_forwarded(records, subject, &cx.env.routes.cluster) {
-                    Ok(records) => self.publishes.serve_forward(from, &place, records, acked, cx),
+                    Ok(records) => {
+                        self.publishes.serve_forward(from, &place, Forwarded { records, acked, once }, cx)
+                    }
                     Err(refusal) => cx.respond(from.ticket, Response::Refused(Box::new(refusal))),
                 }
             }
@@ -82,9 +86,10 @@ impl Core {
             (Token::Publish(token), response) => self.publishes.finish_forward(shard, token, response, cx),
             (Token::Request(token), Response::Reply(reply)) => self.requests.complete(token, &reply, cx),
             (Token::Request(token), Response::Refused(refusal)) => self.requests.refuse(token, &refusal, cx),
-            (Token::Request(token), Response::Published { .. } | Response::Moved) => {
-                self.requests.refuse(token, &Refusal::internal(), cx)
-            }
+            (
+                Token::Request(token),
+                Response::Published { .. } | Response::Deduplicated(_) | Response::Moved,
+            ) => self.requests.refuse(token, &Refusal::internal(), cx),
         }
     }
 }

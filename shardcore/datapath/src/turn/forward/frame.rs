@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_wire::client::Records;
+use felix_wire::client::{Duplicates, Records};
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
 use felix_wire::peer::{Field, Malformed, Writer};
@@ -11,7 +11,7 @@ use felix_wire::peer_layout;
 
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::session::refusal::Refusal;
-use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Reply, Request};
+use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Once, OnceBy, Reply, Request};
 use crate::snapshot::StreamName;
 
 #[derive(Debug, PartialEq)]
@@ -51,6 +51,11 @@ pub enum Work {
         acked: bool,
         records: Records,
     },
+    /// A publish whose repeated ids are left out.
+    PublishOnce {
+        acked: bool,
+        records: Records,
+    },
     /// A cache or counter request.
     Request(Request),
 }
@@ -73,6 +78,7 @@ pub enum Response {
         logged: bool,
     },
     Reply(Reply),
+    Deduplicated(Box<Duplicates>),
     Refused(Box<Refusal>),
     /// The shard has moved and the publish was not written. The sender sends it to the new owner.
     Moved,
@@ -88,7 +94,9 @@ impl Binding {
 impl Forward {
     fn is_valid(&self) -> bool {
         match &self.work {
-            Work::Publish { records, .. } => (1..=BATCH_RECORDS_MAX).contains(&records.count()),
+            Work::Publish { records, .. } | Work::PublishOnce { records, .. } => {
+                (1..=BATCH_RECORDS_MAX).contains(&records.count())
+            }
             Work::Request(request) => key_of(request).is_none_or(|key| key.len() <= KEY_BYTES_MAX),
         }
     }
@@ -98,7 +106,7 @@ impl Work {
     /// The credit that it takes.
     pub(super) fn bytes(&self) -> u64 {
         match self {
-            Work::Publish { records, .. } => records.encoded_len() as u64,
+            Work::Publish { records, .. } | Work::PublishOnce { records, .. } => records.encoded_len() as u64,
             Work::Request(request) => request.bytes() as u64,
         }
     }
@@ -106,7 +114,7 @@ impl Work {
 
 /// The key of a request about one key.
 pub(super) fn key_of(request: &Request) -> Option<&[u8]> {
-    match request {
+    match request.inner() {
         Request::CacheGet { key }
         | Request::CachePut { key, .. }
         | Request::CacheDelete { key, .. }
@@ -121,7 +129,7 @@ peer_layout!(enum ToOwner { 0 => Bind { number, binding }, 1 => Forward(forward)
 peer_layout!(struct Binding { token, name, incarnation, shards });
 peer_layout!(struct StreamName { tenant, namespace, stream });
 peer_layout!(struct Forward { id, binding, shard, generation, work } if Forward::is_valid);
-peer_layout!(enum Work { 0 => Publish { acked, records }, 1 => Request(request) });
+peer_layout!(enum Work { 0 => Publish { acked, records }, 1 => Request(request), 2 => PublishOnce { acked, records } });
 peer_layout!(enum Request {
     0 => CacheGet { key },
     1 => CachePut { key, ttl_ms, condition, value },
@@ -130,20 +138,46 @@ peer_layout!(enum Request {
     4 => CounterGet { key },
     5 => Keys(request),
     6 => CounterDelete { key },
+    7 => Once(once),
 } except Request::Group(_) | Request::Lease(_) | Request::Stream(_));
+peer_layout!(enum OnceBy { 0 => Tag(tag), 1 => Id(id) });
 peer_layout!(struct KeysRequest { counters, prefix, from });
 
 peer_layout!(enum FromOwner { 0 => Response { id, response }, 1 => Draining });
-peer_layout!(enum Response { 0 => Published { base, logged }, 1 => Reply(reply), 2 => Refused(refusal), 3 => Moved });
+peer_layout!(enum Response {
+    0 => Published { base, logged },
+    1 => Reply(reply),
+    2 => Refused(refusal),
+    3 => Moved,
+    4 => Deduplicated(duplicates),
+});
 peer_layout!(enum Reply {
     0 => Value { version, value },
     1 => Written,
     2 => Condition { applied, version },
     3 => Sum(sum),
     4 => Keys(page),
+    5 => AddedBefore(sum),
 } except _);
 peer_layout!(struct KeysPage { keys, next });
 peer_layout!(enum ListedKey { 0 => Version(version), 1 => Sum(sum) });
+
+impl Field for Once {
+    fn put(&self, out: &mut Writer) {
+        self.by.put(out);
+        self.write.put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Once, Malformed> {
+        // Checking the kind of request before decoding it rules out nesting.
+        match (OnceBy::get(from)?, from.first()) {
+            (by @ OnceBy::Tag(_), Some(1 | 2)) | (by @ OnceBy::Id(_), Some(3)) => {
+                Ok(Once { by, write: Field::get(from)? })
+            }
+            _ => Err(Malformed::Value("idempotent write")),
+        }
+    }
+}
 
 impl Field for Refusal {
     fn put(&self, out: &mut Writer) {
@@ -170,23 +204,28 @@ impl Field for Refusal {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::client::Entry;
+    use felix_wire::client::{Duplicate, Entry, WriteTag};
     use felix_wire::id::{ProducerId, Sequence};
 
     use super::*;
     use crate::peer::tests::decoders::fuzz;
     use crate::projection::cache::Condition;
+    use crate::projection::dedup::Fingerprint;
     use crate::store::{NotWritten, NumberRefusal};
 
     #[test]
     fn forwards_survive_fuzzing() {
         let (key, condition) = (|| Bytes::from("key"), Condition::Version(Offset(3)));
+        let tag = WriteTag { writer: std::num::NonZeroU64::MIN, sequence: 2, is_retry: true };
         let requests = [
             Request::CacheGet { key: key() },
             Request::CachePut { key: key(), value: "v".into(), ttl_ms: Some(9), condition },
             Request::CacheDelete { key: key(), condition: Condition::Absent },
             Request::CounterAdd { key: key(), delta: -4, number: Some((ProducerId(1), Sequence(2))) },
             Request::CounterGet { key: key() },
+            Request::CacheDelete { key: key(), condition }.once(Some(OnceBy::Tag(tag))),
+            Request::CounterAdd { key: key(), delta: 1, number: None }
+                .once(Some(OnceBy::Id(Fingerprint([1, 2])))),
             Request::CounterDelete { key: key() },
             Request::Keys(Box::new(KeysRequest { counters: true, prefix: key(), from: Some((1, 2)) })),
         ];
@@ -205,6 +244,7 @@ mod tests {
         let records = Records::from_payloads(["a", "", "bc"]);
         fuzz(&[ToOwner::Bind { number: 0, binding }, forward(Work::Publish { acked: true, records })]);
         let records = Records::from_entries([Entry { key: Some(b"k"), ..Entry::default() }]);
+        fuzz(&[forward(Work::PublishOnce { acked: true, records: records.clone() })]);
         fuzz(&[forward(Work::Publish { acked: false, records })]);
     }
 
@@ -217,6 +257,11 @@ mod tests {
             Response::Published { base: Offset(8), logged: true },
             Response::Reply(Reply::Value { value: Some("v".into()), version }),
             Response::Reply(Reply::Written),
+            Response::Reply(Reply::AddedBefore(-2)),
+            Response::Deduplicated(Box::new(Duplicates {
+                base: version,
+                records: vec![Duplicate { index: 1, offset: version }],
+            })),
             Response::Reply(Reply::Condition { applied: true, version }),
             Response::Reply(Reply::Sum(Some(-2))),
             Response::Reply(Reply::Keys(KeysPage { keys, next: Some((3, 4)) })),

@@ -251,7 +251,9 @@ impl Arrival {
         }
         let name = (&*name.tenant, &*name.namespace, &*name.stream);
         let granted = match &self.forward.work {
-            Work::Publish { .. } => principal.stream(Action::StreamPublish, name, ()),
+            Work::Publish { .. } | Work::PublishOnce { .. } => {
+                principal.stream(Action::StreamPublish, name, ())
+            }
             Work::Request(Request::Keys(list)) => {
                 principal.cache_prefix(Action::CacheRead, name, &list.prefix, ())
             }
@@ -268,7 +270,7 @@ impl Arrival {
         let Binding { name, incarnation, shards, .. } = &self.bound.binding;
         let name = (&*name.tenant, &*name.namespace, &*name.stream);
         let route = match self.forward.work {
-            Work::Publish { .. } => env.routes.stream(name, scratch),
+            Work::Publish { .. } | Work::PublishOnce { .. } => env.routes.stream(name, scratch),
             Work::Request(_) => env.routes.cache(name, scratch),
         };
         let route = route.filter(|route| route.incarnation == *incarnation && route.shards() >= *shards);
@@ -294,7 +296,12 @@ impl Arrival {
     fn admit(self, conn: ConnKey, place: Result<Granted<Place>, Refusal>) -> Admitted {
         let Forward { id, generation, mut work, .. } = self.forward;
         // A cache would keep the whole receive buffer alive with these slices.
-        if let Work::Request(Request::CachePut { key, value, .. }) = &mut work {
+        if let Work::Request(request) = &mut work
+            && let Request::CachePut { key, value, .. } = match request {
+                Request::Once(once) => &mut once.write,
+                plain => plain,
+            }
+        {
             (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         }
         let ticket = Ticket { conn, id: id as u32, bytes: work.bytes() as u32 };

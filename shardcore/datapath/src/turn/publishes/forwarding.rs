@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use felix_wire::client::{AckOwner, Records};
+use felix_wire::client::{AckOwner, Entry, Records};
 use felix_wire::error_code::RetryClass;
 
 use super::{Acks, InFlight, Publishes, Receipt, Sent, routed_by};
@@ -15,10 +15,18 @@ use crate::route::{Place, RouteError};
 use crate::session::Part;
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
-use crate::shard::mail::Job;
+use crate::shard::mail::{Ids, Job};
 use crate::snapshot::Owner;
 use crate::turn::context::{Context, Origin};
 use crate::turn::forward::{Forwarder, Response, Token, Work};
+
+/// A publish from another broker.
+pub struct Forwarded {
+    pub records: Records,
+    pub acked: bool,
+    /// Repeated ids are left out.
+    pub once: bool,
+}
 
 impl Publishes {
     /// Takes a publish that another broker has forwarded.
@@ -26,8 +34,7 @@ impl Publishes {
         &mut self,
         from: Forwarder,
         place: &Granted<Place>,
-        records: Records,
-        acked: bool,
+        Forwarded { records, acked, once }: Forwarded,
         cx: &mut Context,
     ) {
         let (origin, tenant, bytes) = (Origin::Peer(from.ticket), TenantSlot::SHARED, records.encoded_len());
@@ -38,7 +45,19 @@ impl Publishes {
             return self.hand_back(token, cx);
         }
         let routed_by = routed_by(place.get(), acked);
-        self.enqueue(place.get(), Job { routed_by, ..Job::new(token, records, None) }, cx);
+        let has_ids = || {
+            records
+                .iter()
+                .any(|record| Entry::has_headers(record) && Entry::stored(record, true).id().is_some())
+        };
+        let is_durable =
+            || cx.env.routes.route(place.get().shard.stream).is_some_and(|route| route.is_durable());
+        let ids = match once {
+            true => Ids::Check,
+            false if records.is_annotated() && has_ids() && is_durable() => Ids::Remember,
+            false => Ids::None,
+        };
+        self.enqueue(place.get(), Job { routed_by, ids, ..Job::new(token, records, None) }, cx);
     }
 
     /// Takes the outcome of a forward, and resumes its lane.
@@ -59,6 +78,9 @@ impl Publishes {
                 self.doubt(token, *refusal, cx)
             }
             (Response::Refused(refusal), _) => self.refuse(token, *refusal, cx),
+            (Response::Deduplicated(duplicates), _) => {
+                self.complete(token, Outcome::Deduplicated(duplicates), cx)
+            }
             (Response::Reply(_), _) => self.doubt(token, Refusal::link_failed(), cx),
         }
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
@@ -87,7 +109,12 @@ impl Publishes {
         let Some(job) = lane.peek().filter(|_| current) else { return Sent::Nothing };
         let InFlight { credential, acks, receipt, .. } = &self.in_flight[job.token.0 as usize];
         if let Some(credential) = credential {
-            let work = Work::Publish { acked: !matches!(acks, Acks::None), records: job.records.clone() };
+            let (acked, records) = (!matches!(acks, Acks::None), job.records.clone());
+            let work = if job.ids == Ids::Check {
+                Work::PublishOnce { acked, records }
+            } else {
+                Work::Publish { acked, records }
+            };
             if !cx.forward(shard, Token::Publish(job.token), credential, work, job.routed_by) {
                 return Sent::Nothing;
             }
@@ -130,6 +157,7 @@ impl From<Outcome> for Response {
             Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. } => {
                 Response::Published { base, logged }
             }
+            Outcome::Deduplicated(duplicates) => Response::Deduplicated(duplicates),
             Outcome::Refused(refusal) => Response::Refused(refusal),
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
             Message::CacheConditionResult(CacheConditionResult { applied, version, request_id }) => {
                 format!("{} {applied} {version:?}", request_id.0)
             }
-            Message::CounterValue(CounterValue { value, request_id }) => {
+            Message::CounterValue(CounterValue { value, request_id, duplicate: false }) => {
                 format!("{} {value:?}", request_id.0)
             }
             Message::Subscribed(_) => "subscribed".to_owned(),
@@ -124,6 +124,7 @@ fn conditions_counters_widths_and_owners_are_answered() {
             producer_id: None,
             sequence: None,
             request_id: RequestId(request),
+            id: None,
         }))
     };
     for part in [
@@ -265,6 +266,7 @@ fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
             producer_id: producer.map(ProducerId),
             sequence: sequence.map(Sequence),
             request_id: RequestId(request),
+            id: None,
         }))
     };
     for part in [
@@ -305,6 +307,7 @@ fn an_oversized_key_is_refused_alike_in_every_request() {
         request_id: RequestId(4),
         producer_id: None,
         sequence: None,
+        id: None,
     };
     let (tenant_id, namespace, cache) = (TENANT.into(), NAMESPACE.into(), "s".into());
     let sum = CounterGet { tenant_id, namespace, cache, key: key.clone().into(), request_id: RequestId(5) };

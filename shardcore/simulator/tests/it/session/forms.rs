@@ -77,6 +77,7 @@ fn add(request: u64, sequence: Option<u64>) -> Message<'static> {
         request_id: RequestId(request),
         producer_id: sequence.map(|_| ProducerId(9)),
         sequence: sequence.map(Sequence),
+        id: None,
     })
 }
 

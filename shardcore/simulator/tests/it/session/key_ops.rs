@@ -1,6 +1,8 @@
 //! Key requests that are decoded in place get the same outcome as those that are not.
 
-use felix_wire::client::{CacheGet, CachePut, CounterAdd, CounterGet, Form};
+use std::num::NonZeroU64;
+
+use felix_wire::client::{CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet, Form, WriteTag};
 use felix_wire::features::Features;
 use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::ProducerId;
@@ -69,8 +71,17 @@ fn encode(number: u64, key_op: &KeyOp) -> BytesMut {
         Sent::Add { half_a_number } => {
             let (delta, producer_id) = (number as i64, half_a_number.then_some(ProducerId(1)));
             let sequence = None;
-            let add =
-                CounterAdd { tenant_id, namespace, cache, key, delta, request_id, producer_id, sequence };
+            let add = CounterAdd {
+                tenant_id,
+                namespace,
+                cache,
+                key,
+                delta,
+                request_id,
+                producer_id,
+                sequence,
+                id: None,
+            };
             Message::CounterAdd(add)
         }
         Sent::Sum => Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id }),
@@ -139,4 +150,41 @@ proptest! {
         responses.remove(0);
         prop_assert_eq!(at_once, (responses, found));
     }
+}
+
+#[test]
+fn an_in_memory_cache_applies_a_tagged_write_once() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
+    let send = |pair: &mut Pair, writer, value: Option<&'static str>| {
+        let [tenant_id, namespace, cache, key] = [TENANT, NAMESPACE, "s", "k"].map(Into::into);
+        let (request_id, mut frame) = (Some(RequestId(1)), BytesMut::new());
+        let message = match value.map(Bytes::from) {
+            Some(value) => Message::CachePut(CachePut {
+                tenant_id,
+                namespace,
+                cache,
+                key,
+                value,
+                request_id,
+                ttl_ms: None,
+            }),
+            None => Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id }),
+        };
+        let tag = WriteTag { writer: NonZeroU64::new(writer).unwrap(), sequence: 0, is_retry: false };
+        let tail = tag.encode(&message, &mut frame).unwrap();
+        pair.write(stream, &[&frame[..], &tail].concat());
+        answers(pair, stream).concat().replace("binary ", "")
+    };
+    assert_eq!(send(&mut pair, 1, Some("a")), "ShardUnavailable", "the fleet feature is off");
+    let mut routes = Routes::new(9, Pair::streams(), [Arc::from(TENANT)]);
+    routes.cluster.queues = true;
+    pair.core.handle_admin(pair.now, ToCore::Routes(Arc::new(routes)));
+    for _ in 0..2 {
+        for (writer, value) in [(1, "a"), (2, "bb"), (1, "a")] {
+            assert_eq!(send(&mut pair, writer, Some(value)), "ok 1");
+        }
+        assert_eq!(send(&mut pair, 3, None), "1 =2 bytes None");
+    }
+    assert_eq!(send(&mut pair, 4, None), "1 =none None");
 }

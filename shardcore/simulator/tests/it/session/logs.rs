@@ -26,6 +26,7 @@ fn requests(stream: &str) -> [Message<'static>; 5] {
             shard: None,
             producer_id: None,
             sequence: None,
+            id: None,
         }),
         Message::StateGet(StateGet {
             tenant_id: TENANT.into(),

@@ -608,7 +608,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
         let request =
             KeyRequest { tenant: "t", namespace: "n", cache: "c", key: "k2", request_id, value: &[], what };
         let now = world.cores[0]
-            .with_hosts(|hosts, env| matches!(hosts.key_now(&place, &request, env), Served::Now(_)));
+            .with_hosts(|hosts, env| matches!(hosts.key_now(&place, &request, None, env), Served::Now(_)));
         send(world, 1, get(2));
         world.turn();
         [now, answers(world)[0].1.is_some()]

@@ -115,7 +115,7 @@ impl History {
 }
 
 /// The file bytes of the first core's logs, and the logs' start offsets.
-fn disk_use(world: &World) -> (u64, [u64; 2]) {
+pub(super) fn disk_use(world: &World) -> (u64, [u64; 2]) {
     let store = world.cores[0].hosts().store().expect("there is a disk");
     let bytes = store.engines().map(|engine| engine.disk_use().1).sum();
     let starts = world.cores[0]

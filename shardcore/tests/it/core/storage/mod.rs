@@ -3,6 +3,7 @@
 mod caches;
 mod compaction;
 mod confirm;
+mod dedup;
 mod event_times;
 mod faults;
 mod groups;

@@ -25,7 +25,8 @@ pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
 /// A commit whose event contains `number`.
 pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest {
     let event = number.to_be_bytes();
-    let record = CommitRecord { event: &event, changes: changes.to_vec() }.encode(1 << 20).expect("it fits");
+    let record =
+        CommitRecord { event: &event, changes: changes.to_vec(), id: None }.encode(1 << 20).expect("it fits");
     StreamRequest::Commit { record, expected: None, number: None, routed_by: 1 }
 }
 

@@ -237,6 +237,7 @@ impl Restorer<'_> {
                 retention: tier.retention,
                 ..Default::default()
             }),
+            dedup_window_seconds: stream.dedup_window_seconds,
         };
         let path = ["v1", "tenants", &stream.tenant_id, "namespaces", &stream.namespace, "streams"];
         self.repository.retry(|| api.post::<Value>(&path, &body))?;
@@ -255,7 +256,15 @@ impl Restorer<'_> {
     ) -> Outcome<Vec<String>> {
         let Cache { cache: name, display_name, shards, replication_factor, consistency, region, .. } =
             cache.clone();
-        let body = CacheCreate { cache: name, display_name, shards, replication_factor, consistency, region };
+        let body = CacheCreate {
+            cache: name,
+            display_name,
+            shards,
+            replication_factor,
+            consistency,
+            region,
+            dedup_window_seconds: cache.dedup_window_seconds,
+        };
         let path = ["v1", "tenants", &cache.tenant_id, "namespaces", &cache.namespace, "caches"];
         self.repository.retry(|| api.post::<Value>(&path, &body))?;
         let Some(saved) = self.contents.caches.get(&cache_path(cache)) else {

@@ -1,0 +1,56 @@
+//! Deduplication ids and delays on the command line, with the real servers of `felix dev`.
+
+use serde_json::json;
+
+use crate::cli::{Done, Place, wait_for};
+
+fn run(place: &Place, command: &str, input: &str) -> Done {
+    place.run_with_input(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())
+}
+
+#[test]
+fn repeats_are_reported_until_the_window_ends() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    let json = |command: &str, input| run(&place, &format!("{command} --output json"), input).json();
+    assert_eq!(json("cache create sums --dedup-window 1h", "")["dedup_window_seconds"], 3_600);
+    for duplicate in [false, true] {
+        assert_eq!(
+            json("counter add sums k 3 --id a", ""),
+            json!({ "key": "k", "value": 3, "duplicate": duplicate })
+        );
+        let commit = json("commit orders entity event --id a --expect-offset 0", "");
+        assert_eq!((&commit["offset"], &commit["duplicate"]), (&json!(0), &json!(duplicate)));
+        let published = json("pub orders --id-field n", "{\"n\":1}\n{\"n\":2}\n{\"n\":1}\n");
+        assert_eq!(published["duplicates"], if duplicate { 3 } else { 1 });
+    }
+    assert_eq!(json("pub orders --id 2", "x")["duplicates"], 1);
+    assert_eq!(run(&place, "sub orders --from earliest --until-end", "").ok().lines().count(), 3);
+    json("stream set orders --dedup-window 1s", "");
+    json("cache set sums --dedup-window 1s", "");
+    wait_for("the stream's window", || (json("pub orders --id 2", "x")["duplicates"] == 0).then_some(()));
+    wait_for("the cache's window", || (json("counter add sums k 3 --id a", "")["value"] == 6).then_some(()));
+    dev.stop();
+}
+
+#[test]
+fn invalid_ids_and_delays_are_refused_with_the_limit() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    run(&place, "stream create jobs --durable --retention-age 1h", "").ok();
+    let publish = |flags: &str| run(&place, &format!("pub jobs {flags}"), "{\"n\":\"\"}\n");
+    for flags in ["--delay 1h", "--deliver-at 2001-01-01", &format!("--id {}", "x".repeat(128))] {
+        publish(flags).ok();
+    }
+    publish("--delay 61m").fails(4, "retention age of 3600 s");
+    publish("--deliver-at 2200-01-01").fails(4, "retention age of 3600 s");
+    publish("--deliver-at 10m").fails(2, "use --delay");
+    publish("--header felix-delay=soon").fails(4, "decimal");
+    publish(&format!("--id {}", "x".repeat(129))).fails(2, "1 to 128 bytes");
+    publish("--id-field n").fails(2, "record 1: a deduplication id must have 1 to 128 bytes");
+    publish("--id-field m").fails(2, "check --id-field");
+    run(&place, "pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
+    run(&place, "pub events --id a", "x").fails(4, "durable");
+    run(&place, "pub events --id a --ack none", "x").fails(2, "durable");
+    dev.stop();
+}

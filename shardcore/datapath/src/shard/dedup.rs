@@ -1,0 +1,152 @@
+//! Publishes and commits with deduplication ids. Scope: part of [`Shard`].
+//! Invariants: a duplicate is reported only after its original is committed; a producer's sequence number covers the
+//! records that are stored, so a batch of only duplicates uses none.
+//! Not here: finding the duplicates (`projection::dedup`).
+
+use felix_wire::client::Duplicates;
+use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
+
+use super::durable::Write;
+use super::log::{NoClaim, Writer};
+use super::mail::{Ids, Job, ShardOutput};
+use super::numbers::{Content, Numbering, Sent};
+use super::request::Reply;
+use super::{Checked, Shard, ShardCx};
+use crate::id::{JobToken, Requester};
+use crate::projection::dedup::{Fingerprint, IdWindow, Sifted};
+use crate::store::{NotWritten, NumberRefusal};
+
+impl Shard {
+    /// The ids that it remembers.
+    pub fn ids(&mut self) -> &mut IdWindow {
+        &mut self.numbers.ids
+    }
+
+    /// Appends the new records of a batch with ids.
+    #[inline(never)]
+    pub(super) fn publish_with_ids(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) {
+        match self.append_new(from, &job, cx) {
+            Ok(()) => {}
+            Err(NoClaim::Full) => self.bounce(from, job, cx.out),
+            Err(NoClaim::Gone) => self.give_back(from, job, cx.out),
+            Err(NoClaim::Refused(why)) => {
+                Writer::Publish(from, job.token).refuse(&self.instance, why, cx.out)
+            }
+        }
+    }
+
+    /// Replies to a commit if it repeats an id, and returns whether it did. A retry is left to the sequence check.
+    pub(super) fn answer_duplicate(
+        &mut self,
+        id: Fingerprint,
+        number: Option<(ProducerId, Sequence)>,
+        to: Requester,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<bool, NoClaim> {
+        self.load_ids(cx)?;
+        let retried =
+            number.and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
+        let (Some(offset), None, Some(log)) = (self.numbers.ids.get(id), retried, &mut self.log) else {
+            return Ok(false);
+        };
+        log.reply_after(Offset(offset + 1), to, Reply::PlacedBefore(Offset(offset)), cx);
+        Ok(true)
+    }
+
+    fn append_new(&mut self, from: CoreId, job: &Job, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
+        self.load_ids(cx)?;
+        let (log, store) = self.log.as_ref().zip(cx.store.as_deref()).ok_or(NoClaim::Gone)?;
+        let retried = job
+            .producer
+            .and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
+        let Sifted { records, ids, duplicates } = match &retried {
+            _ if job.ids == Ids::Remember => Sifted::whole(&job.records),
+            Some(stored) => self.numbers.ids.sift_again(
+                &job.records,
+                stored.start,
+                (stored.end.0 - stored.start.0) as u32,
+            ),
+            None => self.numbers.ids.sift(&job.records, log.next(store)),
+        };
+        let (writer, sent) = (
+            Writer::Publish(from, job.token),
+            Sent { producer: job.producer, content: Content::Records(&records) },
+        );
+        let mut duplicates = Duplicates { base: None, records: duplicates };
+        if records.is_empty() {
+            job.producer.map_or(Ok(()), |(producer, sequence)| self.check_unused(producer, sequence))?;
+            let newest = duplicates.records.iter().filter_map(|duplicate| duplicate.offset).max();
+            self.report(from, job.token, duplicates, Offset(newest.map_or(0, |newest| newest.0 + 1)), cx);
+        } else if let Some(stored) = retried.filter(|_| !duplicates.records.is_empty()) {
+            if let Numbering::Refused(_) = self.numbers.check(cx.now, sent, stored.clone()) {
+                // Its ids were evicted, so the batch cannot be matched with what was stored.
+                return Err(NoClaim::Refused(NotWritten::Number(NumberRefusal::Expired)));
+            }
+            self.report(
+                from,
+                job.token,
+                Duplicates { base: Some(stored.start), ..duplicates },
+                stored.end,
+                cx,
+            );
+        } else if let Checked::Append(idempotent) = self.check_sequence(writer, sent, job.routed_by, cx) {
+            let base =
+                self.append_to_log(writer, &Write { records, commit: None, producer: job.producer }, cx)?;
+            idempotent.iter().for_each(|idempotent| self.numbers.claimed(idempotent, base));
+            self.numbers.ids.appended(&ids, base, cx.unix_ms);
+            self.numbers
+                .unstarted
+                .take_if(|unstarted| job.producer.is_some_and(|(own, _)| own == *unstarted));
+            duplicates.base = Some(base);
+            if let Some(log) = self.log.as_mut().filter(|_| !duplicates.records.is_empty()) {
+                log.report_duplicates(from, job.token, Box::new(duplicates));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no batch is stored under this sequence number or a later one. The client relies on that to renumber.
+    fn check_unused(&mut self, producer: ProducerId, sequence: Sequence) -> Result<(), NoClaim> {
+        let refusal = match self.numbers.producers().and_then(|producers| producers.next_of(producer)) {
+            Some(next) if next <= sequence => return Ok(()),
+            Some(_) => NumberRefusal::Expired,
+            None if sequence == Sequence(0) || self.numbers.unstarted == Some(producer) => {
+                self.numbers.unstarted = Some(producer);
+                return Ok(());
+            }
+            None => NumberRefusal::Unknown,
+        };
+        Err(NoClaim::Refused(NotWritten::Number(refusal)))
+    }
+
+    /// Acknowledges a batch that appended nothing, once everything below `end` is committed.
+    fn report(
+        &mut self,
+        to: CoreId,
+        token: JobToken,
+        duplicates: Duplicates,
+        end: Offset,
+        cx: &mut ShardCx<'_>,
+    ) {
+        let duplicates = Box::new(duplicates);
+        match self.log.as_mut().filter(|_| end > self.ring.end()) {
+            Some(log) => {
+                log.ack_after(end..end, Writer::Publish(to, token), cx);
+                log.report_duplicates(to, token, duplicates);
+            }
+            None => self.instance.send(to, ShardOutput::Deduplicated { token, duplicates }, cx.out),
+        }
+    }
+
+    /// Succeeds if the ids and producers are loaded.
+    fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
+        match self.numbers.load(cx.now, self.local_start(cx.store.as_deref())..self.ring.end()) {
+            None => Ok(()),
+            Some(Numbering::Refused(why)) => Err(NoClaim::Refused(why)),
+            Some(waits) => {
+                self.wait_for_producers(&waits, cx);
+                Err(NoClaim::Full)
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The deduplication ids that a shard remembers, with the results of their writes. Sans-io.
+//! Scope: one [`IdWindow`] per stream shard, and one per shard of counters.
+//! Invariants: ids are forgotten oldest first; an empty window allocates nothing.
+//! Not here: how long and how many ids are kept (`host::dedup`).
+
+mod records;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, Hasher};
+use std::ops::Range;
+
+use siphasher::sip128::{Hasher128, SipHasher13};
+
+use crate::hash::HashState;
+pub use records::Sifted;
+
+/// The memory that an id is charged, including its part of the index and of unused capacity.
+pub const ID_BYTES: usize = 64;
+/// The most ids per shard. More would not fit a snapshot.
+pub const IDS_MAX: usize = 1_800_000;
+/// The size of a [`StoredId`].
+pub const STORED_ID_BYTES: usize = 32;
+/// An id in a snapshot or checkpoint: fingerprint (16), result (8), time (8).
+pub type StoredId = [u8; STORED_ID_BYTES];
+
+/// The 128-bit SipHash-1-3 of an id, with a key of zero. Logs and snapshots store it, so it must never change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Fingerprint(pub [u64; 2]);
+
+felix_wire::peer_layout!(struct Fingerprint { 0 });
+
+impl Fingerprint {
+    /// For the id of a record or commit.
+    pub fn of(id: &[u8]) -> Fingerprint {
+        let hash = SipHasher13::new().hash(id);
+        Fingerprint([hash.h1, hash.h2])
+    }
+
+    /// For the id of an add to the counter `key`.
+    pub fn of_add(key: &[u8], id: &[u8]) -> Fingerprint {
+        let mut hasher = SipHasher13::new();
+        [&(key.len() as u32).to_le_bytes(), key, id].into_iter().for_each(|part| hasher.write(part));
+        let hash = hasher.finish128();
+        Fingerprint([hash.h1, hash.h2])
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Seen {
+    id: Fingerprint,
+    result: u64,
+    at_ms: u64,
+    /// The link to the previous id in its bucket.
+    previous: u32,
+}
+
+/// A queue of ids with a chained hash index. Chains run from newer to older ids, so forgetting needs no work on the index.
+#[derive(Debug, Default)]
+pub struct IdWindow {
+    seen: VecDeque<Seen>,
+    /// The position of the oldest id, which is the number of ids forgotten.
+    first: u64,
+    /// The link to each bucket's newest id. A link is a position minus `base` plus one, and 0 is none.
+    buckets: Vec<u32>,
+    base: u64,
+    hasher: HashState,
+    /// A checkpoint has restored older ids after newer ones.
+    unsorted: bool,
+    /// The time of the newest id that was evicted for lack of memory, until that id would have expired.
+    evicted_ms: Option<u64>,
+}
+
+impl IdWindow {
+    /// The number of ids.
+    pub fn len(&self) -> usize {
+        self.seen.len()
+    }
+
+    /// Whether there are no ids.
+    pub fn is_empty(&self) -> bool {
+        self.seen.is_empty()
+    }
+
+    /// Whether an id that is still within the window has been evicted.
+    pub fn is_shortened(&self) -> bool {
+        self.evicted_ms.is_some()
+    }
+
+    /// The result of the newest write with this id: an offset, or the bits of a sum.
+    pub fn get(&self, id: Fingerprint) -> Option<u64> {
+        self.find(id).map(|seen| seen.result)
+    }
+
+    /// Remembers a write.
+    pub fn insert(&mut self, id: Fingerprint, result: u64, at_ms: u64) {
+        // A replay can add many ids between two calls of `trim`.
+        if self.len() >= 2 * IDS_MAX {
+            self.trim(0, IDS_MAX);
+        }
+        if self.len() == self.seen.capacity() {
+            self.seen.reserve_exact(self.len() / 4 + 4);
+        }
+        self.seen.push_back(Seen { id, result, at_ms, previous: 0 });
+        if 2 * self.len() > self.buckets.len() || self.first - self.base > u64::from(u32::MAX / 2) {
+            self.reindex();
+        } else {
+            self.link(self.len() - 1);
+        }
+    }
+
+    /// Forgets the ids from before `oldest_ms`, and evicts the oldest until at most `count_max` are left.
+    pub fn trim(&mut self, oldest_ms: u64, count_max: usize) {
+        self.sort();
+        while let Some(&Seen { at_ms, .. }) = self.seen.front()
+            && (at_ms < oldest_ms || self.len() > count_max.min(IDS_MAX))
+        {
+            self.seen.pop_front();
+            self.first += 1;
+            self.evicted_ms = Some(at_ms);
+        }
+        self.evicted_ms.take_if(|at_ms| *at_ms < oldest_ms);
+        if 2 * self.len() < self.seen.capacity() {
+            self.seen.shrink_to_fit();
+            self.reindex();
+        }
+    }
+
+    /// The positions of the ids. An id keeps its position unless [`Self::restore`] is called.
+    pub fn positions(&mut self) -> Range<u64> {
+        self.sort();
+        self.first..self.first + self.len() as u64
+    }
+
+    /// Encodes the ids at `positions` that are still remembered.
+    pub fn stored(&self, positions: Range<u64>) -> impl ExactSizeIterator<Item = StoredId> {
+        let index = |position: u64| position.saturating_sub(self.first).min(self.len() as u64) as usize;
+        self.seen.range(index(positions.start)..index(positions.end)).map(|seen| {
+            let words = [seen.id.0[0], seen.id.0[1], seen.result, seen.at_ms].map(u64::to_le_bytes);
+            words.as_flattened().try_into().expect("four words")
+        })
+    }
+
+    /// Adds stored ids, except those that are already known from the same write or a later one.
+    pub fn restore(&mut self, ids: &[StoredId]) {
+        for stored in ids {
+            let [low, high, result, at_ms] =
+                std::array::from_fn(|word| u64::from_le_bytes(stored.as_chunks().0[word]));
+            let id = Fingerprint([low, high]);
+            if self.find(id).is_none_or(|known| known.at_ms < at_ms) {
+                self.unsorted |= self.seen.back().is_some_and(|newest| newest.at_ms > at_ms);
+                self.insert(id, result, at_ms);
+            }
+        }
+    }
+
+    fn find(&self, id: Fingerprint) -> Option<&Seen> {
+        let mut link = *self.buckets.get(self.bucket(id))?;
+        loop {
+            let seen = &self.seen[(self.base + u64::from(link)).checked_sub(self.first + 1)? as usize];
+            if seen.id == id {
+                return Some(seen);
+            }
+            link = seen.previous;
+        }
+    }
+
+    fn bucket(&self, id: Fingerprint) -> usize {
+        self.hasher.hash_one(id.0[0]) as usize & self.buckets.len().saturating_sub(1)
+    }
+
+    fn link(&mut self, index: usize) {
+        let (bucket, link) =
+            (self.bucket(self.seen[index].id), (self.first - self.base) as u32 + index as u32 + 1);
+        self.seen[index].previous = std::mem::replace(&mut self.buckets[bucket], link);
+    }
+
+    fn reindex(&mut self) {
+        self.base = self.first;
+        self.buckets = vec![0; if self.is_empty() { 0 } else { (2 * self.len()).next_power_of_two() }];
+        (0..self.len()).for_each(|index| self.link(index));
+    }
+
+    fn sort(&mut self) {
+        if std::mem::take(&mut self.unsorted) {
+            self.seen.make_contiguous().sort_by_key(|seen| seen.at_ms);
+            self.reindex();
+        }
+    }
+}
