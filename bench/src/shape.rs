@@ -120,6 +120,9 @@ pub struct Shape {
     /// Records of one publish.
     pub batch_records: u32,
     pub acks: Acks,
+    /// Every record has a deduplication id. This needs the SDK as the client.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ids: bool,
     /// Batches in flight per stream.
     pub inflight: u32,
     pub connections: u32,

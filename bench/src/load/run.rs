@@ -93,6 +93,9 @@ impl<'p> Run<'p> {
     pub fn begin(plan: &'p LoadPlan, start: Option<SystemTime>) -> Result<Run<'p>, LoadError> {
         let LoadPlan { target, shape, .. } = plan;
         shape.check()?;
+        if shape.ids {
+            return Err(shape.breaks("ids need --client sdk").into());
+        }
         let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
         let layout = ask::layout(&mut endpoint, target)?;
         layout.require(&target.stream, shape.shards)?;

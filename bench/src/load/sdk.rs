@@ -4,12 +4,13 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use felix_runtime::{Clock, Tick};
-use felix_sdk::{AckMode, Bytes, Client, ClientBuilder, Publisher, Receipt, Subscription, limits};
+use felix_sdk::{AckMode, Bytes, Client, ClientBuilder, Publisher, Receipt, Record, Subscription, limits};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -43,6 +44,8 @@ struct Lane {
     publisher: Publisher,
     key: Option<Bytes>,
     record: Bytes,
+    /// Keeps its ids apart from those of other lanes and runs.
+    id_prefix: u64,
 }
 
 /// Like [`super::run`], with the SDK as the client.
@@ -135,6 +138,7 @@ async fn open_lanes(plan: &LoadPlan, clients: &[Client]) -> Result<Vec<Lane>, Lo
             publisher: builder.open().await.map_err(refused)?,
             key,
             record: record.clone(),
+            id_prefix: RandomState::new().hash_one(number),
         });
     }
     Ok(lanes)
@@ -284,7 +288,7 @@ impl Lane {
     /// Sends batch number `batch`, with stamps if the shape has readers.
     async fn send(&self, shape: &Shape, batch: u64, due: Tick) -> Result<Receipt, felix_sdk::PublishError> {
         let (count, len) = (shape.batch_records as usize, self.record.len());
-        if shape.subscribers == 0 && count == 1 {
+        if shape.subscribers == 0 && count == 1 && !shape.ids {
             return self.publisher.send(self.record.clone(), self.key.clone()).await;
         }
         let records = if shape.subscribers == 0 {
@@ -297,6 +301,15 @@ impl Lane {
             let mut all = Bytes::from(all);
             (0..count).map(|_| all.split_to(len)).collect()
         };
+        if shape.ids {
+            let ids = (batch * count as u64..)
+                .take(count)
+                .flat_map(|number| [self.id_prefix, number].map(u64::to_le_bytes));
+            let (mut ids, key) =
+                (Bytes::from(ids.collect::<Vec<_>>().into_flattened()), self.key.clone().unwrap_or_default());
+            let with_id = |value| Record::new(value).key(key.clone()).id(ids.split_to(16));
+            return self.publisher.send_records(&records.into_iter().map(with_id).collect::<Vec<_>>()).await;
+        }
         self.publisher.send_batch(records, self.key.clone()).await
     }
 }

@@ -20,6 +20,9 @@ pub struct ShapeArgs {
     /// Whether publishes are acknowledged.
     #[arg(long, value_enum)]
     acks: Option<Acks>,
+    /// Give every record a deduplication id. Needs `--client sdk` and a durable stream.
+    #[arg(long)]
+    ids: bool,
     /// Batches in flight per stream.
     #[arg(long, value_name = "BATCHES")]
     inflight: Option<u32>,
@@ -73,6 +76,7 @@ impl ShapeArgs {
             warmup_s: self.warmup.unwrap_or(named.warmup_s),
             duration_s: self.duration.unwrap_or(named.duration_s),
             mtu: self.mtu.unwrap_or(named.mtu),
+            ids: self.ids || named.ids,
             ..named.clone()
         };
         if shape != named {
