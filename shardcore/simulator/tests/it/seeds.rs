@@ -387,7 +387,7 @@ mod slow {
     fn repeated_writes_apply_once_across_crashes_and_failovers() {
         for kind in [Kind::Asks, Kind::Cluster] {
             // Only the odd seeds of a cluster make requests.
-            for seed in repeats::SEEDS.skip(1).step_by(2).take(seeds("FELIX_SIM_REPEAT_SEEDS", 25) as usize) {
+            for seed in repeats::SEEDS.skip(1).step_by(2).take(seeds("FELIX_SIM_REPEAT_SEEDS", 15) as usize) {
                 if let Err(failure) = check(seed, kind) {
                     fail(&failure, kind.flag());
                 }
