@@ -12,6 +12,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use felix_bench::compare::{cluster, disk, drift, echo, kafka, peers, requests, sink};
 use felix_bench::engine::Cpus;
 use felix_bench::gate::Gate;
+use felix_bench::requests::queues::CompareQueues;
 use felix_bench::requests::restart::Restart;
 use felix_bench::requests::{FormArg, KEYS, RequestKind, usual_shape};
 use felix_bench::shape::{Shape, ShapeArgs, ShapeError};
@@ -67,6 +68,8 @@ pub enum Command {
     /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
     /// missed.
     CompareRequests(requests::CompareRequests),
+    /// Measure what delayed records and key order cost a consumer group; exits with 4 if a target is missed.
+    CompareQueues(CompareQueues),
     /// Compare the Kafka listener with the native protocol; exits with 4 if a target is missed.
     CompareKafka(kafka::CompareKafka),
     /// Measure how long a broker takes to serve stored data after a stop and after a kill; exits with 4 if it is too

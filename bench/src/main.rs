@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         Some(Command::CompareSinks(preset)) => compare(|| preset.run()),
         Some(Command::CompareEcho(preset)) => compare(|| preset.run()),
         Some(Command::CompareRequests(preset)) => compare(|| preset.run()),
+        Some(Command::CompareQueues(preset)) => compare(|| preset.run()),
         Some(Command::CompareKafka(preset)) => compare(|| preset.run()),
         Some(Command::CompareDisk(preset)) => compare(|| preset.run()),
         Some(Command::CompareCluster(preset)) => compare(|| preset.run()),

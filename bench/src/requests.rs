@@ -8,6 +8,7 @@
 mod exclusive;
 mod groups;
 mod keyed;
+pub mod queues;
 pub mod restart;
 mod talk;
 

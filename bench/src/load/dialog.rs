@@ -102,7 +102,8 @@ impl<'e> Dialog<'e> {
         self.endpoint.transmit();
     }
 
-    fn exchange(&mut self, mut request: Bytes) -> Result<Frame, LoadError> {
+    /// Sends an encoded request, and waits for its response.
+    pub fn exchange(&mut self, mut request: Bytes) -> Result<Frame, LoadError> {
         let begun = self.endpoint.now();
         loop {
             self.write(&mut request)?;

@@ -103,7 +103,7 @@ impl LoadError {
     }
 
     /// The error for an unexpected response to `what`.
-    fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
+    pub(crate) fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
         match message {
             Message::Error(error) => LoadError::Refused { what, message: error.message.to_string() },
             other => LoadError::Protocol(format!("{} in response to {what}", other.type_name())),

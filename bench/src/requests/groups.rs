@@ -15,7 +15,7 @@ use super::talk::{Done, Work};
 use super::{PAGE_RECORDS, RequestPlan};
 use crate::target::Target;
 
-const GROUP: &str = "bench";
+pub const GROUP: &str = "bench";
 /// Polls in flight, as in a consumer that reads ahead.
 const POLLS: u32 = 64;
 /// The limit on records per ack. Pages that arrive together are acknowledged together.
@@ -40,6 +40,8 @@ pub struct Pages {
     /// The record count of each ack in flight.
     acking: VecDeque<u32>,
     polls: u32,
+    polls_max: u32,
+    wait_ms: u64,
     next: Next,
     begun: bool,
 }
@@ -52,9 +54,16 @@ impl Pages {
             claimed: VecDeque::new(),
             acking: VecDeque::new(),
             polls: 0,
+            polls_max: POLLS,
+            wait_ms: 0,
             next: Next::Seek,
             begun: false,
         }
+    }
+
+    /// Sets how many polls may be in flight, and how long they wait. This cancels a pending restart from the first record.
+    pub fn set_polling(&mut self, polls_max: u32, wait_ms: u64) {
+        (self.next, self.polls_max, self.wait_ms) = (Next::Poll, polls_max, wait_ms);
     }
 
     fn claim(&mut self, offset: Offset) {
@@ -103,7 +112,7 @@ impl Work for Pages {
                     request_id,
                 })
             }
-            (None, Next::Poll) if self.polls < POLLS => {
+            (None, Next::Poll) if self.polls < self.polls_max => {
                 self.polls += 1;
                 Message::GroupPoll(GroupPoll {
                     tenant_id,
@@ -112,7 +121,7 @@ impl Work for Pages {
                     shard,
                     group,
                     max_records: PAGE_RECORDS,
-                    wait_ms: 0,
+                    wait_ms: self.wait_ms,
                     request_id,
                     consumer: None,
                     reclaim: false,

@@ -176,7 +176,7 @@ impl<W: Work> Talk<'_, W> {
 }
 
 /// Authenticates, and checks that the server supports the plan.
-fn authenticate(dialog: &mut Dialog<'_>, plan: &RequestPlan) -> Result<(), LoadError> {
+pub fn authenticate(dialog: &mut Dialog<'_>, plan: &RequestPlan) -> Result<(), LoadError> {
     let needed = match plan.form {
         Form::Binary => Features::ORDERED_ANSWERS | Features::BINARY_MESSAGES,
         Form::Json => Features::ORDERED_ANSWERS,

@@ -4,6 +4,21 @@ use std::process::Command;
 
 use serde_json::Value;
 
+#[test]
+fn delayed_and_ordered_groups_are_compared_with_a_plain_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+    command.args(["compare-queues", "--rounds=1", "--delayed=2000", "--records=2000", "--dir"]);
+    let output = command.arg(folder.path()).output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(matches!(output.status.code(), Some(0 | 4)), "{:?}\n{log}", output.status);
+    let line: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for figure in ["/late_p99_ms", "/delayed/ratio/median", "/ordered/ratio/median", "/blocked/ratio/median"]
+    {
+        assert!(line.pointer(figure).and_then(Value::as_f64) > Some(0.0), "{figure} in {line}");
+    }
+}
+
 mod long {
     use super::*;
 
