@@ -126,6 +126,15 @@ impl Defect {
     /// The defects that show only while a stream gains shards.
     pub const GROWTH: [Defect; 3] =
         [Defect::NewShardOpensEarly, Defect::BoundaryBeforeCommit, Defect::RetryRefusedUnchecked];
+
+    /// The defects that only a work queue reveals.
+    pub const QUEUES: [Defect; 5] = [
+        Defect::NoGrace,
+        Defect::KeyForgotten,
+        Defect::DelayForgotten,
+        Defect::DeliverAtIgnored,
+        Defect::NeighbourBlamed,
+    ];
 }
 
 #[cfg(any(test, feature = "sim"))]

@@ -22,6 +22,7 @@ mod log_check;
 pub mod pins;
 pub mod plan;
 mod publisher;
+pub mod queues;
 mod replica_check;
 pub mod request_plan;
 mod requests;

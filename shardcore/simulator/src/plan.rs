@@ -10,6 +10,7 @@ use felix_runtime::sim::{Faults, SimRng};
 
 use crate::cluster_plan::{self, ClusterFault};
 use crate::growth::{self, GrowthPlan};
+use crate::queues::{self, QueuePlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
@@ -215,6 +216,7 @@ pub struct Plan {
     /// From each tick on, the broker's wall clock is wrong by that much.
     pub clock_errors_ms: Vec<(Tick, i64)>,
     pub growth: Option<GrowthPlan>,
+    pub queue: Option<QueuePlan>,
 }
 
 impl Plan {
@@ -240,6 +242,7 @@ impl Plan {
             asks: None,
             clock_errors_ms: Vec::new(),
             growth: None,
+            queue: None,
         }
     }
 
@@ -279,6 +282,9 @@ impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
         let mut plan = Plan::without_pins(seed, kind);
+        if queues::SEEDS.contains(&seed) {
+            queues::add(&mut plan);
+        }
         if seed >= growth::FIRST_SEED && plan.storage.is_some() {
             growth::add(&mut plan);
         }

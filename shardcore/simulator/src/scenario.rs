@@ -22,6 +22,7 @@ use crate::growth::Grower;
 use crate::health::HealthCheck;
 use crate::history::Histories;
 use crate::plan::{Plan, ScheduledEvent};
+use crate::queues::Queue;
 use crate::replica_check::ReplicaCheck;
 use crate::trace::Trace;
 use crate::world::Report;
@@ -77,6 +78,7 @@ pub struct Scenario {
     /// `None` for a single broker.
     control: Option<Control>,
     grower: Option<Grower>,
+    queue: Option<Queue>,
     next_control: Option<Tick>,
     replica_check: ReplicaCheck,
     healing: Option<Healing>,
@@ -108,6 +110,7 @@ impl Scenario {
         let members = machine.cluster(&plan).map(Machine::node_id).collect();
         let control = (plan.brokers > 1).then(|| Control::new(members, plan.leased));
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
+        let queue = plan.queue.map(|queue| Queue::new(queue, &plan, machine, &mut rng));
         let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
         let shared = Shared {
             rng,
@@ -131,6 +134,7 @@ impl Scenario {
             next_control: (control.is_some() || grower.is_some()).then_some(now),
             control,
             grower,
+            queue,
             healing: None,
             health: HealthCheck::default(),
             clients,
@@ -143,12 +147,17 @@ impl Scenario {
 
     pub fn has_address(&self, addr: SocketAddr) -> bool {
         let has = |broker: &Broker| broker.machine.peer_addr().ip() == addr.ip();
-        self.machines().any(has) || self.clients.iter().any(|client| client.addr == addr)
+        self.machines().any(has)
+            || self.clients.iter().any(|client| client.addr == addr)
+            || self.queue.as_ref().is_some_and(|queue| queue.has_address(addr))
     }
 
     pub fn receive(&mut self, delivery: Delivery) {
         if let Some(client) = self.clients.iter_mut().find(|client| client.addr == delivery.to) {
             return client.receive(self.now, delivery);
+        }
+        if let Some(queue) = self.queue.as_mut().filter(|queue| queue.has_address(delivery.to)) {
+            return queue.receive(self.now, delivery);
         }
         let refused = self.broker_at(delivery.to).is_some_and(|to| to.is_down());
         if refused && let Some(from) = self.broker_at(delivery.from) {
@@ -191,6 +200,7 @@ impl Scenario {
             clients,
             self.machines().filter_map(Broker::next).min(),
             self.next_control,
+            self.queue.as_ref().and_then(|queue| queue.wake),
             self.next_storage(),
         ]
         .into_iter()
@@ -256,6 +266,9 @@ impl Scenario {
             let mut around = self.shared.around(self.now, &self.brokers[0].catalog, moving, client.probes);
             client.step(net, &mut around)?;
             client.wake = client.next(self.now);
+        }
+        if let Some(queue) = &mut self.queue {
+            queue.step(net, &mut self.shared.around(self.now, &self.brokers[0].catalog, moving, false))?;
         }
         Ok(())
     }
@@ -353,6 +366,9 @@ impl Scenario {
             return Some("the broker is not up".to_owned());
         }
         if let Some(why) = self.ungrown().or_else(|| self.unconverged()).or_else(|| self.health.unhealed()) {
+            return Some(why);
+        }
+        if let Some(why) = self.queue.as_ref().and_then(Queue::unfinished) {
             return Some(why);
         }
         for client in self.clients.iter().filter(|c| !c.dead) {
@@ -472,6 +488,7 @@ impl Scenario {
         report.growth_steps += self.grower.as_ref().map_or(0, |grower| grower.stream.steps.len() as u64);
         report.proven_unstored += self.shared.model.proven_unstored;
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
+        report.met.extend(self.queue.iter().flat_map(|queue| queue.jobs.met()));
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);
         }

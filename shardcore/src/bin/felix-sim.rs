@@ -81,9 +81,15 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn defect(text: &str) -> Result<Defect, String> {
-    let all =
-        [&Defect::ALL[..], &Defect::CLUSTER, &Defect::GROWTH, &Defect::REPEATS, &[Defect::MoveNotRecorded]]
-            .concat();
+    let all = [
+        &Defect::ALL[..],
+        &Defect::CLUSTER,
+        &Defect::GROWTH,
+        &Defect::QUEUES,
+        &Defect::REPEATS,
+        &[Defect::MoveNotRecorded],
+    ]
+    .concat();
     all.iter().copied().find(|defect| format!("{defect:?}") == text).ok_or_else(|| format!("one of {all:?}"))
 }
 

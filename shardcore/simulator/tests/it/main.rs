@@ -3,5 +3,6 @@
 #![cfg(feature = "sim")]
 
 mod cost;
+mod queues;
 mod seeds;
 mod session;

@@ -1,0 +1,55 @@
+//! The seeds in which workers run keyed and delayed jobs.
+
+mod slow {
+    use felix_runtime::planted::{Defect, plant};
+    use felix_simulator::{Kind, check, queues, run};
+
+    /// Runs `count` seeds, or many more in the long tier, and checks that they exercised each of `events`.
+    fn run_seeds(kind: Kind, count: usize, events: &[&str]) {
+        let is_long = std::env::var("FELIX_TEST_LONG").is_ok_and(|value| value == "1");
+        // Even cluster seeds have no groups.
+        let seeds = queues::SEEDS.filter(|seed| kind != Kind::Cluster || seed % 2 == 1);
+        let mut met = Vec::new();
+        for seed in seeds.take(if is_long { 20 * count } else { count }) {
+            match check(seed, kind) {
+                Ok(report) => met.extend(report.met),
+                Err(failure) => panic!("{failure}; replay it with felix-sim --replay {seed}{}", kind.flag()),
+            }
+        }
+        for event in ["jobs acked", "jobs nacked", "jobs isolated", "jobs reasserted", "jobs ordered"]
+            .iter()
+            .chain(events)
+        {
+            assert!(met.iter().any(|(name, times)| name == event && *times > 0), "no seed met {event:?}");
+        }
+    }
+
+    #[test]
+    fn jobs_run_once_in_key_order_and_on_time_through_crashes_and_moves() {
+        run_seeds(Kind::Asks, 30, &["killed", "power lost", "move"]);
+    }
+
+    #[test]
+    fn jobs_run_once_in_key_order_and_on_time_through_failovers() {
+        run_seeds(Kind::Cluster, 15, &["failovers", "handovers"]);
+    }
+
+    #[test]
+    fn each_queue_defect_is_found_by_its_check() {
+        for (defect, symptom) in [
+            (Defect::NoGrace, "claims overlap"),
+            (Defect::KeyForgotten, "jobs of one key overlap"),
+            (Defect::DelayForgotten, "a nack's delay ended early"),
+            (Defect::DeliverAtIgnored, "a record's delay ended early"),
+            (Defect::NeighbourBlamed, "dead-lettered without failing alone"),
+        ] {
+            plant(Some(defect));
+            let finds =
+                |seed: &u64| run(*seed, Kind::Asks).is_err_and(|failure| failure.what.contains(symptom));
+            let found = queues::SEEDS.take(30).find(finds);
+            plant(None);
+            println!("{defect:?} is found by seed {found:?}");
+            assert!(found.is_some(), "no seed finds {defect:?}");
+        }
+    }
+}
