@@ -166,7 +166,7 @@ impl Group {
             let (at, mut action) = (update.offset.0, update.action);
             let is_own = |slot: Slot| slot.holder() == Some(holder) && slot.attempts == update.attempts;
             let is_own = self.claims.get(at).is_some_and(is_own);
-            if !is_own && !self.inherit(update, settings) {
+            if !is_own && !self.inherit(holder, update, settings) {
                 outcomes.push(self.repeated(update, now));
                 continue;
             }
@@ -209,13 +209,16 @@ impl Group {
     }
 
     /// Accepts a claim that an earlier leader granted, unless the record has been delivered or settled since.
-    fn inherit(&mut self, update: ClaimUpdate, settings: &GroupSettings) -> bool {
+    fn inherit(&mut self, holder: HolderId, update: ClaimUpdate, settings: &GroupSettings) -> bool {
         let at = update.offset.0;
         let is_free = match self.claims.get(at) {
             Some(slot) => matches!(slot.state, State::Ready { .. }),
             None => !self.durable.is_finished(at),
         };
+        // An earlier leader gave up on this holder, and may have passed the record to one that is still awaited.
+        let is_superseded = self.holders.is_waiting() && !self.durable.holders().contains_key(&holder);
         let accepted = is_free
+            && !is_superseded
             && at < self.holders.inherited_end
             && update.attempts > self.durable.attempts(at)
             && self.claims.len() < settings.in_flight_max.saturating_mul(2);

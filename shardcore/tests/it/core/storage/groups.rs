@@ -2,14 +2,15 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate};
 use felix_wire::control::{Grants, Permission};
-use felix_wire::id::LeaseId;
+use felix_wire::id::{HolderId, LeaseId};
 use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 use felix_shardcore::access::Principal;
 use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
+use felix_shardcore::projection::group::{ConnectionId, GRACE_MAX, GroupInfo, GroupRefused, Report, Seek};
 use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
@@ -248,6 +249,8 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleClaim));
     assert_eq!(ask(&mut world, back), stale);
     assert_eq!(polled(&mut world, 9), []);
+    // Due times follow the wall clock, and are rounded up.
+    world.unix_ms += 1_001;
     world.run(MS * 1_000);
     assert_eq!(polled(&mut world, 9), [(0, 0, 2)]);
     let extend = GroupWhat::Extend { offset: Offset(0), attempts: 2, by: MS * 60_000 };
@@ -258,6 +261,39 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), Reply::Written);
     let unlisted = Reply::Refused(RequestRefused::Group(GroupRefused::NotListed));
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), unlisted);
+}
+
+#[test]
+fn a_worker_that_missed_a_grace_period_cannot_take_its_successors_claim_at_the_next_restart() {
+    let mut world = world(Fsync::OnCommit, 1);
+    for worker in [1, 2] {
+        world.run(GRACE_MAX + MS * 1_000);
+        let mut request = poll(1, Duration::ZERO);
+        if let GroupWhat::Poll { holder, .. } = &mut request {
+            *holder = Some(HolderId(worker));
+        }
+        assert!(
+            matches!(ask(&mut world, request), Reply::Polled(records) if records[0].handed.attempts == 1)
+        );
+        world = restart(world, Fsync::OnCommit);
+        assert_eq!(ask(&mut world, GroupWhat::DeadLetters), Reply::DeadLetters(Vec::new()));
+    }
+    for (worker, outcome) in [(1, ClaimOutcome::Lost), (2, ClaimOutcome::Held)] {
+        let claims = vec![ClaimUpdate { offset: Offset(0), attempts: 1, action: ClaimAction::Hold }];
+        let report = ClaimReport { holder: HolderId(worker), claims, ..ClaimReport::default() };
+        let from = Report {
+            report,
+            connection: ConnectionId(worker),
+            member: None,
+            read_only: false,
+            retention_ms: None,
+        };
+        let reply = ask(&mut world, GroupWhat::Report(Box::new(from)));
+        assert!(
+            matches!(&reply, Reply::Claims(own) if own.outcomes == [outcome]),
+            "worker {worker}: {reply:?}"
+        );
+    }
 }
 
 #[test]

@@ -221,7 +221,9 @@ impl World {
         let key = route.log_key(LogRole::Records, ShardIndex(0));
         let order = LogOrder::Open { key, volume: 0, source };
         self.cores[usize::from(core)].handle_admin(self.now, ToCore::Logs([order].into()));
-        let routes = Arc::new(Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]));
+        let mut routes = Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]);
+        routes.cluster.queues = true;
+        let routes = Arc::new(routes);
         for core in &mut self.cores {
             core.handle_admin(self.now, ToCore::Routes(Arc::clone(&routes)));
         }
