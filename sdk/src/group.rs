@@ -14,7 +14,7 @@ pub(crate) mod listing;
 mod order;
 mod poller;
 mod prefetch;
-mod roster;
+pub(crate) mod settings;
 pub(crate) mod status;
 mod unsettled;
 pub(crate) mod worker;
@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use felix_wire::client::group::details::Backoff;
 use felix_wire::client::{
     Entry, GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
     StartPosition,
@@ -32,6 +33,7 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
 use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
+use felix_wire::routing::key_hash;
 
 use crate::client::Client;
 use crate::debug::debug_fields;
@@ -39,7 +41,7 @@ use crate::error::Error;
 use crate::group::deliveries::DeliveriesBuilder;
 use crate::group::status::Pinned;
 use crate::group::unsettled::Unsettled;
-use crate::group::worker::WorkerBuilder;
+use crate::group::worker::{Worker, WorkerBuilder};
 use crate::limits::GROUP_NAME_LEN_MAX;
 use crate::log::Log;
 use crate::name::StreamName;
@@ -71,6 +73,31 @@ pub struct Delivery {
     pub skipped: u64,
     /// When the record was appended, if the broker reported it.
     pub appended_at: Option<SystemTime>,
+}
+
+impl Delivery {
+    /// Acknowledges the record in the group that delivered it.
+    ///
+    /// # Errors
+    /// As [`Group::ack`].
+    pub async fn ack(&self, group: &Group) -> Result<(), RequestError> {
+        group.ack(self.claim).await
+    }
+
+    /// Reports a failed attempt to the group that delivered the record.
+    ///
+    /// # Errors
+    /// As [`Group::nack`].
+    pub async fn nack(&self, group: &Group, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
+        group.nack(self.claim, delay).await
+    }
+
+    /// An id of at most 64 bytes that is the same for every attempt at this record in this group, and differs for other records,
+    /// groups and streams. Use it as the deduplication id of the job's effects. `group` is the handle that polled the record.
+    pub fn id(&self, group: &Group) -> String {
+        let scope = format!("{}/{}/{}", group.place.name().namespace(), group.claimed_stream(), group.name);
+        format!("{:016x}-{}-{}", key_hash(scope.as_bytes()), self.claim.shard, self.claim.offset)
+    }
 }
 
 /// A delivery as it was received.
@@ -146,31 +173,25 @@ pub struct GroupInfo {
 
 /// A handle to a consumer group. Clones share their state. The group is created by [`Group::create`], or at the
 /// oldest record by its first poll.
+///
+/// # Cancellation
+/// A cancelled write may or may not have been applied. Acks, dead-lettering, `create` and `configure` are safe to repeat.
+/// A repeated nack, release, discard or redrive fails if the first was applied, and a repeated seek or delete acts again.
+/// A claim that was not settled expires.
 #[derive(Clone)]
 pub struct Group {
     pub(crate) place: Arc<Place>,
     name: Arc<str>,
     member: Option<Arc<str>>,
     visibility: Option<Duration>,
-    backoff: Option<NackBackoff>,
+    backoff: Option<Backoff>,
+    /// Set in the handles of a running worker.
+    worker: Option<Arc<Worker>>,
     unsettled: Arc<Unsettled>,
     pinned: Arc<Mutex<Option<Pinned>>>,
 }
 
 debug_fields!(Group { place, name, member });
-
-/// See [`Group::nack_backoff`].
-#[derive(Debug, Clone, Copy)]
-struct NackBackoff {
-    first: Duration,
-    max: Duration,
-}
-
-impl NackBackoff {
-    fn delay(self, attempts: u32) -> Duration {
-        self.first.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(self.max)
-    }
-}
 
 impl Client {
     /// Returns a handle to a consumer group without contacting the broker.
@@ -193,6 +214,7 @@ impl Client {
             member: None,
             visibility: None,
             backoff: None,
+            worker: None,
             unsettled,
             pinned,
         })
@@ -214,7 +236,7 @@ impl Group {
         Ok(self)
     }
 
-    /// Sets how long claims last, overriding the broker's default. The minimum is a millisecond, and brokers cap it
+    /// Sets how long claims last, overriding the group's default. The minimum is a millisecond, and brokers cap it
     /// at 12 hours by default.
     pub fn visibility(mut self, visibility: Duration) -> Self {
         self.visibility = Some(visibility.max(Duration::from_millis(1)));
@@ -222,9 +244,10 @@ impl Group {
     }
 
     /// Delays redelivery after a nack that has no delay of its own: by `first` after the first attempt, then twice as long
-    /// each time, up to `max`. Workers use it too, including for handlers that panic. By default there is no delay.
+    /// each time, up to `max`. Workers use it too, including for handlers that panic. It overrides the group's own
+    /// [backoff](crate::GroupSettings::backoff).
     pub fn nack_backoff(mut self, first: Duration, max: Duration) -> Self {
-        self.backoff = Some(NackBackoff { first, max });
+        self.backoff = Some(Backoff { first, max });
         self
     }
 
@@ -308,7 +331,7 @@ impl Group {
                 reclaim: poll.reclaim,
                 visibility_ms: self.visibility.map_or(0, millis),
                 lease,
-                holder: None,
+                holder: self.worker.as_ref().map(|worker| worker.holder),
             })
         };
         let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {
@@ -343,8 +366,12 @@ impl Group {
     /// # Errors
     /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
-        let delay = delay.into().or(self.backoff.map(|backoff| backoff.delay(claim.attempts)));
+        let delay = self.nack_delay(claim, delay.into());
         self.settled(claim, self.give_back(claim, delay, false)).await
+    }
+
+    fn nack_delay(&self, claim: Claim, delay: Option<Duration>) -> Option<Duration> {
+        delay.or(self.backoff.map(|backoff| backoff.delay(claim.attempts)))
     }
 
     /// Returns an unprocessed record for immediate redelivery without using an attempt. Other broker implementations
@@ -703,6 +730,6 @@ pub(crate) fn time(micros: u64) -> Option<SystemTime> {
 }
 
 /// Converts to milliseconds, rounding up. Saturating is safe because brokers cap durations far lower.
-fn millis(time: Duration) -> u64 {
+pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

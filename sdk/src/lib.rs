@@ -103,14 +103,17 @@ pub use counter::{Added, Counters};
 #[cfg(feature = "refresh")]
 pub use credential::Credential;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
+pub use felix_wire::client::group::details::BlockingKey;
 pub use felix_wire::error_code::{ErrorCode, RetryClass};
 pub use felix_wire::id::{CoreId, LeaseId, Offset};
 pub use felix_wire::quic::CongestionControl;
 pub use felix_wire::routing::{KeyMapping, shard_for};
-pub use group::deliveries::{Deliveries, DeliveriesBuilder, PollError};
+pub use group::deliveries::{Deliveries, DeliveriesBuilder, DeliveryRecords, PollError};
 pub use group::lease::{GroupMember, MemberLease};
 pub use group::listing::{GroupListing, GroupSummary};
+pub use group::settings::{GroupBacklog, GroupSettings};
 pub use group::status::GroupStatus;
+pub use group::worker::job::{Job, WorkerEvent};
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
 pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};

@@ -126,7 +126,7 @@ pub const GROUP_POLL_WAIT: Duration = Duration::from_secs(2);
 pub const GROUP_LEAVE_PATIENCE: Duration = Duration::from_secs(2);
 /// Default number of concurrent handlers in a worker.
 pub const WORKER_CONCURRENCY: usize = 16;
-/// Default duration of a worker's claims between extensions.
+/// Duration of a worker's claims on older brokers.
 pub const WORKER_VISIBILITY: Duration = Duration::from_secs(30);
 /// Default time that a stopping worker waits for its handlers.
 pub const WORKER_STOP_PATIENCE: Duration = Duration::from_secs(30);

@@ -118,7 +118,7 @@ impl DeliveriesBuilder {
     }
 
     /// Sets whether a shard that was added to the stream waits until the group has settled every older record of its keys.
-    /// Off by default. Turn it on if you handle each shard's records one at a time, to keep each key in order.
+    /// Off by default, and always on in an ordered group. Turn it on if you handle each shard's records one at a time.
     pub fn keep_order(mut self, keep_order: bool) -> Self {
         self.keep_order = keep_order;
         self
@@ -151,8 +151,7 @@ impl DeliveriesBuilder {
         self.group.follow_recreation().await;
         let route = self.group.place.leaders.route().await?;
         let count = route.shards.shards.max(1);
-        let order =
-            self.keep_order.then(|| Order::new(route.growth.first().map_or(count, |growth| growth.from)));
+        let order = Order::new(route.growth.first().map_or(count, |growth| growth.from), self.keep_order);
         if self.leased && self.shards.is_none() && count > 1 {
             let features = self.group.place.features().await?;
             if features.contains(Features::GROUP_LEASES) {
@@ -180,11 +179,11 @@ impl DeliveriesBuilder {
             tokio::spawn(unleased.poll_new_shards(count, errors.downgrade()));
         }
         let mut deliveries = Deliveries::new(buffer, failed, stopping);
-        (deliveries.polled, deliveries.order) = (polled, order);
+        (deliveries.polled, deliveries.order) = (polled, follows.then_some(order));
         Ok(deliveries)
     }
 
-    fn open_leased(self, shards: u32, order: Option<Arc<Order>>) -> Deliveries {
+    fn open_leased(self, shards: u32, order: Arc<Order>) -> Deliveries {
         let (errors, failed) = mpsc::channel(shards as usize);
         let buffer = Buffer::new(self.group.clone(), self.taker);
         let (stopping, stopped) = watch::channel(false);
@@ -209,7 +208,7 @@ struct Unleased {
     options: DeliveriesBuilder,
     buffer: Arc<Buffer>,
     stopped: watch::Receiver<bool>,
-    order: Option<Arc<Order>>,
+    order: Arc<Order>,
     polled: Arc<AtomicUsize>,
 }
 
@@ -296,6 +295,11 @@ impl Deliveries {
     /// Like [`Deliveries::next`], but also returns the record's key, headers and other metadata.
     pub async fn next_record(&mut self) -> Option<Result<(Delivery, Record), PollError>> {
         self.next_held().await.map(|item| item.map(Held::decode))
+    }
+
+    /// Turns the consumer into a `Stream` of the items of [`Deliveries::next_record`].
+    pub fn records(self) -> DeliveryRecords {
+        DeliveryRecords(self)
     }
 
     /// Like `next`, but the record counts against the prefetch limit until its `place` is dropped.
@@ -393,5 +397,24 @@ impl futures_core::Stream for Deliveries {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Option<Self::Item>> {
         self.poll_held(false, cx).map(|item| item.map(|item| item.map(|held| held.delivery)))
+    }
+}
+
+/// A stream of claimed records with their keys and headers; see [`Deliveries::records`].
+#[derive(Debug)]
+pub struct DeliveryRecords(Deliveries);
+
+impl DeliveryRecords {
+    /// See [`Deliveries::stop`].
+    pub async fn stop(self) {
+        self.0.stop().await;
+    }
+}
+
+impl futures_core::Stream for DeliveryRecords {
+    type Item = Result<(Delivery, Record), PollError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Option<Self::Item>> {
+        self.0.poll_held(false, cx).map(|item| item.map(|item| item.map(Held::decode)))
     }
 }

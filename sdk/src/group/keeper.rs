@@ -27,6 +27,8 @@ use crate::group::holdings::{Holdings, Step};
 use crate::group::lease::Stay;
 use crate::group::order::Order;
 use crate::group::poller::{Ended, Poller, gives_up};
+use crate::group::worker::job::WorkerEvent;
+use crate::group::worker::wait_until;
 use crate::request::RequestError;
 
 /// The refusal reason when another instance of the member has joined.
@@ -85,7 +87,7 @@ pub(crate) struct Keeper {
     buffer: Arc<Buffer>,
     stopped: watch::Receiver<bool>,
     left: watch::Receiver<bool>,
-    order: Option<Arc<Order>>,
+    order: Arc<Order>,
     membership: Option<Membership>,
     holdings: Holdings,
     polled: BTreeMap<LeaseId, Polled>,
@@ -101,7 +103,7 @@ impl Keeper {
         buffer: Arc<Buffer>,
         errors: mpsc::Sender<PollError>,
         (stopped, left): (watch::Receiver<bool>, watch::Receiver<bool>),
-        order: Option<Arc<Order>>,
+        order: Arc<Order>,
     ) -> Self {
         let member = match &group.member {
             Some(member) => Arc::clone(member),
@@ -144,7 +146,7 @@ impl Keeper {
                 answer = &mut request => Happened::Answered(answer),
                 Some(ended) = self.pollers.join_next() => Happened::Ended(ended.ok()),
                 _ = settled.changed() => Happened::Settled,
-                () = sleep_until(ends) => Happened::Over,
+                () = wait_until(ends) => Happened::Over,
             };
             match happened {
                 Happened::Left => break,
@@ -232,6 +234,7 @@ impl Keeper {
             self.carry_out(all);
             return Ok(self.backoff.next_delay(jitter_seed()));
         }
+        self.group.emit(|| WorkerEvent::RequestFailed { shard: 0, error: error.clone() });
         if gives_up(&error, &mut self.failing, &self.group) {
             return Err(error);
         }
@@ -357,12 +360,5 @@ impl Keeper {
         if let Some(errors) = self.errors {
             drop(errors.send(PollError { shard: 0, error: Box::new(error) }).await);
         }
-    }
-}
-
-async fn sleep_until(when: Option<Instant>) {
-    match when {
-        Some(when) => tokio::time::sleep_until(when).await,
-        None => std::future::pending().await,
     }
 }

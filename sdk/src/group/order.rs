@@ -1,5 +1,5 @@
-//! Keeps a consumer from polling a shard that was added until the group has finished the older records of its keys.
-//! Scope: one per consumer that keeps order.
+//! Keeps a consumer from polling a shard that was added until it has the group's settings and, if order matters, until the
+//! group has finished the older records of its keys. Scope: one per consumer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, watch};
 
 use crate::group::Group;
 use crate::leaders::Finished;
+use crate::request::RequestError;
 
 /// How often the group's position in an older shard is read.
 const POSITION_POLL: Duration = Duration::from_millis(200);
@@ -19,12 +20,20 @@ pub(crate) struct Order {
     open: watch::Sender<u32>,
     /// One of the waiting pollers reads the positions for all.
     reading: Mutex<()>,
+    first_added: u32,
+    /// Order matters even if the group is not ordered.
+    always: bool,
 }
 
 impl Order {
     /// For a stream that was created with `shards` shards.
-    pub(crate) fn new(shards: u32) -> Arc<Self> {
-        Arc::new(Self { open: watch::Sender::new(shards), reading: Mutex::default() })
+    pub(crate) fn new(shards: u32, always: bool) -> Arc<Self> {
+        Arc::new(Self {
+            open: watch::Sender::new(shards),
+            reading: Mutex::default(),
+            first_added: shards,
+            always,
+        })
     }
 
     /// How many shards may be polled.
@@ -34,13 +43,22 @@ impl Order {
     }
 
     /// Completes once the shard may be polled.
-    pub(crate) async fn opened(&self, group: &Group, shard: u32) {
+    pub(crate) async fn opened(&self, group: &Group, shard: u32) -> Result<(), RequestError> {
+        if shard < self.first_added {
+            return Ok(());
+        }
+        let options = group.details(0).await?.settings;
+        group.inherit(shard, options).await?;
+        if !self.always && !options.ordered {
+            return Ok(());
+        }
         let mut changes = self.open.subscribe();
         tokio::select! {
             biased;
             _ = changes.wait_for(|open| shard < *open) => {}
             () = self.open_shards(group) => {}
         }
+        Ok(())
     }
 
     async fn open_shards(&self, group: &Group) {
@@ -60,6 +78,11 @@ impl Order {
 
 /// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
 async fn has_passed(group: &Group, shard: u32, boundary: Offset) -> bool {
-    group.describe(shard).await.is_ok_and(|info| info.committed.unwrap_or(Offset(0)) >= boundary)
+    let committed = match group.describe(shard).await {
+        Ok(info) => Ok(info.committed),
+        // This costs the broker more, but needs no permission to manage the group.
+        Err(_) => group.details(shard).await.map(|details| details.committed),
+    };
+    committed.is_ok_and(|committed| committed.unwrap_or(Offset(0)) >= boundary)
         || group.status(shard).await.is_ok_and(|status| status.lag == Some(0) || status.start >= boundary)
 }

@@ -18,10 +18,32 @@ use crate::error::Error;
 use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
 use crate::group::order::Order;
-use crate::group::prefetch::Held;
+use crate::group::prefetch::{Held, Ticket};
+use crate::group::worker::job::WorkerEvent;
 use crate::group::{Group, Poll, Polled};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
 use crate::request::RequestError;
+
+/// How long a claimed record waits for a free handler.
+const HANDLER_WAIT: Duration = Duration::from_millis(20);
+
+/// A worker's handlers, which the shards that have records share. Their polls reserve handlers and never wait.
+pub(super) struct Capacity {
+    room: Arc<Semaphore>,
+    handlers: usize,
+    /// Each of those shards holds a clone.
+    busy: Arc<()>,
+}
+
+impl Capacity {
+    pub(super) fn new(handlers: usize) -> Self {
+        Self { room: Arc::new(Semaphore::new(handlers)), handlers, busy: Arc::default() }
+    }
+
+    fn share(&self) -> usize {
+        self.handlers.div_ceil((Arc::strong_count(&self.busy) - 1).max(1))
+    }
+}
 
 /// Why a poller ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +68,7 @@ pub(crate) struct Poller {
     pub(crate) buffer: Arc<Buffer>,
     pub(crate) errors: mpsc::Sender<PollError>,
     pub(crate) stopped: watch::Receiver<bool>,
-    pub(crate) order: Option<Arc<Order>>,
+    pub(crate) order: Arc<Order>,
 }
 
 /// How long to keep retrying this error; `None` means forever.
@@ -78,46 +100,46 @@ impl Poller {
         let mut backoff = Backoff::default();
         let mut failing: Option<Instant> = None;
         let mut stopped = self.stopped.clone();
-        if let Some(order) = &self.order {
-            tokio::select! {
-                () = Box::pin(order.opened(&self.group, self.shard)) => {}
-                _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
-            }
-        }
+        let worker = self.group.worker.clone();
+        let capacity = worker.as_ref().and_then(|worker| worker.capacity.as_ref());
+        let room = capacity.map_or(&self.room, |capacity| &capacity.room).clone();
+        let (mut busy, mut opened) = (None, false);
         loop {
-            let ready = async { (self.room.clone().acquire_owned().await, self.buffer.ticket().await) };
-            let (room, ticket) = tokio::select! {
+            let ready = async {
+                if !opened {
+                    Box::pin(self.order.opened(&self.group, self.shard)).await?;
+                    opened = true;
+                }
+                Ok((room.clone().acquire_owned().await, self.buffer.ticket().await))
+            };
+            let ready = tokio::select! {
                 biased;
                 // A dropped sender also means stop.
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
                 ready = ready => ready,
             };
-            let Ok(mut places) = room else { return Ended::Stopped };
-            while !ticket.single
-                && places.num_permits() < GROUP_POLL_RECORDS_MAX as usize
-                && let Ok(more) = self.room.clone().try_acquire_owned()
-            {
-                places.merge(more);
-            }
-            let max_records = u32::try_from(places.num_permits()).unwrap_or(1);
-            let poll = Poll { max_records, wait: self.wait, reclaim: self.reclaim };
-            let error = match self.group.poll_under(self.lease, self.shard, poll).await {
-                Ok(records) => {
-                    self.reclaim = false;
-                    failing = None;
-                    backoff.reset();
-                    self.buffer.push(ticket, self.shard, hold(records, &mut places));
-                    continue;
+            let polled = match (ready, capacity) {
+                (Err(error), _) => Err(error),
+                (Ok((Err(_), _)), _) => return Ended::Stopped,
+                (Ok((Ok(place), ticket)), None) => self.poll(place, ticket, usize::MAX, self.wait).await,
+                (Ok((Ok(place), ticket)), Some(_)) if busy.is_none() => self.watch(place, ticket).await,
+                (Ok((Ok(place), ticket)), Some(own)) => {
+                    self.poll(place, ticket, own.share(), Duration::ZERO).await
                 }
-                Err(error) => error,
             };
-            drop(places);
+            busy = capacity.filter(|_| matches!(polled, Ok(true))).map(|capacity| capacity.busy.clone());
+            let Err(error) = polled else {
+                (self.reclaim, failing) = (false, None);
+                backoff.reset();
+                continue;
+            };
             if self.lease.is_some()
                 && error.code() == Some(&ErrorCode::StaleClaim)
                 && !error.is_stream_recreated()
             {
                 return Ended::Stale;
             }
+            self.group.emit(|| WorkerEvent::RequestFailed { shard: self.shard, error: error.clone() });
             if gives_up(&error, &mut failing, &self.group) {
                 let shard = self.shard;
                 let error = Box::new(error);
@@ -130,6 +152,42 @@ impl Poller {
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
             }
         }
+    }
+
+    /// Claims up to `most` records that there is room for. Returns whether there were any.
+    async fn poll(
+        &self,
+        mut places: OwnedSemaphorePermit,
+        ticket: Ticket,
+        most: usize,
+        wait: Duration,
+    ) -> Result<bool, RequestError> {
+        while !ticket.single
+            && places.num_permits() < most.min(GROUP_POLL_RECORDS_MAX as usize)
+            && let Ok(more) = places.semaphore().clone().try_acquire_owned()
+        {
+            places.merge(more);
+        }
+        let poll = Poll { max_records: places.num_permits() as u32, wait, reclaim: self.reclaim };
+        let records = self.group.poll_under(self.lease, self.shard, poll).await?;
+        let found = !records.is_empty();
+        self.buffer.push(ticket, self.shard, hold(records, &mut places));
+        Ok(found)
+    }
+
+    /// Waits for one record without keeping a handler from the other shards. If none is free by then, the record goes back for
+    /// another worker. Returns whether there was a record.
+    async fn watch(&self, place: OwnedSemaphorePermit, ticket: Ticket) -> Result<bool, RequestError> {
+        let room = place.semaphore().clone();
+        drop(place);
+        let poll = Poll { max_records: 1, wait: self.wait, reclaim: self.reclaim };
+        let records = self.group.poll_under(self.lease, self.shard, poll).await?;
+        let Some(claim) = records.first().map(|polled| polled.delivery.claim) else { return Ok(false) };
+        match tokio::time::timeout(HANDLER_WAIT, room.acquire_owned()).await {
+            Ok(Ok(mut place)) => self.buffer.push(ticket, self.shard, hold(records, &mut place)),
+            _ => self.group.decline(claim).await,
+        }
+        Ok(true)
     }
 }
 

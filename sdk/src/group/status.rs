@@ -76,19 +76,21 @@ impl Group {
         Ok(self.request_status(0).await?.incarnation)
     }
 
-    async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
+    /// Names the group and a shard in an extension request.
+    pub(super) fn target(&self, shard: u32) -> StatusRequest {
         let (tenant_id, namespace, stream) = self.names();
-        let body = Body::new(&StatusRequest {
+        StatusRequest {
             tenant_id: tenant_id.into_owned(),
             namespace: namespace.into_owned(),
             stream: stream.into_owned(),
             shard: ShardIndex(shard),
             group: self.name.to_string(),
-        });
-        let read = |answer: &Message<'_>| match answer {
-            Message::Extension(answer) => status::decode(answer).map(|(id, status)| (Some(id), status)),
-            _ => None,
-        };
+        }
+    }
+
+    async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
+        let body = Body::new(&self.target(shard));
+        let read = |answer: &Message<'_>| status::read_response(status::NAME, answer);
         let call = Call::new(status::NAME, Features::GROUP_STATUS, shard, Repeat::Read);
         self.place.answer(call, |id| body.message(id), read).await
     }

@@ -171,6 +171,8 @@ pub struct BackupGroup {
     /// The offsets of its dead letters, lowest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<crate::client::group::details::GroupOptions>,
 }
 
 /// A Kafka consumer group's committed offsets in the stream.

@@ -4,6 +4,7 @@ mod dead;
 mod list;
 mod losses;
 mod poll;
+mod settings;
 mod values;
 
 use std::collections::HashMap;
@@ -18,11 +19,13 @@ use serde::Serialize;
 
 use self::losses::{Losses, Lost};
 use self::poll::PollArgs;
+use self::settings::{Backlog, SettingsArgs};
 use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark, selected_shards};
 use crate::cli::connect::connect;
 use crate::cli::moment::{self, Point};
 use crate::cli::named::Named;
 use crate::cli::on_runtime;
+use crate::cli::output::print_line;
 use crate::group::lease::GroupMember;
 use crate::group::{Claim, Group, GroupPosition, SeekTo};
 
@@ -38,13 +41,27 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Create a group at a starting position; existing positions are unchanged
+    /// Create a group at a starting position; an existing group keeps its positions and takes the given settings
     Create {
         #[command(flatten)]
         group: GroupArgs,
         /// Where to start: earliest, latest, an offset, or a time such as 10m or 2026-03-01T14:30 (UTC without a zone)
         #[arg(long, default_value = "earliest", value_parser = position)]
         at: Destination,
+        #[command(flatten)]
+        settings: SettingsArgs,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Change a group's settings, for all of its consumers
+    Set {
+        #[command(flatten)]
+        group: GroupArgs,
+        #[command(flatten)]
+        settings: SettingsArgs,
+        /// Return the settings that are not given to the broker's defaults
+        #[arg(long)]
+        reset: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -104,7 +121,8 @@ pub enum Verb {
     /// Show the group's progress and lease holder on each shard
     ///
     /// COMMITTED: every record below it is settled. LAG: unsettled records up to the TAIL. IN FLIGHT: currently
-    /// claimed. OWED: waiting for redelivery. DEAD: dead letters.
+    /// claimed. OWED: waiting for redelivery, or DELAYED. DEAD: dead letters. BLOCKED: waiting for an earlier record with
+    /// the same key. Delayed and blocked records count once a poll has reached them.
     #[command(visible_alias = "info")]
     Describe {
         #[command(flatten)]
@@ -214,6 +232,8 @@ struct Info {
     /// The member that holds the shard's lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<String>,
+    #[serde(flatten)]
+    backlog: Option<Backlog>,
 }
 
 impl Verb {
@@ -221,6 +241,7 @@ impl Verb {
         match self {
             Verb::Ls { output, .. }
             | Verb::Create { output, .. }
+            | Verb::Set { output, .. }
             | Verb::Seek { output, .. }
             | Verb::Describe { output, .. } => *output,
             Verb::Dead(verb) => verb.output(),
@@ -237,12 +258,23 @@ impl Verb {
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Ls { stream, .. } => list::run(context, stream),
-            Verb::Create { group, at, .. } => {
-                let positions = group.with(context, async |group| match at {
-                    Destination::Position(at) => Ok(group.create(at).await?),
-                    Destination::Time(at) => Ok(group.create_since(at).await?),
+            Verb::Create { group, at, settings, .. } => {
+                let positions = group.with(context, async |group| {
+                    // First, so that invalid settings create nothing.
+                    settings.apply(group).await?;
+                    match at {
+                        Destination::Position(at) => Ok(group.create(at).await?),
+                        Destination::Time(at) => Ok(group.create_since(at).await?),
+                    }
                 })?;
                 show_positions(context.format, &positions)
+            }
+            Verb::Set { group, settings, reset, .. } => {
+                let options = group.with(context, async |group| settings.change(group, reset).await)?;
+                match context.format {
+                    Format::Json => context.format.one(&options),
+                    _ => print_line(&settings::show(options)),
+                }
             }
             Verb::Poll(args) => on_runtime(args.run(&context.settings)),
             Verb::Ack { group, claims } => group
@@ -253,6 +285,7 @@ impl Verb {
                 }
                 group.with(context, async |group| {
                     let group = group.clone().nack_backoff(backoff.unwrap_or_default(), backoff_max);
+                    warn_of_long_delay(&group, claims[0].0.shard, delay).await;
                     each(&claims, async |claim| Ok(group.nack(claim, delay).await?)).await
                 })
             }
@@ -312,6 +345,17 @@ async fn each(claims: &[ClaimArg], request: impl AsyncFn(Claim) -> Outcome) -> O
     Ok(())
 }
 
+async fn warn_of_long_delay(group: &Group, shard: u32, delay: Option<Duration>) {
+    let Some(delay) = delay else { return };
+    let max_ms = group.details(shard).await.map_or(0, |details| details.nack_delay_max_ms);
+    if max_ms > 0 && delay > Duration::from_millis(max_ms) {
+        remark(&format!(
+            "warning: the broker shortens the delay to its limit of {}",
+            input::show_seconds(max_ms / 1_000)
+        ));
+    }
+}
+
 async fn seek(group: &Group, to: Destination, shard: Option<u32>) -> Outcome<Vec<GroupPosition>> {
     let by_offset = matches!(to, Destination::Position(SeekTo::Offset(_)));
     let mut positions = Vec::new();
@@ -355,7 +399,7 @@ async fn holders(group: &Group) -> Outcome<HashMap<u32, String>> {
 fn describe(context: &Context, group: &GroupArgs) -> Outcome {
     let infos = group.with(context, async |group| {
         let mut holders = holders(group).await?;
-        let mut infos = Vec::new();
+        let (mut infos, mut backlogs) = (Vec::new(), Vec::new());
         let shards: Vec<u32> = (0..group.shard_count().await?).collect();
         let statuses = losses::statuses(group, &shards).await?;
         Losses::default().report(&statuses);
@@ -376,11 +420,17 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
                 lost: Lost::of(status),
                 rewound_to: status.and_then(|status| status.rewound_to).map(|offset| offset.get()),
                 member: holders.remove(&shard),
+                backlog: None,
             });
+            backlogs.push(Backlog::of(group.details(shard).await?));
+        }
+        if backlogs.iter().any(|backlog| *backlog != Backlog::default()) {
+            Backlog::remark(&backlogs);
+            infos.iter_mut().zip(backlogs).for_each(|(info, backlog)| info.backlog = Some(backlog));
         }
         Ok(infos)
     })?;
-    if infos.iter().all(|info| info.committed.is_none() && info.in_flight == 0) {
+    if infos.iter().all(|info| info.committed.is_none() && info.in_flight == 0 && info.backlog.is_none()) {
         remark(&format!("nobody has used a group `{}` of `{}` yet", group.group, group.stream));
         list::point_out_kafka_group(context, &group.stream, &group.group);
     }
@@ -388,6 +438,9 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
     let any_lost = infos.iter().any(|row| row.lost.is_some());
     if any_lost {
         headers.extend(Lost::HEADERS);
+    }
+    if infos.iter().any(|row| row.backlog.is_some()) {
+        headers.extend(Backlog::HEADERS);
     }
     context.format.rows(&infos, &headers, |info| {
         let mut cells = vec![
@@ -403,6 +456,7 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
         if any_lost {
             cells.extend(info.lost.unwrap_or_default().cells());
         }
+        cells.extend(info.backlog.iter().flat_map(Backlog::cells));
         cells
     })
 }

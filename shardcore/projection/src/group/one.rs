@@ -233,7 +233,7 @@ impl Group {
     }
 
     fn change(&mut self, change: Change, extent: Extent) {
-        let first = matches!(change, Change::Position { .. } | Change::Forget);
+        let first = matches!(change, Change::Position { .. } | Change::Forget | Change::Set { .. });
         if self.durable.position().is_none() && !first {
             let at = Change::Position { at: extent.start };
             self.durable.apply(at);
@@ -427,7 +427,7 @@ impl Group {
 
     /// Resets the group and answers its polls with no records. Returns whether it existed.
     pub fn delete(&mut self, extent: Extent, out: &mut Vec<Outcome>) -> bool {
-        let existed = self.durable.position().is_some() || !self.claims.is_empty();
+        let existed = self.durable != Durable::default() || !self.claims.is_empty() || self.backlog.len() > 0;
         self.void_claims();
         if self.durable != Durable::default() {
             self.change(Change::Forget, extent);

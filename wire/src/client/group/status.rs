@@ -101,6 +101,16 @@ pub fn decode_named<T: DeserializeOwned>(name: &str, message: &Extension<'_>) ->
     Some((message.request_id?, serde_json::from_str(body.0.get()).ok()?))
 }
 
+/// Decodes the response of a group extension. Returns `None` for any other message.
+#[must_use]
+pub fn read_response<T: DeserializeOwned>(
+    name: &str,
+    message: &Message<'_>,
+) -> Option<(Option<RequestId>, T)> {
+    let Message::Extension(message) = message else { return None };
+    decode_named(name, message).map(|(id, body)| (Some(id), body))
+}
+
 /// Names one incarnation of a stream. Stream names never contain `@`.
 #[must_use]
 pub fn pinned_name(stream: &str, incarnation: Incarnation) -> String {

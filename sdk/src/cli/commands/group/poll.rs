@@ -78,7 +78,7 @@ pub struct PollArgs {
     /// How long the member keeps its shards without a heartbeat, such as 10s
     #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "ack")]
     term: Option<Duration>,
-    /// How long claims last, such as 5m [default: the broker's setting]
+    /// How long claims last, such as 5m [default: the group's setting]
     #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
     visibility: Option<Duration>,
     /// Output format

@@ -48,7 +48,7 @@ pub(super) fn follow(
     Ok(view)
 }
 
-/// Gives the existing groups a position in the new shards. Without one, a group's lag and losses there are not counted
+/// Gives the existing groups their settings and a position in the new shards. Without one, a group's lag and losses there are not counted
 /// until it has polled them.
 pub(super) fn extend_groups(settings: &Settings, before: &Stream, after: &Stream) {
     let (stream, added) = (after.stream.as_str(), before.shards..after.open_shards());
@@ -59,7 +59,9 @@ pub(super) fn extend_groups(settings: &Settings, before: &Stream, after: &Stream
         let mut groups = client.groups(stream)?;
         while let Some(GroupSummary { name, .. }) = groups.next().await? {
             let group = client.group(stream, &name)?;
+            let options = group.details(0).await?.settings;
             for shard in added.clone() {
+                group.inherit(shard, options).await?;
                 group.seek_to(shard, SeekTo::Earliest, true).await?;
             }
         }

@@ -1,4 +1,4 @@
-//! The positions and dead letters of native and Kafka groups in a stream's backup.
+//! The positions, settings and dead letters of native and Kafka groups in a stream's backup.
 //! Invariants: a restore sets only positions that do not exist or that it left unfinished, and none past the restored records.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::cli::settings::Settings;
 use crate::client::Client;
-use crate::group::{Group, Poll, SeekTo};
+use crate::group::{Group, GroupInfo, Poll, SeekTo};
 use crate::request::RequestError;
 
 /// As long as brokers keep an unused Kafka group.
@@ -63,11 +63,14 @@ pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
         let mut listing = client.groups(stream.stream.as_str())?;
         let (mut room, mut left_out) = (DEAD_LETTERS_MAX, 0);
         while let Some(group) = listing.next().await? {
-            for info in group.shards.iter().filter(|info| info.committed.is_some() || info.dead_letters > 0) {
+            let handle = client.group(stream.stream.as_str(), &group.name)?;
+            let settings = Some(handle.details(0).await?.settings).filter(|settings| !settings.is_default());
+            let has_state =
+                |info: &&GroupInfo| info.committed.is_some() || info.dead_letters > 0 || settings.is_some();
+            for info in group.shards.iter().filter(has_state) {
                 let mut dead_letters = Vec::new();
                 if info.dead_letters > 0 {
-                    let listed =
-                        client.group(stream.stream.as_str(), &group.name)?.dead_letters(info.shard).await?;
+                    let listed = handle.dead_letters(info.shard).await?;
                     dead_letters.extend(listed.iter().map(|offset| offset.get()).take(room));
                     room -= dead_letters.len();
                     // One that was redriven meanwhile is not missing.
@@ -76,7 +79,13 @@ pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
                     }
                 }
                 let (group, position) = (group.name.clone(), info.committed.map_or(0, Offset::get));
-                captured.groups.push(BackupGroup { group, shard: info.shard, position, dead_letters });
+                captured.groups.push(BackupGroup {
+                    group,
+                    shard: info.shard,
+                    position,
+                    dead_letters,
+                    settings,
+                });
             }
         }
         if left_out > 0 {
@@ -187,7 +196,13 @@ async fn restore_native(
     let seeks = backup.groups.iter().filter_map(|saved| {
         let (stats, end) = stats.get(saved.shard as usize).zip(ends.get(saved.shard as usize))?;
         let held = stats.start.get()..stats.tail.get().min(*end).max(stats.start.get());
-        Some(restore_group(&groups[&saved.group], saved, held))
+        let group = &groups[&saved.group];
+        Some(async move {
+            // The settings come last, because key order would hold back the records that become dead letters.
+            let restored = restore_group(group, saved, held).await?;
+            group.inherit(saved.shard, saved.settings.unwrap_or_default()).await?;
+            Outcome::Ok(restored)
+        })
     });
     let mut seeks = futures::stream::iter(seeks).buffer_unordered(SHARDS_AT_ONCE);
     while let Some(own) = seeks.try_next().await? {

@@ -1,0 +1,172 @@
+//! Sends a worker's extensions and settlements to one shard. Scope: functions of a group.
+//! Invariants: a broker without `group_claims` gets the same updates as separate requests.
+
+use std::time::Duration;
+
+use felix_wire::client::Message;
+use felix_wire::client::group::claims::{
+    self, ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate, ClaimsRequest, ClaimsResponse,
+};
+use felix_wire::client::group::details::Backoff;
+use felix_wire::client::group::status::{Body, StatusRequest, read_response};
+use felix_wire::error_code::ErrorCode;
+use felix_wire::features::Features;
+use tokio::task::JoinSet;
+
+use crate::error::Error;
+use crate::group::{Claim, Group, millis};
+use crate::limits::{GROUP_LEAVE_PATIENCE, WORKER_VISIBILITY};
+use crate::request::{Call, Repeat, RequestError};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Update {
+    pub claim: Claim,
+    pub action: ClaimAction,
+}
+
+/// See [`ClaimReport`].
+pub(super) struct Report {
+    pub shard: u32,
+    pub updates: Vec<Update>,
+    pub complete: bool,
+    pub leave: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Response {
+    /// In the order of the updates. One that is missing has failed with `error`.
+    pub outcomes: Vec<Option<ClaimOutcome>>,
+    pub error: Option<RequestError>,
+    pub visibility: Option<Duration>,
+    pub awaited: bool,
+    pub lacks_keys: bool,
+    /// The broker needs a request for each claim, so heartbeats should be rare.
+    pub per_claim: bool,
+}
+
+impl Response {
+    fn push(&mut self, result: Result<ClaimOutcome, RequestError>) {
+        self.outcomes.push(match result {
+            Err(error) if error.code() == Some(&ErrorCode::StaleClaim) => Some(ClaimOutcome::Lost),
+            result => result.map_err(|error| self.error = Some(error)).ok(),
+        });
+    }
+}
+
+impl Group {
+    /// How long this handle's claims last, as far as it knows.
+    pub(super) fn claim_time(&self) -> Duration {
+        self.visibility
+            .or(self.pinned().as_ref().map(|pinned| pinned.visibility))
+            .unwrap_or(WORKER_VISIBILITY)
+    }
+
+    /// Returns a record that a worker has no room for.
+    pub(crate) async fn decline(&self, claim: Claim) {
+        let updates = vec![Update { claim, action: ClaimAction::Release }];
+        // The broker ignores `leave` while the worker holds other claims. If the request fails, this one expires.
+        self.report(&Report { shard: claim.shard, updates, complete: false, leave: true }).await;
+        self.unsettled.settled(claim);
+    }
+
+    pub(super) async fn report(&self, report: &Report) -> Response {
+        let sent =
+            if report.leave && report.updates.is_empty() && self.worker.iter().any(|own| own.is_stopping()) {
+                let sent = tokio::time::timeout(GROUP_LEAVE_PATIENCE, self.send_report(report)).await;
+                let Ok(sent) = sent else { return Response::default() };
+                sent
+            } else {
+                self.send_report(report).await
+            };
+        match sent {
+            Ok(ClaimsResponse { outcomes, visible_ms, awaited, lacks_keys }) => Response {
+                outcomes: outcomes.into_iter().map(Some).collect(),
+                visibility: Some(Duration::from_millis(visible_ms)),
+                awaited,
+                lacks_keys,
+                ..Response::default()
+            },
+            Err(RequestError::Unavailable(Error::NotServed { .. })) => {
+                self.report_each(&report.updates).await
+            }
+            Err(error) => {
+                let mut response = Response::default();
+                report.updates.iter().for_each(|_| response.push(Err(error.clone())));
+                response
+            }
+        }
+    }
+
+    async fn send_report(&self, report: &Report) -> Result<ClaimsResponse, RequestError> {
+        let update = |&Update { claim, action }| ClaimUpdate {
+            offset: claim.offset,
+            attempts: claim.attempts,
+            action,
+        };
+        let body = Body::new(&ClaimsRequest {
+            target: StatusRequest { stream: self.claimed_stream().to_string(), ..self.target(report.shard) },
+            consumer: self.member.as_deref().map(str::to_owned),
+            report: ClaimReport {
+                holder: self.worker.as_ref().map(|worker| worker.holder).unwrap_or_default(),
+                lease: report.updates.last().and_then(|update| update.claim.lease),
+                visibility_ms: self.visibility.map_or(0, millis),
+                complete: report.complete,
+                leave: report.leave,
+                claims: report.updates.iter().map(update).collect(),
+            },
+        });
+        let call = Call::new(claims::NAME, Features::QUEUES, report.shard, Repeat::Read);
+        let read = |answer: &Message<'_>| read_response(claims::NAME, answer);
+        self.place.answer(call, |id| body.named(claims::NAME, id), read).await
+    }
+
+    async fn report_each(&self, updates: &[Update]) -> Response {
+        let is_ack = |update: &Update| update.action == ClaimAction::Ack;
+        let mut others = JoinSet::new();
+        for (place, update) in updates.iter().copied().enumerate().filter(|(_, update)| !is_ack(update)) {
+            let group = self.clone();
+            others.spawn(async move { (place, group.send_update(update).await) });
+        }
+        let acks: Vec<Claim> =
+            updates.iter().filter(|update| is_ack(update)).map(|update| update.claim).collect();
+        let mut acked = self.ack_all(&acks).await.into_iter().map(|acked| acked.map(|()| None));
+        let mut others = others.join_all().await;
+        others.sort_unstable_by_key(|(place, _)| *place);
+        let mut others = others.into_iter().map(|(_, result)| result);
+        let mut response = Response { per_claim: true, ..Response::default() };
+        for update in updates {
+            let Some(result) = (if is_ack(update) { acked.next() } else { others.next() }) else { break };
+            let is_last = self.pinned().iter().any(|pinned| update.claim.attempts >= pinned.attempts_max);
+            let outcome = result.map(|extended| {
+                response.visibility = extended.or(response.visibility);
+                match update.action {
+                    ClaimAction::Hold | ClaimAction::Isolate => ClaimOutcome::Held,
+                    ClaimAction::DeadLetter => ClaimOutcome::DeadLettered,
+                    ClaimAction::Nack(_) if is_last => ClaimOutcome::DeadLettered,
+                    _ => ClaimOutcome::Settled,
+                }
+            });
+            response.push(outcome);
+        }
+        response
+    }
+
+    /// Returns how long the claim lasts, if it was extended.
+    async fn send_update(&self, Update { claim, action }: Update) -> Result<Option<Duration>, RequestError> {
+        let controlled = self.place.features().await?.contains(Features::GROUP_CLAIM_CONTROL);
+        match action {
+            ClaimAction::Hold | ClaimAction::Isolate if controlled => {
+                return self.extend(claim, self.claim_time()).await.map(Some);
+            }
+            ClaimAction::Hold | ClaimAction::Isolate => {}
+            ClaimAction::Ack => self.ack(claim).await?,
+            ClaimAction::Nack(delay_ms) => {
+                let backoff = controlled.then(|| Backoff::WORKER.delay(claim.attempts));
+                self.nack(claim, delay_ms.map(Duration::from_millis).or(backoff)).await?;
+            }
+            ClaimAction::Release => self.release(claim).await?,
+            ClaimAction::DeadLetter => self.bury(claim).await?,
+        }
+        Ok(None)
+    }
+}
