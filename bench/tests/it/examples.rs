@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
 use crate::dev::{DEADLINE, Dev};
+use crate::group_safety::Queue;
 
 /// The records that the publish example sends.
 const RECORDS: usize = 10;
@@ -69,4 +70,15 @@ fn what_the_publish_example_sends_the_subscribe_example_prints() {
         let record = format!("record {number}");
         assert_eq!(by_shard.values().flatten().filter(|r| **r == record).count(), 2, "{printed:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_outbox_example_books_each_payment_once_and_in_order() {
+    let queue = Queue::start(2, &[]).await;
+    queue.run("cache create balances");
+    let output = example("outbox", &queue.dev, "q").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let mut lines = Vec::from_iter(str::from_utf8(&output.stdout).unwrap().lines());
+    lines.sort_by_key(|line| line.split(' ').next());
+    assert_eq!(lines, ["checking +70 = 70", "savings +500 = 500", "savings -200 = 300"]);
 }

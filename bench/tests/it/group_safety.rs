@@ -15,14 +15,14 @@ use crate::support::{until, within};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A durable stream `q` and its group `g`.
-struct Queue {
-    client: Client,
-    group: Group,
-    dev: Dev,
+pub struct Queue {
+    pub client: Client,
+    pub group: Group,
+    pub dev: Dev,
 }
 
 impl Queue {
-    async fn start(shards: u32, settings: &[&str]) -> Queue {
+    pub async fn start(shards: u32, settings: &[&str]) -> Queue {
         let args: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
         let dev = Dev::start(1, &args);
         dev.broker.create_durable_stream("q", shards).unwrap();
@@ -31,27 +31,27 @@ impl Queue {
     }
 
     /// Fills an empty shard with numbers, padded to `width` bytes.
-    async fn fill(&self, shard: u32, records: u64, width: usize) {
+    pub async fn fill(&self, shard: u32, records: u64, width: usize) {
         let record = |n: u64| Bytes::from(format!("{n}{}", " ".repeat(width)));
         let records: Vec<Bytes> = (0..records).map(record).collect();
         self.client.log("q").unwrap().publish_if(Target::Shard(shard), &records, Offset(0)).await.unwrap();
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(binary("felix").unwrap());
         command.args(line.split(' ')).arg("--dev").arg(self.dev.broker.ready_file()).stdout(Stdio::piped());
         command
     }
 
     /// Standard output and standard error of a command that succeeds.
-    fn run(&self, line: &str) -> (String, String) {
+    pub fn run(&self, line: &str) -> (String, String) {
         let output = self.command(line).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{line}: {stderr}");
         (String::from_utf8(output.stdout).unwrap(), stderr)
     }
 
-    fn json(&self, line: &str) -> Value {
+    pub fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{line} --output json")).0).unwrap()
     }
 
@@ -66,7 +66,7 @@ impl Queue {
         until("the new stream", width).await;
     }
 
-    async fn until_in_flight(&self, shard: u32, records: u64) {
+    pub async fn until_in_flight(&self, shard: u32, records: u64) {
         let in_flight =
             async || self.group.describe(shard).await.ok().filter(|info| info.in_flight == records);
         until("the number of claims", in_flight).await;

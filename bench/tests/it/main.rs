@@ -11,6 +11,7 @@ mod examples;
 mod group_leases;
 mod group_safety;
 mod group_shares;
+mod group_workers;
 mod hostile_bytes;
 mod hostile_tokens;
 mod identity;

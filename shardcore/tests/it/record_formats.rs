@@ -12,7 +12,7 @@ use felix_shardcore::projection::cache::record::{
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
 use felix_shardcore::projection::dedup::{Fingerprint, IdWindow};
-use felix_shardcore::projection::group::record::{self, Change};
+use felix_shardcore::projection::group::record::{self, Change, Setting};
 use felix_wire::client::WriteTag;
 use felix_wire::id::Offset;
 
@@ -99,4 +99,28 @@ fn tagged_cache_records_match_the_golden_file() {
 
     let restated = CacheRecord::Receipt { receipt: Receipt { at: Offset(0), ..receipt }, value: b"log" };
     assert_eq!(CacheRecord::decode(&golden("receipt", |out| restated.encode(out))), Ok(restated));
+}
+
+#[test]
+fn due_times_workers_and_settings_match_their_golden_files() {
+    let set = |setting, value| Change::Set { setting, value };
+    let changes = vec![
+        Change::Position { at: 41 },
+        Change::Attempts { at: 43, attempts: 2 },
+        Change::Due { at: 43, due_ms: 1_700_000_000_000 },
+        Change::Holder { holder: 0x0102_0304_0506_0708.into(), grace_ms: 8_000 },
+        set(Setting::Ordered, 1),
+        set(Setting::BlockOnDeadLetter, u64::MAX),
+        set(Setting::MaxAttempts, 7),
+        set(Setting::Visibility, 60_000),
+        set(Setting::Backoff, 0),
+        set(Setting::BackoffMax, 300_000),
+    ];
+    let files: [&[u8]; 2] =
+        [include_bytes!("../golden/group-changes.bin"), include_bytes!("../golden/group-changes-packed.bin")];
+    for (golden, encode) in files.into_iter().zip([record::encode, record::encode_packed]) {
+        let mut bytes = Vec::new();
+        encode("workers", &changes, &mut bytes);
+        assert_eq!((record::decode(golden), &bytes[..]), (Ok(("workers", changes.clone())), golden));
+    }
 }

@@ -7,7 +7,10 @@ use crate::test_log::TestLog;
 
 mod bounds;
 mod model;
+mod queues;
+mod records;
 
+const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A shard's groups and their log. No record of the shard is missing.
@@ -17,14 +20,17 @@ struct Shard {
     now: Tick,
     polls: u64,
     out: Vec<GroupOutput>,
+    /// The metadata of the records, repeated to fill the shard.
+    entries: Vec<Vec<u8>>,
 }
 
 impl Shard {
     fn new(records: u64, settings: GroupSettings) -> Shard {
         let mut core = GroupsCore::new(settings, Offset(0), Offset(0));
+        core.enabled = true;
         let mut out = Vec::new();
         core.shard_ends(Offset(records), Tick::ZERO, &mut out);
-        Shard { core, log: TestLog::default(), now: Tick::ZERO, polls: 0, out }
+        Shard { core, log: TestLog::default(), now: Tick::ZERO, polls: 0, out, entries: Vec::new() }
     }
 
     fn new_poll(&mut self, max: u32) -> Poll {
@@ -62,15 +68,21 @@ impl Shard {
                 match output {
                     GroupOutput::Empty(poll) => answers.push((poll, Vec::new())),
                     GroupOutput::Fetch(Fetch { poll, offsets }) => {
-                        let handed = self.core.fetched(poll, (&offsets, &[]), self.now, &mut self.out);
-                        let handed = handed.expect("it is wanted");
-                        answers.push((poll, handed.iter().map(|h| (h.offset.0, h.attempts)).collect()));
+                        answers.extend(self.read(poll, &offsets).map(|records| (poll, records)));
                     }
                 }
             }
         }
         self.append();
         answers
+    }
+
+    fn read(&mut self, poll: PollId, offsets: &[Offset]) -> Option<Vec<(u64, u32)>> {
+        let entry = |at: Offset| Some(&self.entries[(at.0 as usize).checked_rem(self.entries.len())?][..]);
+        let seen = offsets.iter().map(|&offset| Seen { offset, entry: entry(offset), appended_ms: 0 });
+        let taken = self.core.screen(poll, seen, self.now);
+        let handed = self.core.fetched(poll, (&taken, &[]), self.now, &mut self.out)?;
+        Some(handed.iter().map(|own| (own.offset.0, own.attempts)).collect())
     }
 
     /// Appends the pending changes.
@@ -136,9 +148,18 @@ impl Shard {
 
     fn restarted_with(&self, extent: Extent) -> Shard {
         let mut core = GroupsCore::new(self.core.settings, Offset(extent.start), Offset(extent.end));
+        let clock = Clock { now: self.now, steady_ms: self.now.as_micros() / 1_000 };
+        core.set_conditions(clock, &Timeline::default(), true);
         self.log.batches.iter().for_each(|batch| core.replay(batch).unwrap());
         core.replayed();
-        Shard { core, log: self.log.clone(), now: self.now, polls: self.polls, out: Vec::new() }
+        Shard {
+            core,
+            log: self.log.clone(),
+            now: self.now,
+            polls: self.polls,
+            out: Vec::new(),
+            entries: self.entries.clone(),
+        }
     }
 }
 
@@ -469,19 +490,18 @@ fn a_consumer_that_dies_with_all_claims_gives_them_back_in_bounded_steps() {
 
 #[test]
 fn delays_without_end_do_not_grow_what_a_group_holds() {
-    let settings = GroupSettings { in_flight_max: 100, attempts_max: 1_000, ..GroupSettings::default() };
-    let mut shard = Shard::new(1_000, settings);
-    loop {
-        let found = shard.poll(10);
-        if found.is_empty() {
-            break;
-        }
+    let mut shard = Shard::new(1_000_000, GroupSettings::default());
+    while let found @ [_, ..] = &shard.poll(512)[..] {
         for (at, attempts) in found {
-            shard.nack(at, attempts, 3_600 * SECOND).unwrap();
+            shard
+                .core
+                .nack("g", (Offset(*at), *attempts), (3_600 * SECOND, false), shard.now, &mut shard.out)
+                .unwrap();
         }
     }
-    assert_eq!((shard.info().owed, shard.info().in_flight), (100, 0));
-    shard.pass(3_600 * SECOND);
+    assert_eq!((shard.info().owed, shard.core.stalled_at()), (RETRIES_MAX as u64, Some(RETRIES_MAX)));
+    let mut shard = shard.restarted();
+    shard.pass(3_601 * SECOND);
     assert_eq!(shard.poll(1), [(0, 2)]);
 }
 
@@ -739,59 +759,4 @@ fn compact(shard: &mut Shard, segment: u64) {
         }
     }
     panic!("compaction does not end");
-}
-
-#[test]
-fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
-    let changes = [
-        Change::Forget,
-        Change::Position { at: u64::MAX },
-        Change::Done { base: 1, count: 2 },
-        Change::Attempts { at: 3, attempts: u32::MAX },
-        Change::Dead { base: 0, count: u64::MAX },
-        Change::Discard { base: 5, count: 1 },
-        Change::Redrive { at: 6 },
-        Change::Start { at: 7 },
-    ];
-    let mut bytes = Vec::new();
-    record::encode("gruppe ö", &changes, &mut bytes);
-    assert_eq!(record::decode(&bytes), Ok(("gruppe ö", changes.to_vec())));
-    for cut in 0..bytes.len() {
-        assert_ne!(record::decode(&bytes[..cut]), Ok(("gruppe ö", changes.to_vec())), "{cut}");
-    }
-    assert_eq!(record::decode(&[2, 1]), Err(RecordFault::Version(2)));
-    assert_eq!(record::decode(&[1, 2, 0]), Err(RecordFault::Kind(2)));
-    assert_eq!(record::decode(&[1, 1, 1, 0xff]), Err(RecordFault::Malformed("the name of a group")));
-    let empty_range = [&[1_u8, 1, 0, 3][..], &[0; 16]].concat();
-    assert_eq!(record::decode(&empty_range), Err(RecordFault::Malformed("a range of offsets")));
-    let mut rng = SimRng::new(7);
-    for _ in 0..100_000 {
-        let count = rng.below(4) as usize;
-        let mut bytes = vec![0; 4 + 17 * count];
-        rng.fill(&mut bytes);
-        bytes[..4].copy_from_slice(&[1, 1, 1, b'g']);
-        for change in bytes[4..].chunks_mut(17) {
-            change[0] %= 10;
-            change[2..9].iter_mut().filter(|_| rng.below(3) > 0).for_each(|byte| *byte = 0);
-            change[10..].iter_mut().filter(|_| rng.below(3) > 0).for_each(|byte| *byte = 0);
-        }
-        if let Ok((name, changes)) = record::decode(&bytes) {
-            let mut again = Vec::new();
-            record::encode(name, &changes, &mut again);
-            assert_eq!(again, bytes, "one encoding");
-        }
-        // Any log that replays yields usable groups.
-        let mut log = TestLog::default();
-        log.append(&[bytes], 0);
-        let mut core = GroupsCore::new(GroupSettings::default(), Offset(0), Offset(100));
-        match core.replay(&log.batches[0]) {
-            Ok(()) => {
-                core.replayed();
-                let poll = Shard::new(0, GroupSettings::default()).new_poll(10);
-                core.poll("g", poll, Tick::ZERO, &mut Vec::new()).unwrap();
-                core.shard_starts(Offset(50), Tick::ZERO, &mut Vec::new());
-            }
-            Err(bad) => assert_eq!(bad.offset, Offset(0)),
-        }
-    }
 }

@@ -95,6 +95,10 @@ impl Cluster {
         Ready::read(self.dev.ready_file()).unwrap()
     }
 
+    pub fn ready_file(&self) -> &Path {
+        self.dev.ready_file()
+    }
+
     pub fn node(&self, node: usize) -> Node {
         self.ready().nodes.swap_remove(node)
     }

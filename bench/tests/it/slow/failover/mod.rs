@@ -7,6 +7,7 @@ mod cloud;
 mod cluster;
 mod healing;
 pub mod health;
+mod jobs;
 mod keys;
 mod load;
 mod network;

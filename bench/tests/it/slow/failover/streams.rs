@@ -38,7 +38,8 @@ pub async fn groups(client: Client, stream: &str, rounds: Rounds) {
         handled.send_modify(|handled| handled.extend([record.payload]));
         std::future::ready(Settle::Ack)
     };
-    let worker = client.group(stream, "worker").unwrap().worker().run(handle, std::future::pending());
+    let worker =
+        client.group(stream, "worker").unwrap().worker().leased(true).run(handle, std::future::pending());
     let group = client.group(stream, "poller").unwrap();
     let consume = async {
         while let Some(round) = rounds.next().await {

@@ -17,6 +17,7 @@ enum Is {
     New,
     Ready,
     Claimed(Tick),
+    /// It stays so until a poll finds it due.
     Delayed(Tick),
     Done,
     Dead,
@@ -28,9 +29,11 @@ struct Record {
     attempts: u32,
     /// The attempt count in the log.
     recorded: u32,
+    /// The due time in the log.
+    due: Option<Tick>,
 }
 
-const NEW: Record = Record { is: Is::New, attempts: 0, recorded: 0 };
+const NEW: Record = Record { is: Is::New, attempts: 0, recorded: 0, due: None };
 
 struct History {
     rng: SimRng,
@@ -39,6 +42,8 @@ struct History {
     tail: u64,
     start: u64,
     position: u64,
+    /// Polls have passed the records below this.
+    reached: u64,
     lost: durable::Lost,
     /// The durable state at each earlier end of the group log.
     past: Vec<(Offset, Option<Durable>)>,
@@ -59,6 +64,7 @@ impl History {
             tail: 0,
             start: 0,
             position: 0,
+            reached: 0,
             lost: durable::Lost::default(),
             past: Vec::new(),
             met: BTreeMap::new(),
@@ -73,17 +79,13 @@ impl History {
         &mut self.records[at as usize]
     }
 
-    /// Ends the claims and delays that are due.
+    /// Ends the claims that are due.
     fn lapse(&mut self) {
         let now = self.shard.now;
         for record in &mut self.records {
-            match record.is {
-                Is::Claimed(until) if until <= now => {
-                    record.fail(Is::Ready);
-                    *self.met.entry("lapsed").or_default() += 1;
-                }
-                Is::Delayed(until) if until <= now => record.is = Is::Ready,
-                _ => {}
+            if matches!(record.is, Is::Claimed(until) if until <= now) {
+                record.fail(Is::Ready);
+                *self.met.entry("lapsed").or_default() += 1;
             }
         }
     }
@@ -99,13 +101,29 @@ impl History {
             if visibility.is_zero() { SETTINGS.visibility } else { visibility.min(SETTINGS.visibility_max) };
         let poll = Poll { visibility, ..self.shard.new_poll(max) };
         let in_flight = self.count(|is| matches!(is, Is::Claimed(_)));
-        let unfinished = in_flight + self.count(|is| matches!(is, Is::Ready | Is::Delayed(_)));
+        let (now, mut unfinished) = (self.shard.now, in_flight + self.count(|is| is == Is::Ready));
+        let is_due = |record: &&mut Record| matches!(record.is, Is::Delayed(until) if until <= now);
+        let mut due = Vec::from_iter(self.records.iter_mut().filter(is_due));
+        due.sort_by_key(|record| record.due);
+        for record in due.into_iter().take(SETTINGS.in_flight_max.saturating_sub(unfinished)) {
+            record.is = Is::Ready;
+            unfinished += 1;
+        }
         let room = (SETTINGS.in_flight_max - in_flight).min(max as usize);
         let (records, all) = (&self.records, self.start..self.tail);
         let of = |wanted: Is| all.clone().filter(move |at| records[*at as usize].is == wanted);
         let mut wanted: Vec<u64> = of(Is::Ready).take(room).collect();
         let fresh = (SETTINGS.in_flight_max.saturating_sub(unfinished)).min(room - wanted.len());
-        wanted.extend(of(Is::New).take(fresh));
+        let most = wanted.len() + fresh;
+        for at in Vec::from_iter(of(Is::New)) {
+            match self.at(at).due {
+                _ if wanted.len() == most => break,
+                Some(due) if due > now => self.at(at).is = Is::Delayed(due),
+                _ => wanted.push(at),
+            }
+        }
+        self.reached = wanted[most - fresh..].last().map_or(self.reached, |last| last + 1);
+        self.reached = if wanted.len() < most { self.tail } else { self.reached };
         let found = self.shard.poll_with(poll).expect("it does not wait");
         let other = offsets(&found).into_iter().find(|at| !wanted.contains(at));
         assert_eq!(offsets(&found), wanted, "{other:?} is {:?}", other.map(|at| self.records[at as usize]));
@@ -159,13 +177,17 @@ impl History {
         let right = attempts == 0 || attempts == known.attempts;
         assert_eq!(nacked.is_ok(), matches!(known.is, Is::Claimed(_)) && right, "{at} {known:?} {nacked:?}");
         if nacked.is_ok() {
-            let until = self.shard.now + delay.min(SETTINGS.visibility_max);
+            let until = self.shard.now + delay.min(SETTINGS.visibility_max) + MS;
             let then = if delay.is_zero() { Is::Ready } else { Is::Delayed(until) };
             if unread {
                 let record = self.at(at);
                 (record.attempts, record.is) = (record.attempts - 1, then);
             } else {
                 self.at(at).fail(then);
+            }
+            if self.at(at).is == Is::Delayed(until) {
+                self.at(at).due = Some(until);
+                self.at(at).is = if at < self.reached.max(self.position) { then } else { Is::New };
             }
             self.meet(if unread { "given back unread" } else { "nack" });
         }
@@ -199,7 +221,7 @@ impl History {
         for (at, record) in self.records.iter_mut().enumerate().filter(|(_, record)| record.is != Is::Dead) {
             *record = if (at as u64) < to { Record { is: Is::Done, ..NEW } } else { NEW };
         }
-        self.position = to;
+        (self.position, self.reached) = (to, to);
         self.meet("seek");
     }
 
@@ -219,10 +241,12 @@ impl History {
         let redriven: BTreeSet<u64> =
             self.shard.core.durable("g").map(|durable| durable.redriven().clone()).unwrap_or_default();
         self.shard = self.shard.restarted();
+        self.reached = self.position;
         for at in 0..self.tail {
             let record = self.at(at);
             if !matches!(record.is, Is::Done | Is::Dead) {
-                record.is = if redriven.contains(&at) { Is::Ready } else { Is::New };
+                record.is =
+                    if redriven.contains(&at) { record.due.map_or(Is::Ready, Is::Delayed) } else { Is::New };
                 record.attempts = record.recorded;
             }
         }
@@ -231,14 +255,19 @@ impl History {
 
     fn rest(&mut self) {
         self.pass(1_000);
-        let out = self.count(|is| matches!(is, Is::Claimed(_) | Is::Delayed(_)));
+        let out = self.count(|is| matches!(is, Is::Claimed(_)));
         assert_eq!(out, 0, "everything lapses");
         self.shard.now += 700 * SECOND;
         self.shard.core.rest(self.shard.now);
         self.shard.core.rest(self.shard.now);
+        if self.count(|is| matches!(is, Is::Delayed(_))) > 0 {
+            return;
+        }
         let position = self.position;
+        self.reached = position;
         for (at, record) in self.records.iter_mut().enumerate().filter(|(_, record)| record.is == Is::Ready) {
-            record.is = if (at as u64) < position { Is::Ready } else { Is::New };
+            record.is =
+                if (at as u64) < position { record.due.map_or(Is::Ready, Is::Delayed) } else { Is::New };
         }
     }
 
@@ -253,10 +282,12 @@ impl History {
         while self.position < self.tail && matches!(self.at(self.position).is, Is::Done | Is::Dead) {
             self.position += 1;
         }
+        let any_delayed = self.count(|is| matches!(is, Is::Delayed(_))) > 0;
+        let ahead = self.records[self.position as usize..self.tail as usize].iter();
         let info = GroupInfo {
             committed: Some(Offset(self.position)),
             tail: Offset(self.tail),
-            lag: self.tail - self.position,
+            lag: ahead.filter(|record| !any_delayed || record.is != Is::Done).count() as u64,
             in_flight: self.count(|is| matches!(is, Is::Claimed(_))) as u64,
             owed: self.count(|is| matches!(is, Is::Ready | Is::Delayed(_))) as u64,
             dead_letters: self.count(|is| is == Is::Dead) as u64,
@@ -322,7 +353,7 @@ impl Record {
         if self.attempts >= SETTINGS.attempts_max {
             *self = Record { is: Is::Dead, ..NEW };
         } else {
-            self.recorded = self.attempts;
+            (self.recorded, self.due) = (self.attempts, None);
             self.is = then;
         }
     }
