@@ -1,6 +1,6 @@
 //! Publishes a record to `orders`, then consumes the stream as a queue. Needs a running `felix dev`.
 
-use felix_sdk::{Client, Delivery, Settle};
+use felix_sdk::{Client, Job};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -10,10 +10,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let receipt = publisher.send("hello", Some("customer-1".into())).await?;
     println!("stored at {:?}", receipt.await?.offset);
 
-    let handle = |record: Delivery| async move {
-        println!("{:?}", record.payload);
-        Settle::Ack
-    };
-    client.group("orders", "billing")?.worker().concurrency(8).run(handle, std::future::pending()).await?;
+    async fn handle(job: Job) -> Result<(), std::str::Utf8Error> {
+        println!("{:?}", str::from_utf8(&job.delivery.payload)?);
+        Ok(())
+    }
+    client.group("orders", "billing")?.worker().concurrency(8).run_jobs(handle, std::future::pending()).await?;
     Ok(())
 }
