@@ -4,7 +4,7 @@ CARGO ?= cargo
 # Where `make demo` and `make deb` find the binaries. Only the default directory is built first.
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
-ALL := --workspace --all-features
+ALL := --workspace --features admin,cli,otel,peers,serde,sim,tracing
 # A test declares its tier with an enclosing module in Rust, and with a marker in Python.
 SLOW := test(/(^|::)slow::/)
 LONG := test(/(^|::)long::/)

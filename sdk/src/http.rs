@@ -117,7 +117,7 @@ impl Http {
     }
 
     fn over(urls: Vec<String>, roots: RootCerts) -> Http {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::new(crate::tls::default_provider());
         let agent = Agent::config_builder()
             .http_status_as_error(false)
             .proxy(None)

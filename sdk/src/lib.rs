@@ -52,12 +52,16 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
+//! | `aws-lc-rs` (default), `ring` | The crypto provider; enable only the one that your other rustls users enable |
 //! | `serde` | `Serialize` and `Deserialize` for [`Positions`] |
 //! | `tracing` | Logs of connections and retries, under the target `felix_sdk` |
 //! | `refresh` | Token renewal with a service key or refresh token |
 //! | `admin` | Creating and listing streams and caches |
 
 #![warn(missing_debug_implementations)]
+
+#[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
+compile_error!("felix-sdk needs a crypto provider; enable its `aws-lc-rs` or `ring` feature");
 
 mod address;
 #[cfg(feature = "admin")]

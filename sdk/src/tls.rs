@@ -15,7 +15,11 @@ use quinn::{ClientConfig, ConnectionId, IdleTimeout, MtuDiscoveryConfig, Transpo
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
+#[cfg(feature = "aws-lc-rs")]
+pub(crate) use rustls::crypto::aws_lc_rs::default_provider;
+#[cfg(not(feature = "aws-lc-rs"))]
+pub(crate) use rustls::crypto::ring::default_provider;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -80,7 +84,7 @@ impl Transport {
         name_is_configured: bool,
         congestion: CongestionControl,
     ) -> Result<Self, Error> {
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let provider = Arc::new(default_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| Error::config(format!("TLS 1.3 is not available: {e}")))?;
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn the_first_connection_id_names_the_core_and_differs_each_time() {
-        let provider = aws_lc_rs::default_provider();
+        let provider = default_provider();
         let one = first_connection_id(&provider, 3);
         let two = first_connection_id(&provider, 3);
         assert_eq!((one[0], two[0], one.len()), (3, 3, FIRST_CID_LEN));

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+#[cfg(not(feature = "ring"))]
 use aws_lc_rs::{hkdf, hmac};
 use bytes::Bytes;
 use felix_wire::quic::{Backlog, CloseAware};
@@ -19,6 +20,8 @@ use quinn_proto::{
     ClientConfig, ConnectionId, Endpoint, EndpointConfig, Incoming, NoneTokenStore, ServerConfig, Side,
     TimeSource, VarInt,
 };
+#[cfg(feature = "ring")]
+use ring::{hkdf, hmac};
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 

@@ -22,7 +22,7 @@ impl ClientCertificate {
         let chain = CertificateDer::pem_slice_iter(&read(&self.chain)?).flatten().collect();
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
             .map_err(|_| invalid(&self.key, "it has no private key".to_owned()))?;
-        CertifiedKey::from_der(chain, key, &rustls::crypto::aws_lc_rs::default_provider())
+        CertifiedKey::from_der(chain, key, &crate::tls::default_provider())
             .map_err(|error| invalid(&self.chain, error.to_string()))
     }
 }
