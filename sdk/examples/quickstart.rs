@@ -14,6 +14,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("{:?}", str::from_utf8(&job.delivery.payload)?);
         Ok(())
     }
-    client.group("orders", "billing")?.worker().concurrency(8).run_jobs(handle, std::future::pending()).await?;
+    client
+        .group("orders", "billing")?
+        .worker()
+        .concurrency(8)
+        .run_jobs(handle, std::future::pending())
+        .await?;
     Ok(())
 }

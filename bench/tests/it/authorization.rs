@@ -184,3 +184,27 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_reports_claims_and_reads_settings_but_cannot_change_them() {
+    let world = World::start(&[]);
+    let client = world.client_of("good").await;
+    let target =
+        json!({"tenant_id": TENANT, "namespace": NAMESPACE, "stream": "good", "shard": 0, "group": "g"});
+    let report = json!({"holder": 1, "visibility_ms": 0, "complete": false, "leave": false, "claims": []});
+    for action in ["stream.subscribe", "stream.publish"] {
+        let permission = format!("{action}:stream:{TENANT}/{NAMESPACE}/good");
+        let token = world.plane.token(TENANT, action, &[&permission], 3_600, "felix-broker");
+        let mut line = client.authed(TENANT, &token).await;
+        for (name, body) in [
+            ("group_claims", json!({"target": target, "report": report})),
+            ("group_details", json!({"target": target})),
+            ("group_details", json!({"target": target, "set": {}})),
+            ("group_details", json!({"target": target, "set": {}, "inherit": true})),
+        ] {
+            line.send(&json!({"type": "extension", "name": name, "request_id": 1, "body": body})).await;
+            let allowed = action == "stream.subscribe" && body["set"].is_null();
+            assert_eq!(line.json().await["code"] != "forbidden", allowed, "{action}: {body}");
+        }
+    }
+}

@@ -167,6 +167,7 @@ def test_a_backup_restores_into_an_empty_cluster_with_its_groups(broker, history
         history.consume("workers", position, shard)
     with broker.consumer("readers") as consumer:
         consumer.commit(offsets=[TopicPartition("history", *at) for at in enumerate(POSITIONS)], asynchronous=False)
+    broker.run("group create history ordered --ordered --max-attempts 7")
     broker.run("stream backup history")
     first = history.objects("backups")
     history.offload(MIB // 4)
@@ -177,6 +178,8 @@ def test_a_backup_restores_into_an_empty_cluster_with_its_groups(broker, history
     spare.run("stream restore history --store archive")
     restored = Stream(spare, "history", history.sent)
     assert spare.json(f"state get history {KEYS[0]} owner")["value"] == KEYS[0]
+    settings = [shard["settings"] for shard in spare.json("group describe history ordered")]
+    assert [(own["ordered"], own["max_attempts"]) for own in settings] == [(True, 7)] * 2
     for shard, position in enumerate(POSITIONS):
         assert restored.consume("workers", 3, shard) == history.sent[shard][position : position + 3]
     with spare.consumer("readers") as consumer:

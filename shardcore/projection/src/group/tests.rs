@@ -255,7 +255,7 @@ fn what_lapses_or_is_given_back_goes_out_before_what_is_new_with_one_attempt_mor
     assert_eq!((shard.info().owed, shard.poll(10)), (1, vec![]));
     assert_eq!(shard.pass(4 * SECOND), []);
     assert_eq!(shard.poll(1), [(2, 2)]);
-    shard.pass(SECOND);
+    shard.pass(SECOND + MS);
     assert_eq!(shard.poll(1), [(3, 3)]);
     assert_eq!(shard.restarted().poll(4), [(0, 2), (1, 2), (2, 2), (3, 3)], "attempts are kept");
 }
@@ -269,7 +269,7 @@ fn a_record_that_is_given_back_unread_was_not_attempted() {
         shard.give_back((0, 1), (Duration::ZERO, true)).unwrap();
         assert_eq!(shard.poll(2), [(0, 1), (1, 2)]);
         shard.give_back((1, 2), (SECOND, true)).unwrap();
-        shard.pass(SECOND);
+        shard.pass(SECOND + MS);
     }
     assert_eq!(shard.restarted().poll(3), [(0, 1), (1, 2), (2, 1)]);
     assert!(shard.dead().is_empty());
@@ -388,7 +388,7 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
     shard.poll(9);
     shard.nack(3, 1, 50 * SECOND).unwrap();
     let (fifth, _) = wait(&mut shard, 9);
-    assert_eq!(shard.pass(5 * SECOND), [(fifth, vec![(1, 3)])], "a delay has ended");
+    assert_eq!(shard.pass(5 * SECOND + MS), [(fifth, vec![(1, 3)])], "a delay has ended");
     let (sixth, _) = wait(&mut shard, 9);
     shard.pass(20 * SECOND);
     shard.ack(1).unwrap();
