@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_sdk::{
-    Delivery, Group, GroupSettings, Job, Offset, Record, RequestError, SeekTo, Settle, WorkerBuilder,
-    WorkerEvent, WorkerReport,
+    Delivery, Group, GroupSettings, Job, KeyMapping, Offset, Record, RequestError, SeekTo, Settle,
+    WorkerBuilder, WorkerEvent, WorkerReport, shard_for,
 };
 use serde_json::json;
 use tokio::sync::{Barrier, mpsc, oneshot};
@@ -228,7 +228,7 @@ async fn settings_are_checked_merged_and_passed_to_added_shards() {
     for (line, error) in [
         ("create q g --visibility 2d", "limit of 43200s"),
         ("create q g --block-on-dead-letter", "only in an ordered group"),
-        ("set q g --ordered", "no such group"),
+        ("set q g --ordered", "no group `g`"),
     ] {
         let output = queue.command(&format!("group {line}")).output().unwrap();
         assert!(
@@ -247,4 +247,31 @@ async fn settings_are_checked_merged_and_passed_to_added_shards() {
         .await;
     queue.run("group set q g --reset");
     assert_eq!(queue.group.settings().await, Ok(GroupSettings::default()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocking_dead_letter_holds_back_its_key_on_an_added_shard() {
+    let queue = Queue::start(1, &[]).await;
+    queue.run("group create q g --ordered --block-on-dead-letter --max-attempts 1");
+    let job = |value: &'static str| Record::new(value).key(key_of_second_shard());
+    queue.send(job("first")).await;
+    queue.run("group poll q g");
+    queue.run("group nack q g 0/0");
+    queue.run("stream set q --shards 2");
+    queue.send(job("second")).await;
+    until("a warning", async || queue.run("group describe q g").1.find("the first is 0/0")).await;
+    let mut worker = Worker::start(queue.group.worker());
+    worker.event(|event| *event == WorkerEvent::AddedShardsWait { older_shard: 0 }).await;
+    queue.run("group dead redrive q g --all");
+    worker.ack_next("first").await;
+    worker.ack_next("second").await;
+}
+
+fn key_of_second_shard() -> String {
+    let moves = |key: &String| {
+        [KeyMapping::Modulo, KeyMapping::JumpHash]
+            .iter()
+            .all(|mapping| shard_for(Some(key.as_bytes()), 2, *mapping).get() == 1)
+    };
+    (0..100).map(|number| number.to_string()).find(moves).unwrap()
 }

@@ -4,15 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_wire::client::group::details::Details;
 use felix_wire::id::Offset;
 use tokio::sync::{Mutex, watch};
 
 use crate::group::Group;
+use crate::group::worker::job::WorkerEvent;
 use crate::leaders::Finished;
 use crate::request::RequestError;
 
 /// How often the group's position in an older shard is read.
 const POSITION_POLL: Duration = Duration::from_millis(200);
+/// A worker reports a wait of this many reads.
+const QUIET_POLLS: u64 = 10;
 
 /// Decides which shards may be polled.
 pub(crate) struct Order {
@@ -56,18 +60,23 @@ impl Order {
         tokio::select! {
             biased;
             _ = changes.wait_for(|open| shard < *open) => {}
-            () = self.open_shards(group) => {}
+            () = self.open_shards(group, options.ordered) => {}
         }
         Ok(())
     }
 
-    async fn open_shards(&self, group: &Group) {
+    async fn open_shards(&self, group: &Group, ordered: bool) {
         let _one = self.reading.lock().await;
         loop {
             let open = *self.open.borrow();
             let Finished { boundaries, to } = group.place.leaders.growth_from(open).await;
             for (shard, boundary) in (0..).zip(boundaries) {
-                while !has_passed(group, shard, Offset(boundary)).await {
+                let mut polls = 0_u64;
+                while !has_passed(group, shard, Offset(boundary), ordered).await {
+                    polls += 1;
+                    if polls == QUIET_POLLS {
+                        group.emit(|| WorkerEvent::AddedShardsWait { older_shard: shard });
+                    }
                     tokio::time::sleep(POSITION_POLL).await;
                 }
             }
@@ -77,12 +86,35 @@ impl Order {
 }
 
 /// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
-async fn has_passed(group: &Group, shard: u32, boundary: Offset) -> bool {
+async fn has_passed(group: &Group, shard: u32, boundary: Offset, ordered: bool) -> bool {
     let committed = match group.describe(shard).await {
         Ok(info) => Ok(info.committed),
         // This costs the broker more, but needs no permission to manage the group.
         Err(_) => group.details(shard).await.map(|details| details.committed),
     };
-    committed.is_ok_and(|committed| committed.unwrap_or(Offset(0)) >= boundary)
-        || group.status(shard).await.is_ok_and(|status| status.lag == Some(0) || status.start >= boundary)
+    let has_passed = committed.is_ok_and(|committed| committed.unwrap_or(Offset(0)) >= boundary)
+        || group.status(shard).await.is_ok_and(|status| status.lag == Some(0) || status.start >= boundary);
+    let frees_keys = |details: Details| details.first_dead_holder.is_none_or(|first| first >= boundary);
+    has_passed && (!ordered || group.details(shard).await.is_ok_and(frees_keys))
+}
+
+#[cfg(feature = "cli")]
+impl Group {
+    /// A warning, if the consumers of this ordered group cannot start on shards that were added.
+    pub(crate) async fn added_shards_warning(&self) -> Result<Option<String>, RequestError> {
+        for step in self.place.leaders.route().await?.growth.iter() {
+            for (shard, boundary) in (0..).zip(&step.boundaries) {
+                if !has_passed(self, shard, Offset(*boundary), true).await {
+                    let Details { committed, first_dead_holder, .. } = self.details(shard).await?;
+                    let first = first_dead_holder.into_iter().chain(committed).min().unwrap_or_default();
+                    return Ok(Some(format!(
+                        "warning: the ordered group `{}` reads the shards from {} on only after every older record is \
+                         settled, even a delayed one or a blocking dead letter; the first is {shard}/{first}",
+                        self.name, step.from
+                    )));
+                }
+            }
+        }
+        Ok(None)
+    }
 }

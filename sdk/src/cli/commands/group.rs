@@ -270,7 +270,8 @@ impl Verb {
                 show_positions(context.format, &positions)
             }
             Verb::Set { group, settings, reset, .. } => {
-                let options = group.with(context, async |group| settings.change(group, reset).await)?;
+                let options =
+                    group.with(context, async |own| settings.change(own, &group.group, reset).await)?;
                 match context.format {
                     Format::Json => context.format.one(&options),
                     _ => print_line(&settings::show(options)),
@@ -425,7 +426,7 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
             backlogs.push(Backlog::of(group.details(shard).await?));
         }
         if backlogs.iter().any(|backlog| *backlog != Backlog::default()) {
-            Backlog::remark(&backlogs);
+            Backlog::remark(group, &backlogs).await?;
             infos.iter_mut().zip(backlogs).for_each(|(info, backlog)| info.backlog = Some(backlog));
         }
         Ok(infos)

@@ -108,5 +108,5 @@ fn deliver_at(text: &str) -> Result<SystemTime, String> {
     if text.trim().get(4..5) != Some("-") {
         return Err("expected a time such as 2026-03-01T09:00:00Z; for a duration, use --delay".to_owned());
     }
-    moment::since_1970(text)
+    moment::since_1970(text).map_err(|why| why.replace("10m (ago), ", ""))
 }

@@ -66,6 +66,11 @@ pub enum WorkerEvent {
         /// The error.
         error: RequestError,
     },
+    /// To keep keys in order, shards that were added are not polled until the older records are settled.
+    AddedShardsWait {
+        /// A shard that still has such records.
+        older_shard: u32,
+    },
     /// The group is ordered, but a shard's records have no stored keys. Reported once.
     MissingKeys,
 }

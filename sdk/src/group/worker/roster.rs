@@ -86,6 +86,8 @@ struct Shard {
     interval: Duration,
     visibility: Duration,
     awaited: bool,
+    /// Records that arrive before this may have been released, because a complete list overtook them.
+    doubted_until: Instant,
     used_at: Instant,
 }
 
@@ -138,21 +140,22 @@ impl Roster {
             interval,
             visibility,
             awaited: false,
+            doubted_until: now,
             used_at: now,
         });
-        let is_retry = claim.attempts > 1;
+        let needs_check = claim.attempts > 1 || now < shard.doubted_until;
         let entry = Entry {
             update: Update { claim, action: ClaimAction::Hold },
-            check: if is_retry { Check::Pending } else { Check::Clear },
+            check: if needs_check { Check::Pending } else { Check::Clear },
             polled: Some(Polled { delivery, entry }),
             place: Some(place),
             confirmed: now,
             lost: watch::Sender::new(false),
-            changed: is_retry,
+            changed: needs_check,
         };
         self.serials += 1;
         shard.entries.insert(self.serials, entry);
-        shard.changed |= is_retry;
+        shard.changed |= needs_check;
         shard.used_at = now;
         self.waiting.push_back(Key { shard: claim.shard, serial: self.serials });
     }
@@ -185,7 +188,10 @@ impl Roster {
     /// A handler has ended. Its claim is settled, unless it was lost.
     pub fn finished(&mut self, key: Key, claim: Claim, action: ClaimAction) {
         self.running.remove(&(claim.shard, claim.offset));
-        self.suspect.take_if(|own| *own == key);
+        // Until its settlement arrives, another job's crash would still dead-letter a suspect.
+        let is_lost =
+            self.shards.get(&key.shard).is_none_or(|shard| !shard.entries.contains_key(&key.serial));
+        self.suspect.take_if(|own| *own == key && is_lost);
         self.set(key, action);
     }
 
@@ -222,7 +228,9 @@ impl Roster {
         if entry.polled.is_some() {
             self.stop_waiting(key);
         }
-        if !entry.is_finished() {
+        if entry.is_finished() {
+            self.suspect.take_if(|own| *own == key);
+        } else {
             entry.lost.send_replace(true);
         }
         self.ended.push(Ended { update: entry.update, outcome });
@@ -271,6 +279,9 @@ impl Roster {
             shard.heartbeat_at = shard.heartbeat_at.min(sent_at + shard.interval);
         }
         shard.awaited = response.awaited;
+        if shard.awaited {
+            shard.doubted_until = now + LINGER;
+        }
         let is_fatal = response
             .error
             .iter()
@@ -295,6 +306,7 @@ impl Roster {
             if entry.is_finished() && entry.update == *sent {
                 // The next heartbeat repeats the settlement. Meanwhile, other shards can use its handler.
                 entry.place = None;
+                self.suspect.take_if(|own| own.serial == serial);
                 let is_hopeless = outcome.is_some() || now - entry.confirmed >= shard.visibility;
                 ended.extend((is_fatal || self.closing && is_hopeless).then_some((serial, None)));
             }
@@ -387,6 +399,8 @@ mod tests {
         let suspect = roster.start().unwrap();
         assert!(roster.start().is_none());
         ack(&mut roster, &suspect);
+        assert!(roster.start().is_none());
+        answer(&mut roster, &[Settled], now);
         assert_eq!(roster.start().unwrap().polled.delivery.claim.offset, Offset(2));
     }
 
@@ -415,5 +429,11 @@ mod tests {
         roster.answered(&early, &Response { awaited: true, ..Response::default() }, now);
         let next = roster.due(now).remove(0);
         assert_eq!((early.complete, next.complete, next.updates.len()), (false, true, 2));
+        add(&mut roster, 2, 1, now);
+        assert_eq!(
+            std::iter::from_fn(|| roster.start()).count(),
+            2,
+            "a record that the list lacks is checked first"
+        );
     }
 }

@@ -601,7 +601,7 @@ impl GroupsCore {
     }
 
     /// Moves a group, or creates it at that position, and voids its claims. With `if_new`, only a group without a
-    /// position is moved. Returns the position and whether it moved. Like an ack, the reply waits for changes to
+    /// position or claims is moved. Returns the position and whether it moved. Like an ack, the reply waits for changes to
     /// settle.
     ///
     /// # Errors

@@ -232,12 +232,16 @@ impl Group {
         }
     }
 
+    /// Starts a group without a position at the oldest record.
+    fn log_position(&mut self, extent: Extent) {
+        if self.durable.position().is_none() {
+            self.change(Change::Position { at: extent.start }, extent);
+        }
+    }
+
     fn change(&mut self, change: Change, extent: Extent) {
-        let first = matches!(change, Change::Position { .. } | Change::Forget | Change::Set { .. });
-        if self.durable.position().is_none() && !first {
-            let at = Change::Position { at: extent.start };
-            self.durable.apply(at);
-            self.changes.push(at);
+        if !matches!(change, Change::Position { .. } | Change::Forget | Change::Set { .. }) {
+            self.log_position(extent);
         }
         self.durable.apply(change);
         self.changes.push(change);
@@ -408,6 +412,10 @@ impl Group {
     /// Moves the position and voids all claims; dead letters stay. Returns the position and whether it moved.
     pub fn seek(&mut self, to: u64, if_new: bool, (now, extent): (Tick, Extent)) -> (u64, bool) {
         self.used = now;
+        if if_new && !self.claims.is_empty() {
+            // Moving a group that is in use would skip or repeat its records.
+            self.log_position(extent);
+        }
         if let Some(position) = self.durable.position().filter(|_| if_new) {
             return (position, false);
         }

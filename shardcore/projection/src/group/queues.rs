@@ -43,7 +43,7 @@ impl GroupSettings {
         } else if options.max_attempts == Some(0) {
             Err(GroupRefused::Setting("a group needs at least one attempt"))
         } else if options.backoff_max_ms.is_some_and(|max| options.backoff_ms > Some(max)) {
-            Err(GroupRefused::Setting("the backoff exceeds the maximum backoff"))
+            Err(GroupRefused::Setting("the first backoff exceeds the longest; raise --backoff-max"))
         } else if options.block_on_dead_letter && !options.ordered {
             Err(GroupRefused::Setting("dead letters can block their keys only in an ordered group"))
         } else {

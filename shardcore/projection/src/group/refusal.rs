@@ -49,7 +49,9 @@ pub enum GroupRefused {
     Setting(&'static str),
     #[error("a group's visibility timeout must be at least {VISIBILITY_MIN:?}")]
     TooShort,
-    #[error("a group's visibility timeout and backoff must not exceed the broker's limit of {max:?}")]
+    #[error(
+        "a group's visibility timeout and backoff must not exceed the limit of {max:?} (group_max_visibility_ms)"
+    )]
     TooLong { max: Duration },
 }
 

@@ -79,6 +79,8 @@ pub struct Details {
     pub settings: GroupOptions,
     /// The group's position, if it has one.
     pub committed: Option<Offset>,
+    /// The first redriven record or blocking dead letter. It holds its key even if it is below the position.
+    pub first_dead_holder: Option<Offset>,
     /// The broker shortens longer nack delays to this.
     pub nack_delay_max_ms: u64,
     /// Records that the group has reached and that are not due yet.

@@ -58,7 +58,7 @@ impl SettingsArgs {
     }
 
     /// Changes an existing group, and returns its settings.
-    pub async fn change(self, group: &Group, reset: bool) -> Outcome<GroupOptions> {
+    pub async fn change(self, group: &Group, name: &str, reset: bool) -> Outcome<GroupOptions> {
         if self == Self::default() && !reset {
             return Err(Failure::usage(
                 "name a setting to change, such as --max-attempts 10, or pass --reset",
@@ -73,7 +73,10 @@ impl SettingsArgs {
                 return Ok(options);
             }
         }
-        Err(Failure::new(Kind::NotFound, "there is no such group; create it with `felix group create`"))
+        Err(Failure::new(
+            Kind::NotFound,
+            format!("there is no group `{name}`; create it with `felix group create`"),
+        ))
     }
 }
 
@@ -130,8 +133,8 @@ impl Backlog {
     }
 
     /// Prints the settings, the keys that block most, and any warnings. `shards` is in shard order.
-    pub fn remark(shards: &[Backlog]) {
-        let Some(settings) = shards.first().map(|first| first.settings) else { return };
+    pub async fn remark(group: &Group, shards: &[Backlog]) -> Outcome {
+        let Some(settings) = shards.first().map(|first| first.settings) else { return Ok(()) };
         if !settings.is_default() {
             remark(&show(settings));
         }
@@ -157,5 +160,9 @@ impl Backlog {
         for (shard, BlockingKey { key, offset, blocked, .. }) in keys.into_iter().take(5) {
             remark(&format!("key `{}`: {blocked} record(s) wait for {shard}/{offset}", input::escape(key)));
         }
+        if settings.ordered {
+            group.added_shards_warning().await?.inspect(|warning| remark(warning));
+        }
+        Ok(())
     }
 }

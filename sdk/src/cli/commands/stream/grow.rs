@@ -64,6 +64,9 @@ pub(super) fn extend_groups(settings: &Settings, before: &Stream, after: &Stream
                 group.inherit(shard, options).await?;
                 group.seek_to(shard, SeekTo::Earliest, true).await?;
             }
+            if options.ordered {
+                group.added_shards_warning().await?.inspect(|warning| remark(warning));
+            }
         }
         Ok(())
     });

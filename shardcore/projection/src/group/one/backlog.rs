@@ -330,9 +330,11 @@ impl Group {
         let mut delayed = 0;
         let next_due_ms =
             indexed.chain(unreached).filter(|due_ms| *due_ms > now_ms).inspect(|_| delayed += 1).min();
+        let dead = self.durable.dead().offsets().next().filter(|at| self.durable.needs_key(*at));
         Details {
             settings: self.durable.options(),
             committed: self.durable.position().map(Offset),
+            first_dead_holder: dead.iter().chain(self.durable.redriven().first()).min().copied().map(Offset),
             nack_delay_max_ms: 0,
             delayed,
             next_due_ms,

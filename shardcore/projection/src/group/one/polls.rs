@@ -287,6 +287,9 @@ impl Group {
         if let Some(holder) = request.poll.holder.filter(|_| !handed.is_empty()) {
             self.register(holder, request.visibility, now, extent);
         }
+        if request.reads_on {
+            self.log_position(extent);
+        }
         let overtime = if std::mem::take(&mut request.reads_on) { OVERTIME } else { Duration::ZERO };
         if handed.is_empty() && request.until + overtime > now {
             let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);

@@ -283,3 +283,17 @@ fn a_crash_dead_letters_only_a_record_that_ran_alone() {
     shard.pass(30 * SECOND);
     assert_eq!((shard.dead(), shard.work(2, 2)), (vec![0], vec![(1, 2)]));
 }
+
+#[test]
+fn creating_a_group_that_has_only_claims_or_delays_does_not_move_it() {
+    for due in [None, Some(HOUR)] {
+        let mut shard = Shard::new(3, GroupSettings::default());
+        shard.entries = vec![entry(None, due)];
+        shard.take();
+        assert_eq!(
+            shard.core.seek("g", (Seek::Latest, true), shard.now, &mut shard.out),
+            Ok((Offset(0), false))
+        );
+        assert_eq!(shard.info().in_flight + shard.info().owed, 3);
+    }
+}
