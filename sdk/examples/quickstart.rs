@@ -14,11 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("{:?}", str::from_utf8(&job.delivery.payload)?);
         Ok(())
     }
-    client
-        .group("orders", "billing")?
-        .worker()
-        .concurrency(8)
-        .run_jobs(handle, std::future::pending())
-        .await?;
+    let worker = client.group("orders", "billing")?.worker().concurrency(8);
+    worker.run_jobs(handle, std::future::pending()).await?;
     Ok(())
 }

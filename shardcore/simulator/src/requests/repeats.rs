@@ -1,5 +1,5 @@
 //! Sends each write with an id or tag, and repeats it until it has a result, and often again afterwards. The histories
-//! record one operation, so their checks fail if a repeat is applied. Scope: one [`Repeater`] per request stream.
+//! record one operation, so their checks fail if a repeat is applied. Scope: one `Repeater` per request stream.
 //! Invariants: one write is open at a time; every response to it has the same result.
 
 use std::num::NonZeroU64;
