@@ -26,7 +26,7 @@ use crate::flags::Flags;
 use crate::frame::{DecodeError, Frame, FrameHeader, HEADER_LEN};
 use crate::generated::request::felix::request as fb;
 
-pub use answer::encode_value;
+pub use answer::{encode_cache_ok, encode_value};
 pub use key_heads::KeyHeads;
 pub use page::{PageRecord, encode_page};
 

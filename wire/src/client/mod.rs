@@ -43,7 +43,7 @@ use crate::frame::{DecodeError, FrameHeader, HEADER_LEN};
 use crate::id::RequestId;
 
 pub use auth::{Auth, AuthOk};
-pub use binary::{Form, KeyHeads, PageRecord, encode_page, encode_value};
+pub use binary::{Form, KeyHeads, PageRecord, encode_cache_ok, encode_page, encode_value};
 pub use cache::{
     CacheCondition, CacheConditionResult, CacheDelete, CacheDeleteIf, CacheEvent, CacheGet, CacheOk,
     CachePut, CachePutIf, CacheValue, CacheWatch, CacheWatchLagged, CacheWatchStarted,

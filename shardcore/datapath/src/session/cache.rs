@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use felix_wire::client::{
     CacheCondition, CacheConditionResult, CacheOk, CacheShards, CacheShardsView, CacheValue, CounterValue,
-    Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, WriteTag, encode_value,
+    Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, WriteTag, encode_cache_ok, encode_value,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
@@ -202,9 +202,7 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
             let version = version.filter(|_| versions).map(|version| version.0);
             encode_value((request_id, version), value.map(|value| &**value), stream.answer_at_once());
         }
-        Served::Now(KeyReply::Written) => {
-            Message::CacheOk(CacheOk { request_id }).encode_frame_as(Form::Binary, stream.answer_at_once());
-        }
+        Served::Now(KeyReply::Written) => encode_cache_ok(request_id, stream.answer_at_once()),
         _ => return false,
     }
     cx.counters.add(Counter::Asks, 1);

@@ -158,3 +158,10 @@ fn value_head(found: bool, version: Option<u64>) -> Option<usize> {
         (false, Some(_)) => None,
     }
 }
+
+/// Appends a binary `cache_ok` without building the message.
+pub fn encode_cache_ok(request_id: RequestId, out: &mut BytesMut) {
+    if write_head(0, (request_id, None), (0, 0), out).is_none() {
+        Message::CacheOk(CacheOk { request_id }).encode_frame_as(Form::Binary, out);
+    }
+}
