@@ -6,6 +6,7 @@
 //! Not here: what a request does (`projection::group`), admitting requests (`host`).
 
 mod ahead;
+mod blocked;
 mod compact;
 mod fetch;
 mod unsaved;
@@ -34,6 +35,7 @@ use crate::projection::group::{
 };
 use crate::store::LogAt;
 use ahead::Ahead;
+use blocked::Blocked;
 use fetch::Fetching;
 use unsaved::{Saved, Unsaved};
 
@@ -70,6 +72,7 @@ pub struct GroupShard {
     next_poll: u64,
     fetches: Slab<Fetching>,
     ahead: Ahead,
+    blocked: Blocked,
     unsaved: Unsaved,
     /// Replies not yet handed to the log.
     answers: Vec<(Requester, Reply)>,
@@ -95,6 +98,7 @@ impl GroupShard {
             next_poll: 0,
             fetches: Slab::new(),
             ahead: Ahead::default(),
+            blocked: Blocked::default(),
             unsaved: Unsaved::default(),
             answers: Vec::new(),
             outputs: Vec::new(),
@@ -437,6 +441,7 @@ impl GroupShard {
     /// Fails requests that have waited too long and retries unsaved changes. The stream's records end at `end`.
     pub fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
         self.ahead.rest();
+        self.blocked.age();
         self.update_holes(cx);
         self.log.handle_timeout(timeouts, cx);
         if self.log.broken().is_none() && !self.log.is_replaying() {

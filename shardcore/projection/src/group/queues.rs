@@ -148,6 +148,14 @@ impl GroupsCore {
         })
     }
 
+    /// Whether the poll's group has records that wait for their keys.
+    pub fn has_blocked(&self, poll: PollId) -> bool {
+        self.polls
+            .get(&poll)
+            .and_then(|at| self.groups.get(*at))
+            .is_some_and(|(_, group)| group.has_blocked())
+    }
+
     /// The largest backlog that stops a group from reading on.
     pub fn stalled_at(&self) -> Option<usize> {
         self.groups.iter().filter_map(|(_, (_, group))| group.stalled_at()).max()

@@ -14,6 +14,7 @@ use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 
 use super::GroupShard;
 use super::ahead::Plan;
+use super::blocked::{Blocked, Cached};
 use crate::logging::log;
 use crate::projection::commit::record::event_of;
 use crate::projection::group::{Fetch, PollId, Seen};
@@ -95,6 +96,25 @@ impl Fetching {
             until_max: Offset(0),
             bytes: 0,
             hole: None,
+        }
+    }
+
+    fn take_cached(&mut self, blocked: &mut Blocked) {
+        for (offset, found) in self.wanted.iter().zip(&mut self.found) {
+            if let Some(Cached { entry, timestamp_ms }) = blocked.take(*offset) {
+                self.bytes += entry.len();
+                *found = Found::Record { payload: entry, annotated: true, timestamp_ms };
+            }
+        }
+    }
+
+    /// Caches the records that are not among `taken`.
+    fn cache_others(&self, taken: &[Offset], blocked: &mut Blocked) {
+        let mut taken = taken.iter().peekable();
+        for Seen { offset, entry, appended_ms } in self.seen() {
+            if let (None, Some(entry)) = (taken.next_if_eq(&&offset), entry) {
+                blocked.insert(offset, entry, appended_ms);
+            }
         }
     }
 
@@ -252,7 +272,11 @@ impl Fetching {
 
 impl GroupShard {
     pub(super) fn fetch(&mut self, fetch: Fetch, cx: &mut ShardCx<'_>) {
-        let slot = self.fetches.insert(Fetching::new(fetch));
+        let mut fetching = Fetching::new(fetch);
+        if !self.blocked.is_empty() {
+            fetching.take_cached(&mut self.blocked);
+        }
+        let slot = self.fetches.insert(fetching);
         self.fetch_on(slot, cx);
     }
 
@@ -343,6 +367,9 @@ impl GroupShard {
             }
         }
         let taken = self.groups.screen(poll, fetching.seen(), cx.now);
+        if taken.len() < fetching.wanted.len() && self.groups.has_blocked(poll) {
+            fetching.cache_others(&taken, &mut self.blocked);
+        }
         if let Some(open) = self.polls.get(&poll)
             && let Some(&offset) =
                 taken.first().filter(|first| fetching.is_oversized(**first, open.record_bytes_max))

@@ -313,6 +313,11 @@ impl Group {
         }
     }
 
+    /// Whether records wait for their keys.
+    pub fn has_blocked(&self) -> bool {
+        self.backlog.keys.blocked() > 0
+    }
+
     /// Whether the group is ordered, and has read only records without keys.
     pub fn lacks_keys(&self) -> bool {
         self.backlog.saw_keys == Some(false)
