@@ -62,7 +62,7 @@ pub struct IdWindow {
     seen: VecDeque<Seen>,
     /// The position of the oldest id, which is the number of ids forgotten.
     first: u64,
-    /// The link to each bucket's newest id. A link is a position minus `base` plus one, and 0 is none.
+    /// Links to the newest id of each bucket. A link is `position - base + 1`, or 0 for none.
     buckets: Vec<u32>,
     base: u64,
     hasher: HashState,
@@ -153,6 +153,15 @@ impl IdWindow {
                 self.insert(id, result, at_ms);
             }
         }
+    }
+
+    /// Loads what lookups of these ids will read. The loads are independent, so their cache misses overlap.
+    fn prefetch(&self, ids: &[Option<Fingerprint>]) {
+        let links =
+            Vec::from_iter(ids.iter().flatten().filter_map(|id| self.buckets.get(self.bucket(*id)).copied()));
+        let index = |link: &u32| (self.base + u64::from(*link)).saturating_sub(self.first + 1) as usize;
+        let heads = links.iter().filter_map(|link| self.seen.get(index(link)));
+        std::hint::black_box(heads.fold(0, |all, seen| all ^ seen.id.0[0] ^ u64::from(seen.previous)));
     }
 
     fn find(&self, id: Fingerprint) -> Option<&Seen> {

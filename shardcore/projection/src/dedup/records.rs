@@ -60,7 +60,9 @@ impl IdWindow {
     /// Splits a batch whose new records would be appended at `base`.
     pub fn sift(&self, records: &Records, base: Offset) -> Sifted {
         let mut in_batch = Map::with_capacity_and_hasher(records.count() as usize, HashState::default());
-        Sifted::whole(records).without(base, |id, offset| {
+        let whole = Sifted::whole(records);
+        self.prefetch(&whole.ids);
+        whole.without(base, |id, offset| {
             let original = self.get(id).map(Offset).or_else(|| *in_batch.entry(id).or_insert(*offset));
             std::mem::replace(offset, original) != original
         })
