@@ -21,11 +21,12 @@ use felix_wire::id::{Incarnation, LeaseId, RequestId, ShardIndex};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 
 use super::cache::Answering;
+use super::metadata::{delay_too_long, retention_age_ms};
 use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
-use crate::projection::group::{ConnectionId, GroupPage, GroupSettings, Report, Seek, check_member_name};
+use crate::projection::group::{ConnectionId, GroupPage, Report, Seek, check_member_name};
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
@@ -281,7 +282,7 @@ fn hand_on(
     if !route.is_durable() {
         return write_error(stream, &Refusal::invalid("consumer groups need a durable stream"));
     }
-    if let Err(refusal) = check_delay(&mut what, route, &cx.limits.groups) {
+    if let Err(refusal) = check_delay(&mut what, route, cx) {
         return write_error(stream, &refusal);
     }
     let placed = match place(route, Placing::Shard(shard)) {
@@ -333,13 +334,12 @@ fn answering(
 }
 
 /// Refuses a nack whose record would be removed before it is due. The shard checks those of a report one by one.
-fn check_delay(what: &mut GroupWhat, route: &StreamRoute, settings: &GroupSettings) -> Result<(), Refusal> {
-    let Some(age_ms) = route.log.and_then(|retention| retention.age_ms) else { return Ok(()) };
+fn check_delay(what: &mut GroupWhat, route: &StreamRoute, cx: &Cx<'_>) -> Result<(), Refusal> {
+    let Some(age_ms) = retention_age_ms(route, cx.hosts.store()) else { return Ok(()) };
     match what {
         GroupWhat::Report(from) => from.retention_ms = Some(age_ms),
-        GroupWhat::Nack { delay, .. } if settings.outlasts(*delay, age_ms) => {
-            let message = format!("the delay exceeds the stream's retention age of {} s", age_ms / 1_000);
-            return Err(Refusal { message: message.into(), ..Refusal::invalid("") });
+        GroupWhat::Nack { delay, .. } if cx.limits.groups.outlasts(*delay, age_ms) => {
+            return Err(delay_too_long(age_ms));
         }
         _ => {}
     }

@@ -62,8 +62,7 @@ pub fn check_directives(
     if !cluster.queues && !negotiated {
         return Ok(Ids::None);
     }
-    let age_ms =
-        route.log.and_then(|retention| retention.age_ms.or_else(|| store?.settings().retention.age_ms));
+    let age_ms = retention_age_ms(route, store);
     for entry in records.entries() {
         if let Some(id) = entry.id() {
             check_id(id, cluster)?;
@@ -73,8 +72,7 @@ pub fn check_directives(
             (Some(_), _) if !cluster.queues => return Err(Refusal::invalid(NOT_ENABLED)),
             // `due_ms` rounds up by a millisecond.
             (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
-                let message = format!("the delay exceeds the stream's retention age of {} s", age_ms / 1_000);
-                return Err(Refusal { message: message.into(), ..Refusal::invalid("") });
+                return Err(delay_too_long(age_ms));
             }
             _ => {}
         }
@@ -85,6 +83,16 @@ pub fn check_directives(
         (true, false, true) => Err(Refusal::invalid("deduplication ids need a durable stream")),
         _ => Ok(Ids::None),
     }
+}
+
+/// The stream's retention age, or else the broker's default.
+pub(super) fn retention_age_ms(route: &StreamRoute, store: Option<&Store>) -> Option<u64> {
+    route.log?.age_ms.or_else(|| store?.settings().retention.age_ms)
+}
+
+pub(super) fn delay_too_long(age_ms: u64) -> Refusal {
+    let message = format!("the delay exceeds the stream's retention age of {} s", age_ms / 1_000);
+    Refusal { message: message.into(), ..Refusal::invalid("") }
 }
 
 pub(super) fn check_id(id: &[u8], cluster: &Cluster) -> Result<(), Refusal> {
