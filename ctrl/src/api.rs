@@ -130,6 +130,11 @@ fn catalog_routes(routes: &mut Routes) {
     routes.add(&format!("GET {namespace}/streams?limit&cursor"), "List streams", streams::list);
     routes.add(&format!("POST {namespace}/streams"), "Create a stream", streams::create);
     routes.add(&format!("GET {namespace}/streams/{{stream}}"), "Get a stream", streams::get);
+    routes.add(
+        &format!("GET {namespace}/streams/{{stream}}/layout"),
+        "Get a stream that you may read",
+        streams::layout,
+    );
     routes.add(&format!("PATCH {namespace}/streams/{{stream}}"), "Change a stream", streams::patch);
     routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
     routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);

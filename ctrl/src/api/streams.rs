@@ -88,6 +88,19 @@ pub async fn get(
     view(&plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
 }
 
+/// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.
+pub async fn layout(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, name)): StreamPath,
+) -> Result<Json<Stream>, ApiError> {
+    let object = Object::Stream { tenant: &tenant, namespace: &namespace, stream: &name };
+    may_manage(&caller, &tenant, &namespace, &name)
+        .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
+    let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
+    Ok(Json(Stream { tier: None, ..found.ok_or_else(|| ApiError::not_found("the stream does not exist"))? }))
+}
+
 pub async fn patch(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,

@@ -1,5 +1,6 @@
 //! Probes, metrics and deployment information. No credential is needed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
@@ -19,9 +20,16 @@ pub async fn info(State(plane): State<Arc<Plane>>) -> Result<Json<SystemInfo>, A
     let replicates = |supervisor: &mut Supervisor, _| {
         supervisor.policy.replication && supervisor.nodes().filter(|node| node.replicates()).count() >= 3
     };
+    let regions = |supervisor: &mut Supervisor, _| {
+        BTreeSet::from_iter(supervisor.nodes().map(|node| node.spec.region.clone()))
+    };
     Ok(Json(SystemInfo {
+        broker_regions: plane.supervise(regions)?.into_iter().collect(),
         suggested_replication_factor: plane.supervise(replicates)?.then_some(3),
         region_id: plane.settings.region_id.clone(),
+        // Every copied record carries it, so it is short.
+        origin_id: Some(plane.ledger.cluster_id().chars().take(12).collect()),
+        region_bridges: Some(plane.settings.moves.bridges.clone()),
         api_version: "v1".to_owned(),
         features: SystemFeatures {
             durable_storage: plane.settings.durable_storage,

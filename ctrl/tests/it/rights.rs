@@ -47,6 +47,7 @@ const STREAM: &[&str] = &[
     "stream.manage:stream:t/*/*",
     "ns.manage:namespace:t/n",
 ];
+const READER: &[&str] = &["stream.subscribe:stream:t/n/s", "stream.manage:stream:t/n/s"];
 const NO_STREAM: &[&str] = &[
     "stream.publish:stream:t/n/s",
     "cache.manage:cache:t/n/*",
@@ -103,6 +104,7 @@ fn tenant_routes() -> Vec<Route> {
         route("GET", "/v1/tenants/t/namespaces/n/streams", None, ANY_STREAM, no_streams),
         route("POST", "/v1/tenants/t/namespaces/n/streams", Some(stream("s")), STREAM, NO_STREAM),
         route("GET", s, None, STREAM, NO_STREAM),
+        route("GET", "/v1/tenants/t/namespaces/n/streams/s/layout", None, READER, NO_STREAM),
         route("PATCH", s, Some(json!({})), STREAM, NO_STREAM),
         route("DELETE", s, None, STREAM, NO_STREAM),
         route("GET", "/v1/tenants/t/namespaces/n/caches", None, ANY_CACHE, no_caches),

@@ -52,6 +52,15 @@ pub struct SystemInfo {
     /// The replicas that a new durable stream or cache should have, if more than one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suggested_replication_factor: Option<u32>,
+    /// Distinguishes this cluster from others, in the records that a bridge copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_id: Option<String>,
+    /// The regions of the registered brokers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broker_regions: Vec<String>,
+    /// The regions that may have another region's data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region_bridges: Option<super::RegionBridges>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
