@@ -64,6 +64,7 @@ fn client_features() -> Features {
         .union(Features::COUNTER_DELETE)
         .union(Features::SHARD_GROWTH)
         .union(Features::QUEUES)
+        .union(Features::EXCLUSIVE_WRITER)
         .union(Features::RECORD_METADATA)
 }
 

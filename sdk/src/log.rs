@@ -6,6 +6,7 @@
 mod extent;
 
 use std::borrow::Cow;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -206,7 +207,7 @@ impl Log {
         records: &[Bytes],
         expected: Offset,
     ) -> Result<Published, ConditionError> {
-        self.publish_run_if(target, Records::from_payloads(records), expected).await
+        self.publish_run_if(target, Records::from_payloads(records), expected, None).await
     }
 
     /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are.
@@ -226,8 +227,34 @@ impl Log {
         let annotated = !records.iter().all(Record::is_plain);
         let mut run = RecordsBuilder::default();
         records.iter().for_each(|record| run.push(&record.encode(annotated)));
-        self.publish_run_if(target, if annotated { run.finish_annotated() } else { run.finish() }, expected)
-            .await
+        self.publish_run_if(
+            target,
+            if annotated { run.finish_annotated() } else { run.finish() },
+            expected,
+            None,
+        )
+        .await
+    }
+
+    /// Makes `writer` the shard's exclusive writer in place of any other, and returns the next offset. The claim ends with a
+    /// change of leader, or when anyone else publishes.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn claim(&self, shard: u32, writer: NonZeroU64) -> Result<Offset, ConditionError> {
+        let claimed =
+            self.publish_run_if(Target::Shard(shard), Records::from_entries([]), Offset(0), Some(writer));
+        Ok(claimed.await?.offset.unwrap_or_default())
+    }
+
+    /// Publishes entries directly after the writer's claim or previous batch. Several may be in flight.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn append(
+        &self,
+        shard: u32,
+        writer: NonZeroU64,
+        entries: Records,
+        expected: Offset,
+    ) -> Result<(), ConditionError> {
+        self.publish_run_if(Target::Shard(shard), entries, expected, Some(writer)).await.map(drop)
     }
 
     async fn publish_run_if(
@@ -235,9 +262,10 @@ impl Log {
         target: Target,
         payloads: Records,
         expected: Offset,
+        writer: Option<NonZeroU64>,
     ) -> Result<Published, ConditionError> {
         let count = payloads.count();
-        if !(1..=BATCH_RECORDS_MAX).contains(&count) {
+        if !(1..=BATCH_RECORDS_MAX).contains(&count) && writer.is_none() {
             let message = format!("a batch must have 1 to {BATCH_RECORDS_MAX} records, not {count}");
             return Err(RequestError::Invalid { message }.into());
         }
@@ -249,13 +277,16 @@ impl Log {
             Target::Shard(shard) => (self.place.checked_shard(shard).await?, None, Some(ShardIndex(shard))),
         };
         let mut needs = Features::PUBLISH_CONDITIONAL;
-        if payloads.entries().any(|entry| entry.has_directives()) {
+        if writer.is_some() {
+            needs = needs.union(Features::EXCLUSIVE_WRITER);
+        } else if payloads.entries().any(|entry| entry.has_directives()) {
             needs = needs.union(Features::QUEUES);
         }
         if named.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
         let call = match payloads.is_annotated() {
+            true if writer.is_some() => Call::new("a bridge's writes", needs, shard, Repeat::Twice),
             true => Call::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
             false => Call::new("publish_if", needs, shard, Repeat::Twice),
         };
@@ -269,6 +300,7 @@ impl Log {
                 key: key.clone(),
                 shard: named,
                 expected_offset: expected,
+                writer,
                 request_id,
             })
         };

@@ -96,6 +96,8 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private: serves `writer` on `publish_if`.
+        EXCLUSIVE_WRITER = (0, 0x0000_2000);
         /// Private, brokers only: the cluster has enabled the fleet feature `queues`.
         QUEUES_ENABLED = (0, 0x0000_4000);
         /// Private: group settings, reasserted claims, delays, deduplication ids and idempotent cache writes.

@@ -15,7 +15,7 @@ const EMPTY_HEAD: [u8; 4] = [0; 4];
 /// Bytes that the envelope adds to a frame.
 pub const ENVELOPE_LEN: usize = HEADER_LEN + EMPTY_HEAD.len();
 
-const BAD_ENTRY: DecodeError = DecodeError::Malformed("a record has malformed metadata");
+pub(super) const BAD_ENTRY: DecodeError = DecodeError::Malformed("a record has malformed metadata");
 
 /// Appends an envelope around the frame that `inner` writes. The last `pending` bytes of that frame are sent separately.
 pub fn wrap<T>(out: &mut BytesMut, pending: usize, inner: impl FnOnce(&mut BytesMut) -> T) -> T {

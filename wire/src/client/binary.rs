@@ -20,7 +20,7 @@ use flatbuffers::{FlatBufferBuilder, VerifierOptions};
 
 use super::group::GroupRecord;
 use super::key_request::KeyRequest;
-use super::{Message, annotated};
+use super::{Message, annotated, exclusive};
 use crate::cursor::Cursor;
 use crate::flags::Flags;
 use crate::frame::{DecodeError, Frame, FrameHeader, HEADER_LEN};
@@ -101,7 +101,9 @@ impl<'a> Message<'a> {
         if let Some(request) = KeyRequest::read(payload) {
             return request.map(|request| request.into_message(payload.slice_ref(request.value)));
         }
-        annotated::decode_message(payload).unwrap_or_else(|| decode_verified(payload, payload))
+        annotated::decode_message(payload)
+            .or_else(|| exclusive::decode(payload))
+            .unwrap_or_else(|| decode_verified(payload, payload))
     }
 
     /// Appends the whole frame in `form`, or as JSON if the message has no binary form. Returns the payload length in
@@ -127,7 +129,7 @@ impl<'a> Message<'a> {
     /// # Panics
     /// If the payload length does not fit in 32 bits.
     pub fn encode_binary(&self, out: &mut BytesMut) -> Option<Bytes> {
-        if let Some(tail) = answer::write(self, out) {
+        if let Some(tail) = answer::write(self, out).or_else(|| exclusive::encode(self, out)) {
             return Some(tail);
         }
         if annotated::encode_message(self, out) { Some(Bytes::new()) } else { self.encode_verified(out) }

@@ -14,6 +14,7 @@ pub mod counter;
 pub mod directive;
 pub mod entry;
 pub mod events;
+mod exclusive;
 pub mod extent;
 pub mod group;
 mod incarnation;

@@ -215,6 +215,10 @@ pub struct PublishIf<'a> {
     pub expected_offset: Offset,
     /// The request id, echoed in the response.
     pub request_id: RequestId,
+    /// Also requires that the batch directly follows this writer's previous batch or its claim. An empty batch is a claim: it
+    /// replaces the shard's writer and returns the next offset. It needs the binary form, `shard`, and entries as records.
+    #[serde(skip)]
+    pub writer: Option<std::num::NonZeroU64>,
 }
 
 /// `publish_refused`.

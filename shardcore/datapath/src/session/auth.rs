@@ -67,6 +67,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::LISTINGS)
     .union(Features::COUNTER_DELETE)
     .union(Features::QUEUES)
+    .union(Features::EXCLUSIVE_WRITER)
     .union(Features::SHARD_GROWTH);
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
@@ -105,6 +106,7 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::LISTINGS)
     .union(Features::QUEUES)
     .union(Features::QUEUES_ENABLED)
+    .union(Features::EXCLUSIVE_WRITER)
     .union(Features::COUNTER_DELETE);
 
 impl Session {

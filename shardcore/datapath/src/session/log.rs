@@ -29,7 +29,7 @@ use crate::projection::record::KEY_BYTES_MAX;
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::mail::Ids;
-use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
+use crate::shard::request::{ExclusiveWriter, ReadRecord, Reply, Request, Stats, StreamRequest};
 
 /// The largest encoded commit. In base64, its event and values must fit the frames that deliver them to clients.
 const COMMIT_BYTES_MAX: usize = 11 << 20;
@@ -167,12 +167,11 @@ fn hand_on(
         metadata::check_id(id, &cx.routes.cluster)?;
     }
     let mut request = understood(message, stream.features, placed.routed_by)?;
-    if let StreamRequest::PublishIf { records, .. } = &mut request
+    if let StreamRequest::PublishIf { records, writer, .. } = &mut request
         && metadata::admit(records, &principal.subject, route, stream.features, cx)? != Ids::None
     {
-        return Err(Refusal::invalid(
-            "a conditional publish cannot have ids; its offset already rules out a repeat",
-        ));
+        let why = "a conditional publish cannot have ids; its offset already rules out a repeat";
+        writer.as_mut().ok_or(Refusal::invalid(why))?.has_ids = true;
     }
     let written = match (&request, message) {
         (StreamRequest::Commit { record, .. }, _) => Some(record.len()),
@@ -238,13 +237,19 @@ fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
 }
 
 fn publish_if(m: &PublishIf<'_>, routed_by: u32) -> Result<StreamRequest, Refusal> {
-    if m.payloads.is_empty() {
+    if m.payloads.is_empty() && m.writer.is_none() {
         return Err(Refusal::invalid("the batch is empty"));
     }
     if m.payloads.count() > BATCH_RECORDS_MAX {
         return Err(Refusal::limit("too many records in a batch"));
     }
-    Ok(StreamRequest::PublishIf { records: m.payloads.clone(), expected: m.expected_offset, routed_by })
+    let writer = m.writer.map(|id| ExclusiveWriter { id, has_ids: false });
+    Ok(StreamRequest::PublishIf {
+        records: m.payloads.clone(),
+        expected: m.expected_offset,
+        routed_by,
+        writer,
+    })
 }
 
 /// Writes a refusal, as `publish_refused` if it concerns a producer's sequence number.

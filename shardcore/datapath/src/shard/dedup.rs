@@ -139,7 +139,7 @@ impl Shard {
     }
 
     /// Succeeds if the ids and producers are loaded.
-    fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
+    pub(super) fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
         match self.numbers.load(cx.now, self.local_start(cx.store.as_deref())..self.ring.end()) {
             None => Ok(()),
             Some(Numbering::Refused(why)) => Err(NoClaim::Refused(why)),

@@ -28,12 +28,12 @@ use super::log::{Failure, NoClaim, ShardLog, Timeouts, Writer};
 use super::logged::Write;
 use super::mail::{Ending, PageLoss};
 use super::numbers::{Content, Sent};
-use super::request::{Fetch, Parked, Reply, Request, RequestRefused, StreamRequest};
+use super::request::{ExclusiveWriter, Fetch, Parked, Reply, Request, RequestRefused, StreamRequest};
 use super::{Checked, Outputs, Shard, ShardCx};
 use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::{event_of, id_of};
-use crate::projection::dedup::Fingerprint;
+use crate::projection::dedup::{Fingerprint, Sifted};
 use crate::projection::hash::Map;
 use crate::store::history::Filter;
 use crate::store::{PageFor, PageReader};
@@ -94,6 +94,40 @@ pub(super) struct Requests {
     /// Fetches that wait for a record.
     polls: Map<Requester, Fetch>,
     pub state: ShardState,
+    /// It is not stored, so a writer must claim the shard again from each new leader.
+    claim: Option<WriterClaim>,
+}
+
+/// The one exclusive writer that may append, and where.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct WriterClaim {
+    writer: std::num::NonZeroU64,
+    next: Offset,
+}
+
+/// A commit or a conditional publish.
+struct Conditional {
+    write: Write,
+    expected: Option<Offset>,
+    routed_by: u32,
+    exclusive: Option<ExclusiveWriter>,
+}
+
+impl Conditional {
+    fn of(request: &StreamRequest) -> Option<Conditional> {
+        match *request {
+            StreamRequest::Commit { ref record, expected, number, routed_by } => {
+                let records = Records::from_payloads([event_of(record).unwrap_or_default()]);
+                let write = Write { records, commit: Some(record.clone()), producer: number };
+                Some(Conditional { write, expected, routed_by, exclusive: None })
+            }
+            StreamRequest::PublishIf { ref records, expected, routed_by, writer } => {
+                let write = Write { records: records.clone(), commit: None, producer: None };
+                Some(Conditional { write, expected: Some(expected), routed_by, exclusive: writer })
+            }
+            _ => None,
+        }
+    }
 }
 
 impl Shard {
@@ -137,21 +171,15 @@ impl Shard {
     /// Appends a write or replies to it. Returns the write if it must wait for room or for the producers to load.
     fn try_write(&mut self, parked: Parked, cx: &mut ShardCx<'_>) -> Option<Parked> {
         let Request::Stream(request) = &parked.ask else { return None };
-        let (expected, write, routed_by) = match &**request {
-            StreamRequest::Commit { record, expected, number, routed_by } => {
-                let records = Records::from_payloads([event_of(record).unwrap_or_default()]);
-                (*expected, Write { records, commit: Some(record.clone()), producer: *number }, *routed_by)
-            }
-            StreamRequest::PublishIf { records, expected, routed_by } => (
-                Some(*expected),
-                Write { records: records.clone(), commit: None, producer: None },
-                *routed_by,
-            ),
-            _ => return None,
-        };
+        let Conditional { write, expected, routed_by, exclusive } = Conditional::of(request)?;
         let writer = Writer::Request(parked.asker);
         let id = write.commit.as_deref().and_then(id_of).map(Fingerprint::of);
-        match id.map_or(Ok(false), |id| self.answer_duplicate(id, write.producer, parked.asker, cx)) {
+        let answered = match id {
+            Some(id) => self.answer_duplicate(id, write.producer, parked.asker, cx),
+            None if exclusive.is_some_and(|own| own.has_ids) => self.load_ids(cx).map(|()| false),
+            None => Ok(false),
+        };
+        match answered {
             Ok(false) => {}
             Ok(true) => return None,
             Err(NoClaim::Full | NoClaim::Gone) => return Some(parked),
@@ -169,7 +197,15 @@ impl Shard {
             };
         let log = self.log.as_mut()?;
         let tail = log.next(cx.store.as_deref()?);
-        if expected.is_some_and(|expected| expected != tail) && !log.is_stopped() {
+        let held = &mut self.requests.get_or_insert_default().claim;
+        let claim = exclusive.map(|own| WriterClaim { writer: own.id, next: tail });
+        if write.records.is_empty() {
+            *held = claim;
+            log.reply_after(tail, parked.asker, Reply::Placed(tail), cx);
+            return None;
+        }
+        let is_fenced = claim.is_some() && claim != *held;
+        if (is_fenced || expected.is_some_and(|expected| expected != tail)) && !log.is_stopped() {
             match tail <= self.ring.end() {
                 true => self.instance.reply(parked.asker, Reply::OffsetMismatch { tail }, cx.out),
                 false => log.mismatch_after(tail, parked, cx.out),
@@ -183,15 +219,23 @@ impl Shard {
                     self.numbers.ids.appended(&[id], base, cx.unix_ms);
                     self.track_state(cx);
                 }
-                if let Some(idempotent) = idempotent {
-                    self.numbers.claimed(&idempotent, base);
-                }
+                idempotent.iter().for_each(|idempotent| self.numbers.claimed(idempotent, base));
+                exclusive.inspect(|own| self.advance_writer(*own, &write.records, base, cx.unix_ms));
             }
             Err(NoClaim::Full) => return Some(parked),
             Err(NoClaim::Gone) => self.instance.give_back(parked.asker, parked.ask, cx.out),
             Err(NoClaim::Refused(why)) => writer.refuse(&self.instance, why, cx.out),
         }
         None
+    }
+
+    /// Takes note of the records that an exclusive writer has appended at `base`.
+    fn advance_writer(&mut self, writer: ExclusiveWriter, records: &Records, base: Offset, at_ms: u64) {
+        let next = Offset(base.0 + u64::from(records.count()));
+        self.requests.get_or_insert_default().claim = Some(WriterClaim { writer: writer.id, next });
+        if writer.has_ids {
+            self.numbers.ids.appended(&Sifted::whole(records).ids, base, at_ms);
+        }
     }
 
     /// Keeps the state loaded while commits arrive, so that its snapshot stays recent even if nobody reads it.

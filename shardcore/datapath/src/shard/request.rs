@@ -100,7 +100,7 @@ pub enum StreamRequest {
         routed_by: u32,
     },
     /// Publishes only if the next offset is `expected`.
-    PublishIf { records: Records, expected: Offset, routed_by: u32 },
+    PublishIf { records: Records, expected: Offset, routed_by: u32, writer: Option<ExclusiveWriter> },
     /// Reads a key of the commit state.
     State { key: Bytes },
     /// Reads the records in `from..end`.
@@ -376,6 +376,15 @@ impl Request {
         };
         held + REQUEST_OVERHEAD_BYTES
     }
+}
+
+/// The sender of pipelined conditional publishes. An offset alone cannot order them: after one fails, a change of leader or
+/// another writer may move the end of the log to just where the next one expects it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExclusiveWriter {
+    pub id: std::num::NonZeroU64,
+    /// The records have deduplication ids, which the shard remembers but does not check.
+    pub has_ids: bool,
 }
 
 impl StreamRequest {

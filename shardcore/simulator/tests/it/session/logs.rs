@@ -45,6 +45,7 @@ fn requests(stream: &str) -> [Message<'static>; 5] {
             key: None,
             shard: None,
             expected_offset: Offset(0),
+            writer: None,
             request_id,
         }),
         Message::StreamRead(StreamRead {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use felix_shardcore::id::RequestToken;
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
-use felix_shardcore::shard::request::{Reply, Request, RequestRefused, StreamRequest};
+use felix_shardcore::shard::request::{ExclusiveWriter, Reply, Request, RequestRefused, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -46,7 +46,36 @@ fn idempotent(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
 
 fn publish_if(number: u64, expected: u64) -> StreamRequest {
     let records = Records::from_payloads([number.to_be_bytes()]);
-    StreamRequest::PublishIf { records, expected: Offset(expected), routed_by: 1 }
+    StreamRequest::PublishIf { records, expected: Offset(expected), routed_by: 1, writer: None }
+}
+
+fn exclusive(writer: u64, numbers: &[u64], expected: u64) -> StreamRequest {
+    let records = Records::from_payloads(numbers.iter().map(|number| number.to_be_bytes()));
+    let writer = Some(ExclusiveWriter { id: writer.try_into().unwrap(), has_ids: false });
+    StreamRequest::PublishIf { records, expected: Offset(expected), routed_by: 1, writer }
+}
+
+#[test]
+fn an_exclusive_writer_appends_only_after_its_own_claim_or_batch() {
+    let mut world = world(1);
+    let (placed, refused) = (|at| Reply::Placed(Offset(at)), |at| Reply::OffsetMismatch { tail: Offset(at) });
+    for (request, reply) in [
+        (exclusive(7, &[1], 1), refused(1)),
+        (exclusive(7, &[], 0), placed(1)),
+        (exclusive(7, &[1], 1), placed(1)),
+        // Another writer takes the place of one pipelined batch, so the offset of the next is right by accident.
+        (publish_if(99, 2), placed(2)),
+        (exclusive(7, &[2], 2), refused(3)),
+        (exclusive(7, &[3], 3), refused(3)),
+        // A claim fences the previous writer and appends nothing.
+        (exclusive(7, &[], 0), placed(3)),
+        (exclusive(8, &[], 0), placed(3)),
+        (exclusive(7, &[2], 3), refused(3)),
+        (exclusive(8, &[2, 3], 3), placed(3)),
+        (exclusive(8, &[4], 5), placed(5)),
+    ] {
+        assert_eq!(ask(&mut world, request.clone()), reply, "{request:?}");
+    }
 }
 
 fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> StreamRequest {
