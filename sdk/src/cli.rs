@@ -26,6 +26,7 @@ mod moment;
 mod named;
 mod output;
 mod private_file;
+mod probes;
 mod publish;
 mod record;
 mod retries;
@@ -41,8 +42,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use felix_wire::input::manual::Manual;
 
 use self::commands::{
-    Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
-    signing_key, store, stream, tenant, token, volume,
+    Context, bridge, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement,
+    rbac, shard, signing_key, store, stream, tenant, token, volume,
 };
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
@@ -133,6 +134,9 @@ enum Command {
     /// Check health, manage the control plane, and back up or restore the cluster
     #[command(subcommand)]
     Cluster(cluster::Verb),
+    /// Copy streams to another cluster, and fail over to it
+    #[command(subcommand)]
+    Bridge(bridge::Verb),
     /// Create, exchange, inspect and revoke tokens
     #[command(subcommand)]
     Token(token::Verb),
@@ -194,6 +198,7 @@ impl Command {
             Command::Join(args) => args.run(&target),
             Command::Doctor(args) => args.run(target),
             Command::Context(verb) => verb.run(target),
+            Command::Bridge(verb) => verb.run(&target),
             Command::Tied(args) => args.run(),
             Command::Manual(manual) => {
                 manual.run(Line::command()).map_err(|error| Failure::other(error.to_string()))
@@ -250,6 +255,7 @@ impl Command {
             Command::Node(verb) => verb.output().output,
             Command::Volume(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
+            Command::Bridge(verb) => verb.output().output,
             Command::Doctor(args) => args.output.output,
             Command::Init(args) => args.output.output,
             Command::Invite(invite) => invite.args.output.output,

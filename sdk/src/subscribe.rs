@@ -362,6 +362,12 @@ impl Subscription {
         Record::received(&event.payload, self.entry.as_ref())
     }
 
+    /// Like [`Subscription::record_of`], without copying anything.
+    #[cfg(feature = "cli")]
+    pub(crate) fn entry_of<'a>(&'a self, event: &'a Event) -> Entry<'a> {
+        Entry::stored(self.entry.as_ref().unwrap_or(&event.payload), self.entry.is_some())
+    }
+
     /// The positions to resume from after the events returned so far.
     pub fn positions(&self) -> Positions {
         let known = self.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.next?)));

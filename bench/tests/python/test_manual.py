@@ -204,6 +204,10 @@ def test_the_high_availability_guide_runs(terminal):
     run_with_init(commands("high-availability"), terminal)
 
 
+def test_the_bridge_guide_runs(terminal):
+    run_with_init(commands("bridge"), terminal)
+
+
 def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
     run_against_dev([block for page in DEVELOPMENT for block in commands(page)], terminal)
 

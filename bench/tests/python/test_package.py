@@ -23,7 +23,7 @@ from test_manual import commands
 from waiting import until
 
 BINARIES = ["felix", "felix-broker", "felix-ctrl", "felix-bench"]
-UNITS = ["felix-backup.service", "felix-broker.service", "felix-ctrl.service"]
+UNITS = ["felix-backup.service", "felix-bridge.service", "felix-broker.service", "felix-ctrl.service"]
 pytestmark = pytest.mark.install
 
 

@@ -3,6 +3,7 @@
 //! Not here: publishing and subscribing (`publish`, `subscribe`), the requests themselves (`api`).
 
 mod advise;
+pub mod bridge;
 pub mod cache;
 pub mod cluster;
 pub mod commit;

@@ -18,10 +18,14 @@ pub fn show(at_s: u64, now_s: u64) -> String {
         true => format!("in {}", about(at_s - now_s)),
         false => format!("{} ago", about(now_s - at_s)),
     };
-    let at = i64::try_from(at_s).ok().and_then(|at_s| OffsetDateTime::from_unix_timestamp(at_s).ok());
-    let Some(at) = at else { return far };
+    utc(at_s).map(|at| format!("{at}, {far}")).unwrap_or(far)
+}
+
+/// Formats a Unix time up to the year 9999.
+pub fn utc(at_s: u64) -> Option<String> {
+    let at = OffsetDateTime::from_unix_timestamp(at_s.try_into().ok()?).ok()?;
     let (hour, minute, second) = at.to_hms();
-    format!("{} {hour:02}:{minute:02}:{second:02} UTC, {far}", at.date())
+    Some(format!("{} {hour:02}:{minute:02}:{second:02} UTC", at.date()))
 }
 
 /// Formats a duration in the largest unit that fits at least once.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use felix_wire::control::Audience;
 use felix_wire::input::host_port;
+use serde::{Deserialize, Deserializer};
 
 use super::context::Saved;
 use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
@@ -25,7 +26,8 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 const DEFAULT_BROKER_PORT: u16 = 5_000;
 
 /// Flags that every command takes.
-#[derive(Clone, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[command(next_help_heading = "Connection")]
 pub struct TargetArgs {
     /// Connect to the `felix dev` cluster that wrote this ready file [env: FELIX_DEV_FILE]
@@ -36,9 +38,11 @@ pub struct TargetArgs {
     pub context: Option<String>,
     /// Comma-separated brokers, each `host` or `host:port`; the default port is 5000 [env: FELIX_BROKERS]
     #[arg(long, global = true, value_name = "LIST", value_delimiter = ',')]
+    #[serde(deserialize_with = "text_or_list")]
     pub brokers: Option<Vec<String>>,
     /// URL of the control plane, or of each instance separated by commas [env: FELIX_CONTROLPLANE_URL]
     #[arg(long, global = true, value_name = "URL")]
+    #[serde(alias = "controlplane-url")]
     pub controlplane_url: Option<String>,
     /// Tenant to authenticate as [env: FELIX_AUTH_TENANT]
     #[arg(long, global = true)]
@@ -51,31 +55,71 @@ pub struct TargetArgs {
     pub token: Option<String>,
     /// File with the broker token; reread when the token is renewed [env: FELIX_AUTH_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "token-file")]
     pub token_file: Option<PathBuf>,
     /// Token for the control plane [env: FELIX_CONTROLPLANE_TOKEN]
     #[arg(long, global = true, value_name = "TOKEN", conflicts_with = "controlplane_token_file")]
+    #[serde(alias = "controlplane-token")]
     pub controlplane_token: Option<String>,
     /// File with the control plane token [env: FELIX_CONTROLPLANE_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "controlplane-token-file")]
     pub controlplane_token_file: Option<PathBuf>,
     /// Certificates to trust for brokers (PEM) instead of the system's [env: FELIX_CA_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "ca-file")]
     pub ca_file: Option<PathBuf>,
     /// Name the broker's certificate must have [env: FELIX_SERVER_NAME]
     #[arg(long, global = true, value_name = "NAME")]
+    #[serde(alias = "server-name")]
     pub server_name: Option<String>,
     /// Certificates to trust for the control plane (PEM) instead of the system's [env: FELIX_CONTROLPLANE_CA]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "controlplane-ca-file")]
     pub controlplane_ca_file: Option<PathBuf>,
     /// File with a service key or refresh token, to get tokens with [env: FELIX_CREDENTIAL_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "credential-file")]
     pub credential_file: Option<PathBuf>,
     /// Certificate to present to brokers (PEM) [env: FELIX_CLIENT_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "client-cert-file")]
     pub client_cert_file: Option<PathBuf>,
     /// Its private key, if that is in another file [env: FELIX_CLIENT_KEY_FILE]
     #[arg(long, global = true, value_name = "FILE")]
+    #[serde(alias = "client-key-file")]
     pub client_key_file: Option<PathBuf>,
+}
+
+impl TargetArgs {
+    /// Resolves relative paths against the directory of the file that these options are from.
+    pub fn relative_to(mut self, directory: &Path) -> TargetArgs {
+        let paths = [
+            &mut self.dev,
+            &mut self.token_file,
+            &mut self.controlplane_token_file,
+            &mut self.ca_file,
+            &mut self.controlplane_ca_file,
+            &mut self.credential_file,
+            &mut self.client_cert_file,
+            &mut self.client_key_file,
+        ];
+        paths.into_iter().flatten().for_each(|path| *path = directory.join(&path));
+        self
+    }
+}
+
+fn text_or_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string or a list of strings")]
+    enum Given {
+        Text(String),
+        List(Vec<String>),
+    }
+    Ok(Some(match Given::deserialize(deserializer)? {
+        Given::Text(text) => vec![text],
+        Given::List(list) => list,
+    }))
 }
 
 /// Splits a comma-separated list and adds the default port where it is missing.
@@ -174,8 +218,15 @@ impl Settings {
         Settings::merge(flags, variable).map(Settings::with_credentials_completed)
     }
 
-    fn merge(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
-        let set = |name: &str| variable(name).filter(|value| !value.is_empty());
+    /// Like `resolve`, but ignores the selected context, and uses the environment only to find a named one.
+    ///
+    /// # Errors As `resolve`.
+    pub fn isolated(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
+        Settings::named(flags, variable).map(Settings::with_credentials_completed)
+    }
+
+    /// The flags, over the context or ready file that they name.
+    fn named(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
         let named_by_flag = flags.dev.as_deref().map(DevFile::read).transpose()?;
         let named_context = flags.context.clone();
         let mut settings = Settings::from_flags(flags);
@@ -184,7 +235,12 @@ impl Settings {
         } else if let Some(name) = named_context {
             settings = settings.over(Settings::from_context(&name, variable)?);
         }
-        settings = settings.over(Settings::from_environment(&set));
+        Ok(settings)
+    }
+
+    fn merge(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
+        let set = |name: &str| variable(name).filter(|value| !value.is_empty());
+        let settings = Settings::named(flags, variable)?.over(Settings::from_environment(&set));
         if settings.has_context {
             return Ok(settings);
         }

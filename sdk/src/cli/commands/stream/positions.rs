@@ -1,4 +1,4 @@
-//! The positions, settings and dead letters of native and Kafka groups in a stream's backup.
+//! The positions, settings and dead letters of native and Kafka groups in a stream's backup or bridged copy.
 //! Invariants: a restore sets only positions that do not exist or that it left unfinished, and none past the restored records.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use felix_wire::control::{
 };
 use felix_wire::id::Offset;
 use futures::{StreamExt, TryStreamExt};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{SHARDS_AT_ONCE, each_shard};
@@ -38,7 +39,7 @@ const POLL_RECORDS_MAX: usize = 256;
 /// Attempts to change a Kafka group whose members commit at the same time.
 const PUT_ATTEMPTS_MAX: u32 = 20;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Captured {
     pub groups: Vec<BackupGroup>,
     pub kafka_groups: Vec<BackupKafkaGroup>,
@@ -58,54 +59,56 @@ pub struct Restored {
 
 /// Reads the positions of the stream's groups.
 pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
-    with_client(settings, async |client| {
-        let mut captured = Captured::default();
-        let mut listing = client.groups(stream.stream.as_str())?;
-        let (mut room, mut left_out) = (DEAD_LETTERS_MAX, 0);
-        while let Some(group) = listing.next().await? {
-            let handle = client.group(stream.stream.as_str(), &group.name)?;
-            let settings = Some(handle.details(0).await?.settings).filter(|settings| !settings.is_default());
-            let has_state =
-                |info: &&GroupInfo| info.committed.is_some() || info.dead_letters > 0 || settings.is_some();
-            for info in group.shards.iter().filter(has_state) {
-                let mut dead_letters = Vec::new();
-                if info.dead_letters > 0 {
-                    let listed = handle.dead_letters(info.shard).await?;
-                    dead_letters.extend(listed.iter().map(|offset| offset.get()).take(room));
-                    room -= dead_letters.len();
-                    // One that was redriven meanwhile is not missing.
-                    if room == 0 || listed.len() >= LISTED_MAX {
-                        left_out += info.dead_letters.saturating_sub(dead_letters.len() as u64);
-                    }
+    with_client(settings, async |client| capture_with(client, stream, "the backup").await)
+}
+
+/// Like [`capture`]. Its warnings say what `purpose` lacks.
+pub async fn capture_with(client: &Client, stream: &Stream, purpose: &str) -> Outcome<Captured> {
+    let (mut captured, name) = (Captured::default(), format!("{}/{}", stream.namespace, stream.stream));
+    let mut listing = client.groups(name.as_str())?;
+    let (mut room, mut left_out) = (DEAD_LETTERS_MAX, 0);
+    while let Some(group) = listing.next().await? {
+        let handle = client.group(name.as_str(), &group.name)?;
+        let settings = Some(handle.details(0).await?.settings).filter(|settings| !settings.is_default());
+        let has_state =
+            |info: &&GroupInfo| info.committed.is_some() || info.dead_letters > 0 || settings.is_some();
+        for info in group.shards.iter().filter(has_state) {
+            let mut dead_letters = Vec::new();
+            if info.dead_letters > 0 {
+                let listed = handle.dead_letters(info.shard).await?;
+                dead_letters.extend(listed.iter().map(|offset| offset.get()).take(room));
+                room -= dead_letters.len();
+                // One that was redriven meanwhile is not missing.
+                if room == 0 || listed.len() >= LISTED_MAX {
+                    left_out += info.dead_letters.saturating_sub(dead_letters.len() as u64);
                 }
-                let (group, position) = (group.name.clone(), info.committed.map_or(0, Offset::get));
-                captured.groups.push(BackupGroup {
-                    group,
-                    shard: info.shard,
-                    position,
-                    dead_letters,
-                    settings,
-                });
             }
+            let (group, mut position) = (group.name.clone(), info.committed.map_or(0, Offset::get));
+            // A redriven record lies before the position, and is not finished.
+            if info.owed + info.in_flight > 0
+                && let Some(Offset(first)) = handle.details(info.shard).await?.first_dead_holder
+                && !dead_letters.contains(&first)
+            {
+                position = position.min(first);
+            }
+            captured.groups.push(BackupGroup { group, shard: info.shard, position, dead_letters, settings });
         }
-        if left_out > 0 {
-            captured
-                .warnings
-                .push(format!("the backup lacks {left_out} dead letters; redrive or discard some"));
-        }
-        match kafka_offsets(client, &stream.stream).await {
-            Ok(found) => captured.kafka_groups = found,
-            Err(error) if error.is_not_found() => {}
-            Err(error) if error.code() == Some(&felix_wire::error_code::ErrorCode::Forbidden) => {
-                captured.warnings.push(format!(
-                    "the backup will have no Kafka offsets, because the token lacks cache.read on {KAFKA_NAMESPACE}/{KAFKA_GROUPS_CACHE}"
+    }
+    if left_out > 0 {
+        captured.warnings.push(format!("{purpose} lacks {left_out} dead letters; redrive or discard some"));
+    }
+    match kafka_offsets(client, &name).await {
+        Ok(found) => captured.kafka_groups = found,
+        Err(error) if error.is_not_found() => {}
+        Err(error) if error.code() == Some(&felix_wire::error_code::ErrorCode::Forbidden) => {
+            captured.warnings.push(format!(
+                    "{purpose} will have no Kafka offsets, because the token lacks cache.read on {KAFKA_NAMESPACE}/{KAFKA_GROUPS_CACHE}"
                 ));
-            }
-            Err(error) => return Err(error.into()),
         }
-        captured.kafka_groups.retain(|group| group.offsets.incarnation == stream.incarnation);
-        Ok(captured)
-    })
+        Err(error) => return Err(error.into()),
+    }
+    captured.kafka_groups.retain(|group| group.offsets.incarnation == stream.incarnation);
+    Ok(captured)
 }
 
 /// The oldest offset of each shard.
@@ -167,7 +170,15 @@ pub fn restore(settings: &Settings, api: &Api, backup: &Backup, stream: &Stream)
         for BackupKafkaGroup { namespace, group, offsets } in &backup.kafka_groups {
             // A group that logged in to the stream's namespace follows the stream.
             let login = if *namespace == backup.stream.namespace { &stream.namespace } else { namespace };
-            let set = restore_kafka(&cache, &KafkaOffsets::key(login, group), stream, offsets, ends).await?;
+            let key = KafkaOffsets::key(login, group);
+            let existed = cache.get(&key).await?.is_some();
+            let set = change_kafka(&cache, &key, stream, |own| merge(own, stream.incarnation, offsets, ends)).await?;
+            if set > 0 && existed {
+                remark(&format!(
+                    "the Kafka group `{key}` already existed; if it has members, they see the restored offsets after \
+                     its next commit"
+                ));
+            }
             restored.set += set;
             restored.kept += offsets.offsets.len() - set;
         }
@@ -216,7 +227,7 @@ async fn restore_native(
 
 /// Restores a group on one shard, which has the records in `held`. Only a claimed record can become a dead letter, so
 /// the group visits each run of them first.
-async fn restore_group(group: &Group, saved: &BackupGroup, held: Range<u64>) -> Outcome<Restored> {
+pub async fn restore_group(group: &Group, saved: &BackupGroup, held: Range<u64>) -> Outcome<Restored> {
     let seek =
         async |offset, if_new| group.seek_to(saved.shard, SeekTo::Offset(Offset(offset)), if_new).await;
     let position = saved.position.clamp(held.start, held.end);
@@ -250,13 +261,12 @@ async fn restore_group(group: &Group, saved: &BackupGroup, held: Range<u64>) -> 
     Ok(Restored { set: 1, kept: 0, dead_letters, lost_dead_letters: saved.dead_letters.len() - dead_letters })
 }
 
-/// Returns how many offsets it has added to the group at `key`.
-async fn restore_kafka(
+/// Changes the offsets in `stream` of the group at `key`. Like `change`, it returns how many it has set.
+pub async fn change_kafka(
     cache: &Cache,
     key: &str,
     stream: &Stream,
-    saved: &KafkaStreamOffsets,
-    ends: &[u64],
+    change: impl Fn(&mut KafkaStreamOffsets) -> usize,
 ) -> Outcome<usize> {
     let unreadable = |error: serde_json::Error| Failure::other(format!("the Kafka group `{key}`: {error}"));
     for _ in 0..PUT_ATTEMPTS_MAX {
@@ -267,15 +277,9 @@ async fn restore_kafka(
             entry.map(|entry| serde_json::from_slice(&entry.value)).transpose().map_err(unreadable)?;
         let mut stored: KafkaOffsets = stored.unwrap_or_default();
         let own = stored.streams.entry(format!("{}/{}", stream.namespace, stream.stream)).or_default();
-        let added = merge(own, stream.incarnation, saved, ends);
+        let added = change(own);
         let value = serde_json::to_vec(&stored).map_err(unreadable)?;
         if added == 0 || cache.put_if(key, value, KAFKA_GROUP_TTL, condition).await?.applied {
-            if added > 0 && condition != Condition::Absent {
-                remark(&format!(
-                    "the Kafka group `{key}` already existed; if it has members, they see the restored offsets after \
-                     its next commit"
-                ));
-            }
             return Ok(added);
         }
     }

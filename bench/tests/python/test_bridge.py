@@ -1,0 +1,271 @@
+"""`felix bridge` between two single-broker clusters."""
+
+import hashlib
+import json
+import re
+import signal
+import subprocess
+import urllib.request
+
+import pytest
+from confluent_kafka import TopicPartition
+
+from bridged import WAIT_S, Bridge, Region
+from kafka_dev import take, values
+from ports import free_block
+from test_monitoring import FILES, prometheus_program
+from waiting import suspend, until
+
+SMALL = ["--commit-slot-bytes=4MiB", "--segment-bytes=1MiB"]
+
+
+@pytest.fixture(scope="module")
+def eu(tmp_path_factory):
+    with Region(tmp_path_factory.mktemp("bridge"), "eu", *SMALL) as region:
+        yield region
+
+
+@pytest.fixture(scope="module")
+def us(tmp_path_factory):
+    with Region(tmp_path_factory.mktemp("bridge"), "us", *SMALL) as region:
+        yield region
+
+
+def lines(items):
+    return "".join(f"{item}\n" for item in items)
+
+
+def recreate(region, stream, records):
+    region.run("stream", "rm", stream, "--yes")
+    region.run("stream", "create", stream, "--durable")
+    region.run("pub", stream, stdin=lines(records))
+
+
+def test_listed_records_cross_with_their_metadata_on_the_least_permissions(eu, us):
+    stream, secret, address = eu.stream(), eu.stream(), f"127.0.0.1:{free_block(1)}"
+    eu.run("pub", stream, "--key=k", "--header=a=1", "--header=a=2", "--event-time=2020-01-01", "--id=7", stdin="x\n")
+    eu.run("pub", stream, "--key=k", "--null", stdin="\n")
+    eu.run("pub", stream, stdin="y" * (3 << 20) + "\n")
+    eu.run("group", "poll", stream, "readers", "--ack", "--count=1")
+
+    def on(kind, name, *actions):
+        return [f"{kind}.{action}:{kind}:main/default/{name}" for action in actions]
+
+    source = on("stream", stream, "subscribe") + on("group", f"{stream}/*", "manage")
+    source += on("stream", "trail", "publish", "subscribe") + ["cache.read:cache:main/__kafka/groups"]
+    destination = on("stream", "copy", "publish", "subscribe") + on("group", "copy/*", "manage")
+    destination += on("cache", "felix-bridge", "read", "write", "manage")
+    sides = {"source": eu.options(*source), "destination": us.options(*destination)}
+    bridge = Bridge(eu, us, [[stream, "copy"]], audit_stream="trail", listen=address, **sides)
+    us.run("stream", "create", "copy", "--durable")
+    with bridge.agent():
+        until("the audit stream is missed", lambda: "cannot create the stream" in bridge.log.read_text(), WAIT_S)
+        assert us.replay("copy") == [] and bridge("status")[0]["lag_records"] == 4
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            urllib.request.urlopen(f"http://{address}/ready")
+        eu.run("stream", "create", "trail", "--durable")
+        bridge.until_copied()
+        until("the group follows", lambda: "readers" in us.out("group", "ls", "copy"), WAIT_S)
+        until("the agent is ready", lambda: ": copying" in bridge.log.read_text(), WAIT_S)
+        assert urllib.request.urlopen(f"http://{address}/ready").status == 200
+        metrics = urllib.request.urlopen(f"http://{address}/metrics").read().decode()
+    assert "warning" not in bridge.log.read_text()
+    assert re.search(r'felix_bridge_records_total{source=\S+,destination="default/copy"} 4', metrics)
+    subprocess.run([prometheus_program("promtool"), "check", "rules", FILES / "bridge-alerts.yml"], check=True)
+    assert all(name + "{" in metrics for name in re.findall(r"felix_\w+", (FILES / "bridge-alerts.yml").read_text()))
+    originals, copies = eu.read(stream, 4), us.read("copy", 4)
+    for original, copy in zip(originals, copies, strict=True):
+        *headers, (name, origin) = copy.headers()
+        assert (copy.key(), copy.value(), headers) == (original.key(), original.value(), original.headers() or [])
+        assert name == "felix-origin" and origin.endswith(b"/%d" % original.offset())
+    assert copies[1].timestamp() == originals[1].timestamp()
+    assert not us.works("stream", "info", secret)
+    assert bridge.trail("start")[0]["regions"] == ["eu", "us"]
+    assert bridge.trail("intent")[0]["principals"] == ["main/bridge", "main/bridge"]
+    assert bridge("promote")[0]["groups"] == 1
+    us.run("pub", "copy", "--key=k", "--id=7", stdin="a duplicate\n")
+    us.run("pub", "copy", stdin="its own\n")
+    assert len(us.replay("copy")) == 5 and bridge("verify")[0]["records"] == 4
+
+
+def test_a_region_that_the_source_does_not_allow_gets_nothing(eu, us):
+    stream = us.stream()
+    bridge = Bridge(us, eu, [stream])
+    us.refused("add `us>eu` to region_bridges", "bridge", "run", bridge.file)
+    assert bridge("status")[0]["state"] == "stopped" and "us>eu" in bridge.trail("refused")[0]["reason"]
+    us.refused("us>eu", "bridge", "resume", bridge.file, "--yes")
+    assert not eu.works("stream", "info", stream)
+
+
+def test_each_fault_stops_only_its_pair_until_an_operator_accepts_it(eu, us):
+    streams = healthy, trimmed, recreated, foreign, deleted = [eu.stream() for _ in range(5)]
+    bridge = Bridge(eu, us, streams)
+    with bridge.agent():
+        bridge.until_copied()
+        until("every pair has saved its state", lambda: bridge.log.read_text().count(": copying") == 5, WAIT_S)
+    eu.run("pub", trimmed, stdin="lost\n")
+    eu.run("stream", "purge", trimmed, "--yes")
+    # The saved checkpoint stands in for an expired last record.
+    us.run("stream", "purge", healthy, "--yes")
+    with bridge.agent():
+        bridge.until_copied(f"--stream={foreign}")
+        recreate(eu, recreated, ["new"])
+        us.run("pub", foreign, stdin="foreign\n")
+        us.run("stream", "rm", deleted, "--yes")
+        for stream, reason in zip(streams[1:], ["trimmed", "recreated", "foreign writer", "deleted"], strict=True):
+            bridge.until_stopped(stream, reason)
+        for stream in streams:
+            eu.run("pub", stream, stdin="last\n")
+        bridge.until_copied(f"--stream={healthy}")
+        assert us.replay(foreign) == ["first", "foreign"] and us.replay(trimmed) == ["first"]
+        eu.refused("--yes", "bridge", "resume", bridge.file)
+        assert [own["skipped_records"] for own in bridge("resume", "--yes")] == [0, 1, 0, 0, 0]
+        bridge.until_copied()
+    expected = ["last", "first last", "first new last", "first foreign last", "first last"]
+    assert [" ".join(us.replay(stream)) for stream in streams] == expected
+    assert [len(own["accepted"]) for own in bridge("verify")] == [0, 1, 1, 1, 1]
+
+
+def test_a_cycle_a_second_source_and_another_layout_are_refused(eu):
+    stream, other = eu.stream(), eu.stream()
+    eu.run("stream", "create", "wide", "--durable", "--shards=2")
+    bridge = Bridge(eu, eu, [[stream, "hop-1"], ["hop-1", "hop-2"]])
+    wrong = Bridge(eu, eu, [["hop-2", stream], [other, "hop-1"], [other, "wide"]])
+    with bridge.agent():
+        bridge.until_copied()
+        with wrong.agent():
+            for name, reason in [(stream, "cycle"), ("hop-1", "already a copy"), ("wide", "must match")]:
+                wrong.until_stopped(name, reason)
+        eu.refused("cycle", "bridge", "resume", wrong.file, f"--stream={stream}", "--yes")
+    assert eu.replay(stream) == eu.replay("hop-2") == ["first"]
+
+
+def test_a_growing_source_keeps_each_key_in_order(eu, us):
+    eu.run("stream", "create", "growing", "--durable", "--shards=2")
+    bridge, sent = Bridge(eu, us, ["growing"]), []
+
+    def publish():
+        batch = [f"k{number % 50}\t{number}" for number in range(len(sent), len(sent) + 500)]
+        eu.run("pub", "growing", "--key-column=1", stdin=lines(batch))
+        sent.extend(batch)
+
+    publish()
+    eu.run("stream", "set", "growing", "--shards=3")
+    publish()
+    with bridge.agent():
+        bridge.until_copied()
+        eu.run("stream", "set", "growing", "--shards=12")
+        publish()
+        bridge.until_copied()
+    by_key = [sorted(records, key=lambda line: line.split()[0]) for records in [us.replay("growing"), sent]]
+    assert by_key[0] == by_key[1] and bridge("verify")[0]["records"] == len(sent)
+    assert [own["from"] for own in us.json("stream", "info", "growing")["growth"]] == [2, 3]
+    assert us.replay("growing", "--shard=11") == eu.replay("growing", "--shard=11") != []
+
+
+def test_groups_continue_at_translated_positions_without_the_source(eu, us):
+    stream = eu.stream()
+    eu.run("stream", "purge", stream, "--yes")
+    eu.run("pub", stream, stdin=lines(range(10)))
+    for group in "jobs", "redriven":
+        eu.run("group", "create", stream, group, "--max-attempts=1")
+        claim = eu.out("group", "poll", stream, group, "--max=1").split()[0]
+        eu.run("group", "nack", stream, group, claim)
+        eu.run("group", "poll", stream, group, "--ack", "--count=3")
+    eu.run("group", "dead", "redrive", stream, "redriven", claim.rpartition("/")[0])
+    for group, offset in [("kafka", eu.read(stream, 7)[6].offset()), ("ahead", 1000)]:
+        with eu.consumer(group) as consumer:
+            consumer.commit(offsets=[TopicPartition(stream, 0, offset)], asynchronous=False)
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        until("the groups follow", lambda: "jobs" in us.out("group", "ls", stream), WAIT_S)
+    eu.run("pub", stream, stdin="late\n")
+    eu.refused("lags by 1 records", "bridge", "promote", bridge.file, "--wait=0s")
+    (promoted,) = Bridge(eu, us, [stream], source={"context": "gone"})("promote")
+    assert (promoted["source_reachable"], promoted["groups"], promoted["missing_records"]) == (False, 4, 0)
+    us.run("pub", stream, stdin="own\n")
+    assert us.out("group", "poll", stream, "jobs", "--ack", "--count=2").split() == ["4", "5"]
+    assert us.out("group", "poll", stream, "redriven", "--ack", "--count=1") == "0"
+    assert len(us.json("group", "dead", "ls", stream, "jobs")) == 1
+    for group, first in [("kafka", b"6"), ("ahead", b"own")]:
+        with us.consumer(group) as consumer:
+            consumer.assign([TopicPartition(stream, 0)])
+            assert values(take(consumer, 1)) == [first]
+    assert bridge("promote")[0]["missing_records"] == 1
+    assert us.out("group", "poll", stream, "jobs", "--ack", "--count=1") == "6"
+    eu.refused("was promoted", "bridge", "resume", bridge.file, "--yes")
+
+
+def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):
+    stream = eu.stream()
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent() as agent:
+        bridge.until_copied()
+        suspend(agent.pid)
+        eu.run("pub", stream, stdin="late\n")
+        (promoted,) = bridge("promote")
+        agent.send_signal(signal.SIGCONT)
+        assert agent.wait(WAIT_S) == 0
+    eu.run("bridge", "run", bridge.file)
+    assert (promoted["missing_records"], us.replay(stream)) == (1, ["first"])
+    assert bridge("status")[0]["state"] == "promoted" and bridge("verify")[0]["passed"]
+
+
+def chained(entries):
+    previous = ""
+    for entry in entries:
+        line = json.dumps(json.loads(entry) | {"previous": previous}, separators=(",", ":"))
+        previous = hashlib.sha256(line.encode()).hexdigest()
+        yield line
+
+
+def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
+    stream = eu.stream()
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        until("the trail has a result", lambda: bridge.trail("result"), WAIT_S)
+    entries = eu.replay(bridge.audit)
+    edited = [entry.replace("main/admin", "main/other") for entry in entries]
+    digest = bridge.trail("intent")[0]["sha256"]
+    for trail, problem in [
+        (edited, "the one before it was changed"),
+        (chained(edited), "not the one that the destination knows"),
+        (entries[:-1], "not the one that the destination knows"),
+        ([*entries, entries[1]], "was inserted"),
+        (chained(entry.replace(digest, digest[::-1]) for entry in entries), "differ from what was copied"),
+    ]:
+        recreate(eu, bridge.audit, trail)
+        eu.refused(problem, "bridge", "verify", bridge.file)
+    recreate(eu, bridge.audit, entries)
+    assert bridge("verify")[0]["records"] == 1
+    # An agent takes a forged origin for its own, and a restart must not hide a rewritten trail.
+    origin = us.read(stream, 1)[0].headers()[-1][1].decode()
+    us.run("pub", stream, f"--header=felix-origin={origin}", stdin="first\n")
+    eu.refused("matches no audit entry", "bridge", "verify", bridge.file)
+    recreate(eu, bridge.audit, chained(edited))
+    with bridge.agent():
+        bridge.until_copied()
+    eu.refused("an agent found its audit entry", "bridge", "verify", bridge.file)
+    eu.run("stream", "purge", bridge.audit, "--yes")
+    eu.refused("were removed", "bridge", "verify", bridge.file)
+    assert bridge("verify", "--since=0s")[0]["passed"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"streams": []}, "`streams` is empty"),
+        ({"streams": ["orders*"]}, "wildcards"),
+        ({"streams": ["a", ["b", "a"]]}, "a destination twice"),
+        ({"streams": [["a", "b", "c"]]}, '["SOURCE", "DESTINATION"]'),
+        ({"audit_stream": "a"}, "its own audit stream"),
+        ({"source": {"contxt": "eu"}}, "unknown field `contxt`"),
+        ({"source": {"tenant": "main"}}, "[source] names no cluster"),
+        ({"listen": "everywhere"}, "`listen`"),
+    ],
+)
+def test_a_wrong_file_is_a_usage_error(eu, settings, message):
+    done = eu.run("bridge", "run", Bridge(eu, eu, **{"streams": ["a"]} | settings).file, check=False)
+    assert done.returncode == 2 and message in done.stderr, done

@@ -1,0 +1,285 @@
+//! An operator's decisions about a pair: `felix bridge promote` and `felix bridge resume`. Scope: per command.
+//! Invariants: a promotion is stored before the shards are claimed, so an agent either loses its claim or sees the
+//! promotion; it needs only the destination; repeating it finishes it, and never moves a group afterwards.
+
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::audit::Event;
+use super::copy::new_writer;
+use super::file::Pair;
+use super::link::{End, Link};
+use super::side::DESTINATION;
+use super::state::{Promotion, State, Store, never_copied};
+use super::{Bridge, Failure, Kind, Outcome, each, groups, now_ms, show_ms, status, step, stopped};
+use crate::cli::output::{Format, confirm, remark};
+
+const WAIT_POLL: Duration = Duration::from_millis(200);
+
+#[derive(Serialize)]
+struct Promoted {
+    #[serde(flatten)]
+    pair: Pair,
+    /// Records that the source had when it was last seen, and the destination lacks.
+    missing_records: u64,
+    /// If false, whatever was published after `source_seen_ms` may be missing too.
+    source_reachable: bool,
+    source_seen_ms: u64,
+    /// The groups that this command has set.
+    groups: usize,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Resumed {
+    #[serde(flatten)]
+    pair: Pair,
+    /// Why the pair had stopped; `None` if it had not.
+    accepted: Option<String>,
+    skipped_records: u64,
+}
+
+pub async fn promote(bridge: &Bridge, wait: Option<Duration>, format: Format) -> Outcome {
+    if let Some(wait) = wait {
+        let began = Instant::now();
+        while let Err(failure) = each(&bridge.pairs, async |pair| require_copied(bridge, pair).await).await {
+            if began.elapsed() >= wait {
+                return Err(failure.while_doing("nothing was promoted"));
+            }
+            tokio::time::sleep(WAIT_POLL).await;
+        }
+    }
+    let has_source = bridge.source.open().await.is_ok();
+    // One pair's failure must not keep the others from failing over.
+    let outcomes =
+        each(&bridge.pairs, async |pair| Ok(promote_pair(bridge, pair, has_source, wait.is_some()).await))
+            .await?;
+    let promoted = Vec::from_iter(outcomes.iter().flatten());
+    format.rows(&promoted, &["SOURCE", "DESTINATION", "STATE", "GROUPS", "MISSING RECORDS"], |own| {
+        let Promoted { pair, missing_records, groups, .. } = own;
+        let missing = match own.source_reachable {
+            true => missing_records.to_string(),
+            false => format!(
+                "{missing_records}, and perhaps those published after {}",
+                show_ms(own.source_seen_ms)
+            ),
+        };
+        vec![
+            pair.source.to_string(),
+            pair.destination.to_string(),
+            "promoted".to_owned(),
+            groups.to_string(),
+            missing,
+        ]
+    })?;
+    for own in promoted.iter().filter(|_| format == Format::Table) {
+        own.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", own.pair)));
+    }
+    failures(bridge, outcomes)
+}
+
+async fn require_copied(bridge: &Bridge, pair: &Pair) -> Outcome {
+    let mut state =
+        Store::open(bridge, pair).await?.find().await?.ok_or_else(|| never_copied(&pair.destination))?;
+    if state.promotion.is_some() {
+        return Ok(());
+    }
+    let link = Link::checked(bridge, pair, Some(&state), false).await?;
+    state.find_checkpoints(&link).await?;
+    match state.measure(&link.source).await?.records {
+        0 => Ok(()),
+        records => Err(stopped(format!(
+            "{pair} lags by {records} records; stop the publishers, and keep an agent running"
+        ))),
+    }
+}
+
+/// With `lossless`, missing records are a failure.
+async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: bool) -> Outcome<Promoted> {
+    let store = Store::open(bridge, pair).await?;
+    let stored = store.find().await?.ok_or_else(|| never_copied(&pair.destination))?;
+    let source = if has_source { End::open(&bridge.source, &pair.source).await.ok() } else { None };
+    let destination = End::open(&bridge.destination, &pair.destination).await?;
+    if destination.id != stored.destination_id {
+        return Err(stopped("the destination stream was recreated, so it is not the bridge's copy"));
+    }
+    let link = source.map(|source| Link { pair: pair.clone(), source, destination });
+    if stored.source.stream() != pair.source.stream() {
+        return Err(stopped(format!("the destination is a copy of `{}`", stored.source)));
+    }
+    let link = link.filter(|link| link.source.id == stored.source_id);
+    let (destination, mut state) = fence(bridge, pair, &store).await?;
+    let lag = match &link {
+        Some(link) => state.measure(&link.source).await.ok(),
+        None => None,
+    };
+    let link = link.filter(|_| lag.is_some());
+    let behind = (0..)
+        .zip(&state.lag.source_ends)
+        .map(|(shard, end)| end.saturating_sub(state.checkpoint(shard).source));
+    let missing_records = lag.as_ref().map_or(behind.sum(), |lag| lag.records);
+    state.lag = lag.unwrap_or(state.lag);
+    let mut groups = 0;
+    if state.promotion.as_ref().is_some_and(|promotion| !promotion.finished) {
+        groups = finish(bridge, link.as_ref(), &destination, &store, &mut state).await?;
+    }
+    if lossless && missing_records > 0 {
+        return Err(stopped(format!(
+            "promoted, but {missing_records} records are missing: a publisher still uses the source"
+        )));
+    }
+    let (source_reachable, source_seen_ms) = (link.is_some(), state.lag.seen_ms);
+    Ok(Promoted {
+        pair: pair.clone(),
+        missing_records,
+        source_reachable,
+        source_seen_ms,
+        groups,
+        warnings: state.warnings,
+    })
+}
+
+/// Stores the promotion and fences the agents. Returns the destination, and the state with its final checkpoints.
+async fn fence(bridge: &Bridge, pair: &Pair, store: &Store) -> Outcome<(End, State)> {
+    let begin = |state: &mut State| {
+        state.agent = None;
+        state.promotion.get_or_insert(Promotion { at_ms: now_ms(), ..Promotion::default() }).ends.is_empty()
+    };
+    let mut state = store.update(begin).await?;
+    // An agent may have added shards until now.
+    let destination = End::open(&bridge.destination, &pair.destination).await?;
+    if let Some(promotion) = state.promotion.as_mut().filter(|promotion| promotion.ends.is_empty()) {
+        let claim = async |shard| Ok(step(DESTINATION, destination.log.claim(shard, new_writer())).await?.0);
+        promotion.ends = each(0..destination.stream.open_shards(), claim).await?;
+        state.scan_checkpoints(&destination).await?;
+        save(store, &mut state).await?;
+    }
+    Ok((destination, state))
+}
+
+/// Sets the groups, from the source if it responds, and returns their number.
+async fn finish(
+    bridge: &Bridge,
+    link: Option<&Link>,
+    destination: &End,
+    store: &Store,
+    state: &mut State,
+) -> Outcome<usize> {
+    let mut count = 0;
+    if bridge.copies_groups {
+        let mut captured = store.load_groups(&state.source_id).await?;
+        if let Some(link) = link {
+            match groups::capture(&link.source).await {
+                Ok(fresh) => (state.warnings, captured) = (fresh.warnings.clone(), fresh),
+                Err(failure) => {
+                    state.warnings = vec![format!("the groups have their last copied positions: {failure}")]
+                }
+            }
+        }
+        let doing = "the agents are fenced, but the groups are not set (run the command again, or set `groups = false`)";
+        count = groups::hand_over(destination, state, captured)
+            .await
+            .map_err(|failure| failure.while_doing(doing))?;
+    }
+    if let Some(link) = link {
+        let event = Event::Promoted { checkpoints: state.checkpoints.clone(), principals: link.principals() };
+        let written = bridge.trail.queue(link, event).await.written().await;
+        state.warnings.extend(written.err().map(|failure| failure.message));
+    }
+    state.promotion.iter_mut().for_each(|promotion| promotion.finished = true);
+    save(store, state).await.map(|()| count)
+}
+
+pub async fn resume(bridge: &Bridge, yes: bool, format: Format) -> Outcome {
+    let mut outcomes = Vec::new();
+    for pair in &bridge.pairs {
+        outcomes.push(resume_pair(bridge, pair, yes).await);
+    }
+    let resumed = Vec::from_iter(outcomes.iter().flatten());
+    format.rows(&resumed, &["SOURCE", "DESTINATION", "SKIPPED RECORDS", "ACCEPTED"], |own| {
+        let accepted = own.accepted.as_deref().unwrap_or("nothing to accept").to_owned();
+        vec![
+            own.pair.source.to_string(),
+            own.pair.destination.to_string(),
+            own.skipped_records.to_string(),
+            accepted,
+        ]
+    })?;
+    failures(bridge, outcomes)
+}
+
+async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed> {
+    let store = Store::open(bridge, pair).await?;
+    let stored = store.find().await?;
+    if let Some(state) = stored.as_ref().filter(|state| state.promotion.is_some()) {
+        match End::open(&bridge.destination, &pair.destination).await {
+            Ok(destination) if destination.id == state.destination_id => {
+                return Err(stopped("the destination was promoted; to copy to it again, delete it first"));
+            }
+            Err(failure) if failure.kind != Kind::NotFound => return Err(failure),
+            _ => {}
+        }
+    }
+    let reason =
+        match status::check(bridge, pair, stored.as_ref(), &mut stored.clone().unwrap_or_default()).await {
+            Err(failure) if failure.kind == Kind::Conflict => {
+                failure.message.split(';').next().unwrap_or_default().to_owned()
+            }
+            checked => {
+                return checked.map(|()| Resumed { pair: pair.clone(), accepted: None, skipped_records: 0 });
+            }
+        };
+    confirm(&format!("resume {pair}, although {reason}"), yes)?;
+    let link = Link::open(bridge, pair, true).await?;
+    link.check_layout()?;
+    let mut state =
+        State { anchor: stored.as_ref().and_then(|old| old.anchor.clone()), ..State::new(&link).await? };
+    let same_copy = stored.as_ref().filter(|old| old.destination_id == link.destination.id);
+    same_copy.map_or(Ok(()), |old| link.check_owner(old))?;
+    let mut copied = same_copy.filter(|old| old.source_id == link.source.id).unwrap_or(&state).clone();
+    copied.scan_checkpoints(&link.destination).await?;
+    let mut skipped_records = 0;
+    for (shard, checkpoint) in (0..link.destination.stream.open_shards()).zip(&mut state.checkpoints) {
+        let (next, held) = (copied.checkpoint(shard).source, link.destination.stats(shard, 0).await?);
+        skipped_records += checkpoint.source.saturating_sub(next);
+        checkpoint.source = checkpoint.source.max(next);
+        let last = link.destination.last(shard, &held).await?;
+        checkpoint.destination = last.map_or(held.start.0, |last| last.stored.offset.0 + 1);
+    }
+    // A cycle or a diverged source cannot be accepted.
+    state.find_checkpoints(&link).await?;
+    let event = Event::Resumed {
+        reason: reason.clone(),
+        checkpoints: state.checkpoints.clone(),
+        principals: link.principals(),
+    };
+    bridge.trail.queue(&link, event).await.written().await?;
+    store.create().await?;
+    // A stopped agent keeps saving its reason, which is no conflict.
+    let promotion = stored.and_then(|old| old.promotion);
+    state.version = store
+        .load()
+        .await?
+        .filter(|current| current.promotion == promotion)
+        .and_then(|current| current.version);
+    save(&store, &mut state).await?;
+    Ok(Resumed { pair: pair.clone(), accepted: Some(reason), skipped_records })
+}
+
+async fn save(store: &Store, state: &mut State) -> Outcome {
+    match store.save(state).await? {
+        true => Ok(()),
+        false => Err(stopped("the bridge's state changed meanwhile; run the command again")),
+    }
+}
+
+/// Joins the failures of all pairs into one.
+fn failures<T>(bridge: &Bridge, outcomes: Vec<Outcome<T>>) -> Outcome {
+    let failed = bridge
+        .pairs
+        .iter()
+        .zip(outcomes)
+        .filter_map(|(pair, own)| Some(own.err()?.while_doing(&pair.to_string())));
+    failed.reduce(|all, next| Failure::new(all.kind, format!("{all}\n{next}"))).map_or(Ok(()), Err)
+}
