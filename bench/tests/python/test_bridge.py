@@ -212,6 +212,42 @@ def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):
     assert bridge("status")[0]["state"] == "promoted" and bridge("verify")[0]["passed"]
 
 
+def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
+    stream = eu.stream()
+    eu.run("pub", stream, stdin=lines(range(1, 10)))
+    for group in "deleted", "slow":
+        eu.run("group", "poll", stream, group, "--ack", "--count=3")
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        until("both follow", lambda: [own["lag"] for own in us.json("group", "ls", stream)] == [7, 7], WAIT_S)
+        eu.run("stream", "trim", stream, "--before=8", "--yes")
+        eu.run("group", "rm", stream, "deleted", "--yes")
+        blind = Bridge(eu, us, [stream], source=eu.options("stream.subscribe:stream:main/default/*"))
+        eu.refused("nothing was promoted", "bridge", "promote", blind.file, "--wait=0s")
+        bridge("promote", "--wait=1m")
+    assert [us.out("group", "poll", stream, own, "--ack", "--count=1") for own in ["deleted", "slow"]] == ["first", "3"]
+    us.run("stream", "rm", stream, "--yes")
+    assert bridge("status")[0]["state"] == "stopped" and not bridge("verify", check=False)[0]["passed"]
+
+
+def test_an_intent_may_follow_one_that_was_lost(eu, us):
+    stream = eu.stream()
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        eu.run("pub", stream, stdin="second\n")
+        bridge.until_copied()
+    orphan = json.dumps(bridge.trail("intent")[1] | {"writer": 1})
+    recreate(eu, bridge.audit, chained([orphan, *eu.replay(bridge.audit)]))
+    (report,) = bridge("verify", check=False)
+    assert report["records"] == 2 and not any("record" in problem for problem in report["problems"]), report
+    misplaced = Bridge(eu, us, [[eu.stream(), "unaudited"]], audit_stream=stream)
+    with misplaced.agent():
+        until("it stops", lambda: "has other records" in misplaced.log.read_text(), WAIT_S)
+    assert eu.replay(stream) == ["first", "second"]
+
+
 def chained(entries):
     previous = ""
     for entry in entries:
@@ -231,8 +267,8 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
     digest = bridge.trail("intent")[0]["sha256"]
     for trail, problem in [
         (edited, "the one before it was changed"),
-        (chained(edited), "not the one that the destination knows"),
-        (entries[:-1], "not the one that the destination knows"),
+        (chained(edited), "does not match the hash"),
+        (entries[:-1], "does not match the hash"),
         ([*entries, entries[1]], "was inserted"),
         (chained(entry.replace(digest, digest[::-1]) for entry in entries), "differ from what was copied"),
     ]:
@@ -263,6 +299,7 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
         ({"audit_stream": "a"}, "its own audit stream"),
         ({"source": {"contxt": "eu"}}, "unknown field `contxt`"),
         ({"source": {"tenant": "main"}}, "[source] names no cluster"),
+        ({"source": {"context": "typo"}}, "no context `typo`"),
         ({"listen": "everywhere"}, "`listen`"),
     ],
 )

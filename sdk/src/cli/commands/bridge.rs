@@ -130,6 +130,7 @@ impl Verb {
 impl Selection {
     fn load(&self) -> Outcome<Bridge> {
         let mut bridge = BridgeFile::load(&self.file)?;
+        bridge.destination.check()?;
         if let Some(name) = self.streams.iter().find(|name| !bridge.pairs.iter().any(|pair| pair.has(name))) {
             return Err(Failure::usage(format!(
                 "{} does not list `{}`",

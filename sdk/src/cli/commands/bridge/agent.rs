@@ -135,8 +135,12 @@ impl PairAgent<'_> {
         let bridge = &self.agent.bridge;
         let store = Store::open(bridge, self.pair).await?;
         let stored = store.find().await?;
-        if let Some(phase) = stored.as_ref().and_then(|state| self.passive_phase(state)) {
-            self.live.enter(phase, None);
+        if store.is_promoted(stored.as_ref()).await? {
+            self.live.enter(Phase::Promoted, None);
+            return Ok(());
+        }
+        if stored.as_ref().is_some_and(|state| self.stands_by(state)) {
+            self.live.enter(Phase::Standby, None);
             sleep(HEARTBEAT).await;
             return Ok(());
         }
@@ -164,19 +168,14 @@ impl PairAgent<'_> {
         Ok(())
     }
 
-    /// Takes in the stored state. Returns the phase if this agent must not copy.
-    fn passive_phase(&mut self, state: &State) -> Option<Phase> {
+    /// Takes in the stored state. Returns whether another agent is copying.
+    fn stands_by(&mut self, state: &State) -> bool {
         let is_held = state.agent.as_ref().is_some_and(|active| *active != self.agent.bridge.trail.agent);
         let before = self.live.replace_state(state.clone());
         if is_held && before.version != state.version && state.problem.is_none() {
             self.active_seen = self.active_seen.map(|_| Instant::now());
         }
-        match state.promotion {
-            Some(_) => Some(Phase::Promoted),
-            None => {
-                self.active_seen.filter(|seen| is_held && seen.elapsed() < TAKEOVER).map(|_| Phase::Standby)
-            }
-        }
+        is_held && self.active_seen.is_some_and(|seen| seen.elapsed() < TAKEOVER)
     }
 
     /// Becomes the active agent. Returns false if an operator has changed the state meanwhile.
@@ -184,7 +183,8 @@ impl PairAgent<'_> {
         let Bridge { source, trail, .. } = &self.agent.bridge;
         // The heartbeat will replace the anchor, which must not hide a rewritten trail.
         if let Some(anchor) = &state.anchor
-            && !anchor.holds(&End::open(source, &trail.name).await?).await?
+            && (link.source.cluster.find(&trail.name).await?.is_none()
+                || !anchor.holds(&End::open(source, &trail.name).await?).await?)
         {
             trail.write(None, Event::Broken { offset: anchor.offset }).await?;
         }
@@ -320,10 +320,8 @@ async fn measure(bridge: &Bridge, pair: &Pair, live: &Live) -> Infallible {
         sleep(HEARTBEAT / 2).await;
         source = End::open(&bridge.source, &pair.source).await.ok().or(source);
         let state = live.state();
-        if let Some(source) = source.as_ref().filter(|source| source.id == state.source_id)
-            && let Ok(lag) = state.measure(source).await
-        {
-            live.lock().state.lag = lag;
+        if let Some(source) = source.as_ref().filter(|source| source.id == state.source_id) {
+            live.set_lag(state.measure(source).await);
         }
         sleep(HEARTBEAT / 2).await;
     }

@@ -267,6 +267,10 @@ impl Writer {
         if end.stream.shards > 1 {
             return Err(stopped(format!("`{}` must have one shard", self.name)));
         }
+        let first = end.first(0, end.stats(0, 0).await?.start.0).await?;
+        if first.is_some_and(|first| serde_json::from_slice::<Entry>(&first.stored.payload).is_err()) {
+            return Err(stopped(format!("`{}` has other records; choose another `audit_stream`", self.name)));
+        }
         Ok(end)
     }
 }

@@ -28,6 +28,8 @@ const GUESSES_MAX: u32 = 4;
 /// What was last carried over, so that only changes are sent.
 #[derive(Default)]
 struct Carried {
+    saved: Option<Captured>,
+    /// `None` after a failure.
     captured: Option<Captured>,
     translated: Captured,
     offsets: Translations,
@@ -59,9 +61,38 @@ pub async fn follow(link: &Link, store: &Store, live: &Live) -> Infallible {
     }
 }
 
-pub async fn capture(source: &End) -> Outcome<Captured> {
-    let captured = positions::capture_with(&source.cluster.client, &source.stream, "the copy").await;
-    captured.map_err(|failure| failure.while_doing(SOURCE))
+/// Reads the source's groups. `before` is the previous result.
+pub async fn capture(source: &End, before: &Captured) -> Outcome<Captured> {
+    let End { cluster, stream, .. } = source;
+    let mut now = positions::capture_with(&cluster.client, stream, "the copy")
+        .await
+        .map_err(|failure| failure.while_doing(SOURCE))?;
+    let open = |own: &BackupGroup| cluster.client.group((&stream.namespace, &stream.stream), &own.group);
+    let mut earlier =
+        BTreeMap::from_iter(before.groups.iter().map(|own| ((own.group.clone(), own.shard), own)));
+    for own in &mut now.groups {
+        let position = earlier.remove(&(own.group.clone(), own.shard)).map_or(0, |earlier| earlier.position);
+        if position < own.position {
+            let status = step(SOURCE, open(own)?.status(own.shard)).await?;
+            // A trim has moved it past records that the destination may still have.
+            if status.lost_records > 0 && own.position <= status.start.0 {
+                own.position = position;
+            }
+        }
+    }
+    // A deleted group starts again at the oldest record. One that is only hidden from this token causes an error.
+    for own in earlier.into_values() {
+        let position = step(SOURCE, open(own)?.describe(own.shard)).await?.committed.map_or(0, Offset::get);
+        now.groups.push(BackupGroup { position, dead_letters: Vec::new(), settings: None, ..own.clone() });
+    }
+    for mut own in before.kafka_groups.iter().cloned() {
+        if !now.kafka_groups.iter().any(|other| other.namespace == own.namespace && other.group == own.group)
+        {
+            own.offsets.offsets.retain(|_, _| !now.warnings.is_empty());
+            now.kafka_groups.push(own);
+        }
+    }
+    Ok(now)
 }
 
 /// Sets every group for good, and returns their number.
@@ -75,16 +106,21 @@ pub async fn hand_over(destination: &End, state: &State, captured: Captured) -> 
 impl Carried {
     /// Returns warnings.
     async fn update(&mut self, link: &Link, store: &Store, live: &Live) -> Outcome<Vec<String>> {
-        let mut captured = capture(&link.source).await?;
-        if self.captured.as_ref() != Some(&captured) {
+        let mut before = match self.captured.take() {
+            Some(applied) => applied,
+            None => store.load_groups(&link.source.id).await?,
+        };
+        let mut captured = capture(&link.source, &before).await?;
+        if self.saved.as_ref() != Some(&captured) {
             // Groups are read by the stream's name, which may have been reused.
             let now = link.source.cluster.find(&link.pair.source).await?;
             if now.is_none_or(|now| now.incarnation != link.source.stream.incarnation) {
                 return Ok(Vec::new());
             }
             store.save_groups(&link.source.id, &captured).await?;
-            self.captured = Some(captured.clone());
+            self.saved = Some(captured.clone());
         }
+        before.clone_from(&captured);
         captured
             .groups
             .iter_mut()
@@ -97,7 +133,10 @@ impl Carried {
             apply(&link.destination, &state, &translated, &std::mem::take(&mut self.translated)).await?;
             self.translated = translated;
         }
-        Ok(self.translated.warnings.clone())
+        // Deleted groups are forgotten once the destination has reset them.
+        before.groups.retain(|own| own.position > 0);
+        before.kafka_groups.retain(|own| !own.offsets.offsets.is_empty());
+        Ok(self.captured.insert(before).warnings.clone())
     }
 }
 
@@ -223,7 +262,7 @@ async fn apply(destination: &End, state: &State, now: &Captured, before: &Captur
         let key = KafkaOffsets::key(login, &saved.group);
         let replace = positions::change_kafka(&cache, &key, stream, |own| {
             own.clone_from(&saved.offsets);
-            own.offsets.len()
+            own.offsets.len().max(1)
         });
         step(DESTINATION, replace).await?;
     }

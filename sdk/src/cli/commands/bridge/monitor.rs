@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use super::Outcome;
 use super::checkpoint::Checkpoint;
 use super::file::Pair;
-use super::state::{Problem, State};
+use super::state::{Lag, Problem, State};
 use crate::cli::output::remark;
 use crate::cli::{date, probes};
 
@@ -46,6 +46,8 @@ pub struct Facts {
     pub state: State,
     /// Why shards are not being copied.
     pub faults: BTreeMap<u32, String>,
+    /// Why the lag cannot be measured. A subscription retries for much longer before it fails.
+    source_fault: Option<String>,
     records: u64,
     bytes: u64,
 }
@@ -135,11 +137,16 @@ impl Live {
         };
     }
 
-    /// The first shard's fault.
+    pub fn set_lag(&self, measured: Outcome<Lag>) {
+        let mut facts = self.lock();
+        facts.source_fault = measured.map(|lag| facts.state.lag = lag).err().map(|failure| failure.message);
+    }
+
+    /// The first shard's fault, or else the source's.
     pub fn fault(&self) -> Option<Problem> {
         let reason =
             self.lock().faults.first_key_value().map(|(shard, reason)| format!("shard {shard}: {reason}"));
-        reason.map(|reason| Problem { stopped: false, reason })
+        reason.or(self.lock().source_fault.clone()).map(|reason| Problem { stopped: false, reason })
     }
 
     /// Logs each change once.

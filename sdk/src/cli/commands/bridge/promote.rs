@@ -26,7 +26,8 @@ struct Promoted {
     /// If false, whatever was published after `source_seen_ms` may be missing too.
     source_reachable: bool,
     source_seen_ms: u64,
-    /// The groups that this command has set.
+    /// Where the missing records begin at the source, as for `felix sub --from`.
+    missing_from: String,
     groups: usize,
     warnings: Vec<String>,
 }
@@ -43,7 +44,8 @@ struct Resumed {
 pub async fn promote(bridge: &Bridge, wait: Option<Duration>, format: Format) -> Outcome {
     if let Some(wait) = wait {
         let began = Instant::now();
-        while let Err(failure) = each(&bridge.pairs, async |pair| require_copied(bridge, pair).await).await {
+        let check = async |pair| Ok(require_copied(bridge, pair).await);
+        while let Err(failure) = failures(bridge, each(&bridge.pairs, check).await?) {
             if began.elapsed() >= wait {
                 return Err(failure.while_doing("nothing was promoted"));
             }
@@ -88,9 +90,13 @@ async fn require_copied(bridge: &Bridge, pair: &Pair) -> Outcome {
     let link = Link::checked(bridge, pair, Some(&state), false).await?;
     state.find_checkpoints(&link).await?;
     match state.measure(&link.source).await?.records {
+        0 if bridge.copies_groups => groups::capture(&link.source, &Default::default())
+            .await
+            .map(drop)
+            .map_err(|failure| failure.while_doing("cannot read the groups")),
         0 => Ok(()),
         records => Err(stopped(format!(
-            "{pair} lags by {records} records; stop the publishers, and keep an agent running"
+            "it lags by {records} records; stop the publishers, and keep an agent running"
         ))),
     }
 }
@@ -108,7 +114,15 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
     if stored.source.stream() != pair.source.stream() {
         return Err(stopped(format!("the destination is a copy of `{}`", stored.source)));
     }
-    let link = link.filter(|link| link.source.id == stored.source_id);
+    let mut warnings = Vec::new();
+    if let Some(other) = link.as_ref().filter(|link| link.source.id != stored.source_id) {
+        let records = State::default()
+            .measure(&other.source)
+            .await
+            .map_or("its".to_owned(), |lag| format!("its {}", lag.records));
+        warnings.push(format!("the source was recreated, and {records} new records were not copied"));
+    }
+    let link = link.filter(|_| warnings.is_empty());
     let (destination, mut state) = fence(bridge, pair, &store).await?;
     let lag = match &link {
         Some(link) => state.measure(&link.source).await.ok(),
@@ -120,23 +134,31 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         .map(|(shard, end)| end.saturating_sub(state.checkpoint(shard).source));
     let missing_records = lag.as_ref().map_or(behind.sum(), |lag| lag.records);
     state.lag = lag.unwrap_or(state.lag);
-    let mut groups = 0;
+
     if state.promotion.as_ref().is_some_and(|promotion| !promotion.finished) {
-        groups = finish(bridge, link.as_ref(), &destination, &store, &mut state).await?;
+        finish(bridge, link.as_ref(), &destination, &store, &mut state).await?;
     }
     if lossless && missing_records > 0 {
         return Err(stopped(format!(
-            "promoted, but {missing_records} records are missing: a publisher still uses the source"
+            "promoted, but {missing_records} records of the source were not copied"
         )));
     }
+    let positions = state.checkpoints.iter().enumerate().map(|(shard, at)| format!("{shard}/{}", at.source));
+    let missing_from = Vec::from_iter(positions).join(",");
+    if missing_records > 0 {
+        warnings.push(format!("the missing records begin at the source's positions {missing_from}"));
+    }
+    warnings.append(&mut state.warnings);
+    let groups = state.promotion.map_or(0, |promotion| promotion.groups);
     let (source_reachable, source_seen_ms) = (link.is_some(), state.lag.seen_ms);
     Ok(Promoted {
         pair: pair.clone(),
         missing_records,
         source_reachable,
         source_seen_ms,
+        missing_from,
         groups,
-        warnings: state.warnings,
+        warnings,
     })
 }
 
@@ -158,22 +180,24 @@ async fn fence(bridge: &Bridge, pair: &Pair, store: &Store) -> Outcome<(End, Sta
     Ok((destination, state))
 }
 
-/// Sets the groups, from the source if it responds, and returns their number.
+/// Sets the groups, from the source if it responds.
 async fn finish(
     bridge: &Bridge,
     link: Option<&Link>,
     destination: &End,
     store: &Store,
     state: &mut State,
-) -> Outcome<usize> {
+) -> Outcome {
     let mut count = 0;
     if bridge.copies_groups {
         let mut captured = store.load_groups(&state.source_id).await?;
         if let Some(link) = link {
-            match groups::capture(&link.source).await {
+            match groups::capture(&link.source, &captured).await {
                 Ok(fresh) => (state.warnings, captured) = (fresh.warnings.clone(), fresh),
                 Err(failure) => {
-                    state.warnings = vec![format!("the groups have their last copied positions: {failure}")]
+                    state.warnings = vec![format!(
+                        "cannot read the source's groups, so only positions that an agent has copied are set: {failure}"
+                    )]
                 }
             }
         }
@@ -187,8 +211,8 @@ async fn finish(
         let written = bridge.trail.queue(link, event).await.written().await;
         state.warnings.extend(written.err().map(|failure| failure.message));
     }
-    state.promotion.iter_mut().for_each(|promotion| promotion.finished = true);
-    save(store, state).await.map(|()| count)
+    state.promotion.iter_mut().for_each(|promotion| (promotion.finished, promotion.groups) = (true, count));
+    save(store, state).await
 }
 
 pub async fn resume(bridge: &Bridge, yes: bool, format: Format) -> Outcome {
@@ -212,14 +236,10 @@ pub async fn resume(bridge: &Bridge, yes: bool, format: Format) -> Outcome {
 async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed> {
     let store = Store::open(bridge, pair).await?;
     let stored = store.find().await?;
-    if let Some(state) = stored.as_ref().filter(|state| state.promotion.is_some()) {
-        match End::open(&bridge.destination, &pair.destination).await {
-            Ok(destination) if destination.id == state.destination_id => {
-                return Err(stopped("the destination was promoted; to copy to it again, delete it first"));
-            }
-            Err(failure) if failure.kind != Kind::NotFound => return Err(failure),
-            _ => {}
-        }
+    if store.is_promoted(stored.as_ref()).await? {
+        return Err(stopped(
+            "the destination was promoted; to copy to it again, delete it and repeat this command",
+        ));
     }
     let reason =
         match status::check(bridge, pair, stored.as_ref(), &mut stored.clone().unwrap_or_default()).await {
@@ -230,7 +250,7 @@ async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed
                 return checked.map(|()| Resumed { pair: pair.clone(), accepted: None, skipped_records: 0 });
             }
         };
-    confirm(&format!("resume {pair}, although {reason}"), yes)?;
+    confirm(&format!("continue `{}` although {reason}", pair.destination), yes)?;
     let link = Link::open(bridge, pair, true).await?;
     link.check_layout()?;
     let mut state =

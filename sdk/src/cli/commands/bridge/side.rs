@@ -14,6 +14,7 @@ use super::{Failure, Kind, Outcome, TargetArgs, step, stopped};
 use crate::cli::api::Api;
 use crate::cli::claims::claims;
 use crate::cli::connect::{connect, connect_with};
+use crate::cli::failure::NO_CLUSTER;
 use crate::cli::settings::{DEFAULT_NAMESPACE, Settings};
 use crate::cli::variable;
 use crate::client::Client;
@@ -62,9 +63,13 @@ impl Side {
 
     /// Checks that the context or ready file can be read.
     pub fn check(&self) -> Outcome {
-        Settings::isolated(self.options.clone(), &variable)
-            .map(drop)
-            .map_err(|failure| failure.while_doing(self.role))
+        Settings::isolated(self.options.clone(), &variable).map(drop).map_err(|failure| {
+            Failure::usage(format!(
+                "[{}]: {}",
+                self.role,
+                failure.message.trim_start_matches(NO_CLUSTER).trim_start_matches(": ")
+            ))
+        })
     }
 
     pub async fn open(&self) -> Outcome<Arc<Cluster>> {

@@ -70,6 +70,7 @@ pub struct Promotion {
     pub ends: Vec<u64>,
     /// The groups are set, and belong to the consumers from now on.
     pub finished: bool,
+    pub groups: usize,
 }
 
 /// A pair's entries in the cache.
@@ -153,12 +154,29 @@ impl Store {
         }
     }
 
+    /// A promotion lasts as long as its stream.
+    pub async fn is_promoted(&self, state: Option<&State>) -> Outcome<bool> {
+        let Some(state) = state.filter(|state| state.promotion.is_some()) else { return Ok(false) };
+        let stream = self.cluster.find(&self.name).await?;
+        Ok(stream.is_some_and(|stream| state.destination_id.ends_with(&format!("/{}", stream.incarnation))))
+    }
+
     /// Returns false if the state has changed since it was read.
     pub async fn save(&self, state: &mut State) -> Outcome<bool> {
         state.updated_ms = now_ms();
         let condition = state.version.map_or(Condition::Absent, Condition::Version);
         let (key, value) = (self.key("state"), json!(state).to_string());
-        let written = step(DESTINATION, self.cache.put_if(&key, value, None, condition)).await?;
+        let written =
+            step(DESTINATION, self.cache.put_if(&key, value, None, condition)).await.map_err(|failure| {
+                // The broker advises deleting keys, which would be the bridge's own.
+                match failure.message.split_once("storage quota") {
+                    Some((start, _)) => Failure::new(
+                        failure.kind,
+                        format!("{start}storage quota; raise it with `felix tenant quota`"),
+                    ),
+                    None => failure,
+                }
+            })?;
         if written.applied {
             state.version = written.version;
         }

@@ -47,14 +47,17 @@ pub async fn run(bridge: &Bridge, format: Format) -> Outcome {
 }
 
 async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
-    let stored = match Store::open(bridge, pair).await?.find().await {
+    let store = Store::open(bridge, pair).await?;
+    let stored = match store.find().await {
         Err(failure) if failure.kind == Kind::Conflict => {
             return Ok(Status::new(pair, Some(&Problem::from(&failure))));
         }
         stored => stored?,
     };
     let mut state = stored.clone().unwrap_or_default();
-    if let Some(promotion) = &state.promotion {
+    if let Some(promotion) = &state.promotion
+        && store.is_promoted(Some(&state)).await?
+    {
         let reason = match promotion.finished {
             true => format!("since {}", show_ms(promotion.at_ms)),
             false => "the promotion is unfinished; run `felix bridge promote` again".to_owned(),
@@ -71,7 +74,11 @@ async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
     let mut lag = None;
     if failure.as_ref().is_none_or(|failure| failure.kind != Kind::Unreachable)
         && let Ok(source) = End::open(&bridge.source, &pair.source).await
-        && (stored.is_none() || source.id == state.source_id)
+        && (stored.is_none()
+            || source.id == state.source_id
+                && End::open(&bridge.destination, &pair.destination)
+                    .await
+                    .is_ok_and(|own| own.id == state.destination_id))
     {
         lag = state.measure(&source).await.ok();
     }
@@ -80,7 +87,10 @@ async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
     if agent.is_none() && problem.is_none_or(|problem| !problem.stopped) {
         status.state = "inactive".to_owned();
         status.reason.get_or_insert_with(|| match stored {
-            Some(_) => format!("no agent has reported since {}", show_ms(state.updated_ms)),
+            Some(_) => format!(
+                "no agent has reported since {}; if one is running, see its log",
+                show_ms(state.updated_ms)
+            ),
             None => "no agent has started to copy; if one is running, see its log".to_owned(),
         });
     }

@@ -9,18 +9,17 @@ use felix_wire::client::RecordsBuilder;
 use serde::Serialize;
 
 use super::audit::{Entry, Event, Intent, sha256};
-use super::checkpoint::Checkpoint;
 use super::file::Pair;
 use super::link::{End, Found};
 use super::side::SOURCE;
 use super::state::{State, Store, never_copied};
-use super::{Bridge, Failure, Outcome, each, step};
+use super::{Bridge, Failure, Kind, Outcome, each, step};
 use crate::cli::output::{Format, remark};
 
 /// The most problems that are listed for a pair, and for the trail.
 const PROBLEMS_MAX: usize = 10;
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Report {
     #[serde(flatten)]
     pair: Pair,
@@ -54,15 +53,23 @@ struct Shard {
     covered: u64,
     /// Where the next intent must continue in the source.
     source_next: Option<u64>,
-    /// By writer, the first intent that does not match.
-    unmatched: BTreeMap<u64, Checkpoint>,
+    /// By writer, the offset from which its intents do not match.
+    unmatched: BTreeMap<u64, u64>,
     /// The records from `page_from` on.
     page: VecDeque<Found>,
     page_from: u64,
 }
 
 pub async fn run(bridge: &Bridge, since: Option<SystemTime>, format: Format) -> Outcome {
-    let mut verifiers = each(&bridge.pairs, async |pair| Verifier::open(bridge, pair, since).await).await?;
+    let (mut verifiers, mut absent) = (Vec::new(), Vec::new());
+    for pair in &bridge.pairs {
+        match Verifier::open(bridge, pair, since).await {
+            Err(Failure { kind: Kind::NotFound, message, .. }) => {
+                absent.push(Report { pair: pair.clone(), problems: vec![message], ..Report::default() })
+            }
+            verifier => verifiers.push(verifier?),
+        }
+    }
     let trail = End::open(&bridge.source, &bridge.trail.name).await?;
     let (stats, mut problems) = (trail.stats(0, 0).await?, Vec::new());
     let mut next = stats.start.0;
@@ -102,7 +109,9 @@ pub async fn run(bridge: &Bridge, since: Option<SystemTime>, format: Format) -> 
             }
         }
     }
-    show(&each(verifiers, async |verifier| verifier.finish(&problems).await).await?, format)
+    let mut reports = each(verifiers, async |verifier| verifier.finish(&problems).await).await?;
+    reports.append(&mut absent);
+    show(&reports, format)
 }
 
 fn show(reports: &[Report], format: Format) -> Outcome {
@@ -156,16 +165,7 @@ impl Verifier {
             })
         })
         .await?;
-        let (pair, [accepted, problems]) = (pair.clone(), <[_; 2]>::default());
-        let report = Report {
-            pair,
-            passed: false,
-            records: 0,
-            expired_transfers: 0,
-            abandoned_transfers: 0,
-            accepted,
-            problems,
-        };
+        let report = Report { pair: pair.clone(), ..Report::default() };
         Ok(Verifier { destination, state, shards, report })
     }
 
@@ -180,7 +180,10 @@ impl Verifier {
         if let Some(anchor) = &self.state.anchor
             && !anchor.holds(trail).await?
         {
-            self.fail(format!("the audit entry {} is not the one that the destination knows", anchor.offset));
+            self.fail(format!(
+                "the audit entry {} does not match the hash stored at the destination",
+                anchor.offset
+            ));
         }
         Ok(())
     }
@@ -199,13 +202,10 @@ impl Verifier {
             }
             Event::Result { shard: index, writer, end } => {
                 let Some(shard) = self.shards.get_mut(index as usize) else { return Ok(()) };
-                let unmatched =
-                    shard.unmatched.get(&writer).filter(|from| from.destination < end.destination);
-                if let Some(from) = unmatched
-                    .map(|from| from.destination)
-                    .or((end.destination > shard.end).then_some(shard.end))
-                {
+                let unmatched = shard.unmatched.get(&writer).copied().filter(|from| *from < end.destination);
+                if let Some(from) = unmatched.or((end.destination > shard.end).then_some(shard.end)) {
                     shard.unmatched.remove(&writer);
+                    (shard.covered, shard.source_next) = (shard.covered.max(end.destination), None);
                     self.fail(format!(
                         "the records from {index}/{from} on are missing or differ from what was copied"
                     ));
@@ -240,11 +240,13 @@ impl Verifier {
                 _ => break,
             }
         }
-        if from.destination + u64::from(run.count()) != end.destination
+        // If the previous intent was lost, this one was not sent, and a later one covers the stray records.
+        if stray.is_some()
+            || from.destination + u64::from(run.count()) != end.destination
             || sha256(run.finish().bytes()) != intent.sha256
         {
             self.report.abandoned_transfers += 1;
-            shard.unmatched.entry(intent.writer).or_insert(from);
+            shard.unmatched.entry(intent.writer).or_insert(stray.unwrap_or(from.destination));
             return Ok(());
         }
         // An abandoned intent also matches if another agent has copied the same records, so intents can overlap.
@@ -254,12 +256,8 @@ impl Verifier {
             self.report.records += end.destination - from.destination.max(shard.covered);
             (shard.covered, shard.source_next) = (end.destination, Some(end.source));
         }
-        match stray {
-            Some(offset) => self.fail_stray(index, offset),
-            None if skips => {
-                self.fail(format!("source records are skipped or repeated at {index}/{}", from.destination))
-            }
-            None => {}
+        if skips {
+            self.fail(format!("source records are skipped or repeated at {index}/{}", from.destination));
         }
         Ok(())
     }
@@ -267,15 +265,11 @@ impl Verifier {
     async fn finish(mut self, of_trail: &[String]) -> Outcome<Report> {
         for (index, mut shard) in (0..).zip(std::mem::take(&mut self.shards)) {
             if let Some(offset) = shard.uncovered(&self.destination, index, shard.required_end).await? {
-                self.fail_stray(index, offset);
+                self.fail(format!("the destination's record {index}/{offset} matches no audit entry"));
             }
         }
         self.report.problems.extend_from_slice(of_trail);
         Ok(Report { passed: self.report.problems.is_empty(), ..self.report })
-    }
-
-    fn fail_stray(&mut self, shard: u32, offset: u64) {
-        self.fail(format!("the destination's record {shard}/{offset} matches no audit entry"));
     }
 
     fn fail(&mut self, problem: String) {
