@@ -222,6 +222,15 @@ async fn delays_and_key_order_survive_a_kill_and_show_in_describe() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_nack_cannot_outlast_the_default_retention() {
+    let queue = Queue::start(1, &["retention_seconds=3600"]).await;
+    queue.fill(0, 1, 0).await;
+    queue.run("group poll q g");
+    let output = queue.command("group nack q g 0/0 --delay 2h").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("retention age of 3600 s"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_checked_merged_and_passed_to_added_shards() {
     let queue = Queue::start(1, &[]).await;
     queue.fill(0, 2, 0).await;

@@ -6,13 +6,14 @@ It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` 
 import itertools
 import os
 import pathlib
+import subprocess
 import threading
 
 import pytest
 
 import deployment
 from instances import STREAMS, WAIT_S
-from processes import program
+from processes import ROOT, program, start
 from production import Production
 from waiting import Job, until
 
@@ -103,3 +104,22 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         cluster.run("stream", "backup", "orders")
         cluster.run("stream", "restore", "orders", "--name=latest", "--as=copy")
         assert by_key(cluster.replay("copy").splitlines()) == by_key(load.sent)
+
+
+def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
+    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with deployment.Deployment(tmp_path) as cluster:
+        cluster.ctrl()
+        cluster.broker()
+        monkeypatch.undo()
+        cluster.run("stream", "create", "orders", "--durable", "--shards=3")
+        cluster.run("pub", "orders", "--key-column=1", stdin="".join(f"{number}\n" for number in range(30)))
+        assert "not enabled" in cluster.run("pub", "orders", "--id=1", stdin="x\n", check=False).stderr
+        cluster.run("cache", "create", "values")
+        cluster.run("cache", "put", "values", "key", "value")
+        assert cluster.run("cache", "get", "values", "key").stdout.strip() == "value"
+        log, pipes = tmp_path / "worker.log", {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with start([ROOT / "target/ci/examples/worker"], log, env=cluster.env, **pipes) as worker:
+            until("every job is done", lambda: [own["lag"] for own in cluster.json("group", "ls", "orders")] == [0])
+            assert worker.communicate(timeout=WAIT_S)[0].count(b"attempts: 1") == 30
+        assert worker.returncode == 0, log.read_text()
