@@ -43,9 +43,10 @@ def rates(eu: Region, us: Region, options: argparse.Namespace) -> None:
         for stream in direct, copy:
             us.run("stream", "create", stream, *shape)
         began = time.monotonic()
-        us.run("pub", direct, "--spread", file)
+        us.run("pub", direct, "--spread", f"--congestion-control={options.control}", file)
         direct_s, began = time.monotonic() - began, time.monotonic()
-        with Bridge(eu, us, [["bulk", copy]], listen=address, audit_stream="audit").agent() as agent:
+        settings = {"listen": address, "audit_stream": "audit", "congestion_control": options.control}
+        with Bridge(eu, us, [["bulk", copy]], **settings).agent() as agent:
             while copied(address) < count:
                 assert time.monotonic() - began < TIMEOUT_S
                 time.sleep(0.05)
@@ -71,7 +72,7 @@ def lag(eu: Region, us: Region) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    for flag, default in {"rtt": 0, "loss": 0.0, "shards": 1, "size": 1024, "mb": 1000}.items():
+    for flag, default in {"rtt": 0, "loss": 0.0, "shards": 1, "size": 1024, "mb": 1000, "control": "cubic"}.items():
         parser.add_argument(f"--{flag}", type=type(default), default=default)
     options, port = parser.parse_args(), free_block(2)
     with contextlib.ExitStack() as stack:

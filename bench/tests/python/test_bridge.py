@@ -142,7 +142,7 @@ def test_a_cycle_a_second_source_and_another_layout_are_refused(eu):
 
 def test_a_growing_source_keeps_each_key_in_order(eu, us):
     eu.run("stream", "create", "growing", "--durable", "--shards=2")
-    bridge, sent = Bridge(eu, us, ["growing"]), []
+    bridge, sent = Bridge(eu, us, ["growing"], congestion_control="bbr"), []
 
     def publish():
         batch = [f"k{number % 50}\t{number}" for number in range(len(sent), len(sent) + 500)]
@@ -300,6 +300,7 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
         ({"source": {"contxt": "eu"}}, "unknown field `contxt`"),
         ({"source": {"tenant": "main"}}, "[source] names no cluster"),
         ({"source": {"context": "typo"}}, "no context `typo`"),
+        ({"congestion_control": "reno"}, "expected cubic or bbr"),
         ({"listen": "everywhere"}, "`listen`"),
     ],
 )

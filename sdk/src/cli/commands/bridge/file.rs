@@ -25,6 +25,8 @@ pub struct BridgeFile {
     #[serde(alias = "audit-stream")]
     audit_stream: Option<String>,
     groups: Option<bool>,
+    #[serde(alias = "congestion-control")]
+    congestion_control: Option<String>,
     listen: Option<String>,
 }
 
@@ -62,7 +64,11 @@ impl BridgeFile {
 
     fn resolve(self, directory: &Path) -> Result<Bridge, String> {
         let source = Arc::new(Side::new(SOURCE, self.source.relative_to(directory))?);
-        let destination = Side::new(DESTINATION, self.destination.relative_to(directory))?;
+        let mut destination = Side::new(DESTINATION, self.destination.relative_to(directory))?;
+        if let Some(name) = self.congestion_control {
+            destination.congestion =
+                name.to_lowercase().parse().map_err(|why| format!("`congestion_control`: {why}"))?;
+        }
         let audit = Name::parse(self.audit_stream.as_deref().unwrap_or(AUDIT_STREAM), &source.namespace)?;
         let mut pairs = Vec::<Pair>::new();
         for listed in &self.streams {

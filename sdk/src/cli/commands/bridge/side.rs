@@ -11,6 +11,7 @@ use tokio::sync::Mutex;
 
 use super::file::Name;
 use super::{Failure, Kind, Outcome, TargetArgs, step, stopped};
+use crate::CongestionControl;
 use crate::cli::api::Api;
 use crate::cli::claims::claims;
 use crate::cli::connect::{connect, connect_with};
@@ -29,6 +30,7 @@ pub struct Side {
     role: &'static str,
     options: TargetArgs,
     pub namespace: String,
+    pub congestion: CongestionControl,
     connected: Mutex<Option<Arc<Cluster>>>,
 }
 
@@ -58,7 +60,13 @@ impl Side {
         // The context of a cluster that is gone may be gone too.
         let known = Settings::isolated(options.clone(), &variable).ok().map(|own| own.namespace().to_owned());
         let namespace = known.or(options.namespace.clone()).unwrap_or(DEFAULT_NAMESPACE.to_owned());
-        Ok(Side { role, options, namespace, connected: Mutex::default() })
+        Ok(Side {
+            role,
+            options,
+            namespace,
+            congestion: CongestionControl::default(),
+            connected: Mutex::default(),
+        })
     }
 
     /// Checks that the context or ready file can be read.
@@ -78,10 +86,11 @@ impl Side {
             if let Some(cluster) = &*connected {
                 return Ok(cluster.clone());
             }
-            let (role, options) = (self.role, self.options.clone());
+            let (role, options, congestion) = (self.role, self.options.clone(), self.congestion);
             // Getting a token blocks.
-            let cluster =
-                blocking(move || tokio::runtime::Handle::current().block_on(Cluster::connect(role, options)));
+            let cluster = blocking(move || {
+                tokio::runtime::Handle::current().block_on(Cluster::connect(role, options, congestion))
+            });
             Outcome::Ok(connected.insert(Arc::new(cluster.await?)).clone())
         })
         .await
@@ -99,11 +108,15 @@ impl Side {
 }
 
 impl Cluster {
-    async fn connect(role: &'static str, options: TargetArgs) -> Outcome<Cluster> {
+    async fn connect(
+        role: &'static str,
+        options: TargetArgs,
+        congestion: CongestionControl,
+    ) -> Outcome<Cluster> {
         let settings = Settings::isolated(options, &variable)?;
         let api = Api::of(&settings)?;
         let subject = claims(&settings.token()?.read()?).map(|claims| claims.sub).unwrap_or_default();
-        let mut bulk = Client::builder();
+        let mut bulk = Client::builder().congestion_control(congestion);
         if role == DESTINATION {
             bulk = bulk.deadlines(Deadlines { request: WRITE_TIMEOUT, ..Deadlines::default() });
         }
