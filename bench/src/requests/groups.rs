@@ -7,8 +7,12 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use felix_wire::client::{Form, GroupOffset, GroupPoll, GroupSeek, Message, StartPosition};
-use felix_wire::id::{Offset, RequestId, ShardIndex};
+use felix_wire::client::group::claims::{
+    self, ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate, ClaimsRequest, ClaimsResponse,
+};
+use felix_wire::client::group::status::{Body, StatusRequest, read_response};
+use felix_wire::client::{Form, GroupOffset, GroupPoll, GroupRecord, GroupSeek, Message, StartPosition};
+use felix_wire::id::{HolderId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 
 use super::talk::{Done, Work};
@@ -44,6 +48,16 @@ pub struct Pages {
     wait_ms: u64,
     next: Next,
     begun: bool,
+    /// With a holder, each page is settled in one report, as by the SDK's workers.
+    pub holder: Option<HolderId>,
+    reports: VecDeque<Vec<ClaimUpdate>>,
+}
+
+/// Names the group in an extension request.
+pub fn group_of(target: &Target) -> StatusRequest {
+    let (tenant_id, namespace, stream) =
+        (target.tenant.clone(), target.namespace.clone(), target.stream.clone());
+    StatusRequest { tenant_id, namespace, stream, shard: ShardIndex(0), group: GROUP.into() }
 }
 
 impl Pages {
@@ -58,6 +72,8 @@ impl Pages {
             wait_ms: 0,
             next: Next::Seek,
             begun: false,
+            holder: None,
+            reports: VecDeque::new(),
         }
     }
 
@@ -78,6 +94,12 @@ impl Pages {
 
 impl Work for Pages {
     fn write_request(&mut self, request_id: RequestId, form: Form, out: &mut BytesMut) -> bool {
+        if let Some((holder, claims)) = self.holder.zip(self.reports.pop_front()) {
+            let report = ClaimReport { holder, claims, ..ClaimReport::default() };
+            let body = Body::new(&ClaimsRequest { target: group_of(&self.target), consumer: None, report });
+            body.named(claims::NAME, request_id).encode_frame(out);
+            return true;
+        }
         let (tenant_id, namespace, stream) = (
             self.target.tenant.as_str().into(),
             self.target.namespace.as_str().into(),
@@ -127,7 +149,7 @@ impl Work for Pages {
                     reclaim: false,
                     visibility_ms: 0,
                     lease: None,
-                    holder: None,
+                    holder: self.holder,
                 })
             }
             (None, _) => return false,
@@ -143,7 +165,16 @@ impl Work for Pages {
                     return None;
                 }
                 self.polls = self.polls.checked_sub(1)?;
-                page.records.iter().for_each(|record| self.claim(record.offset));
+                if self.holder.is_none() {
+                    page.records.iter().for_each(|record| self.claim(record.offset));
+                } else if !page.records.is_empty() {
+                    let ack = |own: &GroupRecord<'_>| ClaimUpdate {
+                        offset: own.offset,
+                        attempts: own.attempts,
+                        action: ClaimAction::Ack,
+                    };
+                    self.reports.push_back(page.records.iter().map(ack).collect());
+                }
                 if page.records.is_empty() {
                     self.next = Next::Seek;
                 }
@@ -158,7 +189,14 @@ impl Work for Pages {
                 let times = self.acking.pop_front()?;
                 Some((ok.request_id, Done::Counted { times, bytes: self.record_bytes as u64 }))
             }
-            _ => None,
+            _ => {
+                let (request_id, ClaimsResponse { outcomes, .. }) = read_response(claims::NAME, message)?;
+                let done = Done::Counted { times: outcomes.len() as u32, bytes: self.record_bytes as u64 };
+                outcomes
+                    .iter()
+                    .all(|outcome| *outcome == ClaimOutcome::Settled)
+                    .then_some((request_id?, done))
+            }
         }
     }
 

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::directive::DELIVER_AT_HEADER;
 use felix_wire::client::group::details::{self, DetailsRequest, GroupOptions};
-use felix_wire::client::group::status::{Body, StatusRequest};
+use felix_wire::client::group::status::Body;
 use felix_wire::client::{
     AckMode, AckOutcome, Entry, Headers, Message, PublishAck, PublishHead, annotated, encode_publish,
 };
-use felix_wire::id::{RequestId, ShardIndex};
+use felix_wire::id::{HolderId, RequestId};
 use serde_json::json;
 
-use super::groups::{GROUP, Pages};
+use super::groups::{Pages, group_of};
 use super::talk::{Work, authenticate};
 use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::DevBroker;
@@ -51,6 +51,9 @@ pub struct CompareQueues {
     /// Polls of 64 records in flight. With more, records of an ordered group wait for their keys more often.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     polls: u32,
+    /// Settle each page in one request, as the SDK's workers do, instead of one for each run of offsets.
+    #[arg(long)]
+    worker: bool,
     /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
@@ -100,7 +103,7 @@ impl CompareQueues {
         report.add(
             json!({ "delayed_records": self.delayed, "memory_mib": memory_mib, "late_p99_ms": late_ms }),
         );
-        report.add(json!({ "records": self.records, "polls": self.polls }));
+        report.add(json!({ "records": self.records, "polls": self.polls, "worker": self.worker }));
         let [delayed, unordered, ordered, blocked] = trials.map(|own| own.series(|f| f.records_per_s));
         for (side, rate, baseline, least) in [
             ("delayed", &delayed, &unordered, 0.9),
@@ -142,8 +145,12 @@ impl CompareQueues {
         self.rig.on_client(side, || {
             let mut endpoint = Endpoint::open(plan.target.address, plan.shape.mtu)?;
             let key = endpoint.connect(&plan.target, plan.target.address, None)?;
-            let mut queue =
-                Queue { plan, polls: self.polls, dialog: Dialog::open(&mut endpoint, key, DEADLINE)? };
+            let mut queue = Queue {
+                plan,
+                polls: self.polls,
+                holder: self.worker.then_some(HolderId(1)),
+                dialog: Dialog::open(&mut endpoint, key, DEADLINE)?,
+            };
             authenticate(&mut queue.dialog, plan)?;
             work(&mut queue).inspect(|_| queue.dialog.close())
         })
@@ -154,14 +161,14 @@ impl CompareQueues {
 struct Queue<'a> {
     plan: &'a RequestPlan,
     polls: u32,
+    holder: Option<HolderId>,
     dialog: Dialog<'a>,
 }
 
 impl Queue<'_> {
     fn configure(&mut self, ordered: bool) -> Result<(), LoadError> {
-        let Target { tenant: tenant_id, namespace, stream, .. } = self.plan.target.clone();
         let body = Body::new(&DetailsRequest {
-            target: StatusRequest { tenant_id, namespace, stream, shard: ShardIndex(0), group: GROUP.into() },
+            target: group_of(&self.plan.target),
             set: Some(GroupOptions { ordered, ..GroupOptions::default() }),
             inherit: false,
         });
@@ -207,6 +214,7 @@ impl Queue<'_> {
     /// Polls and acks `count` records. Returns how late the delayed ones arrived.
     fn consume(&mut self, count: usize, wait_ms: u64) -> Result<Latency, LoadError> {
         let (mut pages, mut lateness) = (Pages::new(self.plan), Latency::default());
+        pages.holder = self.holder;
         let (mut received, mut in_flight) = (0, 0);
         let (mut out, mut front, mut heard) = (BytesMut::new(), Bytes::new(), self.dialog.endpoint.now());
         loop {

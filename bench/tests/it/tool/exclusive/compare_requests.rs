@@ -8,7 +8,7 @@ use serde_json::Value;
 fn delayed_and_ordered_groups_are_compared_with_a_plain_one() {
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-    command.args(["compare-queues", "--rounds=1", "--delayed=2000", "--records=2000", "--dir"]);
+    command.args(["compare-queues", "--rounds=1", "--delayed=2000", "--records=2000", "--worker", "--dir"]);
     let output = command.arg(folder.path()).output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(matches!(output.status.code(), Some(0 | 4)), "{:?}\n{log}", output.status);
