@@ -157,11 +157,15 @@ impl IdWindow {
 
     /// Loads what lookups of these ids will read. The loads are independent, so their cache misses overlap.
     fn prefetch(&self, ids: &[Option<Fingerprint>]) {
-        let links =
-            Vec::from_iter(ids.iter().flatten().filter_map(|id| self.buckets.get(self.bucket(*id)).copied()));
-        let index = |link: &u32| (self.base + u64::from(*link)).saturating_sub(self.first + 1) as usize;
-        let heads = links.iter().filter_map(|link| self.seen.get(index(link)));
-        std::hint::black_box(heads.fold(0, |all, seen| all ^ seen.id.0[0] ^ u64::from(seen.previous)));
+        let mut links = Vec::with_capacity(ids.len());
+        links.extend(ids.iter().flatten().filter_map(|id| self.buckets.get(self.bucket(*id)).copied()));
+        // Few chains are longer than this.
+        for _ in 0..3 {
+            for link in &mut links {
+                let index = (self.base + u64::from(*link)).saturating_sub(self.first + 1) as usize;
+                *link = self.seen.get(index).map_or(0, |seen| std::hint::black_box(*seen).previous);
+            }
+        }
     }
 
     fn find(&self, id: Fingerprint) -> Option<&Seen> {

@@ -150,7 +150,7 @@ impl Fetching {
         let from = self.wanted.get(self.at).copied().unwrap_or(self.until);
         let batches = &batches[..batches.partition_point(|batch| batch.head().base < self.until)];
         match payloads {
-            Payloads::Shared => self.share(batches),
+            Payloads::Shared => self.share(batches, from),
             Payloads::Copied => self.copy_all(batches),
         }
         if let Some(head) = batches.last().map(Batch::head)
@@ -163,19 +163,21 @@ impl Fetching {
         self.settle(from, read_to.min(self.until).max(Offset(from.0 + 1)), &Found::Gone);
     }
 
-    fn share(&mut self, batches: &[Batch]) {
+    fn share(&mut self, batches: &[Batch], from: Offset) {
+        let until = self.until;
         for batch in batches {
             let kind = batch.head().kind;
             if !matches!(kind, BatchKind::Data | BatchKind::Commit) {
                 continue;
             }
-            for record in batch.records() {
+            // A later run of `wanted` gets its own call.
+            for record in
+                batch.record_refs().skip_while(|own| own.offset < from).take_while(|own| own.offset < until)
+            {
                 let Some(place) = self.unknown(record.offset) else { continue };
                 let (timestamp_ms, annotated) = (record.timestamp_ms, batch.head().annotated);
-                let payload = match kind {
-                    BatchKind::Commit => event_of(&record.payload).ok(),
-                    _ => Some(record.payload),
-                };
+                let stored = batch.bytes().slice_ref(record.payload);
+                let payload = if kind == BatchKind::Commit { event_of(&stored).ok() } else { Some(stored) };
                 self.bytes += payload.as_ref().map_or(0, Bytes::len);
                 self.found[place] =
                     payload.map_or(Found::Dead, |payload| Found::Record { payload, annotated, timestamp_ms });
