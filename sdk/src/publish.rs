@@ -312,11 +312,10 @@ impl Publisher {
                 .into());
             }
         }
-        let payloads = match records.iter().all(Record::is_plain) {
-            true => Payloads::Many(records.iter().map(|record| record.encode(false)).collect()),
-            false => Payloads::Entries(Record::encode_all(records)),
-        };
-        self.send_payloads(payloads, key).await
+        let annotated = !records.iter().all(Record::is_plain);
+        let encoded = records.iter().map(|record| record.encode(annotated)).collect();
+        self.send_payloads(if annotated { Payloads::Entries(encoded) } else { Payloads::Many(encoded) }, key)
+            .await
     }
 
     /// Queues one record without waiting.

@@ -3,14 +3,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER, INVALID_ID, is_valid_id};
 use felix_wire::client::{Entry, Headers};
 
 /// What a broker lacks if it cannot read annotated publishes.
 pub(crate) const METADATA: &str = "record keys, headers, event times and null values";
-
-const SHARED_BYTES_MAX: usize = 32 << 10;
 
 /// A value and its metadata.
 ///
@@ -142,36 +140,17 @@ impl Record {
         }
         let size =
             |(name, value): &(Bytes, Option<Bytes>)| 8 + name.len() + value.as_ref().map_or(0, Bytes::len);
-        self.entry(&mut Vec::with_capacity(self.headers.iter().map(size).sum())).to_bytes()
-    }
-
-    /// The entries of many records. Those of similar size share one allocation.
-    pub(crate) fn encode_all(records: &[Record]) -> Vec<Bytes> {
-        let (mut headers, mut out) = (Vec::new(), BytesMut::new());
-        let encode = |(index, record): (usize, &Record)| {
-            let entry = record.entry(&mut headers);
-            let len = entry.encoded_len();
-            if out.capacity() < len {
-                out = BytesMut::with_capacity((len * (records.len() - index)).min(SHARED_BYTES_MAX).max(len));
-            }
-            entry.encode(&mut out);
-            out.split().freeze()
-        };
-        records.iter().enumerate().map(encode).collect()
-    }
-
-    /// `headers` is scratch space.
-    fn entry<'a>(&'a self, headers: &'a mut Vec<u8>) -> Entry<'a> {
-        headers.clear();
-        self.headers.iter().for_each(|(name, value)| Headers::push(headers, name, value.as_deref()));
+        let mut headers = Vec::with_capacity(self.headers.iter().map(size).sum());
+        self.headers.iter().for_each(|(name, value)| Headers::push(&mut headers, name, value.as_deref()));
         let since_1970 = self.event_time.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
-        Entry {
+        let entry = Entry {
             event_time_ms: since_1970.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             key: self.key.as_deref(),
-            headers: Headers::decode(headers).unwrap_or_default(),
+            headers: Headers::decode(&headers).unwrap_or_default(),
             publisher: None,
             value: self.value.as_deref(),
-        }
+        };
+        entry.to_bytes()
     }
 }
 
