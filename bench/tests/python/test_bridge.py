@@ -287,6 +287,10 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
     eu.run("stream", "purge", bridge.audit, "--yes")
     eu.refused("were removed", "bridge", "verify", bridge.file)
     assert bridge("verify", "--since=0s")[0]["passed"]
+    recreate(eu, bridge.audit, entries)
+    recreate(us, stream, [])
+    us.run("pub", stream, f"--header=felix-origin={origin}", stdin="altered\n")
+    eu.refused("0/0 matches no audit entry", "bridge", "verify", bridge.file)
 
 
 @pytest.mark.parametrize(
@@ -301,6 +305,7 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
         ({"source": {"tenant": "main"}}, "[source] names no cluster"),
         ({"source": {"context": "typo"}}, "no context `typo`"),
         ({"congestion_control": "reno"}, "expected cubic or bbr"),
+        ({"source": {"controlplane_url": "http://127.0.0.1:1", "credential_file": "k"}}, "controlplane_url and tenant"),
         ({"listen": "everywhere"}, "`listen`"),
     ],
 )

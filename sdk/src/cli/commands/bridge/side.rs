@@ -91,7 +91,7 @@ impl Side {
             let cluster = blocking(move || {
                 tokio::runtime::Handle::current().block_on(Cluster::connect(role, options, congestion))
             });
-            Outcome::Ok(connected.insert(Arc::new(cluster.await?)).clone())
+            Outcome::Ok(connected.insert(Arc::new(cluster.await.map_err(flags_as_keys)?)).clone())
         })
         .await
     }
@@ -187,6 +187,16 @@ impl Cluster {
         });
         grown.await.map(drop).map_err(|failure| cannot(&format!("grow `{name}` to {shards} shards"), failure))
     }
+}
+
+/// Rewrites the flags that a message names, such as `--ca-file`, as the file's keys.
+fn flags_as_keys(failure: Failure) -> Failure {
+    let key = |word: &str| {
+        word.strip_prefix("--")
+            .filter(|flag| *flag != "data-dir")
+            .map_or(word.to_owned(), |flag| flag.replace('-', "_"))
+    };
+    Failure::new(failure.kind, Vec::from_iter(failure.message.split(' ').map(key)).join(" "))
 }
 
 /// If the control plane refuses a change, an operator must make it or grant the permission.

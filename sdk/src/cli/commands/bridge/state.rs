@@ -235,3 +235,32 @@ fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Outcome<T> {
         stopped(format!("the key `{key}` in the destination's cache `{CACHE}` is unreadable; delete the key"))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::audit::{Entry, Event, sha256};
+    use super::*;
+
+    fn golden(name: &str) -> String {
+        std::fs::read_to_string(format!("{}/tests/golden/bridge-{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    }
+
+    fn read<T: Serialize + DeserializeOwned>(text: &str) -> T {
+        let read: T = decode("", text.as_bytes()).unwrap();
+        assert_eq!(json!(read), text.parse::<Value>().unwrap());
+        read
+    }
+
+    #[test]
+    fn the_golden_state_and_trail_are_read_whole_and_keep_their_hashes() {
+        let state: State = read(&golden("state.json"));
+        assert_eq!(read::<SavedGroups>(&golden("groups.json")).captured.groups[0].position, 1);
+        let entries: Vec<Entry> = golden("audit.jsonl").lines().map(read).collect();
+        for (line, next) in golden("audit.jsonl").lines().zip(&entries[1..]) {
+            assert_eq!(sha256(line.as_bytes()), next.previous);
+        }
+        let record = crate::Record::new("first").header("felix-origin", format!("{}/0", state.source_id));
+        let run = felix_wire::client::Records::from_payloads([record.encode(true)]);
+        assert!(matches!(&entries[3].event, Event::Intent(intent) if intent.sha256 == sha256(run.bytes())));
+    }
+}
