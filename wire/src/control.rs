@@ -60,8 +60,8 @@ pub use join::{
     percent_encode,
 };
 pub use kafka::{
-    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, TopicChange, TopicChanged,
-    TopicRequest, kafka_broker_id,
+    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, TopicChange,
+    TopicChanged, TopicRequest, kafka_broker_id,
 };
 pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{

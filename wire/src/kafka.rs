@@ -5,20 +5,23 @@
 
 mod batch;
 mod decompress;
+mod large;
 mod layout;
+mod legacy;
 mod reader;
 mod writer;
 
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes};
-use kafka_protocol::protocol::{Decodable, Encodable};
+use kafka_protocol::protocol::{Decodable, Encodable, Message};
 pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes};
 use messages::api_versions_response::ApiVersion;
 use messages::*;
 pub use uuid::Uuid;
 
 pub use batch::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, Producer};
+pub use large::{FIELDS_BYTES_MAX, LargeProduce, Piece};
 pub use layout::ELEMENTS_MAX;
 pub use reader::BatchReader;
 pub use writer::BatchWriter;
@@ -90,7 +93,9 @@ macro_rules! apis {
 
         fn decode_body(api: ApiKey, version: i16, body: &mut Bytes) -> Option<Request> {
             match api {
-                $(ApiKey::$name => $request::decode(body, version).ok().map(Request::$name),)*
+                $(ApiKey::$name => {
+                    $request::decode(body, version.max($request::VERSIONS.min)).ok().map(Request::$name)
+                })*
                 _ => None,
             }
         }
@@ -101,6 +106,9 @@ macro_rules! apis {
             /// # Errors
             /// If a field is set that this version cannot carry, or a value is too long for its length field.
             pub fn encode(&self, header: &Header) -> Result<Bytes, String> {
+                if let Some(frame) = legacy::encode(self, header) {
+                    return Ok(frame);
+                }
                 match self {
                     $(Response::$name(body) => encode_frame(ApiKey::$name, body, header),)*
                 }
@@ -114,10 +122,10 @@ apis! {
     Fetch(FetchRequest, FetchResponse) 4..=12, FETCH;
     ListOffsets(ListOffsetsRequest, ListOffsetsResponse) 1..=7, LIST_OFFSETS;
     Metadata(MetadataRequest, MetadataResponse) 0..=12, METADATA;
-    OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) 2..=8, OFFSET_COMMIT;
-    OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) 1..=7, OFFSET_FETCH;
+    OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) 1..=9, OFFSET_COMMIT;
+    OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) 1..=9, OFFSET_FETCH;
     FindCoordinator(FindCoordinatorRequest, FindCoordinatorResponse) 0..=4, FIND_COORDINATOR;
-    JoinGroup(JoinGroupRequest, JoinGroupResponse) 0..=7, JOIN_GROUP;
+    JoinGroup(JoinGroupRequest, JoinGroupResponse) 0..=9, JOIN_GROUP;
     Heartbeat(HeartbeatRequest, HeartbeatResponse) 0..=4, HEARTBEAT;
     LeaveGroup(LeaveGroupRequest, LeaveGroupResponse) 0..=5, LEAVE_GROUP;
     SyncGroup(SyncGroupRequest, SyncGroupResponse) 0..=5, SYNC_GROUP;
@@ -125,12 +133,16 @@ apis! {
     ListGroups(ListGroupsRequest, ListGroupsResponse) 0..=4, LIST_GROUPS;
     SaslHandshake(SaslHandshakeRequest, SaslHandshakeResponse) 0..=1, SASL_HANDSHAKE;
     ApiVersions(ApiVersionsRequest, ApiVersionsResponse) 0..=4, API_VERSIONS;
-    CreateTopics(CreateTopicsRequest, CreateTopicsResponse) 2..=6, CREATE_TOPICS;
-    DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) 1..=5, DELETE_TOPICS;
+    CreateTopics(CreateTopicsRequest, CreateTopicsResponse) 0..=7, CREATE_TOPICS;
+    DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) 0..=6, DELETE_TOPICS;
+    DeleteRecords(DeleteRecordsRequest, DeleteRecordsResponse) 0..=2, DELETE_RECORDS;
     InitProducerId(InitProducerIdRequest, InitProducerIdResponse) 0..=4, INIT_PRODUCER_ID;
-    DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) 1..=4, DESCRIBE_CONFIGS;
+    DescribeAcls(DescribeAclsRequest, DescribeAclsResponse) 0..=3, DESCRIBE_ACLS;
+    DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) 0..=4, DESCRIBE_CONFIGS;
     AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) 0..=2, REPLACE_CONFIGS;
+    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) 0..=4, DESCRIBE_LOG_DIRS;
     SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) 0..=2, SASL_AUTHENTICATE;
+    CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) 0..=3, CREATE_PARTITIONS;
     DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) 0..=2, DELETE_GROUPS;
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) 0..=1, ALTER_CONFIGS;
     OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) 0..=0, OFFSET_DELETE;
@@ -144,6 +156,16 @@ apis! {
 /// # Errors
 /// `Unsupported` for a key or version outside [`APIS`], otherwise `Malformed`.
 pub fn decode(mut frame: Bytes) -> Result<Decoded, RequestError> {
+    let (api, header) = identify(&frame)?;
+    let elements = layout::walk(&mut frame, api, header.version)?;
+    let header_version = api.key.request_header_version(header.version);
+    let client_id = RequestHeader::decode(&mut frame, header_version).map_err(|_| INVALID_FIELD)?.client_id;
+    let request = decode_body(api.key, header.version, &mut frame).ok_or(INVALID_FIELD)?;
+    Ok(Decoded { header: Header { client_id, ..header }, request, elements })
+}
+
+/// Reads the header up to the client id.
+fn identify(frame: &[u8]) -> Result<(&'static Api, Header), RequestError> {
     let &[k0, k1, v0, v1, id @ ..] = frame.first_chunk::<8>().ok_or(layout::TRUNCATED)?;
     let (api_key, version) = (i16::from_be_bytes([k0, k1]), i16::from_be_bytes([v0, v1]));
     let correlation_id = i32::from_be_bytes(id);
@@ -151,11 +173,7 @@ pub fn decode(mut frame: Bytes) -> Result<Decoded, RequestError> {
         .iter()
         .find(|api| api.key as i16 == api_key && api.versions.contains(&version))
         .ok_or(RequestError::Unsupported { api_key, version, correlation_id })?;
-    let elements = layout::walk(&frame, api, version)?;
-    let header_version = api.key.request_header_version(version);
-    let client_id = RequestHeader::decode(&mut frame, header_version).map_err(|_| INVALID_FIELD)?.client_id;
-    let request = decode_body(api.key, version, &mut frame).ok_or(INVALID_FIELD)?;
-    Ok(Decoded { header: Header { api: api.key, version, correlation_id, client_id }, request, elements })
+    Ok((api, Header { api: api.key, version, correlation_id, client_id: None }))
 }
 
 /// The response to ApiVersions.
@@ -174,8 +192,8 @@ pub fn api_versions(error: Option<ResponseError>) -> ApiVersionsResponse {
         .with_api_keys(APIS.iter().map(advertise).collect())
 }
 
-fn encode_frame(api: ApiKey, body: &impl Encodable, header: &Header) -> Result<Bytes, String> {
-    let version = header.version;
+fn encode_frame<R: Encodable + Message>(api: ApiKey, body: &R, header: &Header) -> Result<Bytes, String> {
+    let version = header.version.max(R::VERSIONS.min);
     let failed = |error: &dyn std::fmt::Display| format!("cannot encode {api:?} version {version}: {error}");
     // Header version 1 adds an empty list of tagged fields, which is one zero byte.
     let tags = usize::from(api.response_header_version(version) >= 1);

@@ -135,7 +135,7 @@ def test_a_token_allows_only_what_it_grants(dev):
 def test_an_anonymous_plaintext_listener_needs_only_its_address_and_changes_no_topics(small_broker):
     settings = {"kafka_tls": "false", "kafka_anonymous_tenant": TENANT, "kafka_default_namespace": NAMESPACE}
     broker = small_broker(kafka_listen="127.0.0.1:0", **settings)
-    topic = broker.create_stream("open", durable=True)
+    topic = broker.create_stream("shop.orders", durable=True)
     kcat = ["kcat", "-b", broker.kafka_addr]
     subprocess.run([*kcat, "-P", "-t", topic], input=b"v\n", check=True, timeout=DEADLINE_S)
     read = subprocess.check_output([*kcat, "-G", "g", "-c1", "-Xauto.offset.reset=earliest", topic], timeout=DEADLINE_S)
@@ -207,7 +207,7 @@ def test_the_new_consumer_protocol_fails_with_an_error_instead_of_waiting(dev):
 
 
 def test_an_idempotent_producer_continues_after_its_topic_is_recreated(dev):
-    topic, producer = dev.topic(), Producer(dev.config({"enable.idempotence": True}))
+    topic, producer = dev.topic(), Producer(dev.config({"enable.idempotence": True, "allow.auto.create.topics": False}))
     producer.produce(topic, b"old")
     assert producer.flush(DEADLINE_S) == 0
     admin = AdminClient(dev.config())

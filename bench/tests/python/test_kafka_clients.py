@@ -3,14 +3,17 @@
 import asyncio
 import itertools
 import json
+import os
 import pathlib
 import ssl
 import subprocess
+import sys
 
 import pytest
 from confluent_kafka import TopicPartition
 
 from kafka_dev import kafka_dev  # noqa: F401
+from processes import ROOT
 from waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.long, pytest.mark.install]
@@ -59,6 +62,7 @@ def kafkajs(dev, topic):
     command = ["node", pathlib.Path(__file__).parent / "kafkajs/client.mjs", dev.ready_file, topic, *VALUES]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert len(dev.read(f"{topic}-bulk", 1000)) == 1000
     return json.loads(done.stdout.splitlines()[-1])
 
 
@@ -69,3 +73,11 @@ def test_a_client_needs_only_the_address_and_credentials(dev, client):
     with dev.consumer(topic) as consumer:
         for committed in consumer.committed([TopicPartition(topic, index) for index in range(3)], DEADLINE_S):
             assert committed.offset == consumer.get_watermark_offsets(committed, DEADLINE_S)[1]
+
+
+def test_older_versions_work_too():
+    old = ROOT / "target/old-kafka"
+    assert (old / "kafka_python-2.0.2.dist-info").exists(), "run .ci/tools --long"
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", __file__, "-k", "kafka_python or aiokafka"]
+    done = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(old)}, capture_output=True, text=True)
+    assert "2 passed" in done.stdout, done.stdout

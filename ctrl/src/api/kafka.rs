@@ -1,15 +1,15 @@
 //! `/v1/nodes/{id}/kafka`: catalog changes that brokers request for their Kafka clients.
 //! Invariants: a topic change needs both the broker's credential and the client's token, and is audited as the client;
-//! its status is 409 only if the topic exists.
+//! its status is 409 only if the topic exists or cannot grow.
 
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Audience, Cache, Consistency, Delivery, Grants, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
-    KafkaGroupsRequest, Node, Object, Retention, Stream, StreamCreate, StreamKind, StreamPatch, TopicChange,
-    TopicChanged, TopicRequest,
+    Action, Audience, Cache, Consistency, Delivery, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
+    KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream, StreamCreate, StreamKind, StreamPatch,
+    TopicChange, TopicChanged, TopicRequest,
 };
 
 use super::auth::{self, Caller, TenantCaller};
@@ -27,6 +27,11 @@ use crate::{quota, row};
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/kafka/groups", "Create a tenant's store for Kafka groups", groups);
     routes.add("POST /v1/nodes/{node_id}/kafka/topics", "Change a topic for a Kafka client", topics);
+    routes.add(
+        "POST /v1/nodes/{node_id}/kafka/logins",
+        "Trade a Kafka client's service key for a token",
+        logins,
+    );
     routes.add(
         "POST /v1/tenants/{tenant_id}/kafka/groups",
         "Create the store for restored Kafka groups",
@@ -59,6 +64,20 @@ async fn groups(
     Ok(Json(cache))
 }
 
+/// Unlike `token/refresh`, it is not limited by address, which all clients of a broker would share.
+async fn logins(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    Document(body): Document<KeyLogin>,
+) -> Result<Json<IssuedToken>, ApiError> {
+    caller.require_node(&node_id)?;
+    let issued = super::tokens::trade_key(&plane, &body.tenant_id, &body.key, Audience::Broker)?;
+    issued
+        .map(Json)
+        .ok_or_else(|| ApiError::not_found("the service key is unknown to this tenant, or has expired"))
+}
+
 async fn topics(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
@@ -73,6 +92,11 @@ async fn topics(
         ));
     }
     let author = authorize(&plane, &caller.author, &body)?;
+    if let TopicChange::Grow { shards } = body.change
+        && let Some(stream) = plane.ledger.get(row::stream(&body.tenant_id, &body.namespace, &body.stream))?
+    {
+        super::growth::check(&plane, stream, &growth(shards)).await?;
+    }
     let outcome = if body.validate_only {
         plane.ledger.view(|tx| {
             let stream = apply(tx, &body)?;
@@ -111,7 +135,10 @@ fn authorize(plane: &Plane, broker: &Author, body: &TopicRequest) -> Result<Auth
 fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
     let TopicRequest { tenant_id: tenant, namespace, stream: name, .. } = body;
     let existing = tx.get::<Stream>(&row::stream(tenant, namespace, name))?;
-    match (&body.change, existing) {
+    match (
+        &body.change,
+        existing.filter(|own| body.incarnation.is_none_or(|wanted| wanted == own.incarnation)),
+    ) {
         (TopicChange::Create { .. }, Some(stream)) => Err(ApiError::conflict(match stream.durable {
             true => "the topic already exists",
             false => "an in-memory stream already has this name",
@@ -132,8 +159,16 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
             let patch = StreamPatch { retention, ..StreamPatch::default() };
             Ok(catalog::patch_stream(tx, tenant, namespace, name, &patch)?)
         }
+        (&TopicChange::Grow { shards }, Some(stream)) if stream.durable => match shards > stream.shards {
+            true => Ok(catalog::patch_stream(tx, tenant, namespace, name, &growth(shards))?),
+            false => Err(ApiError::conflict(format!("the topic already has {} partitions", stream.shards))),
+        },
         _ => Err(ApiError::not_found("the topic does not exist")),
     }
+}
+
+fn growth(shards: u32) -> StreamPatch {
+    StreamPatch { shards: Some(shards), ..StreamPatch::default() }
 }
 
 fn create(

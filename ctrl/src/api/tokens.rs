@@ -114,15 +114,11 @@ async fn refresh(
     };
     let found = plane.ledger.view(|tx| Credential::find(tx, &tenant, &token, now))?.ok_or_else(refused)?;
     let audience = match &found.source {
-        Source::Key { .. } if found.matches(&token) => {
-            // The key is read again after the time of issue is fixed, so a concurrent revocation is never missed.
-            let issued = plane
-                .ledger
-                .view(|tx| issue(&plane, tx, &tenant, &found, audience.unwrap_or_default(), token.clone()))?;
-            plane.ledger.view(|tx| Credential::find(tx, &tenant, &token, now))?.ok_or_else(refused)?;
-            return Ok(Json(issued));
+        Source::Key { .. } => {
+            return trade_key(&plane, &tenant, &token, audience.unwrap_or_default())?
+                .map(Json)
+                .ok_or_else(refused);
         }
-        Source::Key { .. } => return Err(refused()),
         Source::Exchange(chain) if audience.is_some_and(|wanted| wanted != chain.audience) => {
             return Err(ApiError::invalid("audience: it must be the audience of the exchange"));
         }
@@ -135,6 +131,23 @@ async fn refresh(
         next.map(|next| issue(&shared, tx, &tenant, &current, audience, next)).transpose()
     });
     rotated.await?.map(Json).ok_or_else(refused)
+}
+
+/// Returns a token, if `key` is a valid service key of the tenant.
+pub fn trade_key(
+    plane: &Plane,
+    tenant: &str,
+    key: &str,
+    audience: Audience,
+) -> Result<Option<IssuedToken>, ApiError> {
+    let find = || plane.ledger.view(|tx| Credential::find(tx, tenant, key, clock::wall().as_secs()));
+    let Some(found) = find()?.filter(|own| matches!(own.source, Source::Key { .. }) && own.matches(key))
+    else {
+        return Ok(None);
+    };
+    let issued = plane.ledger.view(|tx| issue(plane, tx, tenant, &found, audience, key.to_owned()))?;
+    // The key is read again after the time of issue is fixed, so a concurrent revocation is never missed.
+    Ok(find()?.map(|_| issued))
 }
 
 fn issue(

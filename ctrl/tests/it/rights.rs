@@ -249,6 +249,13 @@ fn kafka_routes() -> Vec<Route> {
     vec![
         route("POST", "/v1/nodes/b/kafka/groups", Some(json!({"tenant_id": "t"})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/kafka/topics", Some(topic), NODE, NO_NODE),
+        route(
+            "POST",
+            "/v1/nodes/b/kafka/logins",
+            Some(json!({"tenant_id": "t", "key": "a.b"})),
+            NODE,
+            NO_NODE,
+        ),
     ]
 }
 

@@ -381,6 +381,8 @@ pub struct KafkaLimits {
     pub anonymous_tenant: Option<Arc<str>>,
     /// The namespace of topic names without a dot.
     pub default_namespace: Option<Arc<str>>,
+    /// Metadata requests may create topics.
+    pub auto_create_topics: bool,
     /// Requests and responses of all connections together.
     pub buffer_bytes_max: usize,
     /// The broker's default for streams without their own.
@@ -395,6 +397,7 @@ impl Default for KafkaLimits {
             auth_timeout: Duration::from_secs(10),
             anonymous_tenant: None,
             default_namespace: None,
+            auto_create_topics: false,
             buffer_bytes_max: 256 << 20,
             retention: Retention::default(),
         }
@@ -600,7 +603,7 @@ pub struct PeerTls {
     pub client: Arc<rustls::ClientConfig>,
 }
 
-/// Why the control plane did not change a topic.
+/// Why the control plane did not change a topic or trade a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicError {
     /// The HTTP status, or 0 if there was no response.
@@ -624,6 +627,11 @@ pub enum ToCore {
     Logs(VecDeque<LogOrder>),
     /// `FromCore::Load` follows.
     Measure,
+    /// The broker token for a `FromCore::Login`.
+    Login {
+        token: u64,
+        outcome: Result<String, TopicError>,
+    },
     /// The outcome of a `FromCore::Topic`.
     Topic {
         token: u64,
@@ -685,6 +693,12 @@ pub enum FromCore {
     Boundary(ShardId, Boundary),
     Move(MoveId, MoveReport),
     Transfer(ShardKey, TransferReport),
+    /// A Kafka client presents a service key. `ToCore::Login` follows exactly once.
+    Login {
+        core: CoreId,
+        token: u64,
+        login: Box<felix_wire::control::KeyLogin>,
+    },
     /// A Kafka client changes a topic. `ToCore::Topic` follows exactly once.
     Topic {
         core: CoreId,

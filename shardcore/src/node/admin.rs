@@ -210,11 +210,14 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::Topic { core, token, request }) => {
                 self.kafka.change_topic(self.agent.api(), core, token, request);
             }
-            Event::Topic(TopicReply { core, token, outcome }) => {
-                if outcome.is_ok() {
+            Event::Core(FromCore::Login { core, token, login }) => {
+                self.kafka.log_in(self.agent.api(), core, token, login)
+            }
+            Event::Topic(TopicReply { core, reply }) => {
+                if matches!(reply, ToCore::Topic { outcome: Ok(_), .. }) {
                     self.agent.refresh_catalog();
                 }
-                self.links.topic(core, ToCore::Topic { token, outcome });
+                self.links.topic(core, reply);
             }
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),

@@ -37,7 +37,7 @@ struct Link {
     volumes: Option<Vec<VolumeStart>>,
     /// Log orders, in order. None replaces another.
     logs: VecDeque<LogOrder>,
-    /// `ToCore::Topic` messages, in order.
+    /// `ToCore::Topic` and `ToCore::Login` messages, in order.
     topics: VecDeque<ToCore>,
     measure: bool,
     order: Option<Order>,
@@ -108,7 +108,7 @@ impl Links {
         self.each(|link| link.peer_tls = Some(tls.clone()));
     }
 
-    /// Sends a `ToCore::Topic` to the core that requested the change.
+    /// Sends a `ToCore::Topic` or `ToCore::Login` to the core that requested it.
     pub fn topic(&mut self, core: CoreId, reply: ToCore) {
         if let Some(link) = self.links.get_mut(usize::from(core.0)).filter(|link| !link.closed) {
             link.topics.push_back(reply);
@@ -243,7 +243,7 @@ impl Link {
             ToCore::Routes(routes) => self.routes = Some(routes),
             ToCore::Volumes(volumes) => self.volumes = Some(volumes),
             ToCore::Logs(orders) => self.logs = orders,
-            ToCore::Topic { .. } => self.topics.push_front(message),
+            ToCore::Topic { .. } | ToCore::Login { .. } => self.topics.push_front(message),
             ToCore::Measure => self.measure = true,
             ToCore::Drain => self.order = Some(Order::Drain),
             ToCore::Stop => self.order = Some(Order::Stop),

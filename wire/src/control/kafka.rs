@@ -18,6 +18,14 @@ pub struct KafkaGroupsRequest {
     pub tenant_id: String,
 }
 
+/// Body of `POST /v1/nodes/{id}/kafka/logins`: the service key that a Kafka client gave as its password.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct KeyLogin {
+    pub tenant_id: String,
+    pub key: String,
+}
+
 /// A change of a topic, on behalf of a Kafka client.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -30,6 +38,9 @@ pub struct TopicRequest {
     /// Checks the change without applying it.
     #[serde(default)]
     pub validate_only: bool,
+    /// Set if the client named the topic by its id. Another incarnation then counts as missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<u64>,
     pub change: TopicChange,
 }
 
@@ -45,6 +56,10 @@ pub enum TopicChange {
         retention: Retention,
     },
     Delete,
+    /// Raises the shard count.
+    Grow {
+        shards: u32,
+    },
     /// Replaces the retention limits that are flagged.
     Alter {
         retention: Retention,

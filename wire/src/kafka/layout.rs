@@ -2,9 +2,11 @@
 //! Owns: the layout of every supported request version.
 //! Invariant: the walk reads each count at the position where the library will read it.
 
-use Field::{Array, Blob, Fixed, Int32s, Since, Str, Strs, Until};
+use Field::{Array, Blob, Dropped, Fixed, Int32s, Missing, Since, Str, Strs, Until};
 
-use super::{Api, ApiKey, RequestError};
+use bytes::Bytes;
+
+use super::{Api, ApiKey, INVALID_FIELD, RequestError, StrBytes};
 
 /// Array elements and tagged fields that one request may contain.
 pub const ELEMENTS_MAX: usize = 100_000;
@@ -27,6 +29,9 @@ pub(super) enum Field {
     Since(i16, Layout),
     /// Fields of this version and earlier ones.
     Until(i16, Layout),
+    /// For versions older than the library's: bytes to remove, and zeros to insert, to get its oldest version.
+    Dropped(usize),
+    Missing(usize),
 }
 
 pub(super) const PRODUCE: Layout = &[Str, Fixed(6), Array(&[Str, Array(&[Fixed(4), Blob])])];
@@ -49,13 +54,26 @@ pub(super) const OFFSET_COMMIT: Layout = &[
     Fixed(4),
     Str,
     Since(7, &[Str]),
-    Until(4, &[Fixed(8)]),
-    Array(&[Str, Array(&[Fixed(12), Since(6, &[Fixed(4)]), Str])]),
+    Until(1, &[Missing(8)]),
+    Since(2, &[Until(4, &[Fixed(8)])]),
+    Array(&[Str, Array(&[Fixed(12), Until(1, &[Dropped(8)]), Since(6, &[Fixed(4)]), Str])]),
 ];
-pub(super) const OFFSET_FETCH: Layout = &[Str, Array(&[Str, Int32s]), Since(7, &[Fixed(1)])];
+pub(super) const OFFSET_FETCH: Layout = &[
+    Until(7, &[Str, Array(&[Str, Int32s])]),
+    Since(8, &[Array(&[Str, Since(9, &[Str, Fixed(4)]), Array(&[Str, Int32s])])]),
+    Since(7, &[Fixed(1)]),
+];
 pub(super) const FIND_COORDINATOR: Layout = &[Until(3, &[Str]), Since(1, &[Fixed(1)]), Since(4, &[Strs])];
-pub(super) const JOIN_GROUP: Layout =
-    &[Str, Fixed(4), Since(1, &[Fixed(4)]), Str, Since(5, &[Str]), Str, Array(&[Str, Blob])];
+pub(super) const JOIN_GROUP: Layout = &[
+    Str,
+    Fixed(4),
+    Since(1, &[Fixed(4)]),
+    Str,
+    Since(5, &[Str]),
+    Str,
+    Array(&[Str, Blob]),
+    Since(8, &[Str]),
+];
 pub(super) const HEARTBEAT: Layout = &[Str, Fixed(4), Str, Since(3, &[Str])];
 pub(super) const LEAVE_GROUP: Layout =
     &[Str, Until(2, &[Str]), Since(3, &[Array(&[Str, Str, Since(5, &[Str])])])];
@@ -65,11 +83,22 @@ pub(super) const DESCRIBE_GROUPS: Layout = &[Strs, Since(3, &[Fixed(1)])];
 pub(super) const LIST_GROUPS: Layout = &[Since(4, &[Strs])];
 pub(super) const SASL_HANDSHAKE: Layout = &[Str];
 pub(super) const API_VERSIONS: Layout = &[Since(3, &[Str, Str])];
-pub(super) const CREATE_TOPICS: Layout =
-    &[Array(&[Str, Fixed(6), Array(&[Fixed(4), Int32s]), Array(&[Str, Str])]), Fixed(5)];
-pub(super) const DELETE_TOPICS: Layout = &[Strs, Fixed(4)];
+pub(super) const CREATE_TOPICS: Layout = &[
+    Array(&[Str, Fixed(6), Array(&[Fixed(4), Int32s]), Array(&[Str, Str])]),
+    Fixed(4),
+    Until(0, &[Missing(1)]),
+    Since(1, &[Fixed(1)]),
+];
+pub(super) const DELETE_TOPICS: Layout =
+    &[Until(5, &[Strs]), Since(6, &[Array(&[Str, Fixed(16)])]), Fixed(4)];
+pub(super) const DELETE_RECORDS: Layout = &[Array(&[Str, Array(&[Fixed(12)])]), Fixed(4)];
+pub(super) const DESCRIBE_ACLS: Layout =
+    &[Fixed(1), Str, Until(0, &[Missing(1)]), Since(1, &[Fixed(1)]), Str, Str, Fixed(2)];
+pub(super) const DESCRIBE_LOG_DIRS: Layout = &[Array(&[Str, Int32s])];
+pub(super) const CREATE_PARTITIONS: Layout = &[Array(&[Str, Fixed(4), Array(&[Int32s])]), Fixed(5)];
 pub(super) const INIT_PRODUCER_ID: Layout = &[Str, Fixed(4), Since(3, &[Fixed(10)])];
-pub(super) const DESCRIBE_CONFIGS: Layout = &[Array(&[Fixed(1), Str, Strs]), Fixed(1), Since(3, &[Fixed(1)])];
+pub(super) const DESCRIBE_CONFIGS: Layout =
+    &[Array(&[Fixed(1), Str, Strs]), Until(0, &[Missing(1)]), Since(1, &[Fixed(1)]), Since(3, &[Fixed(1)])];
 pub(super) const SASL_AUTHENTICATE: Layout = &[Blob];
 pub(super) const DELETE_GROUPS: Layout = &[Strs];
 pub(super) const ALTER_CONFIGS: Layout = &[Array(&[Fixed(1), Str, Array(&[Str, Fixed(1), Str])]), Fixed(1)];
@@ -79,28 +108,60 @@ pub(super) const REPLACE_CONFIGS: Layout = &[Array(&[Fixed(1), Str, Array(&[Str,
 pub(super) const CONSUMER_HEARTBEAT: Layout =
     &[Str, Str, Fixed(4), Str, Str, Fixed(4), Strs, Since(1, &[Str]), Str, Array(&[Fixed(16), Int32s])];
 
-/// Walks the header and body in `frame`. Returns the number of array elements and tagged fields.
-pub(super) fn walk(frame: &[u8], api: &Api, version: i16) -> Result<usize, RequestError> {
-    let mut walker = Walker { rest: frame, version, flexible: false, elements: 0 };
-    // The client id is never a compact string.
-    walker.fields(&[Fixed(8), Str])?;
-    walker.flexible = api.key.request_header_version(version) >= 2;
-    walker.tags(None)?;
+/// Walks the header and body in `frame`, and rewrites a version that the library lacks.
+/// Returns the number of array elements and tagged fields.
+pub(super) fn walk(frame: &mut Bytes, api: &Api, version: i16) -> Result<usize, RequestError> {
+    let mut walker = Walker::new(frame, api.key, version);
+    walker.header()?;
     walker.fields(api.layout)?;
     // Fetch's cluster id is the only tagged field that the library knows in the supported versions.
     walker.tags((api.key == ApiKey::Fetch).then_some(0))?;
-    Ok(walker.elements)
+    let Walker { elements, mut rewritten, uncopied, .. } = walker;
+    if !rewritten.is_empty() {
+        rewritten.extend_from_slice(uncopied);
+        *frame = rewritten.into();
+    }
+    Ok(elements)
 }
 
-struct Walker<'a> {
-    rest: &'a [u8],
+pub(super) struct Walker<'a> {
+    /// The start of a rewritten frame, and what remains to be added to it.
+    rewritten: Vec<u8>,
+    uncopied: &'a [u8],
+    pub rest: &'a [u8],
     version: i16,
     /// Whether lengths are varints and structs end with tagged fields.
     flexible: bool,
     elements: usize,
 }
 
-impl Walker<'_> {
+impl<'a> Walker<'a> {
+    pub fn new(rest: &'a [u8], api: ApiKey, version: i16) -> Walker<'a> {
+        let flexible = api.request_header_version(version) >= 2;
+        Walker { rewritten: Vec::new(), uncopied: rest, rest, version, flexible, elements: 0 }
+    }
+
+    pub fn header(&mut self) -> Result<(), RequestError> {
+        // The client id is never a compact string.
+        let flexible = std::mem::take(&mut self.flexible);
+        self.fields(&[Fixed(8), Str])?;
+        self.flexible = flexible;
+        self.tags(None)
+    }
+
+    /// Copies a string, with null as empty.
+    pub fn string(&mut self) -> Result<StrBytes, RequestError> {
+        let len = self.length(true)?;
+        let bytes = self.rest.split_off(..len).ok_or(TRUNCATED)?;
+        StrBytes::from_utf8(Bytes::copy_from_slice(bytes)).map_err(|_| INVALID_FIELD)
+    }
+
+    fn rewrite(&mut self, dropped: usize, zeros: usize) -> Result<(), RequestError> {
+        self.rewritten.extend(self.uncopied.iter().take(self.uncopied.len() - self.rest.len()));
+        self.rewritten.resize(self.rewritten.len() + zeros, 0);
+        self.skip(dropped).map(|()| self.uncopied = self.rest)
+    }
+
     fn fields(&mut self, layout: Layout) -> Result<(), RequestError> {
         for field in layout {
             match *field {
@@ -116,6 +177,8 @@ impl Walker<'_> {
                 }
                 Since(first, fields) if self.version >= first => self.fields(fields)?,
                 Until(last, fields) if self.version <= last => self.fields(fields)?,
+                Dropped(len) => self.rewrite(len, 0)?,
+                Missing(len) => self.rewrite(0, len)?,
                 Since(..) | Until(..) => {}
             }
         }
@@ -129,7 +192,7 @@ impl Walker<'_> {
     }
 
     /// Skips tagged fields. The library reads `string_tag` as a string and ignores its stated size.
-    fn tags(&mut self, string_tag: Option<usize>) -> Result<(), RequestError> {
+    pub fn tags(&mut self, string_tag: Option<usize>) -> Result<(), RequestError> {
         if !self.flexible {
             return Ok(());
         }
@@ -158,7 +221,7 @@ impl Walker<'_> {
     }
 
     /// Reads a length or a count, with null as 0. Outside flexible versions, a `short` one has 16 bits.
-    fn length(&mut self, short: bool) -> Result<usize, RequestError> {
+    pub fn length(&mut self, short: bool) -> Result<usize, RequestError> {
         let len = match (self.flexible, short) {
             (true, _) => return Ok(self.varint()?.saturating_sub(1)),
             (false, true) => i16::from_be_bytes(self.take()?).into(),
@@ -173,7 +236,7 @@ impl Walker<'_> {
         Ok(value.ok_or(RequestError::Malformed("a varint is truncated or exceeds 32 bits"))? as usize)
     }
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], RequestError> {
+    pub fn take<const N: usize>(&mut self) -> Result<[u8; N], RequestError> {
         let (bytes, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(*bytes)

@@ -14,7 +14,14 @@ use crate::checks::kafka::{convert, seal};
 
 /// Each version of a request, with the number of its array elements. `build` fills every array that the version has.
 fn versions<R: Request>(all: &mut Vec<(Vec<u8>, usize)>, build: impl Fn(i16) -> (R, usize)) {
-    for version in APIS.iter().find(|api| api.key as i16 == R::KEY).unwrap().versions.clone() {
+    for version in APIS
+        .iter()
+        .find(|api| api.key as i16 == R::KEY)
+        .unwrap()
+        .versions
+        .clone()
+        .filter(|own| *own >= R::VERSIONS.min)
+    {
         let (mut frame, (request, elements)) = (Vec::new(), build(version));
         let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
         header.with_client_id(Some("client".into())).encode(&mut frame, R::header_version(version)).unwrap();
@@ -38,6 +45,44 @@ macro_rules! filled {
     }};
 }
 
+/// The versions that the library cannot encode.
+fn legacy_requests() -> [(Vec<u8>, usize); 7] {
+    let frame = |key: u8, version: u8, body: &str| {
+        [vec![0, key, 0, version, 0, 0, 0, 7, 0, 0], hex::decode(body.replace(' ', "")).unwrap()].concat()
+    };
+    let topic = "00000001 000174 00000001 0001 00000000 00000000 00000005";
+    [
+        (
+            frame(
+                8,
+                1,
+                "000167 00000003 0000 00000001 000174 00000001 00000002 0000000000000009 ffffffffffffffff 00016d",
+            ),
+            2,
+        ),
+        (frame(19, 0, topic), 1),
+        (frame(19, 1, &format!("{topic} 01")), 1),
+        (frame(20, 0, "00000001 000174 00000005"), 1),
+        (frame(29, 0, "01 ffff ffff ffff 0101"), 0),
+        (frame(32, 0, "00000001 02 000174 ffffffff"), 1),
+        (frame(35, 0, "ffffffff"), 0),
+    ]
+}
+
+#[test]
+fn an_old_commit_keeps_its_fields_and_every_produce_splits_into_its_batches() {
+    let [(commit, _), ..] = legacy_requests();
+    let felix_wire::kafka::Request::OffsetCommit(commit) = decode(commit.into()).unwrap().request else {
+        panic!()
+    };
+    let own = &commit.topics[0].partitions[0];
+    assert_eq!(
+        (own.partition_index, own.committed_offset, own.committed_metadata.as_deref()),
+        (2, 9, Some("m"))
+    );
+    requests().iter().for_each(|(frame, _)| crate::checks::kafka::request(frame));
+}
+
 pub fn requests() -> Vec<(Vec<u8>, usize)> {
     let mut frames = Vec::new();
     let all = &mut frames;
@@ -51,7 +96,12 @@ pub fn requests() -> Vec<(Vec<u8>, usize)> {
     versions(all, |_| (MetadataRequest::default().with_topics(Some(vec![Default::default(); 2])), 2));
     versions(all, |_| filled!(OffsetCommitRequest::default(), topics => [partitions]));
     let topic = offset_fetch_request::OffsetFetchRequestTopic::default().with_partition_indexes(vec![1, 2]);
-    versions(all, |_| (OffsetFetchRequest::default().with_topics(Some(vec![topic.clone(); 2])), 6));
+    let group = offset_fetch_request::OffsetFetchRequestGroup::default()
+        .with_topics(Some(vec![Default::default(); 2]));
+    versions(all, |v| match v {
+        ..8 => (OffsetFetchRequest::default().with_topics(Some(vec![topic.clone(); 2])), 6),
+        _ => (OffsetFetchRequest::default().with_groups(vec![group.clone(); 2]), 6),
+    });
     versions(all, |v| filled!(FindCoordinatorRequest::default(), coordinator_keys if v >= 4));
     versions(all, |_| filled!(JoinGroupRequest::default(), protocols));
     versions(all, |_| (HeartbeatRequest::default(), 0));
@@ -62,7 +112,14 @@ pub fn requests() -> Vec<(Vec<u8>, usize)> {
     versions(all, |_| (SaslHandshakeRequest::default(), 0));
     versions(all, |_| (ApiVersionsRequest::default(), 0));
     versions(all, |_| filled!(CreateTopicsRequest::default(), topics => [assignments, configs]));
-    versions(all, |_| filled!(DeleteTopicsRequest::default(), topic_names));
+    versions(all, |v| filled!(DeleteTopicsRequest::default(), topic_names if v < 6, topics if v >= 6));
+    versions(all, |_| filled!(DeleteRecordsRequest::default(), topics => [partitions]));
+    versions(all, |_| (DescribeAclsRequest::default(), 0));
+    versions(all, |_| (DescribeLogDirsRequest::default().with_topics(Some(vec![Default::default(); 2])), 2));
+    let grown = create_partitions_request::CreatePartitionsTopic::default()
+        .with_assignments(Some(vec![Default::default(); 2]));
+    versions(all, |_| (CreatePartitionsRequest::default().with_topics(vec![grown.clone(); 2]), 6));
+    all.extend(legacy_requests());
     versions(all, |_| (InitProducerIdRequest::default(), 0));
     versions(all, |_| filled!(DescribeConfigsRequest::default(), resources));
     versions(all, |_| (SaslAuthenticateRequest::default().with_auth_bytes("secret".into()), 0));

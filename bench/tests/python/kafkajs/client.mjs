@@ -17,6 +17,8 @@ const kafka = new Kafka({
 const producer = kafka.producer();
 await producer.connect();
 await producer.send({ topic, messages: values.map((value) => ({ key: value, value })) });
+// One request of 10 MB, to a topic that does not exist yet.
+await producer.send({ topic: `${topic}-bulk`, messages: Array(1000).fill({ value: "x".repeat(10_000) }) });
 await producer.disconnect();
 
 const consumer = kafka.consumer({ groupId: topic });

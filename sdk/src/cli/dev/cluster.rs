@@ -376,6 +376,9 @@ impl Cluster {
         set("controlplane_url", ctrl.controlplane_url.clone().into());
         set("node_id", node.id().into());
         set("node_token_file", self.tokens.node_files[index].clone().into());
+        if self.plan.has_kafka() {
+            settings.entry("kafka_auto_create_topics".to_owned()).or_insert("true".into());
+        }
         let arguments = settings.into_iter().map(|(key, value)| {
             let mut argument = OsString::from(format!("--{}=", key.replace('_', "-")));
             argument.push(value);

@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::{Flow, Streams, TcpKey};
-use felix_wire::kafka::messages::ApiKey;
-use felix_wire::kafka::{self, Decoded, Header, RequestError, ResponseError};
+use felix_wire::kafka::messages::{ApiKey, SaslAuthenticateRequest};
+use felix_wire::kafka::{self, Decoded, Header, LargeProduce, Piece, Request, RequestError, ResponseError};
 
 use super::calls::Budget;
 use super::login::Login;
+use super::produce::Joined;
 use super::request::{self, Step};
 use super::{Current, Cx, Outcome, POLL, errors};
 use crate::count::counters::Counter;
@@ -24,10 +25,14 @@ use crate::logging::log;
 use crate::snapshot::Keys;
 
 const LENGTH_BYTES: usize = 4;
+/// The largest request that is buffered whole. A larger Produce request is handled batch by batch.
 const FRAME_BYTES_MAX: usize = 8 << 20;
+/// Kafka's default for `socket.request.max.bytes`.
+pub(super) const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const FRAME_BYTES_BEFORE_LOGIN_MAX: usize = 64 << 10;
 /// Input that needs no budget, so that heartbeats pass when memory is short.
 const FREE_INPUT_BYTES: usize = 16 << 10;
+const _: () = assert!(FREE_INPUT_BYTES >= kafka::FIELDS_BYTES_MAX);
 /// Input that is read while memory is plentiful, so that pipelined requests share a turn and a disk write.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 /// Unsent responses above which no request starts.
@@ -51,8 +56,20 @@ pub(super) enum Close {
     Invalid(RequestError),
 }
 
+/// How a request arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Framing {
+    Whole,
+    /// A SASL message without a request around it.
+    Bare,
+    /// A batch of a large Produce request, and that request's end.
+    Piece,
+    End,
+}
+
 struct Pending {
     header: Header,
+    framing: Framing,
     current: Current,
     bytes: usize,
     step: Step,
@@ -63,6 +80,9 @@ pub(super) struct Connection {
     key: TcpKey,
     login: Login,
     input: BytesMut,
+    /// The large request that is arriving, and the results of the batches that are done.
+    large: Option<Box<LargeProduce>>,
+    joined: Joined,
     /// The length of the large frame at the start of `input` that the budget has admitted, or 0.
     admitted_bytes: usize,
     /// What `input` may hold beyond that.
@@ -90,6 +110,8 @@ impl Connection {
             key,
             login: Login::new(ip),
             input: BytesMut::new(),
+            large: None,
+            joined: Joined::default(),
             admitted_bytes: 0,
             free_bytes: FREE_INPUT_BYTES,
             pending: VecDeque::new(),
@@ -157,7 +179,7 @@ impl Connection {
 
     /// Whether sending everything lets it continue.
     pub fn waits_for_flush(&self) -> bool {
-        self.closing.is_some() || !self.input.is_empty()
+        self.closing.is_some() || !self.input.is_empty() || self.large.is_some()
     }
 
     /// Whether a Produce request has batches left to convert.
@@ -167,7 +189,11 @@ impl Connection {
 
     /// Passes the outcome of a call to its request, unless that has timed out.
     pub fn take(&mut self, serial: u64, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
-        if let Some(Pending { current, step: Step::Work(work), .. }) =
+        if let Outcome::Login(outcome) = outcome {
+            if let Some(key) = &mut self.login.key {
+                key.take(serial, outcome);
+            }
+        } else if let Some(Pending { current, step: Step::Work(work), .. }) =
             self.pending.iter_mut().find(|pending| pending.current.serial == serial)
         {
             cx.current = Current { open_calls: current.open_calls - 1, ..*current };
@@ -200,11 +226,18 @@ impl Connection {
             self.input = BytesMut::new();
         }
         self.account(&mut cx.shared.buffers);
+        cx.current = Current::new(self.key, self.requests, now);
+        self.wake_at = self.wake_at.min(self.login.renew(cx));
         let (why, deadline) = self.deadline(cx.core.env);
         // A producer with `acks=0` may close right after sending, so its requests still run.
         let produces = self.pending.iter().all(|pending| pending.header.api == ApiKey::Produce);
         let has_frame = self.frame_len().is_some_and(|len| len <= self.input.len());
-        let abandoned = self.at_eof && (!produces || self.pending.is_empty() && !has_frame);
+        let is_done = if has_frame {
+            !produces && !self.is_produce_next()
+        } else {
+            !produces || self.pending.is_empty()
+        };
+        let abandoned = self.at_eof && is_done;
         if abandoned || cx.shared.draining && self.pending.is_empty() {
             self.closing.get_or_insert((Close::Normal, now + LINGER));
         }
@@ -265,7 +298,8 @@ impl Connection {
     pub fn account(&mut self, budget: &mut Budget) {
         let pending: usize =
             self.pending.iter().map(|pending| pending.bytes + pending.step.held_bytes()).sum();
-        let bytes = self.input_bytes() + pending + self.output_bytes();
+        let bytes =
+            self.input_bytes() + pending + self.joined.batches() * ELEMENT_BYTES + self.output_bytes();
         budget.held = budget.held + bytes - std::mem::replace(&mut self.accounted_bytes, bytes);
     }
 
@@ -306,26 +340,54 @@ impl Connection {
         self.output.iter().map(Bytes::len).sum()
     }
 
-    /// The length of the first frame of the input, including its length field.
+    /// The length of the first frame of the input, including its length field, or else of a large request's next piece.
     fn frame_len(&self) -> Option<usize> {
+        if let Some(large) = &self.large {
+            return large.piece_len();
+        }
         self.input.first_chunk().map(|len| LENGTH_BYTES + u32::from_be_bytes(*len) as usize)
+    }
+
+    fn is_produce_next(&self) -> bool {
+        self.large.is_some()
+            || !self.login.expects_bare_message
+                && self.input.get(LENGTH_BYTES..LENGTH_BYTES + 2) == Some(&[0, 0])
+    }
+
+    /// Checks the next frame's size, and returns how much input its request or next piece needs.
+    fn next_len(&mut self, is_logged_in: bool) -> Result<Option<usize>, Close> {
+        if let Some(len) = self.frame_len().filter(|_| self.large.is_none()).map(|len| len - LENGTH_BYTES)
+            && len > if is_logged_in { FRAME_BYTES_MAX } else { FRAME_BYTES_BEFORE_LOGIN_MAX }
+        {
+            match is_logged_in && len <= PRODUCE_BYTES_MAX {
+                true if self.is_produce_next() => self.large = Some(Box::new(LargeProduce::new(len))),
+                true if self.input.len() < LENGTH_BYTES + 2 => return Ok(None),
+                _ if self.input[0] == 0x16 => {
+                    return Err(Close::Refused("it uses TLS, but kafka_tls is off"));
+                }
+                _ => {
+                    return Err(Close::Refused(
+                        "its request is larger than 8 MiB; 100 MiB for Produce; 64 KiB before login",
+                    ));
+                }
+            }
+            self.input.advance(LENGTH_BYTES);
+        }
+        if let Some(large) = &mut self.large {
+            large.advance(&mut self.input).map_err(Close::Invalid)?;
+        }
+        Ok(self.frame_len())
     }
 
     /// Starts the next request if it has arrived and may run. Returns whether it did.
     fn start_next(&mut self, cx: &mut Cx<'_>) -> Result<bool, Close> {
-        let (env, Some(len)) = (cx.core.env, self.frame_len()) else { return Ok(false) };
-        let is_produce = self.input.get(LENGTH_BYTES..LENGTH_BYTES + 2) == Some(&[0, 0]);
+        let (env, is_produce) = (cx.core.env, self.is_produce_next());
         let overlaps = |last: &Pending| is_produce && last.header.api == ApiKey::Produce;
         if !self.pending.back().is_none_or(overlaps) {
             return Ok(false);
         }
         let expires_at = self.login.expires_at(env);
-        if len - LENGTH_BYTES > expires_at.map_or(FRAME_BYTES_BEFORE_LOGIN_MAX, |_| FRAME_BYTES_MAX) {
-            return Err(Close::Refused(match self.input[0] {
-                0x16 => "it uses TLS, but kafka_tls is off",
-                _ => "its request is larger than 8 MiB, or 64 KiB before login",
-            }));
-        }
+        let Some(len) = self.next_len(expires_at.is_some())? else { return Ok(false) };
         let is_full = self.pending.len() >= PRODUCES_MAX || self.is_converting();
         if is_full || expires_at.is_some_and(|at| at <= env.now) {
             return Ok(false);
@@ -341,24 +403,52 @@ impl Connection {
         if !may_start || self.input.len() < len {
             return Ok(false);
         }
+        (self.admitted_bytes, self.progress_at, self.requests) = (0, env.now, self.requests + 1);
+        let pending = self.take_request(len, Current::new(self.key, self.requests, env.now))?;
+        self.pending.push_back(pending);
+        self.run(self.pending.len() - 1, cx);
+        Ok(true)
+    }
+
+    /// Takes the first `len` bytes of the input, which are a frame or a piece.
+    fn take_request(&mut self, len: usize, current: Current) -> Result<Pending, Close> {
+        let pending = |header, framing, step| Pending { header, framing, current, bytes: len, step };
+        let header = |api, correlation_id| Header { api, version: 0, correlation_id, client_id: None };
+        let start = |request| Step::Start(Box::new(request));
+        if let Some(large) = &mut self.large {
+            let header = large.header.clone();
+            return Ok(match large.take(&mut self.input).expect("the piece has arrived") {
+                Piece::Batch(request) => pending(header, Framing::Piece, start(Request::Produce(request))),
+                Piece::Oversized { topic, index } => {
+                    pending(header, Framing::Piece, Joined::oversized(topic, index))
+                }
+                Piece::End(request) => {
+                    self.large = None;
+                    pending(header, Framing::End, start(Request::Produce(request)))
+                }
+            });
+        }
         let mut frame = self.input.split_to(len).freeze();
         frame.advance(LENGTH_BYTES);
-        (self.admitted_bytes, self.progress_at, self.requests) = (0, env.now, self.requests + 1);
-        let (header, step, elements) = match kafka::decode(frame) {
-            Ok(Decoded { header, request, elements }) => (header, Step::Start(Box::new(request)), elements),
+        if std::mem::take(&mut self.login.expects_bare_message) {
+            let request =
+                Request::SaslAuthenticate(SaslAuthenticateRequest::default().with_auth_bytes(frame));
+            return Ok(pending(header(ApiKey::SaslAuthenticate, 0), Framing::Bare, start(request)));
+        }
+        match kafka::decode(frame) {
+            Ok(Decoded { header, request, elements }) => Ok(Pending {
+                bytes: len + elements * ELEMENT_BYTES,
+                ..pending(header, Framing::Whole, start(request))
+            }),
             // The client retries with a version from the table.
             Err(RequestError::Unsupported { api_key, correlation_id, .. })
                 if api_key == ApiKey::ApiVersions as i16 =>
             {
-                let header = Header { api: ApiKey::ApiVersions, version: 0, correlation_id, client_id: None };
-                (header, Step::respond(kafka::api_versions(Some(ResponseError::UnsupportedVersion))), 0)
+                let step = Step::respond(kafka::api_versions(Some(ResponseError::UnsupportedVersion)));
+                Ok(pending(header(ApiKey::ApiVersions, correlation_id), Framing::Whole, step))
             }
-            Err(error) => return Err(Close::Invalid(error)),
-        };
-        let current = Current::new(self.key, self.requests, env.now);
-        self.pending.push_back(Pending { header, current, bytes: len + elements * ELEMENT_BYTES, step });
-        self.run(self.pending.len() - 1, cx);
-        Ok(true)
+            Err(error) => Err(Close::Invalid(error)),
+        }
     }
 
     /// Whether the memory limits allow the frame of `len` bytes. Reserves the memory of a large one.
@@ -398,22 +488,36 @@ impl Connection {
         *current = Current { is_first_run: false, ..cx.current };
     }
 
-    fn respond(&mut self, done: Pending, cx: &mut Cx<'_>) -> Result<(), Close> {
+    fn respond(&mut self, mut done: Pending, cx: &mut Cx<'_>) -> Result<(), Close> {
         self.progress_at = cx.core.env.now;
-        let response = match &done.step {
+        let response = match &mut done.step {
             Step::Respond(response) | Step::Last(response, _) | Step::Unsent(response) => response,
             Step::Close(why) => return Err(Close::Refused(why)),
             Step::Start(_) | Step::Work(_) => unreachable!("the request is done"),
         };
+        match done.framing {
+            Framing::Piece => {
+                self.joined.add(response);
+                return Ok(());
+            }
+            Framing::End => self.joined.finish(response),
+            Framing::Whole | Framing::Bare => {}
+        }
         let error = errors::first(response);
+        let frame = match done.framing {
+            Framing::Bare => Ok(Bytes::from_static(&[0; LENGTH_BYTES])),
+            _ => response.encode(&done.header),
+        };
         cx.core.env.counters.add_kafka(request_cell(done.header.api, error));
         match done.step {
             Step::Unsent(_) if error == 0 => return Ok(()),
             Step::Unsent(_) => return Err(Close::Refused("a produce with acks=0 failed")),
+            // Such a client learns of a failure only from the close.
+            Step::Last(_, why) if done.framing == Framing::Bare => return Err(Close::Refused(why)),
             Step::Last(_, why) => self.closing = Some((Close::Refused(why), cx.core.env.now + LINGER)),
             _ => {}
         }
-        let frame = response.encode(&done.header).map_err(|error| {
+        let frame = frame.map_err(|error| {
             log!(DEBUG, error, "cannot encode a Kafka response");
             Close::Refused("the response does not fit the version of its request")
         })?;

@@ -8,7 +8,7 @@ use felix_wire::kafka::{Response, ResponseError};
 use super::Outcome;
 use crate::route::RouteError;
 use crate::session::refusal::Refusal;
-use crate::shard::request::Reply;
+use crate::shard::request::{Reply, RequestRefused};
 
 pub(super) fn of_route(error: RouteError<'_>) -> ResponseError {
     match error {
@@ -43,6 +43,8 @@ pub(super) fn of_refusal(refusal: &Refusal) -> ResponseError {
 pub(super) fn of_read(outcome: &Outcome) -> ResponseError {
     match outcome {
         Outcome::Reply(Reply::Cursor { .. }) => ResponseError::OffsetOutOfRange,
+        // Clients retry a storage error without telling the application.
+        Outcome::Reply(Reply::Refused(RequestRefused::Damaged { .. })) => ResponseError::CorruptMessage,
         Outcome::Reply(Reply::Refused(why)) => of_refusal(&Refusal::of_ask(why)),
         _ => ResponseError::NotLeaderOrFollower,
     }
@@ -69,6 +71,11 @@ pub(super) fn first(response: &Response) -> i16 {
         Response::ListOffsets(all) => (0, first!(all.topics, partitions)),
         Response::Metadata(all) => (first!(all.topics), first!(all.topics, partitions)),
         Response::OffsetCommit(all) => (0, first!(all.topics, partitions)),
+        Response::OffsetFetch(all) if !all.groups.is_empty() => (first!(all.groups), 0),
+        Response::DeleteRecords(all) => (0, first!(all.topics, partitions)),
+        Response::CreatePartitions(all) => (0, first!(all.results)),
+        Response::DescribeLogDirs(one) => (one.error_code, 0),
+        Response::DescribeAcls(one) => (one.error_code, 0),
         Response::OffsetFetch(all) => (all.error_code, first!(all.topics, partitions)),
         Response::OffsetDelete(all) => (all.error_code, first!(all.topics, partitions)),
         Response::FindCoordinator(all) => (all.error_code, first!(all.coordinators)),

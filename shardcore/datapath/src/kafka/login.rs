@@ -16,6 +16,7 @@ use felix_wire::kafka::{Request, Response, ResponseError};
 use rustls_pki_types::CertificateDer;
 
 use super::request::Step;
+use super::service_key::ServiceKey;
 use super::{Action, Cx, Name, errors};
 use crate::access::certificate::names_presenter;
 use crate::access::{Granted, Principal, TokenClock, Verdict};
@@ -28,7 +29,10 @@ use crate::snapshot::{FromCore, Keys, StreamRoute};
 
 /// How long a login waits for its tenant's keys.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
-const BAD_TOKEN: &str = "authentication failed: the password must be a broker token that has not expired, and the user its tenant or tenant/namespace";
+/// A client would log in again and again during a shorter session.
+const SESSION_MIN: Duration = Duration::from_secs(1);
+const NO_CONTROL_PLANE: &str = "the control plane cannot check its service key now";
+const BAD_TOKEN: &str = "authentication failed: the password must be a service key or a broker token that has not expired, and the user its tenant or tenant/namespace";
 
 #[derive(Clone, Copy)]
 enum Mechanism {
@@ -52,7 +56,10 @@ pub(super) struct Login {
     pub certificates: Vec<CertificateDer<'static>>,
     /// Set between the handshake and the authentication.
     mechanism: Option<Mechanism>,
+    /// After version 0 of the handshake, the next frame is the SASL message itself.
+    pub expects_bare_message: bool,
     client: Option<Client>,
+    pub key: Option<ServiceKey>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -64,7 +71,14 @@ struct Credentials<'a> {
 
 impl Login {
     pub fn new(ip: IpAddr) -> Login {
-        Login { ip, certificates: Vec::new(), mechanism: None, client: None }
+        Login {
+            ip,
+            certificates: Vec::new(),
+            mechanism: None,
+            expects_bare_message: false,
+            client: None,
+            key: None,
+        }
     }
 
     /// When its token expires. `None` if it must still log in.
@@ -72,8 +86,15 @@ impl Login {
         let Some(client) = &self.client else {
             return env.limits.kafka.anonymous_tenant.as_ref().map(|_| Tick::MAX);
         };
-        let expires_s = client.principal.expires_s.saturating_add(env.limits.token_leeway.as_secs());
-        Some(env.now + Duration::from_millis(expires_s.saturating_mul(1_000).saturating_sub(env.unix_ms)))
+        Some(env.now + lifetime(&client.principal, env))
+    }
+
+    /// Renews the token of a service key. Returns when to call this again.
+    pub fn renew(&mut self, cx: &mut Cx<'_>) -> Tick {
+        match (&mut self.key, &mut self.client, self.mechanism) {
+            (Some(key), Some(client), None) => key.renew(&mut client.principal, cx),
+            _ => Tick::MAX,
+        }
     }
 
     pub fn is_revoked(&self, keys: &Keys) -> bool {
@@ -107,8 +128,8 @@ impl Login {
         let response =
             SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into(), "OAUTHBEARER".into()]);
         let (error, why) = match request.mechanism.as_str() {
-            _ if version == 0 => (ResponseError::UnsupportedVersion, "it needs SaslHandshake version 1"),
             name @ ("PLAIN" | "OAUTHBEARER") => {
+                self.expects_bare_message = version == 0;
                 self.mechanism =
                     Some(if name == "PLAIN" { Mechanism::Plain } else { Mechanism::OAuthBearer });
                 return Step::respond(response);
@@ -122,9 +143,19 @@ impl Login {
         let Some(mechanism) = self.mechanism else {
             return refuse(ResponseError::IllegalSaslState, "SaslHandshake must come first", cx);
         };
-        let failed = ResponseError::SaslAuthenticationFailed;
+
         let Some(Credentials { tenant, namespace, token }) = parse(mechanism, &request.auth_bytes) else {
             return refuse_token("its user name, namespace or token is malformed", cx);
+        };
+        if cx.current.is_first_run {
+            self.key = ServiceKey::trade(&tenant, token, cx);
+        }
+        let token = match self.key.as_ref().map(|key| &key.traded) {
+            None => token,
+            Some(None) => return Step::Start(Box::new(Request::SaslAuthenticate(request))),
+            Some(Some(Ok(token))) => token,
+            Some(Some(Err(error))) if error.status == 0 => return Step::Close(NO_CONTROL_PLANE),
+            Some(Some(Err(_))) => return refuse_token("its password is not a service key of its tenant", cx),
         };
         let env = cx.core.env;
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
@@ -137,6 +168,7 @@ impl Login {
                 principal
             }
             Verdict::Accepted(_) => return refuse_token("its token is for another client certificate", cx),
+            Verdict::Refused { .. } if self.key.is_some() => return Step::Close(NO_CONTROL_PLANE),
             Verdict::Refused { why: "expired" } => return refuse_token("its token has expired", cx),
             Verdict::Refused { why: "revoked" } => return refuse_token("its token was revoked", cx),
             Verdict::Refused { .. } => {
@@ -151,13 +183,23 @@ impl Login {
             // Clients give up after an authentication error, but reconnect after a close.
             Verdict::NeedKeys { .. } => return Step::Close("the keys to check its token are not available"),
         };
-        let lifetime_ms = principal.expires_s.saturating_mul(1_000).saturating_sub(env.unix_ms);
-        if let Err(why) = self.accept(principal, namespace.map(Name::from), cx) {
-            return refuse(failed, why, cx);
+        self.begin_session(principal, namespace.map(Name::from), cx)
+    }
+
+    fn begin_session(&mut self, principal: Arc<Principal>, namespace: Option<Name>, cx: &mut Cx<'_>) -> Step {
+        let lifetime = lifetime(&principal, cx.core.env);
+        if lifetime < SESSION_MIN && self.key.is_none() {
+            return refuse_token("its token has expired", cx);
         }
-        env.counters.add(Counter::AuthAccepted, 1);
-        // Some clients keep the lifetime in 32 bits. Zero would mean "unlimited".
-        let lifetime_ms = lifetime_ms.clamp(1, i32::MAX as u64).cast_signed();
+        match self.accept(principal, namespace, cx) {
+            // A connection quota is full. Clients give up after an authentication error, but retry after a close.
+            Err(why) if self.client.is_none() => return Step::Close(why),
+            Err(why) => return refuse(ResponseError::SaslAuthenticationFailed, why, cx),
+            Ok(()) => cx.core.env.counters.add(Counter::AuthAccepted, 1),
+        }
+        // Some clients keep the lifetime in 32 bits. Zero means unlimited, as the broker renews a key's token itself.
+        let lifetime_ms =
+            if self.key.is_some() { 0 } else { lifetime.as_millis().min(i32::MAX as u128) as i64 };
         Step::respond(
             SaslAuthenticateResponse::default()
                 .with_error_message(None)
@@ -192,13 +234,23 @@ impl Login {
 }
 
 impl Client {
-    /// The tenant, namespace and stream that a topic name stands for.
+    /// The tenant, namespace and stream that a topic name stands for. Without a login namespace, the name is split at its
+    /// first dot, unless only the default namespace has such a stream.
     pub fn stream_name<'a>(&'a self, topic: &'a str, env: &'a Env) -> Option<(&'a str, &'a str, &'a str)> {
         let (namespace, stream) = match &self.namespace {
             Some(namespace) => (&**namespace, topic),
-            None => topic
-                .split_once('.')
-                .or_else(|| Some((env.limits.kafka.default_namespace.as_deref()?, topic)))?,
+            None => {
+                let whole = env.limits.kafka.default_namespace.as_deref().map(|default| (default, topic));
+                let exists = |(namespace, stream): (&str, &str)| {
+                    let name = (&*self.principal.tenant, namespace, stream);
+                    self.principal.sees_stream(name, ()).is_ok()
+                        && env.routes.stream(name, &mut String::new()).is_some()
+                };
+                topic
+                    .split_once('.')
+                    .filter(|split| !whole.is_some_and(exists) || exists(*split))
+                    .or(whole)?
+            }
         };
         Some((&self.principal.tenant, namespace, stream))
     }
@@ -242,6 +294,12 @@ pub(super) fn partition(
 ) -> Result<Granted<Place>, ResponseError> {
     let by = Placing::Shard(ShardIndex(index.cast_unsigned()));
     topic.as_ref().map_err(|error| *error)?.try_map(|route| place(route, by)).map_err(errors::of_route)
+}
+
+/// How much longer the token is accepted.
+fn lifetime(principal: &Principal, env: &Env) -> Duration {
+    let expires_s = principal.expires_s.saturating_add(env.limits.token_leeway.as_secs());
+    Duration::from_millis(expires_s.saturating_mul(1_000).saturating_sub(env.unix_ms))
 }
 
 fn refuse(error: ResponseError, why: &'static str, cx: &Cx<'_>) -> Step {

@@ -1,21 +1,26 @@
 //! Metadata and DescribeCluster, answered from the routes. Scope: functions.
 //! Invariants: a client sees only the topics on which it has some permission; a leader is always in the list of brokers.
 
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
 use felix_wire::control::{Action as Right, kafka_broker_id};
 use felix_wire::id::{NodeId, ShardIndex};
 use felix_wire::kafka::messages::describe_cluster_response::DescribeClusterBroker;
+use felix_wire::kafka::messages::metadata_request::MetadataRequestTopic;
 use felix_wire::kafka::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use felix_wire::kafka::messages::{
     BrokerId, DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse, TopicName,
 };
-use felix_wire::kafka::{ResponseError, StrBytes};
+use felix_wire::kafka::{ResponseError, StrBytes, Uuid};
 
 use super::login::Client;
 use super::request::Step;
-use super::{Cx, dedup_by_key, text};
+use super::{Cx, dedup_by_key, text, topics};
 use crate::cluster::Cluster;
+use crate::env::Env;
 use crate::id::{Resource, ShardId};
 use crate::snapshot::{Owner, StreamRoute};
 
@@ -24,11 +29,14 @@ pub(super) const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
 const CREATE: i32 = 1 << 5;
 pub(super) const DELETE: i32 = 1 << 6;
+const ALTER: i32 = 1 << 7;
 pub(super) const DESCRIBE: i32 = 1 << 8;
 const DESCRIBE_CONFIGS: i32 = 1 << 10;
 const ALTER_CONFIGS: i32 = 1 << 11;
 const IDEMPOTENT_WRITE: i32 = 1 << 12;
 const CLUSTER_OPERATIONS: i32 = DESCRIBE | IDEMPOTENT_WRITE;
+/// The most topics that one request creates. The client's retry creates the next ones.
+const CREATED_MAX: usize = 64;
 const NOT_REGISTERED: &str = "this broker has not loaded the catalog yet";
 
 /// A live broker with a Kafka listener.
@@ -43,31 +51,105 @@ pub(super) fn leader(owner: &Owner, cluster: &Cluster) -> Option<Endpoint> {
     endpoint(leader_node(owner, cluster)?, cluster)
 }
 
-pub(super) fn metadata(request: MetadataRequest, version: i16, client: &Client, cx: &mut Cx<'_>) -> Step {
-    let routes = &cx.core.env.routes;
-    let Some(own) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
+/// The id of a topic's incarnation.
+pub(super) fn topic_id(incarnation: u64, cluster: &Cluster) -> Uuid {
+    // Kafka reserves the lowest ids.
+    Uuid::from_u64_pair(1 << 32 | u64::from(kafka_broker_id(&cluster.id).cast_unsigned()), incarnation)
+}
+
+/// The topics on which the client has some permission.
+pub(super) fn visible<'a>(
+    client: &'a Client,
+    env: &'a Env,
+) -> impl Iterator<Item = (TopicName, &'a StreamRoute)> {
+    env.routes.iter().filter(|route| route.resource == Resource::Stream && route.is_durable()).filter_map(
+        |route| {
+            let name = &route.name;
+            client.principal.sees_stream((&name.tenant, &name.namespace, &name.stream), ()).ok()?;
+            Some((TopicName(client.topic_name(&name.namespace, &name.stream, env)?.into()), &**route))
+        },
+    )
+}
+
+pub(super) fn names_by_id(client: &Client, env: &Env) -> BTreeMap<Uuid, TopicName> {
+    visible(client, env)
+        .map(|(name, route)| (topic_id(route.incarnation.0, &env.routes.cluster), name))
+        .collect()
+}
+
+/// The replicas of a topic's first partition, or else those of a new topic.
+pub(super) fn replicas(route: Option<&StreamRoute>, cx: &Cx<'_>) -> u32 {
+    let cluster = &cx.core.env.routes.cluster;
+    let Some(route) = route else { return if cluster.brokers.len() >= 3 { 3 } else { 1 } };
+    cluster
+        .replica_sets
+        .get(&ShardId { stream: route.uid, shard: ShardIndex(0) })
+        .map_or(1, |set| set.len() as u32)
+}
+
+pub(super) fn is_broker(id: &str, cx: &Cx<'_>) -> bool {
+    cx.core.env.routes.cluster.brokers.keys().any(|node| id_of(node).0.to_string() == id)
+}
+
+pub(super) fn metadata(mut request: MetadataRequest, version: i16, client: &Client, cx: &mut Cx<'_>) -> Step {
     // Version 0 has no null list.
-    let mut names: Vec<TopicName> = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
-        Some(topics) => topics.into_iter().map(|topic| topic.name.unwrap_or_default()).collect(),
-        None => {
-            let streams =
-                routes.iter().filter(|route| route.resource == Resource::Stream && route.is_durable());
-            let visible = streams.map(|route| &route.name).filter(|name| {
-                client.principal.sees_stream((&name.tenant, &name.namespace, &name.stream), ()).is_ok()
-            });
-            let mut names: Vec<_> = visible
-                .filter_map(|name| client.topic_name(&name.namespace, &name.stream, cx.core.env))
-                .collect();
-            names.sort_unstable();
-            names.into_iter().map(|name| TopicName(name.into())).collect()
-        }
+    request.topics.take_if(|topics| version == 0 && topics.is_empty());
+    let creates = request.allow_auto_topic_creation && cx.core.env.limits.kafka.auto_create_topics;
+    let named = request.topics.iter().flatten().filter(|topic| creates && topic.topic_id.is_nil());
+    let is_missing = |name: &TopicName| {
+        matches!(
+            client.topic(name, Some(Right::StreamManage), cx),
+            Err(ResponseError::UnknownTopicOrPartition)
+        )
     };
-    dedup_by_key(&mut names, TopicName::clone);
-    let topic = |name: TopicName| {
+    let missing =
+        Vec::from_iter(named.filter_map(|topic| topic.name.clone()).filter(is_missing).take(CREATED_MAX));
+    if missing.is_empty() {
+        return describe(request, version, &BTreeMap::new(), client, cx);
+    }
+    let own = client.clone();
+    topics::create_missing(missing, client, cx, move |refused, cx| {
+        describe(request, version, &refused, &own, cx)
+    })
+}
+
+/// `refused` explains why topics were not created.
+fn describe(
+    request: MetadataRequest,
+    version: i16,
+    refused: &BTreeMap<StrBytes, ResponseError>,
+    client: &Client,
+    cx: &mut Cx<'_>,
+) -> Step {
+    let (env, routes) = (cx.core.env, &cx.core.env.routes);
+    let Some(own) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
+    let by_id = LazyCell::new(|| names_by_id(client, env));
+    let resolve = |topic: MetadataRequestTopic| match topic.topic_id {
+        id if id.is_nil() || version < 12 => Ok(topic.name.unwrap_or_default()),
+        id => by_id.get(&id).cloned().ok_or(id),
+    };
+    let mut names: Vec<_> = match request.topics {
+        Some(topics) => topics.into_iter().map(resolve).collect(),
+        None => BTreeSet::from_iter(by_id.values()).into_iter().cloned().map(Ok).collect(),
+    };
+    dedup_by_key(&mut names, Result::clone);
+    let topic = |name: Result<TopicName, Uuid>| {
         let mut topic = MetadataResponseTopic::default();
+        let name = match name {
+            Ok(name) => name,
+            Err(id) => {
+                return topic
+                    .with_name(None)
+                    .with_topic_id(id)
+                    .with_error_code(ResponseError::UnknownTopicId.code());
+            }
+        };
         match client.topic(&name, None, cx) {
-            Ok(route) => topic.partitions = partitions(route.get(), &routes.cluster),
-            Err(error) => topic.error_code = error.code(),
+            Ok(route) => {
+                topic.topic_id = topic_id(route.get().incarnation.0, &routes.cluster);
+                topic.partitions = partitions(route.get(), &routes.cluster);
+            }
+            Err(error) => topic.error_code = refused.get(&name.0).unwrap_or(&error).code(),
         }
         if request.include_topic_authorized_operations {
             topic.topic_authorized_operations = operations(&name, client, cx);
@@ -165,7 +247,7 @@ fn operations(topic: &str, client: &Client, cx: &Cx<'_>) -> i32 {
     let rights = [
         (Right::StreamSubscribe, READ),
         (Right::StreamPublish, WRITE),
-        (Right::StreamManage, CREATE | DELETE | ALTER_CONFIGS),
+        (Right::StreamManage, CREATE | DELETE | ALTER | ALTER_CONFIGS),
     ];
     let granted = rights.into_iter().filter(|(right, _)| client.principal.stream(*right, name, ()).is_ok());
     granted.fold(0, |all, (_, bits)| all | bits | DESCRIBE | DESCRIBE_CONFIGS)

@@ -5,16 +5,19 @@
 //! Not here: the codec (`felix_wire::kafka`), sockets and TLS (`felix_runtime::tcp`).
 
 mod calls;
+mod configs;
 mod connection;
 mod errors;
 mod fetch;
 mod groups;
 mod listener;
 mod login;
+mod logs;
 mod metadata;
 mod offsets;
 mod produce;
 mod request;
+mod service_key;
 mod topics;
 
 use std::sync::Arc;
@@ -75,6 +78,8 @@ pub enum Outcome {
     Returned,
     Group(Result<Box<Response>, ResponseError>),
     Topic(Result<TopicChanged, TopicError>),
+    /// The token for a service key.
+    Login(Result<String, TopicError>),
 }
 
 /// What the listener shares with the native sessions of its core.

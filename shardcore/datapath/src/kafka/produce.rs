@@ -12,9 +12,9 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::ProducerId;
 use felix_wire::kafka::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use felix_wire::kafka::messages::{
-    InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse,
+    InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName,
 };
-use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, ResponseError, StrBytes};
+use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, Response, ResponseError, StrBytes};
 use felix_wire::limits::PUBLISHER_LEN_MAX;
 
 use super::login::{Client, partition};
@@ -108,6 +108,48 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, cx: &mut Cx<'_>)
     }
     let id = std::iter::repeat_with(|| cx.random()).find_map(|id| i64::try_from(id).ok()).unwrap_or(0);
     Step::respond(response.with_producer_id(id.into()))
+}
+
+/// Collects the responses to the pieces of a large request.
+#[derive(Default)]
+pub(super) struct Joined {
+    topics: Vec<TopicProduceResponse>,
+    batches: usize,
+}
+
+impl Joined {
+    pub fn oversized(topic: TopicName, index: i32) -> Step {
+        let partition = PartitionProduceResponse::default()
+            .with_index(index)
+            .with_base_offset(-1)
+            .with_error_code(ResponseError::MessageTooLarge.code())
+            .with_error_message(Some("a batch must be at most 16 MiB".into()));
+        let topic =
+            TopicProduceResponse::default().with_name(topic).with_partition_responses(vec![partition]);
+        Step::respond(ProduceResponse::default().with_responses(vec![topic]))
+    }
+
+    pub fn batches(&self) -> usize {
+        self.batches
+    }
+
+    pub fn add(&mut self, piece: &mut Response) {
+        let Response::Produce(piece) = piece else { return };
+        self.batches += 1;
+        for topic in piece.responses.drain(..) {
+            match self.topics.last_mut().filter(|last| last.name == topic.name) {
+                Some(last) => last.partition_responses.extend(topic.partition_responses),
+                None => self.topics.push(topic),
+            }
+        }
+    }
+
+    /// Moves the results into the response to the request's end.
+    pub fn finish(&mut self, end: &mut Response) {
+        if let Response::Produce(end) = end {
+            end.responses = std::mem::take(self).topics;
+        }
+    }
 }
 
 impl Produce {

@@ -1,11 +1,11 @@
 //! Starts each kind of request, and the states that a request passes through. Scope: functions.
 //! Invariants: only ApiVersions and SASL are served before login.
 
-use felix_wire::kafka::messages::ConsumerGroupHeartbeatResponse;
+use felix_wire::kafka::messages::{ConsumerGroupHeartbeatResponse, DescribeAclsResponse};
 use felix_wire::kafka::{self, Header, Request, Response, ResponseError};
 
 use super::login::Login;
-use super::{Cx, Outcome, fetch, groups, metadata, offsets, produce, topics};
+use super::{Cx, Outcome, configs, fetch, groups, logs, metadata, offsets, produce, topics};
 
 /// The state of a request.
 pub(super) enum Step {
@@ -89,7 +89,18 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
                 .with_error_code(ResponseError::UnsupportedVersion.code())
                 .with_error_message(Some("Felix supports only group.protocol=classic".into())),
         ),
-        Request::DescribeConfigs(request) => topics::describe(request, client, cx),
+        Request::DescribeConfigs(request) => configs::describe(request, client, cx),
+        Request::CreatePartitions(request) => topics::grow(request, client, cx),
+        Request::DeleteRecords(request) => logs::delete_records(request, client, cx),
+        Request::DescribeLogDirs(request) => logs::describe_dirs(request, client, cx),
+        // Tools take this error to mean that there are no ACLs to show.
+        Request::DescribeAcls(_) => Step::respond(
+            DescribeAclsResponse::default()
+                .with_error_code(ResponseError::SecurityDisabled.code())
+                .with_error_message(Some(
+                    "Felix has no ACLs; a client's permissions are in its token".into(),
+                )),
+        ),
         Request::FindCoordinator(request) => groups::find_coordinator(request, version, client, cx),
         Request::ListGroups(request) => groups::list(request, header, client, cx),
         other => groups::forward(other, header, client, cx),

@@ -1,29 +1,31 @@
-//! Creating, deleting and configuring topics. The control plane makes the changes. Scope: one [`Changes`] per request.
+//! Creating, growing, deleting and configuring topics. The control plane makes the changes. Scope: one [`Changes`] per request.
 //! Invariants: the response waits briefly until this broker's routes show a change, so that its next request sees it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_logstore::retention::Retention as Limits;
 use felix_wire::control::{
     Action as Right, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
 };
-use felix_wire::input::excerpt;
+use felix_wire::kafka::messages::create_partitions_request::CreatePartitionsTopic;
+use felix_wire::kafka::messages::create_partitions_response::CreatePartitionsTopicResult;
 use felix_wire::kafka::messages::create_topics_request::CreatableTopic;
-use felix_wire::kafka::messages::create_topics_response::CreatableTopicResult;
+use felix_wire::kafka::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use felix_wire::kafka::messages::delete_topics_request::DeleteTopicState;
 use felix_wire::kafka::messages::delete_topics_response::DeletableTopicResult;
-use felix_wire::kafka::messages::describe_configs_response::{
-    DescribeConfigsResourceResult, DescribeConfigsResult,
-};
 use felix_wire::kafka::messages::incremental_alter_configs_request::AlterConfigsResource;
 use felix_wire::kafka::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use felix_wire::kafka::messages::{
-    AlterConfigsRequest, AlterConfigsResponse, CreateTopicsRequest, CreateTopicsResponse,
-    DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
+    AlterConfigsRequest, AlterConfigsResponse, CreatePartitionsRequest, CreatePartitionsResponse,
+    CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, TopicName, alter_configs_request,
     alter_configs_response,
 };
-use felix_wire::kafka::{Response, ResponseError, StrBytes};
+use felix_wire::kafka::{Response, ResponseError, StrBytes, Uuid};
 
+use super::configs::{self, TOPIC};
 use super::login::Client;
 use super::request::{Step, Work};
 use super::{Action, Cx, Outcome, dedup_by_key, metadata, text};
@@ -32,23 +34,19 @@ use crate::snapshot::{FromCore, StreamRoute, TopicError};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long after the last change the response waits for the routes.
 const ROUTES_WAIT: Duration = Duration::from_secs(3);
-/// Kafka's resource type, config operations, config sources and config types.
-const TOPIC: i8 = 2;
+/// Kafka's config operations.
 const SET: i8 = 0;
 const RESET: i8 = 1;
-const FROM_TOPIC: i8 = 1;
-const FROM_DEFAULT: i8 = 5;
-const LONG: i8 = 5;
-const LIST: i8 = 7;
-/// A retention limit that overrides the broker's default and is never reached.
-const UNLIMITED: u64 = i64::MAX as u64 / 1_000;
 
-type Failure = (ResponseError, StrBytes);
+pub(super) type Failure = (ResponseError, StrBytes);
+type Respond = dyn FnOnce(Vec<Topic>, &mut Cx<'_>) -> Step;
 
 struct Topic {
     /// [`TOPIC`], unless the request names something that cannot be changed.
     resource_type: i8,
     name: StrBytes,
+    /// Nil unless the request names it by its id.
+    id: Uuid,
     /// Its route before the change.
     before: Option<Arc<StreamRoute>>,
     request: Result<TopicRequest, Failure>,
@@ -64,7 +62,7 @@ struct Changes {
     next: usize,
     /// From the request's arrival to the last reply of the control plane.
     took: Duration,
-    respond: fn(Vec<Topic>) -> Response,
+    respond: Option<Box<Respond>>,
 }
 
 pub(super) fn create(request: CreateTopicsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
@@ -72,29 +70,103 @@ pub(super) fn create(request: CreateTopicsRequest, client: &Client, cx: &mut Cx<
         let change = creation(&topic, cx);
         Topic::new(topic.name.0, change, request.validate_only, client, cx)
     };
+    Changes::then(request.topics.into_iter().map(topic).collect(), client, |topics, cx| {
+        let results = topics.into_iter().map(|topic| created(topic, cx));
+        Step::respond(CreateTopicsResponse::default().with_topics(results.collect()))
+    })
+}
+
+fn created(topic: Topic, cx: &Cx<'_>) -> CreatableTopicResult {
+    let (code, message) = topic.error();
+    let result = CreatableTopicResult::default()
+        .with_name(TopicName(topic.name))
+        .with_error_code(code)
+        .with_error_message(message);
+    let (Ok(TopicRequest { change: TopicChange::Create { retention, .. }, validate_only, .. }), Ok(created)) =
+        (topic.request, topic.outcome)
+    else {
+        return result;
+    };
+    let own = Limits {
+        age_ms: retention.max_age_seconds.map(|seconds| seconds * 1_000),
+        bytes: retention.max_size_bytes,
+    };
+    let configs = configs::of_topic(own, created.replication_factor, cx).into_iter().map(|own| {
+        CreatableTopicConfigs::default()
+            .with_name(own.name)
+            .with_value(own.value)
+            .with_config_source(own.config_source)
+    });
+    let id = metadata::topic_id(created.incarnation, &cx.core.env.routes.cluster);
+    result
+        .with_topic_id(if validate_only { Uuid::nil() } else { id })
+        .with_num_partitions(created.shards.cast_signed())
+        .with_replication_factor(created.replication_factor as i16)
+        .with_configs(Some(configs.collect()))
+}
+
+/// Creates topics with the defaults. `respond` gets the errors that a retry would not fix.
+pub(super) fn create_missing(
+    names: Vec<TopicName>,
+    client: &Client,
+    cx: &mut Cx<'_>,
+    respond: impl FnOnce(BTreeMap<StrBytes, ResponseError>, &mut Cx<'_>) -> Step + 'static,
+) -> Step {
+    let change = TopicChange::Create { shards: 1, replication_factor: None, retention: Retention::default() };
+    let topics = names.into_iter().map(|name| Topic::new(name.0, Ok(change.clone()), false, client, cx));
+    Changes::then(topics.collect(), client, |topics, cx| {
+        let errors = topics.into_iter().filter_map(|topic| Some((topic.name, topic.outcome.err()?.0)));
+        let is_final =
+            |error| matches!(error, ResponseError::InvalidTopicException | ResponseError::PolicyViolation);
+        respond(errors.filter(|(_, error)| is_final(*error)).collect(), cx)
+    })
+}
+
+pub(super) fn grow(request: CreatePartitionsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
+    let topic = |topic: CreatePartitionsTopic| {
+        let change = match topic.assignments.is_some_and(|assignments| !assignments.is_empty()) {
+            true => Err((ResponseError::InvalidReplicaAssignment, "Felix places replicas itself".into())),
+            false => Ok(TopicChange::Grow { shards: topic.count.try_into().unwrap_or(0) }),
+        };
+        Topic::new(topic.name.0, change, request.validate_only, client, cx)
+    };
     Changes::start(request.topics.into_iter().map(topic).collect(), client, |topics| {
         let result = |topic: Topic| {
             let (code, message) = topic.error();
-            let result = CreatableTopicResult::default().with_error_code(code).with_error_message(message);
-            let size = topic.outcome.map_or((-1, -1), |created| {
-                (created.shards.cast_signed(), created.replication_factor as i16)
-            });
-            result
+            CreatePartitionsTopicResult::default()
                 .with_name(TopicName(topic.name))
-                .with_num_partitions(size.0)
-                .with_replication_factor(size.1)
+                .with_error_code(code)
+                .with_error_message(message)
         };
-        CreateTopicsResponse::default().with_topics(topics.into_iter().map(result).collect()).into()
+        CreatePartitionsResponse::default().with_results(topics.into_iter().map(result).collect()).into()
     })
 }
 
 pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
-    let topic = |name: TopicName| Topic::new(name.0, Ok(TopicChange::Delete), false, client, cx);
-    Changes::start(request.topic_names.into_iter().map(topic).collect(), client, |topics| {
+    let by_id = metadata::names_by_id(client, cx.core.env);
+    let named = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
+    let topic = |DeleteTopicState { name, topic_id: id, .. }| {
+        let mut topic = match (name, by_id.get(&id)) {
+            (Some(name), _) if id.is_nil() => {
+                return Topic::new(name.0, Ok(TopicChange::Delete), false, client, cx);
+            }
+            (Some(name), _) => {
+                Topic::refused(name.0, ResponseError::InvalidRequest, "give a name or an id, not both")
+            }
+            (None, Some(name)) => Topic::new(name.0.clone(), Ok(TopicChange::Delete), false, client, cx),
+            (None, None) => {
+                Topic::refused(StrBytes::default(), ResponseError::UnknownTopicId, "no topic has this id")
+            }
+        };
+        topic.request.iter_mut().for_each(|request| request.incarnation = Some(id.as_u64_pair().1));
+        Topic { id, ..topic }
+    };
+    Changes::start(named.chain(request.topics).map(topic).collect(), client, |topics| {
         let result = |topic: Topic| {
             let (code, message) = topic.error();
             DeletableTopicResult::default()
-                .with_name(Some(TopicName(topic.name)))
+                .with_name(Some(TopicName(topic.name)).filter(|name| !name.is_empty() || topic.id.is_nil()))
+                .with_topic_id(topic.id)
                 .with_error_code(code)
                 .with_error_message(message)
         };
@@ -104,7 +176,7 @@ pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<
 
 pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |resource: AlterConfigsResource| {
-        let change = alteration(&resource, cx);
+        let change = alteration(&resource, replicas_of(&resource.resource_name, client, cx), cx);
         Topic::of_resource(
             resource.resource_type,
             resource.resource_name,
@@ -130,10 +202,10 @@ pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx
 pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |resource: alter_configs_request::AlterConfigsResource| {
         let mut retention = Retention::default();
-        let applied = resource
-            .configs
-            .iter()
-            .try_for_each(|config| configure(&mut retention, &config.name, config.value.as_deref(), cx));
+        let replicas = replicas_of(&resource.resource_name, client, cx);
+        let applied = resource.configs.iter().try_for_each(|config| {
+            configs::apply(&mut retention, &config.name, config.value.as_deref(), replicas, cx)
+        });
         let change = applied.map(|()| TopicChange::Alter { retention, sets_age: true, sets_size: true });
         Topic::of_resource(
             resource.resource_type,
@@ -155,44 +227,6 @@ pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx
     })
 }
 
-/// Resources other than topics have no configs.
-pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
-    dedup_by_key(&mut request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
-    let mut response = DescribeConfigsResponse::default();
-    for resource in request.resources {
-        let mut result = DescribeConfigsResult::default()
-            .with_error_message(None)
-            .with_resource_type(resource.resource_type);
-        match (resource.resource_type == TOPIC).then(|| client.topic(&resource.resource_name, None, cx)) {
-            Some(Ok(route)) => result.configs = configs(route.get(), cx),
-            Some(Err(error)) => result.error_code = error.code(),
-            None => {}
-        }
-        if let Some(keys) = resource.configuration_keys.filter(|keys| !keys.is_empty()) {
-            result.configs.retain(|config| keys.contains(&config.name));
-        }
-        response.results.push(result.with_resource_name(resource.resource_name));
-    }
-    Step::respond(response)
-}
-
-fn configs(route: &StreamRoute, cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
-    let (own, default) = (route.log.unwrap_or_default(), cx.core.env.limits.kafka.retention);
-    let limit = |name: &'static str, own: Option<u64>, default: Option<u64>| {
-        let value = own.or(default).filter(|value| *value < UNLIMITED).map_or(-1, u64::cast_signed);
-        DescribeConfigsResourceResult::default()
-            .with_name(name.into())
-            .with_value(Some(value.to_string().into()))
-            .with_config_source(if own.is_some() { FROM_TOPIC } else { FROM_DEFAULT })
-            .with_config_type(LONG)
-    };
-    vec![
-        limit("cleanup.policy", None, None).with_value(Some("delete".into())).with_config_type(LIST),
-        limit("retention.bytes", own.bytes, default.bytes),
-        limit("retention.ms", own.age_ms, default.age_ms),
-    ]
-}
-
 fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<TopicChange, Failure> {
     if !topic.assignments.is_empty() {
         return Err((ResponseError::InvalidReplicaAssignment, "Felix places replicas itself".into()));
@@ -210,13 +244,14 @@ fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<TopicChange, Failure>
         "replication factor",
     )?;
     let mut retention = Retention::default();
+    let replicas = replication_factor.unwrap_or(metadata::replicas(None, cx));
     for config in &topic.configs {
-        configure(&mut retention, &config.name, config.value.as_deref(), cx)?;
+        configs::apply(&mut retention, &config.name, config.value.as_deref(), replicas, cx)?;
     }
     Ok(TopicChange::Create { shards, replication_factor, retention })
 }
 
-fn alteration(resource: &AlterConfigsResource, cx: &Cx<'_>) -> Result<TopicChange, Failure> {
+fn alteration(resource: &AlterConfigsResource, replicas: u32, cx: &Cx<'_>) -> Result<TopicChange, Failure> {
     let mut retention = Retention::default();
     for config in &resource.configs {
         let value = match config.config_operation {
@@ -224,36 +259,15 @@ fn alteration(resource: &AlterConfigsResource, cx: &Cx<'_>) -> Result<TopicChang
             RESET => None,
             _ => return Err((ResponseError::InvalidConfig, "a config can only be set or deleted".into())),
         };
-        configure(&mut retention, &config.name, value, cx)?;
+        configs::apply(&mut retention, &config.name, value, replicas, cx)?;
     }
     let sets = |name| resource.configs.iter().any(|config| config.name.as_str() == name);
     Ok(TopicChange::Alter { retention, sets_age: sets("retention.ms"), sets_size: sets("retention.bytes") })
 }
 
-/// Applies one config. Without a value it returns to the broker's default.
-fn configure(retention: &mut Retention, name: &str, value: Option<&str>, cx: &Cx<'_>) -> Result<(), Failure> {
-    let default = cx.core.env.limits.kafka.retention;
-    let limit = |unit: u64, default: Option<u64>| match value.map(|value| value.trim().parse::<i64>()) {
-        None => Ok(None),
-        Some(Ok(-1)) => Ok(default.map(|_| UNLIMITED)),
-        Some(Ok(limit @ 1..)) => Ok(Some(limit.cast_unsigned().div_ceil(unit).min(UNLIMITED))),
-        Some(_) => {
-            Err((ResponseError::InvalidConfig, format!("{name} must be a positive number or -1").into()))
-        }
-    };
-    match name {
-        "retention.ms" => retention.max_age_seconds = limit(1_000, default.age_ms)?,
-        "retention.bytes" => retention.max_size_bytes = limit(1, default.bytes)?,
-        "cleanup.policy" if value.is_none_or(|policy| policy == "delete") => {}
-        _ => {
-            let config = excerpt(&format!("{name}={}", value.unwrap_or_default()));
-            let message = format!(
-                "Felix supports only retention.ms, retention.bytes and cleanup.policy=delete, not {config}"
-            );
-            return Err((ResponseError::InvalidConfig, message.into()));
-        }
-    }
-    Ok(())
+fn replicas_of(topic: &str, client: &Client, cx: &mut Cx<'_>) -> u32 {
+    let route = client.topic(topic, None, cx).ok();
+    metadata::replicas(route.as_ref().map(|route| &**route.get()), cx)
 }
 
 impl Topic {
@@ -270,6 +284,10 @@ impl Topic {
                 ResponseError::InvalidTopicException,
                 "name the topic namespace.stream, or log in as tenant/namespace".into(),
             )),
+            _ if client.principal.token.is_empty() => Err((
+                ResponseError::TopicAuthorizationFailed,
+                "an anonymous client cannot change topics; log in with SASL".into(),
+            )),
             (_, Err(error @ ResponseError::TopicAuthorizationFailed)) => {
                 Err((*error, "the token lacks stream.manage".into()))
             }
@@ -281,6 +299,7 @@ impl Topic {
                 namespace: namespace.to_owned(),
                 stream: stream.to_owned(),
                 token: String::new(),
+                incarnation: None,
                 validate_only,
                 change,
             }),
@@ -291,6 +310,7 @@ impl Topic {
         Topic {
             resource_type: TOPIC,
             name,
+            id: Uuid::nil(),
             before: before.ok().map(|route| Arc::clone(route.get())),
             request,
             outcome,
@@ -308,8 +328,15 @@ impl Topic {
         if resource_type == TOPIC {
             return Topic::new(name, change, validate_only, client, cx);
         }
-        let failure = (ResponseError::InvalidRequest, StrBytes::from("only topics can be configured"));
-        Topic { resource_type, name, before: None, request: Err(failure.clone()), outcome: Err(failure) }
+        Topic {
+            resource_type,
+            ..Topic::refused(name, ResponseError::InvalidRequest, "only topics can be configured")
+        }
+    }
+
+    fn refused(name: StrBytes, error: ResponseError, why: &'static str) -> Topic {
+        let (request, outcome) = (Err((error, why.into())), Err((error, why.into())));
+        Topic { resource_type: TOPIC, name, id: Uuid::nil(), before: None, request, outcome }
     }
 
     fn error(&self) -> (i16, Option<StrBytes>) {
@@ -334,6 +361,8 @@ impl Topic {
                 route.owners.iter().all(|owner| metadata::leader(owner, &routes.cluster).is_some())
             }),
             TopicChange::Delete => route.is_none(),
+            TopicChange::Grow { shards } => route.is_none_or(|route| route.routed_shards() >= shards),
+            TopicChange::Alter { sets_age: false, sets_size: false, .. } => true,
             TopicChange::Alter { .. } => {
                 route.map(|route| route.log) != self.before.as_ref().map(|route| route.log)
             }
@@ -342,14 +371,22 @@ impl Topic {
 }
 
 impl Changes {
-    fn start(mut topics: Vec<Topic>, client: &Client, respond: fn(Vec<Topic>) -> Response) -> Step {
-        dedup_by_key(&mut topics, |topic| (topic.resource_type, topic.name.clone()));
+    fn start(topics: Vec<Topic>, client: &Client, respond: fn(Vec<Topic>) -> Response) -> Step {
+        Changes::then(topics, client, move |topics, _| Step::respond(respond(topics)))
+    }
+
+    fn then(
+        mut topics: Vec<Topic>,
+        client: &Client,
+        respond: impl FnOnce(Vec<Topic>, &mut Cx<'_>) -> Step + 'static,
+    ) -> Step {
+        dedup_by_key(&mut topics, |topic| (topic.resource_type, topic.name.clone(), topic.id));
         Step::work(Changes {
             topics,
             token: Arc::clone(&client.principal.token),
             next: 0,
             took: Duration::ZERO,
-            respond,
+            respond: Some(Box::new(respond)),
         })
     }
 }
@@ -358,9 +395,13 @@ impl Work for Changes {
     fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
         let Outcome::Topic(outcome) = outcome else { return };
         self.took = cx.core.env.now.saturating_since(cx.current.arrived);
-        self.topics[part].outcome = outcome.map_err(|TopicError { status, message }| {
+        let topic = &mut self.topics[part];
+        let grows = matches!(topic.request, Ok(TopicRequest { change: TopicChange::Grow { .. }, .. }));
+        topic.outcome = outcome.map_err(|TopicError { status, message }| {
             let error = match status {
                 403 => ResponseError::TopicAuthorizationFailed,
+                400 | 409 if grows => ResponseError::InvalidPartitions,
+                404 if !topic.id.is_nil() => ResponseError::UnknownTopicId,
                 404 => ResponseError::UnknownTopicOrPartition,
                 409 => ResponseError::TopicAlreadyExists,
                 400 | 422 => ResponseError::InvalidRequest,
@@ -387,6 +428,8 @@ impl Work for Changes {
         }
         let waits = cx.current.open_calls > 0
             || !self.topics.iter().all(|topic| topic.is_visible(cx)) && cx.polls(self.took + ROUTES_WAIT);
-        (is_late || !waits).then(|| Step::respond((self.respond)(std::mem::take(&mut self.topics))))
+        self.respond
+            .take_if(|_| is_late || !waits)
+            .map(|respond| respond(std::mem::take(&mut self.topics), cx))
     }
 }

@@ -45,6 +45,7 @@ impl Broker {
                 FromCore::Drained { .. } => self.threads[id].drained = true,
                 FromCore::Ready { .. }
                 | FromCore::Topic { .. }
+                | FromCore::Login { .. }
                 | FromCore::NeedGroupsCache { .. }
                 | FromCore::Tenants(_)
                 | FromCore::Usage { .. } => {}

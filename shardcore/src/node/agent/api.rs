@@ -10,9 +10,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
-    HeartbeatAnswer, Instance, JoinRequest, Jwks, KafkaGroupsRequest, LoadAck, LoadReport, NodePage,
-    OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection, ReportAck, Snapshot,
-    StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest, Usage, percent_encode,
+    HeartbeatAnswer, Instance, IssuedToken, JoinRequest, Jwks, KafkaGroupsRequest, KeyLogin, LoadAck,
+    LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection,
+    ReportAck, Snapshot, StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest, Usage,
+    percent_encode,
 };
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
@@ -309,6 +310,14 @@ impl ControlPlane {
         request: &TopicRequest,
     ) -> Result<TopicChanged, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/topics"), request)).await
+    }
+
+    /// Trades a Kafka client's service key for a broker token.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn trade_key(&self, node_id: &str, login: &KeyLogin) -> Result<IssuedToken, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/logins"), login)).await
     }
 
     /// The key set of a tenant.

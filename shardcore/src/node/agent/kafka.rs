@@ -1,19 +1,19 @@
 //! Calls the control plane on behalf of Kafka clients. Scope: per process, on the admin thread.
 //! Owns: those calls while they are in flight.
-//! Invariants: every topic change gets exactly one reply, by its deadline; each tenant has at most one request for its
+//! Invariants: every topic change and login gets exactly one reply, by its deadline; each tenant has at most one request for its
 //! groups cache in flight, and a pause follows it.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{TopicChanged, TopicRequest};
+use felix_wire::control::{KeyLogin, TopicRequest};
 use felix_wire::id::{CoreId, NodeId};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::api::{ApiError, ControlPlane};
-use crate::snapshot::TopicError;
+use crate::snapshot::{ToCore, TopicError};
 
 /// The control plane writes one change at a time, so more would only delay other writers.
 const TOPICS_IN_FLIGHT_MAX: usize = 4;
@@ -23,12 +23,17 @@ const TOPICS_MAX: usize = 4_096;
 const TOPIC_DEADLINE: Duration = Duration::from_secs(15);
 /// Lets a new groups cache reach the routes, and spaces out failed attempts.
 const GROUPS_PAUSE: Duration = Duration::from_secs(2);
+/// The same limits for logins. They are separate, because anyone can cause a login.
+const LOGINS_IN_FLIGHT_MAX: usize = 8;
+const LOGINS_MAX: usize = 2_048;
+const LOGIN_DEADLINE: Duration = Duration::from_secs(3);
+/// The service keys whose latest tokens are kept.
+const KNOWN_KEYS_MAX: usize = 1_024;
 
-/// The outcome of a topic change, for the core that requested it.
+/// The outcome of a topic change or login, for the core that requested it.
 pub struct TopicReply {
     pub core: CoreId,
-    pub token: u64,
-    pub outcome: Result<TopicChanged, TopicError>,
+    pub reply: ToCore,
 }
 
 /// The control-plane calls in flight for Kafka clients.
@@ -36,6 +41,9 @@ pub struct KafkaCalls {
     node: NodeId,
     topics: JoinSet<TopicReply>,
     permits: Arc<Semaphore>,
+    login_permits: Arc<Semaphore>,
+    /// Lets clients reconnect while the control plane is down, until their tokens expire.
+    known_keys: Arc<Mutex<BTreeMap<KeyLogin, String>>>,
     /// Each call returns its entry of `tenants`.
     groups: JoinSet<Arc<str>>,
     tenants: BTreeSet<Arc<str>>,
@@ -47,6 +55,8 @@ impl KafkaCalls {
             node,
             topics: JoinSet::new(),
             permits: Arc::new(Semaphore::new(TOPICS_IN_FLIGHT_MAX)),
+            login_permits: Arc::new(Semaphore::new(LOGINS_IN_FLIGHT_MAX)),
+            known_keys: Arc::default(),
             groups: JoinSet::new(),
             tenants: BTreeSet::new(),
         }
@@ -76,7 +86,35 @@ impl KafkaCalls {
         self.topics.spawn(async move {
             let late = |_| Err(unanswered("timed out; the change may have been applied"));
             let outcome = tokio::time::timeout(TOPIC_DEADLINE, call).await.unwrap_or_else(late);
-            TopicReply { core, token, outcome }
+            TopicReply { core, reply: ToCore::Topic { token, outcome } }
+        });
+    }
+
+    /// Starts to trade a service key. Its reply comes from [`KafkaCalls::next_reply`].
+    pub fn log_in(&mut self, api: Arc<ControlPlane>, core: CoreId, token: u64, login: Box<KeyLogin>) {
+        let (node, permits, known) =
+            (self.node.clone(), Arc::clone(&self.login_permits), Arc::clone(&self.known_keys));
+        let deadline = if self.topics.len() < LOGINS_MAX { LOGIN_DEADLINE } else { Duration::ZERO };
+        self.topics.spawn(async move {
+            let call = async {
+                let _permit = permits.acquire().await;
+                api.trade_key(node.as_str(), &login).await
+            };
+            let traded = tokio::time::timeout(deadline, call).await;
+            let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let outcome = match (traded, known.remove(&login)) {
+                (Ok(Ok(issued)), _) => Ok(issued.felix_token),
+                // The key is unknown, or an older control plane lacks the route.
+                (Ok(Err(ApiError::Refused { status: status @ 404, message })), _) => {
+                    Err(TopicError { status, message })
+                }
+                (_, earlier) => earlier.ok_or(TopicError { status: 0, message: "no response".to_owned() }),
+            };
+            if known.len() >= KNOWN_KEYS_MAX && outcome.is_ok() {
+                known.pop_first();
+            }
+            known.extend(outcome.clone().map(|token| (*login, token)));
+            TopicReply { core, reply: ToCore::Login { token, outcome } }
         });
     }
 
@@ -98,7 +136,7 @@ impl KafkaCalls {
         });
     }
 
-    /// Waits for a topic change to end. Dropping the future loses nothing.
+    /// Waits for a topic change or login to end. Dropping the future loses nothing.
     pub async fn next_reply(&mut self) -> TopicReply {
         match self.topics.join_next().await {
             Some(Ok(reply)) => reply,

@@ -166,6 +166,8 @@ settings! {
     kafka_anonymous_tenant: Option<String> = None, "FELIX_KAFKA_ANONYMOUS_TENANT";
     /// Namespace of Kafka topic names without a dot.
     kafka_default_namespace: Option<String> = None, "FELIX_KAFKA_DEFAULT_NAMESPACE";
+    /// Create a topic when a Kafka client with `stream.manage` first uses it. Needs `kafka_admin` on felix-ctrl.
+    kafka_auto_create_topics: bool = false, "FELIX_KAFKA_AUTO_CREATE_TOPICS";
     /// Maximum Kafka connections to the broker.
     kafka_max_connections: u64 = 1_024, "FELIX_KAFKA_MAX_CONNECTIONS";
     /// Maximum Kafka connections per client address on each core.

@@ -1,14 +1,44 @@
 //! What must hold for any bytes from a Kafka client.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use felix_wire::Offset;
 use felix_wire::client::Records;
-use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, BatchWriter, decode};
+use felix_wire::kafka::{
+    BATCH_BYTES_MAX, BatchError, BatchReader, BatchWriter, FIELDS_BYTES_MAX, LargeProduce, Piece, Request,
+    decode,
+};
 
-/// A request is refused, or has no more elements than bytes.
+/// A request is refused, or has no more elements than bytes. Produce has the same batches when it is split.
 pub fn request(data: &[u8]) {
+    let pieces = split(data);
     if let Ok(decoded) = decode(Bytes::copy_from_slice(data)) {
         assert!(decoded.elements <= data.len());
+        if let Request::Produce(whole) = decoded.request
+            && data.len() <= FIELDS_BYTES_MAX
+        {
+            assert_eq!(pieces, Some(batches(whole).collect()));
+        }
+    }
+}
+
+fn batches(request: felix_wire::kafka::messages::ProduceRequest) -> impl Iterator<Item = String> {
+    request.topic_data.into_iter().flat_map(move |topic| {
+        topic.partition_data.into_iter().map(move |own| {
+            format!("{:?}", (request.acks, &topic.name, own.index, own.records.unwrap_or_default()))
+        })
+    })
+}
+
+fn split(data: &[u8]) -> Option<Vec<String>> {
+    let (mut large, mut input, mut chunks, mut all) =
+        (LargeProduce::new(data.len()), BytesMut::new(), data.chunks(3), Vec::new());
+    loop {
+        large.advance(&mut input).ok()?;
+        match large.take(&mut input) {
+            Some(Piece::Batch(request)) => all.extend(batches(request)),
+            Some(_) => return (input.is_empty() && chunks.next().is_none()).then_some(all),
+            None => input.extend_from_slice(chunks.next().expect("it never waits for more than the request")),
+        }
     }
 }
 

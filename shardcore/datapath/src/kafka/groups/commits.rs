@@ -14,8 +14,10 @@ use felix_wire::kafka::messages::offset_commit_response::{
 use felix_wire::kafka::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
+use felix_wire::kafka::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopic};
 use felix_wire::kafka::messages::offset_fetch_response::{
-    OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+    OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
 };
 use felix_wire::kafka::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
@@ -245,6 +247,37 @@ pub(super) fn commit_response(
         );
     }
     response
+}
+
+/// One group of a request of version 8 or later, in the older form.
+pub(super) fn single_fetch(group: &OffsetFetchRequestGroup) -> OffsetFetchRequest {
+    OffsetFetchRequest::default().with_topics(group.topics.clone().map(|topics| {
+        Vec::from_iter(topics.into_iter().map(|own| {
+            OffsetFetchRequestTopic::default()
+                .with_name(own.name)
+                .with_partition_indexes(own.partition_indexes)
+        }))
+    }))
+}
+
+/// The reverse for the response. Its memory is added to `bytes`.
+pub(super) fn batched_topics(
+    response: OffsetFetchResponse,
+    bytes: &mut usize,
+) -> Vec<OffsetFetchResponseTopics> {
+    let mut partition = |own: OffsetFetchResponsePartition| {
+        *bytes += size_of_val(&own) + own.metadata.as_deref().map_or(0, str::len);
+        OffsetFetchResponsePartitions::default()
+            .with_partition_index(own.partition_index)
+            .with_committed_offset(own.committed_offset)
+            .with_metadata(own.metadata)
+            .with_error_code(own.error_code)
+    };
+    Vec::from_iter(response.topics.into_iter().map(|own| {
+        OffsetFetchResponseTopics::default()
+            .with_name(own.name)
+            .with_partitions(own.partitions.into_iter().map(&mut partition).collect())
+    }))
 }
 
 /// Version 1 has no error of its own, so every partition reports it too.

@@ -66,6 +66,9 @@ enum Phase {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Membership {
     generation: i32,
+    /// That of its latest member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kind: Option<String>,
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
@@ -159,6 +162,7 @@ impl Membership {
             return Ok(());
         }
         self.invited.remove(&id);
+        self.kind.clone_from(&member.kind);
         self.topics.extend(member.topics().map(str::to_owned));
         let replaces = old_id.as_ref().is_some_and(|old_id| *old_id != id);
         let mut keeps_generation = false;
@@ -204,7 +208,8 @@ impl Membership {
     ) -> Result<(), ResponseError> {
         let identity = Identity { id: &request.member_id, instance: request.group_instance_id.as_deref() };
         self.heartbeat(identity, request.generation_id, now)?;
-        let is_consistent = request.protocol_type.as_deref().is_none_or(|kind| kind == CONSUMER)
+        let kind = self.protocol_type();
+        let is_consistent = request.protocol_type.as_ref().is_none_or(|own| *own == kind)
             && request.protocol_name.as_deref().is_none_or(|name| name == self.protocol);
         if !is_consistent {
             return Err(ResponseError::InconsistentGroupProtocol);
@@ -225,7 +230,7 @@ impl Membership {
         for member in self.members.values_mut().filter(|_| self.phase == Phase::Stable) {
             let Some(waiter) = member.waiter.take() else { continue };
             member.touch(now);
-            let response = SyncGroupResponse::default().with_protocol_type(Some(CONSUMER.into()));
+            let response = SyncGroupResponse::default().with_protocol_type(Some(kind.clone()));
             let response = response
                 .with_protocol_name(Some(text(&self.protocol)))
                 .with_assignment(member.assignment.0.clone());
@@ -316,9 +321,13 @@ impl Membership {
         };
         DescribedGroup::default()
             .with_group_state(state.into())
-            .with_protocol_type(if self.exists() { CONSUMER } else { "" }.into())
+            .with_protocol_type(if self.exists() { self.protocol_type() } else { "".into() })
             .with_protocol_data(text(protocol.unwrap_or_default()))
             .with_members(self.members.iter().map(|(id, member)| member.describe(id, protocol)).collect())
+    }
+
+    fn protocol_type(&self) -> felix_wire::kafka::StrBytes {
+        text(self.kind.as_deref().unwrap_or(CONSUMER))
     }
 
     fn member_bytes(&self) -> usize {
@@ -362,7 +371,10 @@ impl Membership {
         {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        let is_shared = member.protocols.iter().any(|(name, _)| others().all(|other| other.supports(name)));
+        let is_shared = member
+            .protocols
+            .iter()
+            .any(|(name, _)| others().all(|other| other.kind == member.kind && other.supports(name)));
         is_shared.then_some(()).ok_or(ResponseError::InconsistentGroupProtocol)
     }
 
@@ -448,7 +460,7 @@ impl Membership {
         };
         JoinGroupResponse::default()
             .with_generation_id(self.generation)
-            .with_protocol_type(Some(CONSUMER.into()))
+            .with_protocol_type(Some(self.protocol_type()))
             .with_protocol_name(Some(text(&self.protocol)))
             .with_leader(text(&self.leader))
             .with_member_id(text(id))

@@ -7,7 +7,7 @@ mod coordinator;
 mod group;
 mod membership;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ const COORDINATOR_WAIT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Groups that one request describes or deletes at a time.
 const CALLS_MAX: usize = 16;
-/// Member metadata in one DescribeGroups response.
+/// Member metadata or offsets in one response.
 const DESCRIBED_BYTES_MAX: usize = 32 << 20;
 
 /// Between a connection's core and a coordinator's.
@@ -125,6 +125,14 @@ pub(super) fn forward(request: Request, header: &Header, client: &Client, cx: &m
         Request::Heartbeat(request) => &request.group_id,
         Request::LeaveGroup(request) => &request.group_id,
         Request::OffsetCommit(request) => &request.group_id,
+        Request::OffsetFetch(request) if header.version >= 8 => {
+            let groups = request.groups.iter().map(|group| group.group_id.clone()).collect();
+            let each = Request::OffsetFetch(OffsetFetchRequest::default());
+            let several = Several::new(groups, each, OffsetFetchResponse::default().into(), header, client);
+            let requests =
+                request.groups.iter().map(|group| (group.group_id.clone(), commits::single_fetch(group)));
+            return Step::work(Several { requests: requests.collect(), ..several });
+        }
         Request::OffsetFetch(request) => &request.group_id,
         Request::OffsetDelete(request) => &request.group_id,
         Request::DescribeGroups(request) => {
@@ -262,12 +270,14 @@ impl Work for Single {
     }
 }
 
-/// DescribeGroups, DeleteGroups or ListGroups: the same request to each of several groups.
+/// DescribeGroups, DeleteGroups, ListGroups or OffsetFetch: a request to each of several groups.
 struct Several {
     groups: Vec<GroupId>,
     /// The next group to send `each` to.
     next: usize,
     each: Request,
+    /// Sent instead of `each`.
+    requests: BTreeMap<GroupId, OffsetFetchRequest>,
     response: Response,
     bytes: usize,
     header: Header,
@@ -293,6 +303,7 @@ impl Several {
             next: 0,
             each,
             response,
+            requests: BTreeMap::new(),
             bytes: 0,
             header,
             client,
@@ -326,6 +337,18 @@ impl Several {
                 }
             }
             (Response::DescribeGroups(all), Err(error)) => all.groups.push(described(error)),
+            (Response::OffsetFetch(all), outcome) => {
+                let group =
+                    offset_fetch_response::OffsetFetchResponseGroup::default().with_group_id(group_id);
+                all.groups.push(match outcome {
+                    Ok(Response::OffsetFetch(one)) if self.bytes <= DESCRIBED_BYTES_MAX => {
+                        group.with_topics(commits::batched_topics(one, &mut self.bytes))
+                    }
+                    other => {
+                        group.with_error_code(other.err().unwrap_or(ResponseError::MessageTooLarge).code())
+                    }
+                });
+            }
             (Response::DeleteGroups(all), outcome) => {
                 let result = DeletableGroupResult::default().with_group_id(group_id);
                 all.results.push(result.with_error_code(super::errors::code(&outcome)));
@@ -377,9 +400,9 @@ impl Work for Several {
 
     fn advance(&mut self, cx: &mut Cx<'_>) -> Option<Step> {
         while cx.current.open_calls < CALLS_MAX && self.next < self.groups.len() {
-            if let Err(error) =
-                send(self.next, &self.groups[self.next], self.each.clone(), &self.header, &self.client, cx)
-            {
+            let group = &self.groups[self.next];
+            let request = self.requests.remove(group).map_or_else(|| self.each.clone(), Request::OffsetFetch);
+            if let Err(error) = send(self.next, group, request, &self.header, &self.client, cx) {
                 self.add(self.next, Err(error));
             }
             self.next += 1;

@@ -80,6 +80,9 @@ impl Core {
             }
             // Stale routes are ignored. The loop has the disks, so it opens the store.
             ToCore::Routes(_) | ToCore::Volumes(_) => {}
+            ToCore::Login { token, outcome } => {
+                self.cx.kafka(|kafka| kafka.complete(CallToken(token), Outcome::Login(outcome)));
+            }
             ToCore::Topic { token, outcome } => {
                 self.cx.kafka(|kafka| kafka.complete(CallToken(token), Outcome::Topic(outcome)));
             }

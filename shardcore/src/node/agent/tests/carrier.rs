@@ -219,6 +219,7 @@ impl World {
                         | ToCore::Logs(_)
                         | ToCore::Drain
                         | ToCore::Topic { .. }
+                        | ToCore::Login { .. }
                         | ToCore::Measure
                         | ToCore::PeerTls(_)
                         | ToCore::Stop => {}

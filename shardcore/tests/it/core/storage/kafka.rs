@@ -266,7 +266,8 @@ fn only_a_logged_in_client_is_served_and_only_until_its_token_expires() {
     rig.send_bytes(large, &(65_537_u32).to_be_bytes());
     assert_eq!(rig.log_in(forger, "nonsense").error_code, ResponseError::SaslAuthenticationFailed.code());
     let token = |subject, expires_s| Credentials::get().token_for(subject, expires_s, ALL);
-    assert!((58_000..59_000).contains(&rig.log_in(client, &token("app", 60)).session_lifetime_ms));
+    // This includes the leeway.
+    assert!((63_000..64_000).contains(&rig.log_in(client, &token("app", 60)).session_lifetime_ms));
     rig.run(20_000);
     assert_eq!(rig.log_in(client, &token("app", 120)).error_code, 0);
     rig.run(80_000);
@@ -308,11 +309,52 @@ fn metadata_shows_only_permitted_topics_and_hides_which_others_exist() {
     assert_eq!(errors(none), [ResponseError::TopicAuthorizationFailed.code(); 2]);
 }
 
+#[test]
+fn a_topic_id_names_one_incarnation_for_those_who_may_see_it() {
+    let mut rig = Rig::new();
+    let (all, none) = (rig.client(ALL), rig.client(&["stream.publish:stream:acme/sim/other"]));
+    let id = rig.call(all, 12, &MetadataRequest::default().with_topics(None)).topics[0].topic_id;
+    let topic = metadata_request::MetadataRequestTopic::default().with_topic_id(id);
+    let (request, unknown) =
+        (MetadataRequest::default().with_topics(Some(vec![topic])), ResponseError::UnknownTopicId.code());
+    assert_eq!(rig.call(all, 12, &request).topics[0].name, Some(name("t")));
+    assert_eq!(rig.call(none, 12, &request).topics[0].error_code, unknown);
+    rig.incarnation = 3;
+    rig.route(Vec::new());
+    assert_eq!(rig.call(all, 12, &request).topics[0].error_code, unknown);
+    let topic = delete_topics_request::DeleteTopicState::default().with_topic_id(id);
+    assert_eq!(
+        rig.call(all, 6, &DeleteTopicsRequest::default().with_topics(vec![topic])).responses[0].error_code,
+        unknown
+    );
+}
+
+#[test]
+fn a_group_of_another_protocol_type_needs_a_permission_on_all_streams() {
+    let mut rig = Rig::new();
+    let (all, one) = (rig.client(ALL), rig.client(&["stream.subscribe:stream:acme/sim/t"]));
+    let mut join = groups::join("", &["t"]).with_protocol_type("connect".into());
+    join.protocols[0].metadata = "opaque".into();
+    assert_eq!(rig.call(one, 3, &join).error_code, ResponseError::GroupAuthorizationFailed.code());
+    assert_eq!(rig.call(all, 3, &join).members[0].metadata, "opaque");
+    assert_eq!(
+        rig.call(all, 3, &groups::join("", &["t"])).error_code,
+        ResponseError::InconsistentGroupProtocol.code()
+    );
+    let described = rig.call(all, 5, &DescribeGroupsRequest::default().with_groups(vec![name("g")]));
+    assert_eq!(described.groups[0].protocol_type.as_str(), "connect");
+}
+
 /// One valid frame for each supported version of the APIs that a logged-in client can use without the control plane.
 fn samples() -> Vec<BytesMut> {
     fn add<R: Request>(frames: &mut Vec<BytesMut>, request: impl Fn(i16) -> R) {
         let api = APIS.iter().find(|api| api.key as i16 == R::KEY).unwrap();
-        frames.extend(api.versions.clone().map(|version| frame(version, &request(version))));
+        frames.extend(
+            api.versions
+                .clone()
+                .filter(|own| *own >= R::VERSIONS.min)
+                .map(|version| frame(version, &request(version))),
+        );
     }
     let (mut all, group) = (Vec::new(), || name::<GroupId>("g"));
     add(&mut all, |_| records::produce(0, records::batch(&[b"a", b"b"], None)));
@@ -324,7 +366,13 @@ fn samples() -> Vec<BytesMut> {
             .with_include_topic_authorized_operations(v >= 8)
     });
     add(&mut all, |_| groups::commit("", -1, 7));
-    add(&mut all, |_| groups::committed());
+    add(&mut all, |v| match v {
+        ..8 => groups::committed(),
+        _ => OffsetFetchRequest::default().with_groups(vec![
+            offset_fetch_request::OffsetFetchRequestGroup::default().with_group_id(group()).with_topics(None),
+            Default::default(),
+        ]),
+    });
     add(&mut all, |v| match v {
         4 => FindCoordinatorRequest::default().with_coordinator_keys(vec![name("g")]),
         _ => FindCoordinatorRequest::default().with_key(name("g")),
@@ -345,7 +393,14 @@ fn samples() -> Vec<BytesMut> {
     add(&mut all, |_| ListGroupsRequest::default());
     add(&mut all, |_| ApiVersionsRequest::default());
     add(&mut all, |_| CreateTopicsRequest::default().with_topics(vec![Default::default()]));
-    add(&mut all, |_| DeleteTopicsRequest::default().with_topic_names(vec![name("t")]));
+    add(&mut all, |v| match v {
+        ..6 => DeleteTopicsRequest::default().with_topic_names(vec![name("t")]),
+        _ => DeleteTopicsRequest::default().with_topics(vec![Default::default()]),
+    });
+    add(&mut all, |_| DeleteRecordsRequest::default().with_topics(vec![Default::default()]));
+    add(&mut all, |_| CreatePartitionsRequest::default().with_topics(vec![Default::default()]));
+    add(&mut all, |_| DescribeLogDirsRequest::default().with_topics(None));
+    add(&mut all, |_| DescribeAclsRequest::default());
     add(&mut all, |_| InitProducerIdRequest::default());
     let resource = describe_configs_request::DescribeConfigsResource::default()
         .with_resource_type(2)

@@ -12,12 +12,13 @@ use felix_wire::kafka::messages::JoinGroupRequest;
 use felix_wire::kafka::messages::describe_groups_response::DescribedGroupMember;
 use serde::{Deserialize, Serialize};
 
-use super::{Joining, SESSION_MS};
+use super::Joining;
 use crate::kafka::groups::{ID_BYTES_MAX, Waiter};
 use crate::kafka::{millis, text};
 
-/// The only protocol type. The topics of any other, and thus its permissions, would be unknown.
 pub(super) const CONSUMER: &str = "consumer";
+/// Stands for the unknown topics of any other protocol type. Only a permission on all streams matches it.
+const ANY_TOPIC: &str = "*.*";
 /// What a member counts as, apart from its metadata.
 pub(super) const OVERHEAD_BYTES: usize = 512;
 const PROTOCOLS_MAX: usize = 16;
@@ -34,6 +35,9 @@ pub(super) struct Blob(pub Bytes);
 #[derive(Serialize, Deserialize)]
 pub(super) struct Member {
     pub instance: Option<String>,
+    /// The protocol type, unless it is [`CONSUMER`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
     client_id: String,
     host: String,
     session_ms: i32,
@@ -58,18 +62,19 @@ impl Member {
         now: Tick,
     ) -> Result<Member, ResponseError> {
         let names = request.protocols.iter().map(|protocol| &protocol.name).chain(&request.group_instance_id);
-        if names.map(|name| name.len()).any(|len| len > ID_BYTES_MAX) {
+        if names.chain([&request.protocol_type]).map(|name| name.len()).any(|len| len > ID_BYTES_MAX) {
             return Err(ResponseError::InvalidRequest);
         }
         // Version 0 has no rebalance timeout.
         let rebalance_ms =
             if joining.version == 0 { request.session_timeout_ms } else { request.rebalance_timeout_ms };
         Ok(Member {
+            kind: Some(request.protocol_type.to_string()).filter(|kind| kind != CONSUMER),
             instance: request.group_instance_id.as_deref().map(str::to_owned),
             client_id: joining.client_id.chars().take(CLIENT_ID_CHARS_MAX).collect(),
             host: format!("/{}", joining.ip),
             session_ms: request.session_timeout_ms,
-            rebalance_ms: rebalance_ms.min(*SESSION_MS.end()),
+            rebalance_ms,
             protocols: request
                 .protocols
                 .iter()
@@ -110,12 +115,16 @@ impl Member {
     pub fn metadata_bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| name.len() + metadata.0.len()).sum();
-        OVERHEAD_BYTES + 2 * self.id_prefix().len() + protocols
+        OVERHEAD_BYTES + 2 * self.id_prefix().len() + self.kind.as_ref().map_or(0, String::len) + protocols
     }
 
     /// The topics that it subscribes to, sorted.
     pub fn topics(&self) -> impl Iterator<Item = &str> {
-        let topics = self.protocols.iter().filter_map(|(_, metadata)| topics_of(&metadata.0)).flatten();
+        let subscriptions = self.protocols.iter().filter(|_| self.kind.is_none());
+        let topics = subscriptions
+            .filter_map(|(_, metadata)| topics_of(&metadata.0))
+            .flatten()
+            .chain(self.kind.as_ref().map(|_| ANY_TOPIC));
         topics.collect::<std::collections::BTreeSet<_>>().into_iter()
     }
 
@@ -135,14 +144,20 @@ impl Member {
 pub(in crate::kafka::groups) fn subscribed_topics(
     request: &JoinGroupRequest,
 ) -> Result<Vec<&str>, ResponseError> {
-    let is_consumer =
-        request.protocol_type.as_str() == CONSUMER && (1..=PROTOCOLS_MAX).contains(&request.protocols.len());
-    let topics =
-        || request.protocols.iter().map(|protocol| topics_of(&protocol.metadata)).collect::<Option<Vec<_>>>();
-    is_consumer
+    let topics = || match request.protocol_type.as_str() {
+        "" => None,
+        CONSUMER => request
+            .protocols
+            .iter()
+            .map(|protocol| topics_of(&protocol.metadata))
+            .collect::<Option<Vec<_>>>()
+            .map(|all| all.concat()),
+        _ => Some(vec![ANY_TOPIC]),
+    };
+    (1..=PROTOCOLS_MAX)
+        .contains(&request.protocols.len())
         .then(topics)
         .flatten()
-        .map(|topics| topics.concat())
         .ok_or(ResponseError::InconsistentGroupProtocol)
 }
 

@@ -205,3 +205,38 @@ fn clients_that_hold_memory_without_progress_are_closed_when_others_need_it() {
     assert!(rig.world.cores[1].count(Counter::KafkaClosed) > 0);
     rig.finish();
 }
+
+#[test]
+fn a_request_far_above_the_memory_budget_is_stored_while_others_continue() {
+    let mut rig = Rig::new();
+    let (client, other) = (rig.client(ALL), rig.client(ALL));
+    let mut request = produce(0, batch(&[&[0; 400_000]], None));
+    let batches = &mut request.topic_data[0].partition_data;
+    *batches = vec![batches[0].clone(); 24];
+    batches[22].records = Some(vec![0; 17 << 20].into());
+    for (offset, part) in (0..).zip(frame(9, &request).chunks(3 << 20)) {
+        rig.send_bytes(client, part);
+        assert_eq!(stored(&mut rig, other, 1, batch(&[&[0; 20_000]], None)), Ok(offset));
+        let held = rig.world.cores[1].held(true);
+        assert!(held.iter().all(|(_, bytes)| *bytes < 5 * MIB), "{held:?}");
+    }
+    let results = &rig.receive::<ProduceResponse>(client, 9).responses[0].partition_responses;
+    assert!(results.iter().map(|own| own.base_offset).eq((0..22).chain([-1, 22])), "{results:?}");
+    assert_eq!(results[22].error_code, ResponseError::MessageTooLarge.code());
+    let directories = rig.call(client, 4, &DescribeLogDirsRequest::default().with_topics(None));
+    let first = directories.results[0].topics[0].partitions.iter().find(|own| own.partition_index == 0);
+    assert!((9_200_000..9_400_000).contains(&first.unwrap().partition_size), "{first:?}");
+    rig.finish();
+}
+
+#[test]
+fn a_produce_behind_a_fetch_is_stored_although_the_client_hangs_up() {
+    let mut rig = Rig::new();
+    let (leaver, client) = (rig.client(ALL), rig.client(ALL));
+    rig.send(leaver, 12, &fetch(&[(0, 0)], 500));
+    rig.send(leaver, 9, &produce(1, batch(&[b"a"], None)).with_acks(0));
+    rig.hang_up(leaver);
+    rig.run(1_000);
+    assert_eq!(stored(&mut rig, client, 1, batch(&[b"b"], None)), Ok(1));
+    rig.finish();
+}
