@@ -84,7 +84,9 @@ def test_a_small_tenant_can_log_in_to_kafka_when_another_holds_its_share_of_the_
         tenant.held.append(context.wrap_socket(socket.create_connection((host, int(port))), server_hostname=host))
         plain = f"\0{tenant.name}/default\0{tenant.env['FELIX_AUTH_TOKEN']}".encode()
         call(tenant.held[-1], frame(17, 1, b"\0\5PLAIN"))
-        return call(tenant.held[-1], frame(36, 0, struct.pack(">i", len(plain)) + plain))[:2] == b"\0\0"
+        reply = call(tenant.held[-1], frame(36, 0, struct.pack(">i", len(plain)) + plain))
+        assert reply is None or reply[:2] == b"\0\0", "a refusal closes the connection, so that the client retries"
+        return reply is not None
 
     shared = brokers(kafka_max_connections=45)
     assert [log_in(shared.greedy) for _ in range(42)] == [True] * 40 + [False] * 2
