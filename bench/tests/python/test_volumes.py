@@ -92,6 +92,14 @@ def add_tenant(cluster, *flags):
     return login
 
 
+def test_a_shard_can_be_moved_before_its_broker_has_reported_it(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs")
+        for stream in ["one", "two", "three"]:
+            cluster.run("stream", "create", stream, "--durable")
+            cluster.run("volume", "move", stream, "0", "--node=broker-2", "--to=broker-2-a")
+
+
 def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")

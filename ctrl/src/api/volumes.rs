@@ -1,7 +1,7 @@
 //! `/v1/volumes` and `/v1/volume-moves`: the brokers' storage directories, and moving shards between them.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
@@ -22,6 +22,8 @@ use crate::plane::Plane;
 use crate::store::StoreError;
 use crate::supervisor::{Supervisor, VolumeQueue};
 use crate::{clock, events, row};
+
+const REPORT_WAIT: Duration = Duration::from_secs(4);
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/volumes?node", "List the brokers' volumes", list);
@@ -80,6 +82,9 @@ async fn order(
             "moves between volumes are not enabled yet; see `felix cluster upgrade`",
         ));
     }
+    if let (Some(node_id), Some(shard)) = (&request.node_id, shard) {
+        await_log(&plane, node_id, shard).await?;
+    }
     for _ in 0..ATTEMPTS_MAX {
         let (shared, own) = (Arc::clone(&plane), request.clone());
         let planned = plane.with_loads(move |_, supervisor, now| plan(&shared, supervisor, &own, shard, now));
@@ -102,6 +107,15 @@ async fn order(
         }
     }
     Err(WriteError::Busy.into())
+}
+
+/// A broker reports its logs once a second, so an order for a new replica waits for the next few reports.
+async fn await_log(plane: &Plane, node_id: &str, shard: ShardRef) -> Result<(), ApiError> {
+    let began = Instant::now();
+    while began.elapsed() < REPORT_WAIT && plane.supervise(|own, now| own.awaits_log(node_id, shard, now))? {
+        tokio::time::sleep(REPORT_WAIT / 100).await;
+    }
+    Ok(())
 }
 
 /// Applies a request to the stored orders, and lists the moves that follow.

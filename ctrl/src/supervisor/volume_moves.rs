@@ -4,6 +4,7 @@
 //! Not here: carrying moves out (the broker), replicas on a failed volume (`planner`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use felix_wire::control::ShardRef;
 use felix_wire::storage::{
@@ -206,6 +207,13 @@ impl Supervisor {
                 Ok(())
             }
         }
+    }
+
+    /// Whether a broker that is up has been given a shard, but has not reported its log yet.
+    pub fn awaits_log(&self, node_id: &str, shard: ShardRef, now: Duration) -> bool {
+        self.is_up(node_id, now)
+            && self.row(shard).is_some_and(|row| row.has_member(node_id))
+            && self.storage(node_id).is_none_or(|storage| !storage.logs.contains_key(&shard))
     }
 
     /// Plans the queued moves that still apply, and then new ones until there are `limit`.
