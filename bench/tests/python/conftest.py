@@ -1,4 +1,4 @@
-"""Fixtures: one broker for the run, brokers of a test's own, and the client in both forms."""
+"""Fixtures: one broker for each file, brokers of a test's own, and the client in both forms."""
 
 import contextlib
 import faulthandler
@@ -83,14 +83,6 @@ class Brokers:
         self._started.clear()
 
 
-@pytest.fixture(scope="session")
-def lasting_brokers(make_folder, broker_kind):
-    """Starts the brokers that end with the run."""
-    brokers = Brokers(make_folder, broker_kind)
-    yield brokers
-    brokers.end()
-
-
 @pytest.fixture(scope="module")
 def make_broker(make_folder, broker_kind):
     """Starts brokers that end with the tests of the file. What they told about themselves stays in pytest's folder."""
@@ -121,19 +113,19 @@ def small_broker(make_folder):
     brokers.end()
 
 
-@pytest.fixture(scope="session")
-def broker(lasting_brokers):
-    """The broker that tests share; they leave it running."""
-    return lasting_brokers()
+@pytest.fixture(scope="module")
+def broker(make_broker):
+    """The broker that the tests of a file share. It ends with them, because an idle broker takes a tenth of a CPU."""
+    return make_broker()
 
 
-@pytest.fixture(scope="session")
-def quiet_broker(lasting_brokers):
+@pytest.fixture(scope="module")
+def quiet_broker(make_broker):
     """A broker on which only one test at a time has connections, so that its gauges can be read."""
-    return lasting_brokers()
+    return make_broker()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def token(broker):
     """A token with every right on the streams of the tenant."""
     return broker.plane.mint(ALL_RIGHTS, ttl=3600)

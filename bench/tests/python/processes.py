@@ -5,12 +5,10 @@ A process is always ended by its own id, and by the system when the test run die
 Not here: tokens (`tokens`), the client under test (`faces`).
 """
 
-import ctypes
 import json
 import os
 import pathlib
 import shutil
-import signal
 import subprocess
 import urllib.error
 import urllib.request
@@ -27,13 +25,8 @@ TENANT = "t1"
 OTHER_TENANT = "t2"
 NAMESPACE = "default"
 
-_PR_SET_PDEATHSIG = 1
-# Found before any fork: between fork and exec only the call itself is safe, since other threads may hold locks.
-_prctl = ctypes.CDLL(None).prctl
-
-
-def _die_with_parent():
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+# A `preexec_fn` would make Python fork instead of vfork, which is slow in a process of this size.
+_DIE_WITH_PARENT = [shutil.which("setpriv"), "--pdeathsig=KILL"]
 
 
 def program(name):
@@ -48,12 +41,11 @@ def start(arguments, log, **more):
     environment.update(more.pop("env", {}))
     with open(log, "ab") as errors:
         return subprocess.Popen(
-            arguments,
+            [*_DIE_WITH_PARENT, *arguments],
             env=environment,
             stdin=more.pop("stdin", subprocess.DEVNULL),
             stdout=more.pop("stdout", subprocess.DEVNULL),
             stderr=more.pop("stderr", errors),
-            preexec_fn=_die_with_parent,
             **more,
         )
 
