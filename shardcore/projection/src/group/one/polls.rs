@@ -248,8 +248,10 @@ impl Group {
     ) -> Option<Vec<Handed>> {
         let mut request = self.reading.remove(&id)?;
         self.used = now;
+        let mut has_passed_gap = false;
         for at in gone.iter().map(|at| at.0) {
             if self.reserved(at, at + 1, id).is_some() {
+                has_passed_gap = true;
                 self.claims.remove(at);
                 self.finish(at, 1, extent);
                 self.release_keys([at]);
@@ -290,7 +292,8 @@ impl Group {
         if request.reads_on {
             self.log_position(extent);
         }
-        let overtime = if std::mem::take(&mut request.reads_on) { OVERTIME } else { Duration::ZERO };
+        let reads_on = std::mem::take(&mut request.reads_on) || has_passed_gap && self.next < extent.end;
+        let overtime = if reads_on { OVERTIME } else { Duration::ZERO };
         if handed.is_empty() && request.until + overtime > now {
             let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);
             self.wait(place, request);
