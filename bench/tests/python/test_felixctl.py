@@ -2,11 +2,13 @@
 
 import json
 import os
+import pathlib
 import shlex
 import subprocess
 
 import pytest
 
+from kafka_dev import kafka_dev  # noqa: F401
 from tuned import Tuned
 from waiting import until
 
@@ -107,6 +109,22 @@ def test_every_felixctl_command_family_works(tmp_path):
         felixctl("node drain broker-2 --yes")
         felixctl("node deregister broker-2 --yes")
         assert json.loads(felixctl("node info broker-2 --json").stdout)["node"]["status"]["lifecycle"] == "left"
+
+
+def test_felixctl_shows_the_broker_and_the_policies_of_felix_dev(dev):
+    def felixctl(line):
+        flags = f"--brokers {dev.ready['broker_addr']} --tenant demo --token {dev.token} --ca-file {dev.ca_file} "
+        flags += f"--controlplane-url {dev.ready['controlplane_url']} --controlplane-token {token} --json"
+        return json.loads(subprocess.check_output([os.environ["FELIXCTL"], *line.split(), *flags.split()], timeout=60))
+
+    token = pathlib.Path(dev.ready["controlplane_token_file"]).read_text().strip()
+    topology = felixctl("topology orders")
+    (broker,) = topology["brokers"]
+    assert {(own["leader"], own["leader_addr"]) for own in topology["shard_owners"]} == {
+        (broker["node_id"], dev.ready["broker_addr"])
+    }
+    felixctl("rbac policy add role:reader stream:demo/default/orders stream.subscribe")
+    assert "role:reader" in json.dumps(felixctl("rbac policy ls"))
 
 
 def test_the_counts_of_each_loadgen_scenario_match_the_brokers(tmp_path):

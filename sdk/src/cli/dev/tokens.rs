@@ -81,6 +81,9 @@ impl Tokens {
         ];
         let controlplane = vec![
             format!("tenant.manage:tenant:{TENANT}"),
+            format!("rbac.view:tenant:{TENANT}"),
+            format!("rbac.policy.manage:tenant:{TENANT}"),
+            format!("rbac.assignment.manage:tenant:{TENANT}"),
             "tenant.manage:cluster:*".to_owned(),
             "node.view:cluster:*".to_owned(),
             "node.manage:cluster:*".to_owned(),

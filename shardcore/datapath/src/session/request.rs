@@ -105,7 +105,8 @@ impl Session {
                 Message::ProducerInitOk(answer).encode_frame(stream.answers());
             }
             Message::Topology => {
-                Message::TopologyView(topology(&cx.routes.cluster)).encode_frame(stream.answers());
+                Message::TopologyView(topology(&cx.routes.cluster, stream.features))
+                    .encode_frame(stream.answers());
             }
             Message::StreamShards(m) => stream_shards(stream, &principal, &m, cx),
             Message::CacheShards(m) => cache_shards(stream, &principal, &m, cx),

@@ -1,5 +1,5 @@
 //! Replies about brokers, shard counts and leaders. Scope: functions of a session.
-//! Invariants: a lone broker does not name itself, so its clients keep using the address that they dialled.
+//! Invariants: a lone broker gives no address for its shards, so its clients keep using the one that they dialled.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -48,9 +48,14 @@ pub fn leaders_changed(old: &Routes, new: &Routes) -> bool {
         })
 }
 
+/// Whether a reply names this broker. To Felix's own SDK, a broker without a name is a lone one.
+fn is_named(cluster: &Cluster, client: Features) -> bool {
+    cluster.brokers.len() > 1 || !client.contains(Features::POSITIONS)
+}
+
 /// Lists the live brokers.
-pub(super) fn topology(cluster: &Cluster) -> TopologyView<'_> {
-    let live = cluster.brokers.iter().filter(|(_, broker)| broker.live && cluster.brokers.len() > 1);
+pub(super) fn topology(cluster: &Cluster, client: Features) -> TopologyView<'_> {
+    let live = cluster.brokers.iter().filter(|(_, broker)| broker.live && is_named(cluster, client));
     let brokers = live.filter_map(|(node, broker)| {
         Some(Broker { node_id: node.as_str().into(), addr: broker.client_addr.as_deref()?.into() })
     });
@@ -105,14 +110,19 @@ pub(super) fn shard_owners(stream: &mut Stream, principal: &Principal, m: &Shard
             .routed_owners()
             .iter()
             .zip(shards)
-            .map(|(owner, shard)| owner_entry(shard, owner, &cx.routes.cluster));
+            .map(|(owner, shard)| owner_entry(shard, owner, &cx.routes.cluster, stream.features));
         entries.map(|entry| ShardOwner { core: entry.core.filter(|_| hints), ..entry }).collect()
     });
     let view = ShardOwnersView { owners, request_id: m.request_id };
     Message::ShardOwnersView(view).encode_frame(stream.answers());
 }
 
-fn owner_entry<'r>(shard: ShardId, owner: &'r Owner, cluster: &'r Cluster) -> ShardOwner<'r> {
+fn owner_entry<'r>(
+    shard: ShardId,
+    owner: &'r Owner,
+    cluster: &'r Cluster,
+    client: Features,
+) -> ShardOwner<'r> {
     let mut entry = ShardOwner {
         shard: shard.shard,
         node_id: None,
@@ -124,10 +134,10 @@ fn owner_entry<'r>(shard: ShardId, owner: &'r Owner, cluster: &'r Cluster) -> Sh
     match owner {
         Owner::Here { core, generation } => {
             entry.core = Some(*core);
-            if let Some(node) = cluster.node.as_ref().filter(|_| cluster.brokers.len() > 1) {
+            if let Some(node) = cluster.node.as_ref().filter(|_| is_named(cluster, client)) {
+                let own = cluster.brokers.get(node).filter(|_| cluster.brokers.len() > 1);
                 entry.node_id = Some(node.as_str().into());
-                entry.addr =
-                    cluster.brokers.get(node).and_then(|own| own.client_addr.as_deref()).map(Cow::Borrowed);
+                entry.addr = own.and_then(|own| own.client_addr.as_deref()).map(Cow::Borrowed);
                 entry.generation = *generation;
             }
         }
