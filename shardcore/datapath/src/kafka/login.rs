@@ -60,6 +60,8 @@ pub(super) struct Login {
     pub expects_bare_message: bool,
     client: Option<Client>,
     pub key: Option<ServiceKey>,
+    /// Whether the current authentication has requested its tenant's signing keys.
+    has_requested_keys: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -78,6 +80,7 @@ impl Login {
             expects_bare_message: false,
             client: None,
             key: None,
+            has_requested_keys: false,
         }
     }
 
@@ -149,6 +152,7 @@ impl Login {
         };
         if cx.current.is_first_run {
             self.key = ServiceKey::trade(&tenant, token, cx);
+            self.has_requested_keys = false;
         }
         let token = match self.key.as_ref().map(|key| &key.traded) {
             None => token,
@@ -159,7 +163,7 @@ impl Login {
         };
         let env = cx.core.env;
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
-        let answered = !cx.current.is_first_run && cx.core.keys.answers(&tenant, cx.current.arrived);
+        let answered = self.has_requested_keys && cx.core.keys.answers(&tenant, cx.current.arrived);
         let is_final = answered || env.routes.is_known() && !env.routes.has_tenant(&tenant);
         let principal = match cx.core.access.verify(&tenant, token, clock, cx.core.keys, is_final) {
             Verdict::Accepted(principal)
@@ -175,7 +179,7 @@ impl Login {
                 return refuse_token("its password is not a broker token of its tenant", cx);
             }
             Verdict::NeedKeys { kid } if cx.polls(KEYS_WAIT) => {
-                if cx.current.is_first_run {
+                if !std::mem::replace(&mut self.has_requested_keys, true) {
                     cx.shared.actions.push(Action::Admin(FromCore::NeedKeys { tenant: tenant.into(), kid }));
                 }
                 return Step::Start(Box::new(Request::SaslAuthenticate(request)));
