@@ -5,6 +5,7 @@
 //! Not here: permissions (`api`), where shards go (`placement`).
 
 mod cache;
+mod cleanup;
 mod growth;
 mod orphan;
 mod stream;

@@ -3,8 +3,8 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
-    REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
+    RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -30,6 +30,8 @@ pub enum Feature {
     ShardScaling,
     /// A new cluster enables it when its first broker registers.
     Queues,
+    /// A new cluster enables it when its first broker registers.
+    Compaction,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -49,7 +51,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 8] = [
+    pub const ALL: [Feature; 9] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -58,6 +60,7 @@ impl Feature {
         Feature::CounterDelete,
         Feature::ShardScaling,
         Feature::Queues,
+        Feature::Compaction,
     ];
 
     pub fn name(self) -> &'static str {
@@ -69,6 +72,7 @@ impl Feature {
             Feature::CounterDelete => COUNTER_DELETE_FEATURE,
             Feature::ShardScaling => SHARD_SCALING_FEATURE,
             Feature::Queues => QUEUES_FEATURE,
+            Feature::Compaction => COMPACTION_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -118,9 +122,11 @@ impl Feature {
 
     fn automatic_row(self) -> Key {
         match self {
-            Feature::StorageMoves | Feature::CounterDelete | Feature::ShardScaling | Feature::Queues => {
-                row::automatic_storage_features()
-            }
+            Feature::StorageMoves
+            | Feature::CounterDelete
+            | Feature::ShardScaling
+            | Feature::Queues
+            | Feature::Compaction => row::automatic_storage_features(),
             _ => row::automatic_features(),
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Allowance, Cache, KAFKA_NAMESPACE, PerCore, Quota, Stream, Usage};
+use felix_wire::control::{Allowance, Cache, CleanupPolicy, KAFKA_NAMESPACE, PerCore, Quota, Stream, Usage};
 
 use crate::catalog::CatalogError;
 use crate::ledger::Tx;
@@ -44,7 +44,11 @@ impl Counts {
         for stream in streams {
             (counts.streams, counts.shards) = (counts.streams + 1, counts.shards + u64::from(stream.shards));
             let logs = u64::from(stream.shards) * u64::from(stream.replication_factor);
-            match stream.retention.max_size_bytes.filter(|bytes| *bytes > 0) {
+            match stream
+                .retention
+                .max_size_bytes
+                .filter(|bytes| *bytes > 0 && stream.cleanup.policy != CleanupPolicy::Compact)
+            {
                 _ if !stream.durable => {}
                 Some(bytes) => {
                     counts.stored_bytes = counts.stored_bytes.saturating_add(bytes.saturating_mul(logs))

@@ -19,6 +19,7 @@ mod pool;
 mod reads;
 mod replicated;
 mod reserve;
+mod rewrite;
 mod scripts;
 mod seek;
 mod sidecars;
@@ -54,6 +55,7 @@ use directs::Directs;
 pub use event::{Event, LogId, ReadError, ReadId};
 pub use latency::{BUCKETS, Histogram, Latencies};
 pub use reserve::Reservations;
+pub use rewrite::{RewriteError, RewriteStep};
 use scripts::Ended;
 pub(crate) use scripts::remove_log;
 pub use sidecars::Snapshot;
@@ -98,6 +100,8 @@ struct Shard {
     flushing: bool,
     /// A sealed segment is being truncated.
     trimming: bool,
+    /// It may have an unfinished compacted segment.
+    is_rewriting: bool,
     /// A change that waits until the log has nothing in flight.
     change: Option<changes::Change>,
     stop_reported: bool,
@@ -153,6 +157,7 @@ pub struct Engine {
     reads: reads::Reads,
     indexes: indexes::Indexes,
     jobs: sidecars::Jobs,
+    rewrite: Option<Box<rewrite::Rewrite>>,
     memory_bytes: usize,
     /// A claim waits for memory that the open slot may hold.
     memory_wanted: bool,
@@ -210,6 +215,7 @@ impl Engine {
             reads: reads::Reads::default(),
             indexes: indexes::Indexes::default(),
             jobs: sidecars::Jobs::default(),
+            rewrite: None,
             memory_bytes: 0,
             memory_wanted: false,
             directs: Directs::default(),
@@ -296,6 +302,7 @@ impl Engine {
             ceiling_requested: false,
             flushing: false,
             trimming: false,
+            is_rewriting: false,
             change: None,
             stop_reported: false,
             kept: pool::Kept::None,
@@ -476,6 +483,9 @@ impl Engine {
                 self.tend(log, now);
             }
             self.flush_wanted();
+            if self.rewrite.is_some() {
+                self.tend_rewrite();
+            }
             self.tend_sidecars();
             self.submit(now);
             self.free_memory();

@@ -6,6 +6,7 @@
 //! Not here: files and rounds (`engine`), which readers may see which records.
 
 mod claim;
+mod compacted;
 mod cut;
 mod pieces;
 mod plan;
@@ -26,6 +27,7 @@ use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, CEILING_STEP, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use crate::record::Batch;
 use crate::retention::Retention;
+use crate::segment::compacted::{Cleaned, Compacted};
 use crate::segment::format::SegmentEnd;
 use crate::sidecar::Sidecars;
 
@@ -123,6 +125,7 @@ pub struct Log {
     stop: Option<StopReason>,
     activity: sizing::Activity,
     replication: Option<Box<replicated::Replication>>,
+    cleaned: Option<Box<Cleaned>>,
 }
 
 /// The state of a log after recovery, with no open segment.
@@ -177,6 +180,7 @@ pub struct SealedState {
     pub end: SegmentEnd,
     /// Length of the file.
     pub size_bytes: u64,
+    pub compacted: Option<Compacted>,
 }
 
 impl Log {
@@ -217,7 +221,9 @@ impl Log {
             },
         };
         assert_eq!(point.end, state.end, "the last segment ends where the log does");
+        let compacted = state.segments.iter().filter_map(|segment| segment.compacted);
         Log {
+            cleaned: compacted.map(|own| own.cleaned).max_by_key(Cleaned::end).map(Box::new),
             key: state.key,
             config,
             lineage: state.lineage,

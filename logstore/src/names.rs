@@ -125,6 +125,17 @@ pub fn partial(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/partial.tmp"))
 }
 
+/// The compacted segment that is being written.
+#[must_use]
+pub fn compacting(volume: VolumeId, key: ShardKey) -> DiskPath {
+    path(volume, &format!("{SHARDS}/{key}/compacting.tmp"))
+}
+
+/// The files of a log that a crash may leave half written.
+pub(crate) fn unfinished(volume: VolumeId, key: ShardKey) -> [DiskPath; 2] {
+    [partial(volume, key), compacting(volume, key)]
+}
+
 /// The number of a segment, from its file name.
 #[must_use]
 pub fn segment_of(name: &str) -> Option<SegmentSeq> {

@@ -7,6 +7,7 @@
 mod decode;
 mod encode;
 mod reseal;
+mod sparse;
 
 use bytes::Bytes;
 use felix_runtime::crc::Input;
@@ -20,6 +21,7 @@ use crate::limits::BATCH_ALIGN;
 
 pub use decode::{BatchFault, Found, RecordRefs, Records, decode};
 pub use encode::Encoder;
+pub use sparse::{SparseBatch, Trace};
 
 /// First bytes of a batch.
 pub const BATCH_MAGIC: [u8; 4] = *b"FLXB";
@@ -28,6 +30,8 @@ pub const BATCH_VERSION: u8 = 1;
 /// Version of a batch whose records are [`Entry`] encodings. Older releases refuse a newer version, whereas they could
 /// mistake an unknown flag for a torn tail.
 pub const BATCH_VERSION_ANNOTATED: u8 = 2;
+/// Version of a [`SparseBatch`].
+pub const BATCH_VERSION_SPARSE: u8 = 3;
 /// Bytes before the first record.
 pub const BATCH_HEAD_BYTES: usize = 96;
 /// Bytes before each record's payload: length, checksum, time delta.
@@ -96,13 +100,32 @@ pub struct BatchHead {
     pub producer: Option<(ProducerId, Sequence)>,
     /// Each payload is an [`Entry`] instead of a bare value.
     pub annotated: bool,
+    /// Set in a sparse batch: how many of its offsets still have a record.
+    pub kept: Option<u32>,
 }
 
 impl BatchHead {
     /// The version of its layout.
     #[must_use]
     pub fn version(&self) -> u8 {
-        if self.annotated { BATCH_VERSION_ANNOTATED } else { BATCH_VERSION }
+        match self.kept {
+            Some(_) => BATCH_VERSION_SPARSE,
+            None if self.annotated => BATCH_VERSION_ANNOTATED,
+            None => BATCH_VERSION,
+        }
+    }
+
+    /// The number of records that [`Batch::records`] yields.
+    #[must_use]
+    #[inline]
+    pub fn record_count(&self) -> u32 {
+        self.kept.unwrap_or(if self.kind == BatchKind::Skip { 0 } else { self.count })
+    }
+
+    /// The same, including the directory of a sparse batch.
+    #[inline]
+    fn stored_count(&self) -> u32 {
+        self.record_count().saturating_add(self.kept.is_some().into())
     }
 
     /// One past its last offset.
@@ -168,6 +191,34 @@ impl Batch {
     pub fn event_times(&self) -> impl Iterator<Item = (Offset, u64)> {
         self.record_refs()
             .map(|record| (record.offset, self.head.event_time_ms(record.timestamp_ms, record.payload)))
+    }
+
+    /// The same records under another header, for a segment with this epoch. `head` must describe the same offsets.
+    #[must_use]
+    pub fn encoded_again(&self, head: BatchHead, epoch: Epoch) -> Batch {
+        let stored = decode::StoredRecords::new(self);
+        let mut encoder = Encoder::new(head, epoch, stored.clone().map(|record| record.payload.len()).sum());
+        encoder.push_all(stored.map(|record| (record.timestamp_ms, record.payload)));
+        encoder.finish()
+    }
+
+    /// The part of a batch of records from `from` on, which must lie in it.
+    #[must_use]
+    pub fn suffix(&self, from: Offset) -> Batch {
+        let count = self.head.count - (from.0 - self.head.base.0) as u32;
+        // A part of a batch cannot identify a retry of the whole, so it names no producer.
+        let head = BatchHead { base: from, count, producer: None, ..self.head };
+        let rest = self.record_refs().filter(|record| record.offset >= from);
+        let Some(trace) = self.trace() else {
+            let mut encoder = Encoder::new(head, Epoch(0), rest.clone().map(|own| own.payload.len()).sum());
+            encoder.push_all(rest.map(|record| (record.timestamp_ms, record.payload)));
+            return encoder.finish();
+        };
+        let mut sparse = SparseBatch::timed(from, &head);
+        sparse.trace = Trace { digest: 0, ..trace };
+        rest.for_each(|record| sparse.push(record));
+        sparse.cover(head.end());
+        sparse.finish(Epoch(0))
     }
 
     /// Validates and returns the batch at the start of `bytes`, ignoring trailing data.

@@ -4,6 +4,7 @@
 //! names is parsed.
 //! Not here: who may write to it (`log`), when a file is created, synced or removed (`engine`).
 
+pub mod compacted;
 pub mod format;
 pub mod index;
 pub mod walk;

@@ -1,4 +1,4 @@
-//! The layout of a [`Message`] on a peer link. A change here needs a new peer protocol version.
+//! The layout of a [`Message`] on a peer link. A change here needs a new peer protocol version or a fleet feature.
 
 use felix_wire::peer_layout;
 
@@ -24,6 +24,7 @@ peer_layout!(enum Body {
     10 => Append { log, batch },
     11 => Lagging { log },
     12 => Detached,
+    13 => Cleaned(end),
 });
 peer_layout!(struct Vote { replica, intact, starts, ends, ceilings, time_ms });
 peer_layout!(struct ReplicaId { 0 });

@@ -19,6 +19,7 @@ pub struct Follower {
     copies: [LogCopy; LOGS],
     status: Status,
     acked: Ack,
+    cleaned_sent: Offset,
 }
 
 impl Follower {
@@ -34,6 +35,7 @@ impl Follower {
             copies,
             status: Status::default(),
             acked: Ack::default(),
+            cleaned_sent: Offset(0),
         }
     }
 
@@ -44,6 +46,7 @@ impl Follower {
                 storage.time_ms = storage.time_ms.max(status.time_ms);
                 self.status = status;
             }
+            Body::Cleaned(end) => storage.cleaned_everywhere = storage.cleaned_everywhere.max(end),
             Body::Fetch { log, terms } => serve_fetch(&self.leader, self.session, log, &terms, storage),
             body => {
                 if let Some(log) = body.log() {
@@ -81,6 +84,10 @@ impl Follower {
         }
         if std::mem::replace(&mut self.acked, ack) != ack {
             storage.send(&self.leader, self.session, Body::Ack(ack));
+        }
+        if self.cleaned_sent < storage.cleaned {
+            self.cleaned_sent = storage.cleaned;
+            storage.send(&self.leader, self.session, Body::Cleaned(storage.cleaned));
         }
     }
 }

@@ -138,6 +138,7 @@ impl Leader {
                 storage.time_ms = storage.time_ms.max(vote.time_ms);
                 peer.vote = Some(vote);
             }
+            (Body::Cleaned(end), _) => peer.cleaned = end,
             (body, Stage::Promoting(promotion)) => promotion.receive(index, body, storage)?,
             (Body::Ack(ack), Stage::Leading { .. }) => peer.take_ack(ack),
             (Body::Lagging { log }, _) => peer.live[log] = false,
@@ -355,6 +356,9 @@ impl Leader {
         self.update_serving(now, storage);
         self.check_barrier(&own, storage);
         self.send_status(now, storage);
+        if storage.cleaned > Offset(0) {
+            self.share_cleaned(storage);
+        }
         let successor = self.assignment.successor.as_ref().filter(|_| self.serving).and_then(|node| {
             self.peers
                 .iter()
@@ -411,6 +415,17 @@ impl Leader {
                 peer.send(Body::Attach(peer.attached), storage);
             }
             peer.send(Body::Status(self.status), storage);
+        }
+    }
+
+    /// Learners count too: one may have copied a record that the others have removed since.
+    fn share_cleaned(&mut self, storage: &mut Storage) {
+        let lowest = self.peers.iter().map(|peer| peer.cleaned).fold(storage.cleaned, Offset::min);
+        let end = lowest.max(storage.cleaned_everywhere);
+        storage.cleaned_everywhere = end;
+        for peer in self.peers.iter_mut().filter(|peer| peer.status.is_some() && peer.cleaned_sent < end) {
+            peer.cleaned_sent = end;
+            peer.send(Body::Cleaned(end), storage);
         }
     }
 

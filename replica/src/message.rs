@@ -21,7 +21,7 @@ pub struct Session {
     pub number: u64,
 }
 
-/// The unit of replication. All replicas store the same boundaries.
+/// The unit of replication. All replicas store the same boundaries, until compaction merges committed batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
     pub term: Generation,
@@ -96,6 +96,9 @@ pub enum Body {
     },
     /// The follower has left this session, or has none, and waits for a fence.
     Detached,
+    /// From a follower, the offset up to which its first log is compacted; from the leader, the lowest of any member.
+    /// Only replicas of compacted streams send it, and older brokers hold none of those.
+    Cleaned(Offset),
 }
 
 /// The reply to a fence. Everything in it is durable.

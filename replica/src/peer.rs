@@ -41,6 +41,9 @@ pub struct Peer {
     /// It has been sent the whole log, so new batches go straight to it.
     pub live: [bool; LOGS],
     pub ack: Ack,
+    /// The last `Cleaned` that it sent, and that it was sent.
+    pub cleaned: Offset,
+    pub cleaned_sent: Offset,
     progress: [Progress; LOGS],
 }
 
@@ -58,6 +61,8 @@ impl Peer {
             attached: [Offset(0); LOGS],
             live: [false; LOGS],
             ack: Ack::default(),
+            cleaned: Offset(0),
+            cleaned_sent: Offset(0),
             progress: [Progress::Current; LOGS],
         }
     }

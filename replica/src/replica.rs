@@ -291,6 +291,17 @@ impl Replica {
         self.role.serving().is_some_and(|leader| leader.trim(log, start, &self.storage))
     }
 
+    /// Reports that the first log durably holds no record that another below `end` supersedes. Returns whether that is news.
+    pub fn set_cleaned(&mut self, end: Offset) -> bool {
+        std::mem::replace(&mut self.storage.cleaned, end) != end
+    }
+
+    /// The highest offset that every member has passed to [`Replica::set_cleaned`]. It stays true for later members,
+    /// which copy their logs from these.
+    pub fn cleaned_everywhere(&self) -> Offset {
+        self.storage.cleaned_everywhere
+    }
+
     /// Reports that everything below `end` is as durable as the `fsync` policy requires.
     pub fn settled(&mut self, log: usize, end: Offset) {
         self.storage.settled(log, end);

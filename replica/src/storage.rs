@@ -40,6 +40,9 @@ pub struct Storage {
     done: Ticket,
     /// The host has no room for batches from peers.
     pub full: bool,
+    /// How far the first log is compacted here, and on every member.
+    pub cleaned: Offset,
+    pub cleaned_everywhere: Offset,
     /// The latest time of any leader.
     pub time_ms: u64,
     /// The latest confirmation round and session number. Both keep rising across terms.
@@ -75,6 +78,8 @@ impl Storage {
             started: none,
             done: none,
             full: false,
+            cleaned: Offset(0),
+            cleaned_everywhere: Offset(0),
             time_ms: 0,
             round: 0,
             sessions: 0,

@@ -82,6 +82,14 @@ pub enum Defect {
     BoundaryBeforeCommit,
     /// A shard refuses an outdated shard count without checking whether it has stored an earlier attempt.
     RetryRefusedUnchecked,
+    /// The originals of a compacted segment are removed before its name is durable.
+    CompactedNameNotSynced,
+    /// Compaction drops the headers of batches that producers may retry.
+    CompactionForgetsProducers,
+    /// Records that are not committed supersede others.
+    UncommittedCompacted,
+    /// A replica removes tombstones without regard to the others.
+    TombstonesPurgedAlone,
 }
 
 impl Defect {
@@ -134,6 +142,14 @@ impl Defect {
         Defect::DelayForgotten,
         Defect::DeliverAtIgnored,
         Defect::NeighbourBlamed,
+    ];
+
+    /// The defects that only a compacted stream reveals.
+    pub const COMPACTION: [Defect; 4] = [
+        Defect::CompactedNameNotSynced,
+        Defect::CompactionForgetsProducers,
+        Defect::UncommittedCompacted,
+        Defect::TombstonesPurgedAlone,
     ];
 }
 

@@ -69,6 +69,8 @@ pub struct NewStream {
     durable: bool,
     retention: Retention,
     tier: Option<wire::Tier>,
+    /// The retention of tombstones, if it is compacted.
+    compaction: Option<Duration>,
 }
 
 /// The settings of a new cache: one shard, unless changed.
@@ -82,7 +84,13 @@ pub struct NewCache {
 
 impl NewStream {
     pub fn new(name: impl Into<String>) -> NewStream {
-        NewStream { common: NewCache::new(name), durable: false, retention: Retention::default(), tier: None }
+        NewStream {
+            common: NewCache::new(name),
+            durable: false,
+            retention: Retention::default(),
+            tier: None,
+            compaction: None,
+        }
     }
 
     pub fn durable(self, durable: bool) -> NewStream {
@@ -107,6 +115,12 @@ impl NewStream {
     pub fn max_bytes(mut self, bytes: u64) -> NewStream {
         self.retention.max_size_bytes = Some(bytes);
         self
+    }
+
+    /// Makes the stream durable, and keeps only the latest record of each key. A null value deletes its key, and is itself
+    /// removed `tombstone_retention` after the key's older records. Only the limits that you set apply, and it cannot have a tier.
+    pub fn compact(self, tombstone_retention: Duration) -> NewStream {
+        NewStream { durable: true, compaction: Some(tombstone_retention), ..self }
     }
 
     /// Keeps a durable stream's history in an object store. [`NewStream::max_age`] and [`NewStream::max_bytes`] then
@@ -213,18 +227,22 @@ impl Admin {
     /// # Errors
     /// [`AdminError::Refused`] with `conflict` if it exists with other settings.
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
-        let NewStream { common, durable, retention, tier } = stream;
+        let NewStream { common, durable, mut retention, tier, compaction } = stream;
+        let cleanup = compaction.map(|tombstones| compaction_of(tombstones, &mut retention));
         let mut body = json!({"stream": common.name, "kind": "Stream", "delivery": "AtLeastOnce", "durable": durable, "retention": retention});
         if let Some(tier) = tier {
             body["tier"] = json!(tier);
         }
-        self.create::<wire::Stream>(
-            "streams",
-            body,
-            NewCache { replicas: common.replicas.or((!durable).then_some(1)), ..common },
-        )
-        .await
-        .map(of_stream)
+        if let Some(cleanup) = cleanup {
+            body["cleanup"] = json!(cleanup);
+        }
+        let common = NewCache { replicas: common.replicas.or((!durable).then_some(1)), ..common };
+        let created: wire::Stream = self.create("streams", body, common).await?;
+        if cleanup.is_some() && !created.cleanup.policy.compacts() {
+            let message = "the stream exists, but the control plane is too old to compact it";
+            return Err(AdminError::Config(message.to_owned()));
+        }
+        Ok(of_stream(created))
     }
 
     /// Creates a cache, or returns the one that exists with the same settings.
@@ -344,6 +362,18 @@ impl Token {
             }
         }
     }
+}
+
+/// The policy of a compacted stream. A limit that is not set becomes unlimited, so that no default deletes a key.
+fn compaction_of(tombstones: Duration, retention: &mut Retention) -> wire::Cleanup {
+    let mut policy = wire::CleanupPolicy::Compact;
+    if *retention != Retention::default() {
+        policy = wire::CleanupPolicy::CompactDelete;
+        retention.max_age_seconds.get_or_insert(Retention::UNLIMITED);
+        retention.max_size_bytes.get_or_insert(Retention::UNLIMITED);
+    }
+    let ms = u64::try_from(tombstones.as_millis()).unwrap_or(u64::MAX).min(Retention::UNLIMITED);
+    wire::Cleanup { policy, tombstone_retention_ms: Some(ms), ..wire::Cleanup::default() }
 }
 
 fn of_stream(stream: wire::Stream) -> Resource {

@@ -10,6 +10,7 @@ mod assignment;
 #[cfg(feature = "peer")]
 pub mod binary;
 mod catalog;
+mod cleanup;
 mod grants;
 mod growth;
 mod health;
@@ -47,6 +48,7 @@ pub use catalog::{
     KeyRouting, Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, Retention, Stream, StreamChange,
     StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
+pub use cleanup::{COMPACTION_FEATURE, Cleanup, CleanupPolicy, ConfigChanges};
 pub use grants::Grants;
 pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
 pub use health::{
@@ -74,7 +76,10 @@ pub use machine::{
     MachineCheck, MachineRequest,
 };
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
-pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
+pub use name::{
+    NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, STREAM_NAME_BYTES_MAX, check_name, check_node_id,
+    is_short_name,
+};
 pub use node::{
     Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeProcess,
     NodeSpec, NodeStatus, NodeStorage, NodeView, RegisterAnswer, RegisterNode,

@@ -71,9 +71,9 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_may_be_128_bytes_long_and_no_longer() {
+async fn names_may_be_249_bytes_long_and_no_longer() {
     let world = World::start(&[]);
-    let (longest, too_long) = ("n".repeat(128), "n".repeat(129));
+    let (longest, too_long) = ("n".repeat(249), "n".repeat(250));
     world.stream(&longest, 1);
     let (status, body) = world.plane.try_stream(TENANT, NAMESPACE, &too_long, 1);
     assert_eq!(status, 400, "{body}");

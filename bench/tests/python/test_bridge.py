@@ -129,13 +129,15 @@ def test_each_fault_stops_only_its_pair_until_an_operator_accepts_it(eu, us):
 def test_a_cycle_a_second_source_and_another_layout_are_refused(eu):
     stream, other = eu.stream(), eu.stream()
     eu.run("stream", "create", "wide", "--durable", "--shards=2")
+    eu.run("stream", "create", "table", "--compact")
     bridge = Bridge(eu, eu, [[stream, "hop-1"], ["hop-1", "hop-2"]])
-    wrong = Bridge(eu, eu, [["hop-2", stream], [other, "hop-1"], [other, "wide"]])
+    wrong = Bridge(eu, eu, [["hop-2", stream], [other, "hop-1"], [other, "wide"], [other, "table"]])
     with bridge.agent():
         bridge.until_copied()
         with wrong.agent():
             for name, reason in [(stream, "cycle"), ("hop-1", "already a copy"), ("wide", "must match")]:
                 wrong.until_stopped(name, reason)
+            wrong.until_stopped("table", "compacted")
         eu.refused("cycle", "bridge", "resume", wrong.file, f"--stream={stream}", "--yes")
     assert eu.replay(stream) == eu.replay("hop-2") == ["first"]
 

@@ -158,7 +158,7 @@ def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finish
             assert "upgrade finish" in str(command(dev, f"{line} -o json")), line
         assert command(dev, "cluster upgrade finish")[0] == 0
         added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling"]
-        added += ["queues"]
+        added += ["queues", "compaction"]
         assert request(dev, "GET /v1/fleet/features")[1]["enabled"][3:] == added
         assert request(dev, register)[0] == 409
 

@@ -182,7 +182,7 @@ def test_topics_are_created_described_altered_and_deleted(dev):
 
     for refused, code in [
         (new, KafkaError.TOPIC_ALREADY_EXISTS),
-        (NewTopic("compacted", 1, config={"cleanup.policy": "compact"}), KafkaError.INVALID_CONFIG),
+        (NewTopic("mistyped", 1, config={"cleanup.policy": "compcat"}), KafkaError.INVALID_CONFIG),
     ]:
         with fails_with(code):
             result(admin.create_topics([refused]))

@@ -32,6 +32,7 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
     result(admin.create_topics([NewTopic("tuned", 1, config=harmless)]))
     configs = result(admin.describe_configs([ConfigResource("topic", "tuned")]))
     assert (configs["message.timestamp.type"].value, configs["retention.ms"].value) == ("CreateTime", "1000")
+    assert (configs["segment.bytes"].value, configs["segment.bytes"].is_default) == (str(1 << 30), False)
     (broker,) = admin.list_topics(timeout=DEADLINE_S).brokers
     assert result(admin.describe_configs([ConfigResource("broker", str(broker))]))["num.partitions"].value == "1"
     refused = {"min.insync.replicas": 2, "message.timestamp.type": "LogAppendTime", "segment.bytes": "1GB", "typo": 1}
@@ -39,6 +40,13 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
         with fails_with(KafkaError.INVALID_CONFIG) as raised:
             result(admin.create_topics([NewTopic("refused", 1, config={name: value})]))
         assert name in str(raised.value)
+
+
+@pytest.mark.parametrize("name", ["_schemas", "-x", ".a", "n" * 249], ids=lambda name: name[:8])
+def test_every_legal_topic_name_works(dev, name):
+    dev.produce(name, [b"v"])
+    assert values(dev.read(name, 1)) == [b"v"]
+    assert dev.felix(f"sub --from earliest --until-end -- {name}") == "v\n"
 
 
 def test_topics_have_ids_gain_partitions_and_lose_records(dev):
@@ -95,6 +103,11 @@ def deliver(producer, topic):
     reports = []
     producer.produce(topic, b"v", on_delivery=lambda error, _: reports.append(error))
     assert (producer.flush(DEADLINE_S), reports) == (0, [None])
+
+
+def test_a_service_key_can_be_the_first_login_of_its_tenant(region):
+    key = region.out("key", "create", "shipper", *granting(PUBLISH))
+    assert AdminClient(region.config({"sasl.password": key})).list_topics(timeout=DEADLINE_S).topics == {}
 
 
 def test_a_service_key_is_a_password_until_it_is_deleted(region):

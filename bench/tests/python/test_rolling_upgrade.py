@@ -88,7 +88,7 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
                 # Old and new instances take turns at changing settings that old and new brokers have stored.
                 cluster.retry("PATCH", f"{STREAMS}/orders", {"retention": {"max_size_bytes": (1 << 20) + number}})
                 load.until_progress()
-            added = {"storage_moves", "counter_delete", "shard_scaling", "queues"}
+            added = {"storage_moves", "counter_delete", "shard_scaling", "queues", "compaction"}
             assert not added & set(cluster.get("/v1/fleet/features")["enabled"]), "the release can still come back"
             cluster.run("cluster", "upgrade", "finish")
             assert added <= set(cluster.get("/v1/fleet/features")["enabled"])

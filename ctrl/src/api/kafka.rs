@@ -2,14 +2,15 @@
 //! Invariants: a topic change needs both the broker's credential and the client's token, and is audited as the client;
 //! its status is 409 only if the topic exists or cannot grow.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Audience, Cache, Consistency, Delivery, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
-    KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream, StreamCreate, StreamKind, StreamPatch,
-    TopicChange, TopicChanged, TopicRequest,
+    Action, Audience, Cache, Cleanup, Consistency, Delivery, Grants, IssuedToken, KAFKA_GROUPS_CACHE,
+    KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream, StreamCreate, StreamKind,
+    StreamPatch, TopicChange, TopicChanged, TopicRequest,
 };
 
 use super::auth::{self, Caller, TenantCaller};
@@ -156,7 +157,10 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
                 max_age_seconds: if sets_age { new.max_age_seconds } else { old.max_age_seconds },
                 max_size_bytes: if sets_size { new.max_size_bytes } else { old.max_size_bytes },
             });
-            let patch = StreamPatch { retention, ..StreamPatch::default() };
+            let settings = Settings { cleanup: stream.cleanup, kafka_configs: stream.kafka_configs };
+            let Settings { cleanup, kafka_configs } = settings.with(body)?;
+            let (cleanup, kafka_configs) = (Some(cleanup), Some(kafka_configs));
+            let patch = StreamPatch { retention, cleanup, kafka_configs, ..StreamPatch::default() };
             Ok(catalog::patch_stream(tx, tenant, namespace, name, &patch)?)
         }
         (&TopicChange::Grow { shards }, Some(stream)) if stream.durable => match shards > stream.shards {
@@ -167,8 +171,23 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
     }
 }
 
+/// The settings that a topic's configs decide, apart from retention.
+#[derive(Default)]
+struct Settings {
+    cleanup: Cleanup,
+    kafka_configs: BTreeMap<String, String>,
+}
+
+impl Settings {
+    fn with(mut self, body: &TopicRequest) -> Result<Settings, ApiError> {
+        let is_valid = body.apply_configs(&mut self.cleanup, &mut self.kafka_configs);
+        is_valid.then_some(self).ok_or_else(|| ApiError::invalid("a config has an invalid value"))
+    }
+}
+
+/// As in Kafka, whatever a key has stored stays in its old partition.
 fn growth(shards: u32) -> StreamPatch {
-    StreamPatch { shards: Some(shards), ..StreamPatch::default() }
+    StreamPatch { shards: Some(shards), accept_state_loss: true, ..StreamPatch::default() }
 }
 
 fn create(
@@ -181,7 +200,10 @@ fn create(
     let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
     // Two replicas would be less available than one.
     let replicated = brokers >= KAFKA_REPLICAS as usize && Feature::Replication.state(tx)?.is_usable();
+    let Settings { cleanup, kafka_configs } = Settings::default().with(body)?;
     let stream = StreamCreate {
+        cleanup,
+        kafka_configs,
         stream: body.stream.clone(),
         kind: StreamKind::Stream,
         shards,

@@ -40,6 +40,8 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
         tier: None,
         growth: Vec::new(),
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     };
     ledger.write(move |tx| create_stream(tx, "t", "n", &body)).await.unwrap();
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation

@@ -6,7 +6,7 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, growth,
+    CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, cleanup, growth,
     next_incarnation, release_shards, require_namespace, tier,
 };
 use crate::features::Feature;
@@ -45,6 +45,7 @@ pub fn create_stream(
     let stream = stream_of(tenant, namespace, body, routing, next_incarnation(tx)?);
     tier::check(&stream)?;
     growth::check(&stream)?;
+    cleanup::check(tx, &stream)?;
     if !stream.growth.is_empty() && !Feature::ShardScaling.enable_if_usable(tx)? {
         return Err(CatalogError::Conflict(
             "the backup is of a stream that gained shards; upgrade all brokers, then run `felix cluster upgrade finish`".into(),
@@ -77,6 +78,8 @@ pub fn patch_stream(
         replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
         tier: tier::patched(&found, patch.tier.as_ref())?,
         dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
+        cleanup: patch.cleanup.unwrap_or(found.cleanup),
+        kafka_configs: patch.kafka_configs.as_ref().unwrap_or(&found.kafka_configs).clone(),
         ..found.clone()
     };
     if let Some(shards) = patch.shards
@@ -85,6 +88,7 @@ pub fn patch_stream(
         growth::begin(tx, &mut patched, shards)?;
     }
     tier::check(&patched)?;
+    cleanup::check(tx, &patched)?;
     check_shape(patched.shards, patched.replication_factor)?;
     if found.durable && !patched.durable {
         let shards =
@@ -119,6 +123,12 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
 /// Puts a lost stream back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     check(stream)?;
+    if cleanup::is_used(stream) && !Feature::Compaction.enable(tx)? {
+        return Err(CatalogError::Conflict(format!(
+            "`{}` needs newer brokers; upgrade all of them first",
+            stream.stream
+        )));
+    }
     if !stream.growth.is_empty() && !Feature::ShardScaling.enable(tx)? {
         return Err(CatalogError::Conflict(format!(
             "`{}` has gained shards; upgrade all brokers first",
@@ -178,6 +188,8 @@ fn stream_of(
         tier: body.tier.as_ref().map(tier::requested),
         growth: growth::restored(body),
         dedup_window_seconds: body.dedup_window_seconds,
+        cleanup: body.cleanup,
+        kafka_configs: body.kafka_configs.clone(),
     }
 }
 

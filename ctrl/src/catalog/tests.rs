@@ -56,6 +56,8 @@ fn stream(name: &str) -> StreamCreate {
         tier: None,
         growth: Vec::new(),
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     }
 }
 

@@ -24,6 +24,9 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
     let Some(mut stream) = found.filter(|stream| stream.incarnation == *incarnation && stream.durable) else {
         return Ok(None);
     };
+    if stream.cleanup.policy.compacts() {
+        return Ok(None);
+    }
     let tier = stream.tier.get_or_insert_with(default_tier);
     if tier.moving.take_if(|to| to.store == *store && to.id == *id).is_some() {
         (tier.store, tier.id, tier.restore) = (store.clone(), Some(id.clone()), None);
@@ -120,13 +123,14 @@ fn change_history(
     };
     changed.map_err(|why| CatalogError::Conflict(format!("`{}` {why}", key.stream)))?;
     check(&stream)?;
+    super::cleanup::check(tx, &stream)?;
     attach_directory(tx, &stream)?;
     Ok(stream)
 }
 
 /// Whether `id` can name the directory of this incarnation.
 pub fn is_directory_id(id: &str, incarnation: u64) -> bool {
-    check_name(NameKind::Stream, id).is_ok() && id.ends_with(&format!("-{incarnation}"))
+    check_name(NameKind::Store, id).is_ok() && id.ends_with(&format!("-{incarnation}"))
 }
 
 pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {

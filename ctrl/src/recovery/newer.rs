@@ -70,6 +70,8 @@ impl Newer {
                     shards: grown.shards,
                     growth: grown.growth.clone(),
                     retention: chosen.retention,
+                    cleanup: chosen.cleanup,
+                    kafka_configs: chosen.kafka_configs.clone(),
                     replication_factor: chosen.replication_factor,
                     consistency: chosen.consistency,
                     delivery: chosen.delivery,
@@ -111,7 +113,8 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
     ];
     match definition {
         Definition::Cache(cache) => all.push(("display-name", cache.display_name.clone())),
-        Definition::Stream(Stream { retention, tier, durable, delivery, shards, .. }) => {
+        Definition::Stream(Stream { retention, tier, durable, delivery, shards, cleanup, .. }) => {
+            let time = |ms: Option<u64>| ms.map_or("default".to_owned(), |ms| format!("{ms}ms"));
             let remote = tier.as_ref().map(|tier| tier.retention).unwrap_or_default();
             all.extend([
                 ("shards", shards.to_string()),
@@ -119,6 +122,10 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
                 ("delivery", format!("{delivery:?}")),
                 ("retention-age", limit(retention.max_age_seconds, show_seconds, "default")),
                 ("retention-bytes", limit(retention.max_size_bytes, show_size, "default")),
+                ("compact", cleanup.policy.as_kafka().to_owned()),
+                ("tombstone-retention", time(cleanup.tombstone_retention_ms)),
+                ("compact-min-lag", time(cleanup.min_lag_ms)),
+                ("compact-max-lag", time(cleanup.max_lag_ms)),
                 ("tier", tier.as_ref().map_or("none", |tier| &tier.store).to_owned()),
                 ("tier-retention-age", limit(remote.max_age_seconds, show_seconds, "none")),
                 ("tier-retention-bytes", limit(remote.max_size_bytes, show_size, "none")),

@@ -165,7 +165,7 @@ async fn each_refusal_of_a_topic_change_has_its_own_status() {
         (json!({"namespace": "missing"}), 404),
         (json!({"stream": "memory", "change": "delete"}), 404),
         (json!({"stream": "memory"}), 409),
-        (json!({"stream": "_bad"}), 400),
+        (json!({"stream": "b/d"}), 400),
         (json!({}), 412),
         (json!({"validate_only": true}), 412),
     ] {

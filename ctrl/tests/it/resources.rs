@@ -62,7 +62,7 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
     }
     let patched = world.patch(&format!("{STREAMS}/none"), json!({"durable": false})).await;
     assert_eq!(patched.outcome(), (404, "not_found".into()));
-    let mut bad: Vec<Value> = ["a/b", "", ".a", &"x".repeat(129)].map(stream).into();
+    let mut bad: Vec<Value> = ["a/b", "", "..", &"x".repeat(250)].map(stream).into();
     for (member, value) in [
         ("shards", json!(0)),
         ("shards", json!(-1)),

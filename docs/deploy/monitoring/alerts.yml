@@ -82,6 +82,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has disk errors or a damaged log"
           description: See the broker's log and `felix cluster health`.
+      - alert: FelixCompactionFailing
+        expr: sum by (job, instance) (increase(felix_log_compaction_failures_total[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot compact a stream, so it keeps growing"
+          description: The broker's log names the stream and the cause. Compaction needs free space for one segment.
       - alert: FelixSlowFsync
         expr: histogram_quantile(0.99, rate(felix_log_sync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -406,7 +406,8 @@ impl Engine {
         let handles = shard.log.handles();
         let bare = shard.log.seal_for_move();
         let bare = bare.iter().map(|open| names::segment(self.config.volume, key, open.seq));
-        let paths: Vec<DiskPath> = bare.chain(shard.kept.take().map(|(_, path)| path)).collect();
+        let mut paths: Vec<DiskPath> = bare.chain(shard.kept.take().map(|(_, path)| path)).collect();
+        paths.extend(shard.is_rewriting.then(|| names::compacting(self.config.volume, key)));
         let mut files = Vec::new();
         self.reads.forget_log(log, &mut files);
         let disk_queue = self.disk_queue.clone();
@@ -437,7 +438,7 @@ impl Engine {
         let closable: Vec<_> =
             with_files.into_iter().rev().take_while(idle).map(|sealed| sealed.seq).collect();
         // A cut in progress may end in a segment that would be retired.
-        let kept = shard.change.is_some() || shard.trimming;
+        let kept = shard.change.is_some() || shard.trimming || self.is_replacing(log);
         // A slot's data for a retired segment is no longer needed, so wait only for operations in flight.
         let free = |sealed: &&Sealed| !self.spill_uses(log, sealed.seq) && !read(sealed);
         let retired = if kept { 0 } else { shard.log.retired().take_while(free).count() };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
-use super::Snapshot;
+use super::{RewriteError, Snapshot};
 use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutError, Log, StopReason};
 use crate::record::{Batch, BatchFault};
@@ -97,6 +97,11 @@ pub enum Event {
         log: LogId,
         machine: Box<Log>,
     },
+    /// The result of `Engine::rewrite`.
+    Rewritten {
+        log: LogId,
+        result: Result<(), RewriteError>,
+    },
     /// The result of `Engine::transfer`.
     Transferred {
         key: ShardKey,
@@ -141,6 +146,7 @@ impl Event {
             | Event::Cut { log, .. }
             | Event::CutFailed { log, .. }
             | Event::Deleted { log, .. }
+            | Event::Rewritten { log, .. }
             | Event::Released { log, .. } => Some(*log),
             Event::Transferred { .. }
             | Event::Space { .. }

@@ -9,6 +9,7 @@ use felix_runtime::file::FileId;
 use felix_wire::id::Offset;
 
 use super::page::{self, Page, PageError};
+use super::rewrite::DeferredRead;
 use super::scripts::Ended;
 use super::{Engine, Event, LogId, ReadError, ReadId};
 use crate::id::SegmentSeq;
@@ -47,7 +48,13 @@ impl Reads {
         files.extend(self.files.remove(&(log, segment)).map(|(file, _)| file));
     }
 
-    /// The same for all segments of a log.
+    /// The same for a segment that was replaced, whose positions are outdated too.
+    pub fn forget_contents(&mut self, log: LogId, segment: SegmentSeq, files: &mut Vec<FileId>) {
+        self.forget(log, segment, files);
+        self.ends.retain(|end| (end.log, end.segment) != (log, segment));
+    }
+
+    /// Moves the handles of all segments of a log to `files`.
     pub fn forget_log(&mut self, log: LogId, files: &mut Vec<FileId>) {
         let of_log: Vec<_> = self.files.keys().filter(|key| key.0 == log).copied().collect();
         for (log, segment) in of_log {
@@ -122,6 +129,10 @@ impl Engine {
             ReadPlan::InFuture { end } => failed(ReadError::InFuture { end }),
             ReadPlan::File(_) if self.reads.under_way >= self.config.reads_max => failed(ReadError::Busy),
             ReadPlan::File(mut plan) => {
+                let path = names::segment(self.config.volume, shard.log.key(), plan.segment);
+                if let Some(deferred) = self.deferred_reads(log, plan.segment) {
+                    return deferred.push(DeferredRead { read, from, until, bytes_max });
+                }
                 let key = (log, plan.segment);
                 self.reads.go_on(log, &mut plan);
                 self.reads.clock += 1;
@@ -133,7 +144,6 @@ impl Engine {
                 }
                 self.reads.under_way += 1;
                 *self.reads.users.entry(key).or_default() += 1;
-                let path = names::segment(self.config.volume, shard.log.key(), plan.segment);
                 let index = self.consult_index(log, &mut plan);
                 let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {

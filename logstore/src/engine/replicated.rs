@@ -13,7 +13,7 @@ use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::{Mark, MarkKind, ReplicaState, VoterState};
 use crate::log::{Claim, ClaimError, Log};
-use crate::record::{Batch, BatchKind};
+use crate::record::{BATCH_HEAD_BYTES, Batch, BatchKind};
 
 impl Engine {
     /// Makes a log replicated, permanently. Returns false if it is unknown, or has records and is not [`Log::is_at_rest`].
@@ -56,12 +56,16 @@ impl Engine {
     pub fn claim_copy(&mut self, log: LogId, batch: &Batch) -> Result<Claim, ClaimError> {
         let head = batch.head();
         let count = NonZeroU32::new(head.count).expect("no batch is empty");
-        let payload_bytes = batch.record_refs().map(|record| record.payload.len()).sum();
+        // Like a skip, a sparse batch has a size that does not follow from its number of offsets.
+        let (kind, payload_bytes) = match head.kept {
+            Some(_) => (BatchKind::Skip, batch.bytes().len() - BATCH_HEAD_BYTES),
+            None => (head.kind, batch.record_refs().map(|record| record.payload.len()).sum()),
+        };
         self.logs.get_mut(&log).ok_or(ClaimError::Unknown)?.copy_waits = Some(match head.kind {
             BatchKind::Data | BatchKind::Commit => Reserve::Copy,
             BatchKind::Skip | BatchKind::GenerationStart => Reserve::Term,
         });
-        let claim = self.claim_if(true, log, head.kind, (count, payload_bytes));
+        let claim = self.claim_if(true, log, kind, (count, payload_bytes));
         if let Some(shard) = self.logs.get_mut(&log) {
             shard.copy_waits.take_if(|_| !matches!(claim, Err(ClaimError::NoRoom)));
             // The last attempt to create a segment may have had no access to the reserve.

@@ -11,6 +11,7 @@ use felix_runtime::file::{DiskError, DiskPath, OpenFlags, OpenMode};
 use felix_wire::id::Offset;
 
 use super::indexes::Rebuild;
+use super::rewrite::Rewritten;
 use super::scripts::{self, Ended};
 use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen, ReadId};
@@ -59,6 +60,7 @@ pub(super) enum Finished {
     Removed,
     /// A step of a rebuild; `None` if the segment could not be read.
     Scanned(Option<Box<Rebuild>>),
+    Rewritten(Rewritten),
 }
 
 impl Engine {
@@ -220,6 +222,7 @@ impl Engine {
         self.due.insert(log);
         match finished {
             Finished::Removed => {}
+            Finished::Rewritten(rewritten) => self.rewritten(log, rewritten),
             Finished::Scanned(rebuild) => self.rebuild_stepped(rebuild),
             Finished::Written(sidecar, result) => {
                 let Some(shard) = self.logs.get_mut(&log) else { return };

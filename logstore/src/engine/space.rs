@@ -282,6 +282,11 @@ impl Engine {
         space
     }
 
+    /// Reserves space for part of a compacted segment. [`Space::settle`] must follow if it succeeds.
+    pub(super) fn take_for_compaction(&self, bytes: u64) -> bool {
+        self.space.try_take(bytes, self.config.space_low_bytes / 8 * Reserve::Compaction.eighths_kept())
+    }
+
     /// Whether a copy is waiting for space.
     #[must_use]
     pub fn is_copy_blocked(&self, log: LogId) -> bool {

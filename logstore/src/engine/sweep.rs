@@ -73,7 +73,7 @@ impl Engine {
     pub(super) fn trim_sealed(&mut self, log: LogId) -> bool {
         let Some(shard) = self.logs.get(&log) else { return true };
         let leaving = shard.change.is_some() || self.closing != Closing::No;
-        if shard.trimming || leaving || shard.log.stopped().is_some() {
+        if shard.trimming || leaving || self.is_replacing(log) || shard.log.stopped().is_some() {
             return true;
         }
         let oversized = shard.log.sealed().find_map(|sealed| {

@@ -14,7 +14,7 @@ use super::files::Overlay;
 use super::finding::{Finding, Sink, What};
 use super::{BatchRow, SegmentRow};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
-use crate::record::{Batch, BatchFault, BatchKind};
+use crate::record::{Batch, BatchFault};
 use crate::recovery::Refusal;
 use crate::recovery::layout::{Scanned, SegmentLayout};
 use crate::segment::format::{SegmentEnd, SegmentHead};
@@ -231,7 +231,7 @@ impl<'a> Segment<'a> {
         let newest = batch.records().map(|record| record.timestamp_ms).max().unwrap_or(0);
         self.checksum = batch.checksum();
         self.row.batches += 1;
-        self.row.records += if head.kind == BatchKind::Skip { 0 } else { u64::from(head.count) };
+        self.row.records += u64::from(head.record_count());
         self.row.end = head.end();
         self.row.end_byte = byte + bytes;
         self.row.newest_ms = self.row.newest_ms.max(newest).max(head.timestamp_ms);

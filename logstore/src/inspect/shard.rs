@@ -89,7 +89,7 @@ fn read_heads(
     let (mut lengths, mut unreadable) = (BTreeMap::new(), false);
     for entry in tree.list(&dir)? {
         if Sidecar::from_file_name(&entry.name).is_some()
-            || entry.name == names::partial(VOLUME, layout.key).name()
+            || names::unfinished(VOLUME, layout.key).iter().any(|path| entry.name == path.name())
         {
             continue;
         }

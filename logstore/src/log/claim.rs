@@ -163,21 +163,21 @@ impl Log {
     /// As [`Log::append`] with the records of `batch`, whose memory it takes over if it can.
     pub(super) fn append_batch(&mut self, claim: Claim, meta: AppendMeta, batch: Batch) -> Batch {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
-        let head = self.head_of(&claim, meta);
-        match batch.reseal(head, claim.epoch) {
-            Ok(resealed) => {
-                let mut newest = Newest::new(&head);
-                for record in resealed.batch.record_refs() {
-                    newest.note(&head, record.timestamp_ms, record.payload);
-                }
-                self.append_encoded(&claim, resealed.batch, Some(resealed.blocks), newest)
+        let BatchHead { kind, kept, .. } = *batch.head();
+        let head = BatchHead { kind, kept, ..self.head_of(&claim, meta) };
+        let (batch, blocks) = match batch.reseal(head, claim.epoch) {
+            Ok(resealed) => (resealed.batch, Some(resealed.blocks)),
+            Err(batch) if kept.is_some() => (batch.encoded_again(head, claim.epoch), None),
+            Err(batch) => {
+                let records = batch.record_refs().map(|record| (record.timestamp_ms, record.payload));
+                return self.append(claim, meta, records);
             }
-            Err(batch) => self.append(
-                claim,
-                meta,
-                batch.record_refs().map(|record| (record.timestamp_ms, record.payload)),
-            ),
+        };
+        let mut newest = Newest::new(&head);
+        for record in batch.record_refs() {
+            newest.note(&head, record.timestamp_ms, record.payload);
         }
+        self.append_encoded(&claim, batch, blocks, newest)
     }
 
     fn append_encoded(
@@ -259,6 +259,7 @@ impl Log {
             timestamp_ms: meta.timestamp_ms,
             producer: meta.producer,
             annotated: meta.annotated,
+            kept: None,
         }
     }
 

@@ -185,6 +185,7 @@ fn sealed_at(open: OpenSegment, end: SegmentEnd) -> Sealed {
         base: open.base,
         end,
         size_bytes: open.size_bytes,
+        removed: 0,
         index,
         files: Some(open.files),
     }

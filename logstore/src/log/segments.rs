@@ -88,6 +88,8 @@ pub struct Sealed {
     pub base: Offset,
     pub end: SegmentEnd,
     pub size_bytes: u64,
+    /// The records that compaction has removed from its offsets.
+    pub removed: u64,
     pub index: Index,
     /// Its write handles, kept until all its data is in the file.
     pub files: Option<Handles>,
@@ -101,6 +103,7 @@ impl Sealed {
             base: state.base,
             end: state.end,
             size_bytes: state.size_bytes,
+            removed: state.compacted.map_or(0, |compacted| compacted.removed),
             index: Index::default(),
             files: None,
         }
@@ -265,6 +268,7 @@ impl Log {
             base: open.base,
             end,
             size_bytes: open.size_bytes,
+            removed: 0,
             index: open.index,
             files: Some(open.files),
         });
@@ -298,6 +302,7 @@ impl Log {
             ceiling,
             policy,
             before,
+            compacted: None,
         };
         Some((head, open.files))
     }
@@ -412,6 +417,7 @@ impl Log {
                 base: open.base,
                 end,
                 size_bytes: open.size_bytes,
+                removed: 0,
                 index: open.index,
                 files: None,
             });

@@ -58,7 +58,7 @@ impl Log {
     }
 
     /// Retention removes whole segments, so a segment takes at most half of a size limit.
-    fn retained_segment_bytes(&self) -> u64 {
+    pub(super) fn retained_segment_bytes(&self) -> u64 {
         self.config.retention.bytes.map_or(u64::MAX, |bytes| (bytes / 2).max(RETAINED_SEGMENT_BYTES_MIN))
     }
 

@@ -9,8 +9,8 @@ use felix_runtime::crc::{self, Input, LANES};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, Batch, BatchHead, BatchKind,
-    RECORD_HEAD_BYTES, Record, RecordRef, checksummed, flag,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, BATCH_VERSION_SPARSE, Batch,
+    BatchHead, BatchKind, RECORD_HEAD_BYTES, Record, RecordRef, checksummed, flag, sparse,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::Fields;
@@ -68,10 +68,11 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
         return Err(BatchFault::NotABatch);
     }
     let stored = late.u32().ok_or(short)? as usize;
-    let zero = late.u32().ok_or(short)?;
-    let annotated = match fields.u8().ok_or(short)? {
-        BATCH_VERSION => false,
-        BATCH_VERSION_ANNOTATED => true,
+    let last_word = late.u32().ok_or(short)?;
+    let (annotated, kept) = match fields.u8().ok_or(short)? {
+        BATCH_VERSION => (false, None),
+        BATCH_VERSION_ANNOTATED => (true, None),
+        BATCH_VERSION_SPARSE => (true, Some(last_word)),
         later => return Err(BatchFault::Version(later)),
     };
     let kind = BatchKind::from_code(fields.u8().ok_or(short)?).ok_or(BatchFault::Unsupported("a kind"))?;
@@ -88,6 +89,7 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
         kind,
         count,
         annotated,
+        kept,
         base: Offset(number()?),
         generation: Generation(number()?),
         lineage: Lineage(number()?),
@@ -101,7 +103,7 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
             _ => return Err(BatchFault::Malformed("a producer without its flag")),
         },
     };
-    if raw_len != stored || zero != 0 {
+    if raw_len != stored || last_word != kept.unwrap_or(0) {
         return Err(BatchFault::Malformed("lengths"));
     }
     Ok(RawHead { head, total, stored, checksum })
@@ -109,13 +111,13 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
 
 fn check_shape(raw: &RawHead) -> Result<(), BatchFault> {
     let RawHead { head, total, stored, .. } = raw;
-    let records = if head.kind == BatchKind::Skip { 0 } else { head.count as usize };
+    let records = head.stored_count() as usize;
     let padded =
         stored.checked_add(BATCH_HEAD_BYTES).and_then(|len| len.checked_next_multiple_of(BATCH_ALIGN));
     if padded != Some(*total) || *total > BATCH_BYTES_MAX as usize {
         return Err(BatchFault::Malformed("total length"));
     }
-    if head.count == 0 || (head.kind != BatchKind::Skip && head.count > BATCH_RECORDS_MAX) {
+    if head.count == 0 || head.record_count() > BATCH_RECORDS_MAX {
         return Err(BatchFault::Malformed("record count"));
     }
     if records * RECORD_HEAD_BYTES > *stored || (records == 0 && *stored != 0) {
@@ -140,7 +142,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     let mut crc = extend(seed, head.get(..20).unwrap_or_default());
     crc = extend(extend(crc, &[0; 4]), head.get(24..).unwrap_or_default());
     let mut fields = Fields::new(body);
-    let records = if raw.head.kind == BatchKind::Skip { 0 } else { raw.head.count };
+    let records = raw.head.stored_count();
     let mut used = 0;
     for first in (0..records).step_by(LANES) {
         used += verify_group(&mut fields, first..records, seed, &mut crc)?;
@@ -150,6 +152,12 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     }
     if crc != raw.checksum {
         return Err(BatchFault::Checksum);
+    }
+    if raw.head.kept.is_some()
+        && (raw.head.kind != BatchKind::Data
+            || !sparse::is_directory(record_at(&mut Fields::new(body))?.payload, &raw.head))
+    {
+        return Err(BatchFault::Malformed("directory"));
     }
     Ok(Found { head: raw.head, len: raw.total, checksum: raw.checksum })
 }
@@ -209,30 +217,63 @@ impl Iterator for Records<'_> {
 
     fn next(&mut self) -> Option<Record> {
         let RecordRef { offset, timestamp_ms, payload } = self.0.next()?;
-        Some(Record { offset, timestamp_ms, payload: self.0.batch.bytes.slice_ref(payload) })
+        Some(Record { offset, timestamp_ms, payload: self.0.stored.batch.bytes.slice_ref(payload) })
     }
 }
 
 /// The records of a batch, borrowed from it, in order.
 #[derive(Debug, Clone)]
 pub struct RecordRefs<'a> {
-    batch: &'a Batch,
-    next: u32,
-    at: usize,
+    stored: StoredRecords<'a>,
+    /// The rest of a sparse batch's directory.
+    places: &'a [[u8; 4]],
 }
 
 impl<'a> RecordRefs<'a> {
+    #[inline]
     pub(super) fn new(batch: &'a Batch) -> RecordRefs<'a> {
-        RecordRefs { batch, next: 0, at: BATCH_HEAD_BYTES }
+        let mut stored = StoredRecords::new(batch);
+        let places = batch.head.kept.and_then(|_| stored.next()?.payload.get(sparse::TRACE_BYTES..));
+        RecordRefs { stored, places: places.map_or(&[], |places| places.as_chunks().0) }
     }
 }
 
 impl<'a> Iterator for RecordRefs<'a> {
     type Item = RecordRef<'a>;
 
+    #[inline]
+    fn next(&mut self) -> Option<RecordRef<'a>> {
+        let mut record = self.stored.next()?;
+        if let [place, rest @ ..] = self.places {
+            record.offset = Offset(self.stored.batch.head.base.0 + u64::from(u32::from_le_bytes(*place)));
+            self.places = rest;
+        }
+        Some(record)
+    }
+}
+
+/// The records of a batch as they are stored: with any directory, and numbered consecutively.
+#[derive(Debug, Clone)]
+pub(super) struct StoredRecords<'a> {
+    batch: &'a Batch,
+    next: u32,
+    count: u32,
+    at: usize,
+}
+
+impl<'a> StoredRecords<'a> {
+    #[inline]
+    pub fn new(batch: &'a Batch) -> StoredRecords<'a> {
+        StoredRecords { batch, next: 0, count: batch.head.stored_count(), at: BATCH_HEAD_BYTES }
+    }
+}
+
+impl<'a> Iterator for StoredRecords<'a> {
+    type Item = RecordRef<'a>;
+
     fn next(&mut self) -> Option<RecordRef<'a>> {
         let head = &self.batch.head;
-        if head.kind == BatchKind::Skip || self.next == head.count {
+        if self.next == self.count {
             return None;
         }
         let mut fields = Fields::new(self.batch.bytes.get(self.at..)?);

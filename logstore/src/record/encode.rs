@@ -14,7 +14,6 @@ use super::{
 use crate::checksum::{Epoch, extend};
 use crate::field::{Writer, patch_u32};
 use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DIRECT_BYTES};
-use crate::record::BatchKind;
 
 /// Bytes copied before they are checksummed, so that they are still in the nearest cache.
 const PASS_BYTES: usize = 16 << 10;
@@ -41,9 +40,9 @@ impl Encoder {
     /// If the count or size exceeds its limit. Claiming a batch checks both.
     #[must_use]
     pub fn new(head: BatchHead, epoch: Epoch, payload_bytes: usize) -> Encoder {
-        assert!(head.count > 0 && (head.count <= BATCH_RECORDS_MAX || head.kind == BatchKind::Skip));
+        assert!(head.count > 0 && head.record_count() <= BATCH_RECORDS_MAX);
         assert!(head.durable_end <= head.base, "what is durable was appended before");
-        let records = if head.kind == BatchKind::Skip { 0 } else { head.count as usize };
+        let records = head.stored_count() as usize;
         let len = encoded_len(records, payload_bytes);
         assert!(len <= BATCH_BYTES_MAX as usize, "a batch of {len} bytes");
         let large = len >= DIRECT_BYTES;
@@ -164,8 +163,7 @@ impl Encoder {
     /// As [`Encoder::finish`]. A large batch also comes as aligned, zero-padded blocks that share its memory, so it can
     /// be written without a copy.
     pub(crate) fn finish_blocks(mut self) -> (Batch, Option<Bytes>) {
-        let records = if self.head.kind == BatchKind::Skip { 0 } else { self.head.count };
-        assert_eq!(self.pushed, records, "a batch has the records it claimed");
+        assert_eq!(self.pushed, self.head.stored_count(), "a batch has the records it claimed");
         let (start, total) = (self.aligned_at.unwrap_or(0), self.encoded_len());
         let checksum = seal(&mut self.out[start..], &self.head, self.epoch, &self.record_checksums);
         if self.aligned_at.is_some() {
@@ -218,7 +216,7 @@ fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Ve
         .u64(sequence)
         .u64(epoch.0)
         .u32(stored as u32)
-        .u32(0);
+        .u32(head.kept.unwrap_or(0));
     debug_assert_eq!(out.len(), BATCH_HEAD_BYTES);
     out
 }

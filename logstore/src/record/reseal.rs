@@ -36,8 +36,8 @@ impl Batch {
         let mut bytes = self.bytes.try_into_mut().map_err(|bytes| Batch { bytes, ..self })?;
         let seed = epoch.seed();
         let mut changes = Changes(vec![seed ^ Epoch(u64::from_le_bytes(field(&bytes, EPOCH_AT))).seed()]);
-        let (mut checksums, mut end) = (Vec::with_capacity(head.count as usize), BATCH_HEAD_BYTES);
-        for _ in 0..head.count {
+        let (mut checksums, mut end) = (Vec::with_capacity(head.stored_count() as usize), BATCH_HEAD_BYTES);
+        for _ in 0..head.stored_count() {
             let payload_bytes = u32::from_le_bytes(field(&bytes, end)) as usize;
             let record = &mut bytes[end..][..RECORD_HEAD_BYTES + payload_bytes];
             let checksum = match payload_bytes {

@@ -17,6 +17,7 @@ fn head(count: u32) -> BatchHead {
         timestamp_ms: 1_700_000_000_000,
         producer: Some((ProducerId(u64::MAX), Sequence(7))),
         annotated: false,
+        kept: None,
     }
 }
 
@@ -90,7 +91,7 @@ fn a_later_version_flag_or_codec_is_named() {
         decode(&bytes, EPOCH)
     };
     assert_eq!(with(4, 2), Err(BatchFault::Checksum));
-    assert_eq!(with(4, 3), Err(BatchFault::Version(3)));
+    assert_eq!(with(4, 4), Err(BatchFault::Version(4)));
     assert_eq!(with(5, 77), Err(BatchFault::Unsupported("a kind")));
     assert_eq!(with(7, 1), Err(BatchFault::Unsupported("a flag or codec")));
 }

@@ -164,7 +164,7 @@ impl<'a> SegmentLayout<'a> {
                 (seq, end) = (*before, None);
                 continue;
             };
-            chain.push(Link { head: *head, end });
+            chain.push(Link { head: *head, end: head.end(end) });
             match head.before {
                 Some(before) if before.offset > self.known.start => {
                     (seq, end) = (before.segment, Some(before))

@@ -19,7 +19,6 @@ use crate::checksum::Epoch;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MAX};
 use crate::log::{LogState, SealedState};
 use crate::names;
-use crate::record::{Batch, Encoder};
 use crate::script::DiskQueue;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::size_class;
@@ -57,7 +56,7 @@ pub(super) async fn prepare(
     leftovers.extend(sidecars.map(|(sidecar, _)| names::sidecar(volume, state.key, sidecar)));
     let Merged { head, end, .. } = merged;
     let size_bytes = end.byte.next_multiple_of(BLOCK);
-    state.segments.push(SealedState { epoch: head.epoch, base: head.base, end, size_bytes });
+    state.segments.push(SealedState { epoch: head.epoch, base: head.base, end, size_bytes, compacted: None });
     state.lineage.0 += 1;
     Some(())
 }
@@ -66,7 +65,7 @@ pub(super) async fn prepare(
 /// earlier copy again would keep postponing the removal of its records.
 fn first_to_merge(segments: &[SealedState]) -> Option<usize> {
     let (mut disk, mut contents, mut first, mut largest_excess) = (0, 0, None, EXCESS_BYTES);
-    for (index, segment) in segments.iter().enumerate().rev() {
+    for (index, segment) in segments.iter().enumerate().rev().take_while(|(_, own)| own.compacted.is_none()) {
         disk += segment.end.byte.next_multiple_of(BLOCK);
         contents += segment.end.byte.saturating_sub(BLOCK);
         if disk > 2 * contents + largest_excess && contents <= CONTENT_BYTES_MAX {
@@ -104,7 +103,7 @@ async fn copy(
             Walk { epoch: original.epoch, byte: BLOCK, due: original.base, limit: original.end.byte };
         while walk.due < original.end.offset {
             let Step::Batch { batch, .. } = walk.step(&bytes, 0) else { return None };
-            let batch = with_epoch(&batch, epoch);
+            let batch = batch.encoded_again(*batch.head(), epoch);
             batches.extend_from_slice(batch.bytes());
             end.checksum = batch.checksum();
         }
@@ -116,15 +115,6 @@ async fn copy(
     let head = SegmentHead { seq, epoch, base, before, size_bytes, lineage_base: base, ..*heads.last()? };
     let contiguous = originals.array_windows().all(|[earlier, later]| earlier.end.offset == later.base);
     contiguous.then_some(Merged { head, end, batches })
-}
-
-fn with_epoch(batch: &Batch, epoch: Epoch) -> Batch {
-    let payload_bytes = batch.records().map(|record| record.payload.len()).sum();
-    let mut encoder = Encoder::new(*batch.head(), epoch, payload_bytes);
-    for record in batch.records() {
-        encoder.push(record.timestamp_ms, &record.payload);
-    }
-    encoder.finish()
 }
 
 /// Writes under a temporary name, because recovery refuses a log whose newest segment has a torn header.

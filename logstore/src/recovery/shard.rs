@@ -76,6 +76,11 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
     if let Some(lost) = lost.into_iter().next() {
         return Err(lost);
     }
+    if let Some(link) = chain.iter().find(|link| link.head.compacted.is_some()) {
+        // The last run may have ended right after a rename, and the originals are about to be removed.
+        let dir = names::shard(setting.volume, key);
+        setting.disk_queue.sync_dir(dir).await.map_err(shard.disk(link.head.seq))?;
+    }
     shard.replay(&chain).await?;
     if known.suspect {
         shard.scan_sealed(&chain).await?;
@@ -266,7 +271,13 @@ impl Shard<'_> {
                     .lengths
                     .get(&head.seq)
                     .map_or(head.size_bytes, |len| end.byte.div_ceil(BLOCK).saturating_mul(BLOCK).max(*len));
-                Some(SealedState { epoch: head.epoch, base: head.base, end, size_bytes })
+                Some(SealedState {
+                    epoch: head.epoch,
+                    base: head.base,
+                    end,
+                    size_bytes,
+                    compacted: head.compacted,
+                })
             })
             .collect();
         let end =

@@ -12,10 +12,8 @@ use crate::sidecar::{Kind, Sidecar, file_bytes};
 /// Adds the sidecars among `entries`, the listing of the log's directory, to `found`.
 pub(super) async fn collect(setting: &Setting, entries: &[Entry], found: &mut Found) {
     let Found { state, leftovers, .. } = found;
-    let partial = names::partial(setting.volume, state.key);
-    if entries.iter().any(|entry| entry.name == partial.name()) {
-        leftovers.push(partial);
-    }
+    let unfinished = names::unfinished(setting.volume, state.key).into_iter();
+    leftovers.extend(unfinished.filter(|path| entries.iter().any(|entry| entry.name == path.name())));
     for sidecar in entries.iter().filter_map(|entry| Sidecar::from_file_name(&entry.name)) {
         let path = names::sidecar(setting.volume, state.key, sidecar);
         let Ok(at) = state.segments.binary_search_by_key(&sidecar.segment, |segment| segment.end.segment)

@@ -135,7 +135,7 @@ impl<'a> Volume<'a> {
     ) -> Result<SegmentEnd, InspectError> {
         let path = names::segment(VOLUME, head.key, head.seq);
         let failed = self.tree.io(&path);
-        let head = SegmentHead { epoch: self.next_epoch(), ..head };
+        let head = SegmentHead { epoch: self.next_epoch(), compacted: None, ..head };
         let file = create_file(&self.partial()).map_err(&failed)?;
         let mut writer = SegmentWriter {
             out: BufWriter::new(&file),
@@ -200,10 +200,7 @@ impl SegmentWriter<'_> {
     fn copy(&mut self, batch: &Batch) -> io::Result<()> {
         self.skip_to(batch.head().base)?;
         self.terms.generation = batch.head().generation;
-        let payload_bytes = batch.record_refs().map(|record| record.payload.len()).sum();
-        let mut encoder = Encoder::new(*batch.head(), self.head.epoch, payload_bytes);
-        batch.record_refs().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
-        self.write(&encoder.finish())
+        self.write(&batch.encoded_again(*batch.head(), self.head.epoch))
     }
 
     fn skip_to(&mut self, end: Offset) -> io::Result<()> {
@@ -222,6 +219,7 @@ impl SegmentWriter<'_> {
                 timestamp_ms: 0,
                 producer: None,
                 annotated: false,
+                kept: None,
             };
             self.write(&Encoder::new(head, self.head.epoch, 0).finish())?;
         }

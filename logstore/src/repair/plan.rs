@@ -224,6 +224,7 @@ fn new_head(
         ceiling: Offset(0),
         policy: policy.unwrap_or_default(),
         before: None,
+        compacted: None,
     }
 }
 

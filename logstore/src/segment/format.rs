@@ -6,19 +6,21 @@
 
 use felix_wire::id::{Incarnation, Offset};
 
+use super::compacted::Compacted;
 use crate::checksum::{Epoch, extend};
 use crate::field::{Fields, Writer, patch_u32};
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 
 /// First bytes of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"FLXSEG\0\0";
-/// Version of the segment layout that is written.
+/// Version of a segment that takes appends.
 pub const SEGMENT_VERSION: u32 = 1;
+/// Version of a segment that compaction wrote.
+pub const SEGMENT_VERSION_COMPACTED: u32 = 2;
 /// Significant bytes of the header; the rest of its block is zero.
 pub const SEGMENT_HEAD_BYTES: usize = 240;
 
 const CHECKSUM_AT: usize = 12;
-const RESERVED_BYTES: usize = 64;
 
 /// Where a segment ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +54,7 @@ pub struct SegmentHead {
     pub policy: Fsync,
     /// The segment before it; none for the first of a log.
     pub before: Option<SegmentEnd>,
+    pub compacted: Option<Compacted>,
 }
 
 /// Why a block is not a valid segment header.
@@ -81,7 +84,7 @@ impl SegmentHead {
         });
         Writer::new(&mut out)
             .bytes(&SEGMENT_MAGIC)
-            .u32(SEGMENT_VERSION)
+            .u32(if self.compacted.is_some() { SEGMENT_VERSION_COMPACTED } else { SEGMENT_VERSION })
             .u32(0)
             .u64(self.epoch.0)
             .u128(self.key.name)
@@ -98,10 +101,10 @@ impl SegmentHead {
             .u64(before.offset.0)
             .u64(before.byte)
             .u64(before.newest_ms)
-            .u32(before.checksum)
-            .zeros(36)
-            .zeros(RESERVED_BYTES);
-        debug_assert_eq!(out.len(), SEGMENT_HEAD_BYTES);
+            .u32(before.checksum);
+        self.compacted.iter().for_each(|compacted| compacted.encode(&mut out));
+        debug_assert!(out.len() <= SEGMENT_HEAD_BYTES);
+        out.resize(SEGMENT_HEAD_BYTES, 0);
         let crc = extend(self.epoch.seed(), &out);
         patch_u32(&mut out, CHECKSUM_AT, crc);
         out
@@ -116,10 +119,11 @@ impl SegmentHead {
         if fields.bytes(8) != Some(&SEGMENT_MAGIC[..]) {
             return Err(SegmentFault::NotASegment);
         }
-        match fields.u32().ok_or(SegmentFault::NotASegment)? {
-            SEGMENT_VERSION => {}
+        let is_compacted = match fields.u32().ok_or(SegmentFault::NotASegment)? {
+            SEGMENT_VERSION => false,
+            SEGMENT_VERSION_COMPACTED => true,
             later => return Err(SegmentFault::Version(later)),
-        }
+        };
         let mut own = block.get(..SEGMENT_HEAD_BYTES).ok_or(SegmentFault::Malformed)?.to_vec();
         patch_u32(&mut own, CHECKSUM_AT, 0);
         let checksum = fields.u32();
@@ -127,17 +131,26 @@ impl SegmentHead {
         if checksum != Some(extend(epoch.seed(), &own)) {
             return Err(SegmentFault::Checksum);
         }
-        SegmentHead::fields(&mut fields, epoch).ok_or(SegmentFault::Malformed)
+        SegmentHead::fields(&mut fields, epoch, is_compacted).ok_or(SegmentFault::Malformed)
+    }
+
+    /// Where the segment ends, given the end that a mark or the next segment recorded, perhaps before a compaction.
+    pub(crate) fn end(&self, recorded: Option<SegmentEnd>) -> Option<SegmentEnd> {
+        let own = self.compacted.map(|compacted| compacted.end);
+        // The log may have been cut inside the segment since.
+        own.filter(|own| recorded.is_none_or(|recorded| recorded.offset >= own.offset)).or(recorded)
     }
 
     /// Reads a header whose version field alone is damaged, which [`SegmentHead::decode`] takes for a later version.
     pub(crate) fn decode_ignoring_version(block: &[u8]) -> Option<SegmentHead> {
         let mut block = block.to_vec();
-        patch_u32(&mut block, SEGMENT_MAGIC.len(), SEGMENT_VERSION);
-        SegmentHead::decode(&block).ok()
+        [SEGMENT_VERSION, SEGMENT_VERSION_COMPACTED].into_iter().find_map(|version| {
+            patch_u32(&mut block, SEGMENT_MAGIC.len(), version);
+            SegmentHead::decode(&block).ok()
+        })
     }
 
-    fn fields(fields: &mut Fields<'_>, epoch: Epoch) -> Option<SegmentHead> {
+    fn fields(fields: &mut Fields<'_>, epoch: Epoch, is_compacted: bool) -> Option<SegmentHead> {
         let key = ShardKey { name: fields.u128()?, incarnation: Incarnation(fields.u64()?) };
         let seq = SegmentSeq(fields.u64()?);
         let base = Offset(fields.u64()?);
@@ -169,6 +182,7 @@ impl SegmentHead {
             ceiling,
             policy,
             before,
+            compacted: if is_compacted { Some(Compacted::decode(fields, seq)?) } else { None },
         })
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 
 use super::{LogFile, Step, StepResult, TransferError};
+use crate::checksum::Epoch;
 use crate::log::Log;
 
 /// Bytes per step in the first pass: little enough not to delay the core. It doubles up to three times.
@@ -52,6 +53,8 @@ pub(super) struct Copier {
     copied: BTreeMap<LogFile, u64>,
     /// The sidecars that were copied, each with the size that the log had recorded for it.
     sidecars: BTreeMap<LogFile, u64>,
+    /// The epoch that each segment had when the pass was planned. Compaction replaces a segment under its name.
+    epochs: BTreeMap<LogFile, Epoch>,
     /// The rest of the pass. Its first task is in progress.
     tasks: VecDeque<Task>,
     chunk: Option<Chunk>,
@@ -99,8 +102,9 @@ impl Copier {
                 Task::Remove(file) => return Ok(Some(Step::Remove(file))),
                 Task::Copy { file, at, len } => (file, at, len),
             };
-            // Retention or a truncation may remove a segment, and its file may be reused.
-            let needed = matches!(file, LogFile::Segment(seq) if log.is_some_and(|log| log.has_segment(seq)));
+            // Retention, a truncation or compaction may remove a segment, and its file may be reused.
+            let planned = self.epochs.get(&file).map(|epoch| (file, *epoch));
+            let needed = log.into_iter().flat_map(epochs).any(|current| Some(current) == planned);
             match self.chunk.take() {
                 None if at < len => {
                     let most = STEP_BYTES_FIRST << self.passes.min(3);
@@ -162,11 +166,11 @@ impl Copier {
             log.into_iter().flat_map(|log| &log.sidecars).map(|(own, len)| (LogFile::Sidecar(*own), *len));
         let wanted: BTreeMap<LogFile, u64> = segments.chain(sidecars).collect();
         self.sidecars.retain(|file, _| wanted.contains_key(file));
-        self.tasks.extend(
-            self.copied
-                .extract_if(.., |file, _| !wanted.contains_key(file))
-                .map(|(file, _)| Task::Remove(file)),
-        );
+        let before = std::mem::replace(&mut self.epochs, log.into_iter().flat_map(epochs).collect());
+        let is_outdated =
+            |file: &LogFile| !wanted.contains_key(file) || before.get(file) != self.epochs.get(file);
+        let outdated = self.copied.extract_if(.., |file, _| is_outdated(file));
+        self.tasks.extend(outdated.map(|(file, _)| Task::Remove(file)));
         self.pass_bytes = 0;
         for (&file, &len) in &wanted {
             let at = match file {
@@ -197,4 +201,9 @@ impl Copier {
             self.resume_at = now + READY_PAUSE;
         }
     }
+}
+
+fn epochs(log: &Log) -> impl Iterator<Item = (LogFile, Epoch)> {
+    let sealed = log.sealed().map(|sealed| (LogFile::Segment(sealed.seq), sealed.epoch));
+    sealed.chain(log.open().map(|open| (LogFile::Segment(open.seq), open.epoch)))
 }

@@ -9,7 +9,8 @@ use felix_logstore::commit::{
     Mark, MarkKind, PieceHead, Prior, ReplicaState, Round, SlotHead, VoterState, round,
 };
 use felix_logstore::id::{Fsync, Lineage, Place, RoundNumber, Run, SegmentSeq};
-use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
+use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder, SparseBatch, Trace};
+use felix_logstore::segment::compacted::{Checkpoint, Cleaned, Compacted};
 use felix_logstore::segment::format::{SegmentEnd, SegmentHead};
 use felix_logstore::segment::walk::{Step, Walk};
 use felix_runtime::sim::SimRng;
@@ -29,6 +30,7 @@ fn example_batch() -> Batch {
         timestamp_ms: 1_700_000_000_000,
         producer: Some((ProducerId(0xfeed), Sequence(5))),
         annotated: false,
+        kept: None,
     };
     let mut encoder = Encoder::new(head, EPOCH, 8);
     encoder.push(1_700_000_000_000, b"felix");
@@ -80,6 +82,7 @@ fn segment_of(batches: &[Batch]) -> Vec<u8> {
         size_bytes: 65_536,
         ceiling: Offset(131_113),
         policy: Fsync::Periodic,
+        compacted: None,
         before: Some(SegmentEnd {
             segment: SegmentSeq(2),
             offset: Offset(41),
@@ -236,6 +239,40 @@ fn this_version_writes_and_reads_the_golden_segment_with_record_metadata() {
     assert_eq!(entries, example_entries());
     let headers: Vec<_> = entries[0].headers.iter().collect();
     assert_eq!(headers, [(&b"trace"[..], Some(&b"a"[..])), (b"trace", None), (b"", Some(b""))]);
+}
+
+#[test]
+fn this_version_writes_and_reads_the_golden_compacted_segment() {
+    let [plain, annotated, _] = mixed_batches();
+    let mut sparse = SparseBatch::timed(Offset(43), annotated.head());
+    annotated.record_refs().step_by(2).for_each(|record| sparse.push(record));
+    sparse.cover(Offset(47));
+    sparse.trace =
+        Trace { digest: 0xd1, needs_end: Offset(90), purged_end: Offset(45), clean_ms: 1_700_000_100_000 };
+    let batches = [plain, sparse.finish(EPOCH)];
+    let mut bytes = segment_of(&batches);
+    let end = SegmentEnd {
+        segment: SegmentSeq(3),
+        offset: Offset(47),
+        byte: 4_096 + batches.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>(),
+        newest_ms: 1_700_000_000_007,
+        checksum: batches[1].checksum(),
+    };
+    let checkpoints = [45, 60, 90].map(|end| Checkpoint { end: Offset(end), at_ms: 1_700_000_000_000 + end });
+    let compacted =
+        Some(Compacted { end, removed: 2, cleaned: Cleaned { checkpoints, tombstone_end: Offset(46) } });
+    let head = SegmentHead { compacted, ..SegmentHead::decode(&bytes).expect("a head") };
+    bytes.splice(..head.encode().len(), head.encode());
+    assert_eq!(to_text(&bytes), golden("v2-compacted-segment.txt"));
+
+    let segment = Bytes::from(from_text(&golden("v2-compacted-segment.txt")));
+    assert_eq!(SegmentHead::decode(&segment), Ok(head));
+    let mut walk = Walk { epoch: EPOCH, byte: 4_096, due: Offset(41), limit: end.byte };
+    walk.step(&segment, 0);
+    let Step::Batch { batch, .. } = walk.step(&segment, 0) else { panic!("no batch") };
+    assert_eq!((batch.bytes()[4], batch.head().end(), batch.trace()), (3, Offset(47), Some(sparse.trace)));
+    let records: Vec<_> = batch.record_refs().map(|record| (record.offset.0, batch.entry(&record))).collect();
+    assert_eq!(records, [(43, example_entries()[0]), (45, example_entries()[2])]);
 }
 
 /// A volume of this version after a kill: two logs, one of them rolled, pieces only in the commit file, and a

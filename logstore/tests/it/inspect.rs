@@ -507,8 +507,19 @@ fn some_segments(dir: &Dir, key: ShardKey, epoch: Epoch, rng: &mut SimRng) {
         let (lineage, size_bytes) = (Lineage(number(rng)), number(rng));
         let before = (rng.below(3) > 0).then_some(before);
         let (lineage_base, ceiling, policy) = (Offset(number(rng)), Offset(number(rng)), Fsync::OnCommit);
-        let head =
-            SegmentHead { key, seq, epoch, base, lineage, lineage_base, size_bytes, ceiling, policy, before };
+        let head = SegmentHead {
+            key,
+            seq,
+            epoch,
+            base,
+            lineage,
+            lineage_base,
+            size_bytes,
+            ceiling,
+            policy,
+            before,
+            compacted: None,
+        };
         let mut bytes = head.encode();
         bytes.resize(4_096 + rng.below(9_000) as usize, 0);
         std::fs::write(segment_path(dir, key, seq), bytes).expect("a write");

@@ -108,8 +108,8 @@ pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64, clustered: bool) {
         let unless =
             if skipped > LEADER_OFFSETS_MAX { "" } else { ", unless the stream was restored from a cluster" };
         remark(&format!(
-            "warning: shard {shard}: the {skipped} offset(s) before {offset} hold no records; a power loss or a log \
-             repair may have removed some{unless}"
+            "warning: shard {shard}: the {skipped} offset(s) before {offset} hold no records; compaction, a power loss \
+             or a log repair may have removed some{unless}"
         ));
     }
 }

@@ -56,11 +56,11 @@ async fn dead_letters_are_listed_with_their_records_or_why_there_is_none() {
     assert_eq!(rig.run(&ls).await.ok(), text);
     rig.broker.state.change(|s| s.held_from = 11);
     let some = rig.run(&ls).await;
-    assert!(some.stderr.contains("0/10: retention has removed the record"), "{some:?}");
+    assert!(some.stderr.contains("0/10: compaction or retention has removed the record"), "{some:?}");
     assert_eq!(some.ok(), text.split_at(text.find("0/11").unwrap()).1);
     let listed = rig.run(&json).await.json();
     assert_eq!(listed.as_array().unwrap().len(), dead.len());
-    let removed = "retention has removed the record";
+    let removed = "compaction or retention has removed the record";
     assert_eq!(listed[3], serde_json::json!({ "shard": 0, "offset": 10, "missing": removed }));
     assert_eq!(listed[4], serde_json::json!({ "shard": 0, "offset": 11, "payload": "11" }));
 }

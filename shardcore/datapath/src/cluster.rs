@@ -8,14 +8,21 @@ use std::sync::Arc;
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
 use felix_wire::control::{
-    FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, ShardRef, Stream, Tier,
+    Cleanup, FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, Retention, ShardRef,
+    Stream, Tier,
 };
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, Offset};
 use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
+use crate::projection::compact::Rules;
 
 pub use felix_replica::{FollowerReport, Phase};
+
+/// The defaults of the deduplication window, and of Kafka's `segment.ms` and `min.cleanable.dirty.ratio`.
+const DEDUP_WINDOW_SECONDS: u32 = 600;
+pub const SEGMENT_MS: u64 = 3_600_000;
+pub const DIRTY_RATIO: f64 = 0.5;
 
 /// The cluster as of one routing snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,6 +45,10 @@ pub struct Cluster {
     pub queues: bool,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
+    /// Every broker can hold compacted streams, and the catalog can store Kafka configs.
+    pub compaction: bool,
+    /// The streams that have a cleanup policy or Kafka configs.
+    pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
     /// The cluster's id. Empty until this broker has registered.
@@ -48,6 +59,46 @@ pub struct Cluster {
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
     /// Which regions may have the data of which others.
     pub bridges: RegionBridges,
+}
+
+/// A stream's settings in the catalog, beyond those of its route.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicSettings {
+    pub cleanup: Cleanup,
+    /// Its limits, even if the policy ignores them.
+    pub retention: Retention,
+    pub kafka_configs: BTreeMap<String, String>,
+    /// The settings may be outdated, so they must not remove anything.
+    pub unconfirmed: bool,
+}
+
+impl Cluster {
+    /// Whether every record of the stream needs a key.
+    #[inline]
+    pub fn is_compacted(&self, stream: StreamUid) -> bool {
+        !self.topics.is_empty() && self.topics.get(&stream).is_some_and(|own| own.cleanup.policy.compacts())
+    }
+
+    /// The rules of a stream that may be compacted now.
+    pub fn compaction(&self, stream: StreamUid, keys_max: usize) -> Option<Rules> {
+        let TopicSettings { cleanup, kafka_configs, unconfirmed, .. } = self.topics.get(&stream)?;
+        let config = |name| kafka_configs.get(name).and_then(|value| value.parse::<f64>().ok());
+        (cleanup.policy.compacts() && !unconfirmed && !self.tiers.contains_key(&stream)).then(|| Rules {
+            tombstone_ms: cleanup.tombstone_retention_ms.unwrap_or(Cleanup::DAY_MS),
+            min_lag_ms: cleanup.min_lag_ms.unwrap_or(0),
+            max_lag_ms: cleanup.max_lag_ms.unwrap_or(Cleanup::DAY_MS),
+            segment_ms: config("segment.ms").map_or(SEGMENT_MS, |ms| ms as u64),
+            dirty_percent: (100.0 * config("min.cleanable.dirty.ratio").unwrap_or(DIRTY_RATIO).min(1.0))
+                as u64,
+            id_window_ms: self.dedup_window_ms(stream),
+            keys_max,
+        })
+    }
+
+    /// How long a stream or cache remembers deduplication ids.
+    pub fn dedup_window_ms(&self, stream: StreamUid) -> u64 {
+        1_000 * u64::from(*self.dedup_window_seconds.get(&stream).unwrap_or(&DEDUP_WINDOW_SECONDS))
+    }
 }
 
 /// Where a stream keeps its history.

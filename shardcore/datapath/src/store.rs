@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadId, Reservations};
+use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadId, Reservations, RewriteStep};
 use felix_logstore::id::{Fsync, Run, ShardKey};
 use felix_logstore::limits::DEEP_BYTES;
 use felix_logstore::log::{Log, LogConfig, LogState};
@@ -61,8 +61,10 @@ pub struct StoreSettings {
     /// The default for streams that set none.
     pub retention: Retention,
     pub retain_every: Duration,
-    /// Bytes per second that a core reads or copies to compact cache, counter and group logs; 0 disables compaction.
+    /// Bytes per second that a core reads or copies to compact logs; 0 disables compaction.
     pub compact_bytes_per_sec: u64,
+    /// The keys that one pass over a compacted stream's log may hold.
+    pub compact_keys_max: usize,
     /// What a core sends to learners beyond the live write rate, and what it reads to find damage. 0 lifts the first limit
     /// and disables the second.
     pub rebuild_bytes_per_sec: u64,
@@ -135,6 +137,8 @@ pub enum PageReader {
     Standby(LogAt),
     /// The search for damage.
     Scrub,
+    /// The pass over a compacted stream's log on this volume.
+    Cleaner { volume: u16 },
     /// An upload or a backup.
     Tier { token: u64 },
 }
@@ -511,6 +515,11 @@ impl Store {
     pub fn transfer(&mut self, volume: u16, key: ShardKey, step: Step) {
         self.poll_due = true;
         self.engines[usize::from(volume)].transfer(key, step);
+    }
+
+    /// Starts a step of writing a compacted segment.
+    pub fn rewrite(&mut self, at: LogAt, step: RewriteStep) {
+        self.engine_for_work(at).rewrite(at.log, step);
     }
 
     /// Whether a page is being read for the shard.

@@ -3,6 +3,7 @@
 
 pub mod cache;
 pub mod commit;
+pub mod compact;
 pub mod counter;
 pub mod dedup;
 pub mod group;

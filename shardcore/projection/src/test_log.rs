@@ -36,6 +36,7 @@ impl TestLog {
             timestamp_ms: now_ms,
             producer,
             annotated: false,
+            kept: None,
         };
         let mut encoder = Encoder::new(head, Epoch(7), payloads.iter().map(Vec::len).sum());
         payloads.iter().for_each(|payload| encoder.push(now_ms, payload));

@@ -31,6 +31,7 @@ mod scenario;
 mod storage;
 pub mod storage_plan;
 mod subscriber;
+pub mod table;
 mod trace;
 pub mod volumes;
 mod wall;

@@ -14,6 +14,7 @@ use crate::queues::{self, QueuePlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
+use crate::table::{self, TablePlan};
 use crate::{pins, rough};
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
 
@@ -217,6 +218,7 @@ pub struct Plan {
     pub clock_errors_ms: Vec<(Tick, i64)>,
     pub growth: Option<GrowthPlan>,
     pub queue: Option<QueuePlan>,
+    pub table: Option<TablePlan>,
 }
 
 impl Plan {
@@ -243,6 +245,7 @@ impl Plan {
             clock_errors_ms: Vec::new(),
             growth: None,
             queue: None,
+            table: None,
         }
     }
 
@@ -306,6 +309,7 @@ impl Plan {
                 let mut plan =
                     Plan::without_pins(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
                 cluster_plan::add(&mut plan);
+                plan.leased &= plan.table.is_none();
                 return plan;
             }
             Kind::Memory => Plan::draw(seed),
@@ -318,6 +322,9 @@ impl Plan {
         };
         if (rough::FIRST_SEED..pins::FIRST_SEED).contains(&seed) {
             rough::add(&mut plan);
+        }
+        if table::SEEDS.contains(&seed) {
+            table::add(&mut plan);
         }
         plan
     }

@@ -4,7 +4,7 @@
 //! Not here: connections (`link`), running jobs (`worker`), the checks (`jobs`).
 
 mod jobs;
-mod link;
+pub(crate) mod link;
 mod producer;
 mod worker;
 

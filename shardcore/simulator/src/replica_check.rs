@@ -86,6 +86,7 @@ impl ReplicaCheck {
         shard
             .check_state(&actor)
             .and_then(|()| outputs.iter().try_for_each(|output| shard.check_output(&actor, output)))
+            .and_then(|()| shard.check_compaction(&actor))
             .map_err(|why| {
                 format!("{node}: {why}: {stored:?}, {histories:?}, {:.2000}", format!("{outputs:?}"))
             })
@@ -109,6 +110,11 @@ impl Shard {
         Ok(())
     }
 
+    fn check_compaction(&self, actor: &Actor<'_>) -> Verdict {
+        let committed = self.logs[0].committed_in.values().max().copied().unwrap_or_default();
+        require(actor.step.compacted <= committed, "records were compacted before they were committed")
+    }
+
     fn check_output(&mut self, actor: &Actor<'_>, output: &Output) -> Verdict {
         match output {
             Output::Disk(DiskOp::Append { log, batch }) => self.appended(actor, *log, batch),
@@ -130,7 +136,8 @@ impl Shard {
         if base < history.first().end || end > history.last().end || history.at(end) != batch.position() {
             return Ok(());
         }
-        let written = Written { end, digest: digest(batch)?, previous_term: history.at(base).term };
+        let Some(digest) = digest(batch)? else { return Ok(()) };
+        let written = Written { end, digest, previous_term: history.at(base).term };
         match self.logs[log].written.insert((batch.term, base), written) {
             Some(first) => {
                 require(first == written, "one term and offset name different batches or prefixes")
@@ -225,14 +232,15 @@ impl Actor<'_> {
     }
 }
 
-/// Covers everything that replicas must agree on. Epochs, lineages and checksums are local.
-fn digest(batch: &Batch) -> Result<u64, &'static str> {
+/// Covers everything that replicas must agree on. Epochs, lineages, checksums and sparse batches are local.
+fn digest(batch: &Batch) -> Result<Option<u64>, &'static str> {
     let Content::Records(bytes) = &batch.content else {
-        return Ok(u64::from(batch.content == Content::Start));
+        return Ok(Some(u64::from(batch.content == Content::Start)));
     };
     let stored = record::Batch::from_replica(bytes).map_err(|_| "a batch does not decode")?;
     let records: Vec<_> = stored.record_refs().map(|record| (record.timestamp_ms, record.payload)).collect();
-    Ok(HashState::default().hash_one((stored.head().kind, stored.head().producer, records)))
+    let digest = HashState::default().hash_one((stored.head().kind, stored.head().producer, records));
+    Ok(stored.head().kept.is_none().then_some(digest))
 }
 
 fn require(holds: bool, violation: &'static str) -> Verdict {

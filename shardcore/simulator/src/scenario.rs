@@ -24,6 +24,7 @@ use crate::history::Histories;
 use crate::plan::{Plan, ScheduledEvent};
 use crate::queues::Queue;
 use crate::replica_check::ReplicaCheck;
+use crate::table::Table;
 use crate::trace::Trace;
 use crate::world::Report;
 use felix_datapath::count::counters::Counter;
@@ -79,6 +80,7 @@ pub struct Scenario {
     control: Option<Control>,
     grower: Option<Grower>,
     queue: Option<Queue>,
+    table: Option<Table>,
     next_control: Option<Tick>,
     replica_check: ReplicaCheck,
     healing: Option<Healing>,
@@ -111,6 +113,7 @@ impl Scenario {
         let control = (plan.brokers > 1).then(|| Control::new(members, plan.leased));
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let queue = plan.queue.map(|queue| Queue::new(queue, &plan, machine, &mut rng));
+        let table = plan.table.map(|table| Table::new(table, &plan, machine, &mut rng));
         let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
         let shared = Shared {
             rng,
@@ -135,6 +138,7 @@ impl Scenario {
             control,
             grower,
             queue,
+            table,
             healing: None,
             health: HealthCheck::default(),
             clients,
@@ -150,6 +154,7 @@ impl Scenario {
         self.machines().any(has)
             || self.clients.iter().any(|client| client.addr == addr)
             || self.queue.as_ref().is_some_and(|queue| queue.has_address(addr))
+            || self.table.as_ref().is_some_and(|table| table.has_address(addr))
     }
 
     pub fn receive(&mut self, delivery: Delivery) {
@@ -158,6 +163,9 @@ impl Scenario {
         }
         if let Some(queue) = self.queue.as_mut().filter(|queue| queue.has_address(delivery.to)) {
             return queue.receive(self.now, delivery);
+        }
+        if let Some(table) = self.table.as_mut().filter(|table| table.has_address(delivery.to)) {
+            return table.receive(self.now, delivery);
         }
         let refused = self.broker_at(delivery.to).is_some_and(|to| to.is_down());
         if refused && let Some(from) = self.broker_at(delivery.from) {
@@ -201,6 +209,7 @@ impl Scenario {
             self.machines().filter_map(Broker::next).min(),
             self.next_control,
             self.queue.as_ref().and_then(|queue| queue.wake),
+            self.table.as_ref().and_then(|table| table.wake),
             self.next_storage(),
         ]
         .into_iter()
@@ -270,7 +279,7 @@ impl Scenario {
         if let Some(queue) = &mut self.queue {
             queue.step(net, &mut self.shared.around(self.now, &self.brokers[0].catalog, moving, false))?;
         }
-        Ok(())
+        self.step_table(net)
     }
 
     fn delete(&mut self, stream: usize) {
@@ -368,7 +377,9 @@ impl Scenario {
         if let Some(why) = self.ungrown().or_else(|| self.unconverged()).or_else(|| self.health.unhealed()) {
             return Some(why);
         }
-        if let Some(why) = self.queue.as_ref().and_then(Queue::unfinished) {
+        if let Some(why) =
+            self.queue.as_ref().and_then(Queue::unfinished).or_else(|| self.table.as_ref()?.unfinished())
+        {
             return Some(why);
         }
         for client in self.clients.iter().filter(|c| !c.dead) {
@@ -489,6 +500,7 @@ impl Scenario {
         report.proven_unstored += self.shared.model.proven_unstored;
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
         report.met.extend(self.queue.iter().flat_map(|queue| queue.jobs.met()));
+        report.met.extend(self.table.iter().flat_map(Table::met));
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);
         }

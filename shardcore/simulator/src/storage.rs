@@ -157,6 +157,7 @@ impl Storage {
             retention: self.plan.retention,
             retain_every: self.plan.retain_every,
             compact_bytes_per_sec: 64 << 20,
+            compact_keys_max: 64,
             rebuild_bytes_per_sec: 64 << 20,
             scrub_bytes_per_sec: 0,
             offload_after: Duration::from_secs(3_600),

@@ -84,6 +84,7 @@ fn defect(text: &str) -> Result<Defect, String> {
     let all = [
         &Defect::ALL[..],
         &Defect::CLUSTER,
+        &Defect::COMPACTION,
         &Defect::GROWTH,
         &Defect::QUEUES,
         &Defect::REPEATS,

@@ -34,6 +34,8 @@ use crate::tier::config::StoreConfig;
 
 /// Names the configuration file when no flag does.
 pub const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";
+/// Keeps the tables of a compaction pass at 50 MiB.
+const COMPACT_KEYS_MAX: usize = 1_600_000;
 
 /// Why there is no usable configuration.
 #[derive(Debug, thiserror::Error)]
@@ -168,6 +170,7 @@ impl Settings {
             },
             retain_every: Duration::from_millis(self.retention_check_ms),
             compact_bytes_per_sec: self.compaction_bytes_per_sec.0,
+            compact_keys_max: COMPACT_KEYS_MAX,
             rebuild_bytes_per_sec: self.rebuild_bytes_per_sec.0,
             scrub_bytes_per_sec: self.scrub_bytes_per_sec.0,
             offload_after: Duration::from_millis(self.offload_after_ms),

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::failpoint;
+use felix_wire::id::Offset;
 use object_store::PutMode;
 use object_store::path::Path;
 use tokio::task::JoinSet;
@@ -110,13 +111,14 @@ impl Archive {
                     .first()
                     .map(|batch| fingerprint(batch, at)),
             };
-            // A repair leaves a gap where the log had records.
-            if own.head().kind != BatchKind::Skip
-                && stored.is_some_and(|stored| stored != fingerprint(own, at))
-            {
+            // A repair or compaction leaves a gap where the log had records.
+            let (head, found) = (own.head(), fingerprint(own, at));
+            let is_gap = head.kind == BatchKind::Skip || head.kept.is_some() && found.is_none();
+            if !is_gap && stored.is_some_and(|stored| stored != found) {
                 return Ok(false);
             }
-            at = if has_records(own) { at + 1 } else { own.head().end().0.max(at + 1) };
+            let next = own.record_refs().map(|record| record.offset.0).find(|offset| *offset > at);
+            at = next.unwrap_or(head.end().0).max(at + 1);
         }
         Ok(end <= held.end)
     }
@@ -133,6 +135,7 @@ impl Archive {
         while end < until && failure.is_none() && (end == base.end || began.elapsed() < duration()) {
             let slot = limits.slot().await;
             let mut object = Packed::at(end, next.records_end);
+            object.continues_ms = (end > next.start).then_some(next.began_ms);
             // What was read before a failure is still worth committing.
             failure = object.fill(source, until, limits.settings).await.err();
             let Packed { mut extent, bytes, .. } = object;
@@ -141,6 +144,7 @@ impl Archive {
                 let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
                 extents.push(extent);
                 next.add_holes(&object.holes);
+                next.needs_end = next.needs_end.max(object.needs_end);
                 uploads.spawn_local(async move { bucket.upload(&path, bytes.into(), slot).await });
             }
             while let Some(uploaded) = uploads.try_join_next() {
@@ -160,6 +164,11 @@ impl Archive {
         }
         self.tidy.set(was_tidy);
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Records when the copy of a compacted stream begins.
+    pub async fn begin(&self, now_ms: u64) -> Result<()> {
+        self.commit(Manifest { began_ms: now_ms, ..(*self.manifest()).clone() }).await
     }
 
     /// Records that the offsets up to `until` are lost, so that readers get an error for them and uploads can continue.
@@ -285,6 +294,9 @@ struct Packed {
     holes: Holes,
     last: Option<u32>,
     records_end: u64,
+    needs_end: u64,
+    /// Set if it follows other objects: when their copy began, or 0.
+    continues_ms: Option<u64>,
 }
 
 impl Packed {
@@ -295,7 +307,30 @@ impl Packed {
             holes: Holes::default(),
             last: None,
             records_end,
+            needs_end: 0,
+            continues_ms: None,
         }
+    }
+
+    fn add(&mut self, batch: &Batch) -> Result<()> {
+        let (from, trace) = (Offset(self.extent.end), batch.trace().unwrap_or_default());
+        if trace.purged_end > from && self.continues_ms.is_some_and(|began_ms| began_ms < trace.clean_ms) {
+            return Err(Error::Conflict(
+                "compaction has removed tombstones that this backup lacks, so it would bring deleted keys back; start a \
+                 new backup with --name"
+                    .into(),
+            ));
+        }
+        // Compaction may have merged the batch with some that were copied before.
+        let overlaps = self.continues_ms.is_some() && has_records(batch) && batch.head().base < from;
+        let batch = &if overlaps { batch.suffix(from) } else { batch.clone() };
+        self.extent.add(batch);
+        self.holes.note(batch.head());
+        self.bytes.extend_from_slice(batch.bytes());
+        let last = batch.record_refs().last().filter(|_| has_records(batch));
+        self.records_end = last.map_or(self.records_end, |record| record.offset.0 + 1);
+        self.needs_end = self.needs_end.max(trace.needs_end.0);
+        Ok(())
     }
 
     async fn fill(&mut self, source: &impl Source, until: u64, size: UploadSettings) -> Result<()> {
@@ -307,10 +342,7 @@ impl Packed {
                 if self.extent.end < until
                     && (batch.head().base.0..batch.head().end().0).contains(&self.extent.end)
                 {
-                    self.extent.add(batch);
-                    self.holes.note(batch.head());
-                    self.bytes.extend_from_slice(batch.bytes());
-                    self.records_end = if has_records(batch) { self.extent.end } else { self.records_end };
+                    self.add(batch)?;
                 }
             }
             let added = |batch: &&Batch| from < self.extent.end && batch.head().end().0 == self.extent.end;

@@ -185,7 +185,6 @@ impl Leader {
         until: Option<u64>,
     ) -> Result<CopyProgress> {
         let held = tier.shard_offsets(self.core, self.shard).await?;
-        let until = until.unwrap_or(held.end).min(held.end);
         let claim = async |shard| {
             let dir = layout::shard(backup, shard);
             Archive::create(bucket, &dir, &self.source).await?;
@@ -205,9 +204,14 @@ impl Leader {
         if manifest.version == 0 || manifest.extents.is_empty() && manifest.start < held.start {
             archive.trim(held.start).await?;
         }
+        if manifest.extents.is_empty() && tier.routes.borrow().cluster.is_compacted(self.shard.stream) {
+            archive.begin(felix_runtime::clock::Clock::start().unix_micros() / 1_000).await?;
+        }
+        // Each key needs its latest record, even if that was appended after the backup began.
+        let until = || until.unwrap_or(held.end).min(held.end).max(archive.manifest().needs_end);
         // Cleaning first lets the append record that it is done, so the next step lists only new objects.
         archive.clean().await?;
-        match archive.append(&source, until).await {
+        match archive.append(&source, until().min(held.end)).await {
             // The next step starts at the new start, or reports the gap.
             Err(Error::TooOld(_)) if archive.manifest().extents.is_empty() => {}
             Err(gap @ Error::TooOld(_)) => {
@@ -216,7 +220,7 @@ impl Leader {
             result => result?,
         }
         archive.clean().await?;
-        Ok(CopyProgress { held: extent_of(&archive), until })
+        Ok(CopyProgress { held: extent_of(&archive), until: until() })
     }
 
     async fn repair(&self, tier: &Tier, found: &Salvaged, offsets: Range<u64>) -> Result<VerifyProgress> {

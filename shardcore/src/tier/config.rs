@@ -111,7 +111,7 @@ fn parse(text: &str, base: &Path, region: &str) -> Result<Vec<StoreConfig>, Stri
 impl Entry {
     /// Relative paths start at `base`.
     fn open(self, name: &str, base: &Path, region: &str) -> Result<StoreConfig, String> {
-        check_name(NameKind::Stream, name)
+        check_name(NameKind::Store, name)
             .map_err(|_| "a name has 1 to 128 letters, digits, `-`, `_` or `.`")?;
         let s3_settings = [&self.endpoint, &self.s3_region, &self.access_key_id, &self.secret_access_key];
         let for_s3 = s3_settings.iter().any(|value| value.is_some())
@@ -182,7 +182,7 @@ impl Entry {
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }
         if let Some(region) = &self.s3_region {
-            check_name(NameKind::Stream, region).map_err(|_| "`s3_region` must look like eu-west-1")?;
+            check_name(NameKind::Store, region).map_err(|_| "`s3_region` must look like eu-west-1")?;
             builder = builder.with_region(region);
         }
         if let Some(bulk) = self.bulk_delete {

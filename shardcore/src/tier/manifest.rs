@@ -40,6 +40,12 @@ pub struct Manifest {
     /// The number of the last move that has stopped all changes. It binds leaders that know of no higher number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub sealed: u64,
+    /// When the backup of a compacted stream began, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub began_ms: u64,
+    /// Compaction has removed records from these offsets for later ones, which lie below this offset.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub needs_end: u64,
     pub extents: Vec<Extent>,
     /// Dropped, and perhaps not deleted yet.
     pub garbage: Vec<Extent>,

@@ -1,8 +1,10 @@
 //! Tenants, namespaces, streams, caches and their changes.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Growth, Revision, Tier, is_default};
+use super::{Cleanup, Growth, Revision, Tier, is_default};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -101,6 +103,11 @@ pub struct Stream {
     pub routing: Option<KeyRouting>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cleanup: Cleanup,
+    /// The configs that Kafka clients have set, other than those of retention and cleanup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kafka_configs: BTreeMap<String, String>,
     /// Each time that shards were added, oldest first. `shards` includes those that are still being added.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growth: Vec<Growth>,
@@ -151,6 +158,11 @@ pub struct StreamCreate {
     pub routing: Option<KeyRouting>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cleanup: Cleanup,
+    /// The configs that Kafka clients have set, other than those of retention and cleanup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kafka_configs: BTreeMap<String, String>,
     /// The `growth` of the stream that `tier.restore` copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growth: Vec<Growth>,
@@ -175,10 +187,14 @@ pub struct StreamPatch {
     pub dedup_window_seconds: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cleanup: Option<Cleanup>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka_configs: Option<BTreeMap<String, String>>,
     /// Starts adding shards up to this count. The stream's `growth` shows the progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<u32>,
-    /// Add shards even if the stream has commits. An entity that moves to a new shard starts without state.
+    /// Add shards even if the stream has commits or is compacted. An entity that moves to a new shard leaves its state behind.
     #[serde(default, skip_serializing_if = "is_default")]
     pub accept_state_loss: bool,
 }

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Retention;
+use super::{ConfigChanges, is_default};
 
-/// The cache in which each tenant's Kafka consumer groups are stored. Users cannot create names that start with `_`.
+/// The cache in which each tenant's Kafka consumer groups are stored. Users cannot create namespaces that start with `_`.
 pub const KAFKA_NAMESPACE: &str = "__kafka";
 /// See [`KAFKA_NAMESPACE`].
 pub const KAFKA_GROUPS_CACHE: &str = "groups";
@@ -42,6 +43,12 @@ pub struct TopicRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<u64>,
     pub change: TopicChange,
+    /// For a creation or an alteration: the configs other than retention limits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub configs: ConfigChanges,
+    /// The configs that are not named return to their defaults.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replaces_configs: bool,
 }
 
 /// See [`TopicRequest`].

@@ -1,7 +1,9 @@
 //! Names of resources and nodes. Checked where something is created, never on look-up.
 
-/// Longest tenant, namespace, stream or cache name, in bytes.
+/// Longest tenant, namespace or cache name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
+/// Longest stream name, in bytes: Kafka's limit for topics.
+pub const STREAM_NAME_BYTES_MAX: usize = 249;
 /// Longest node id, in bytes: the length limit of a DNS name, which a peer certificate must carry.
 pub const NODE_ID_BYTES_MAX: usize = 253;
 
@@ -40,21 +42,32 @@ pub enum NameError {
     TooLong { kind: NameKind, len: usize, max: usize },
     #[error("invalid {kind}: the first character must be a letter or a digit")]
     FirstCharacter { kind: NameKind },
+    #[error("invalid {kind}: it cannot be `.` or `..`")]
+    Dots { kind: NameKind },
     #[error("invalid {kind}: the character at byte {at} is not allowed (use {allowed})")]
     Character { kind: NameKind, at: usize, allowed: &'static str },
 }
 
-/// Accepts 1 to 128 ASCII letters, digits, `-`, `_`, `.`, the first a letter or digit.
+/// Accepts 1 to 128 ASCII letters, digits, `-`, `_`, `.`, the first a letter or digit. Like a Kafka topic, a stream
+/// may have 249 and start with any of them.
 pub fn check_name(kind: NameKind, name: &str) -> Result<(), NameError> {
-    check_length(kind, name, NAME_BYTES_MAX)?;
+    check_length(kind, name, if kind == NameKind::Stream { STREAM_NAME_BYTES_MAX } else { NAME_BYTES_MAX })?;
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     if let Some(at) = name.bytes().position(|b| !allowed(b)) {
         return Err(NameError::Character { kind, at, allowed: "letters, digits, '-', '_' and '.'" });
     }
-    if !name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric()) {
-        return Err(NameError::FirstCharacter { kind });
+    match kind {
+        NameKind::Stream if matches!(name, "." | "..") => Err(NameError::Dots { kind }),
+        NameKind::Stream => Ok(()),
+        _ if name.starts_with(|first: char| first.is_ascii_alphanumeric()) => Ok(()),
+        _ => Err(NameError::FirstCharacter { kind }),
     }
-    Ok(())
+}
+
+/// Whether a name is valid for every kind of resource, and so for the streams of every release.
+#[must_use]
+pub fn is_short_name(name: &str) -> bool {
+    check_name(NameKind::Cache, name).is_ok()
 }
 
 /// Accepts 1 to 253 lowercase letters, digits, `-`, `.`, `_`.
@@ -84,7 +97,7 @@ mod tests {
 
     #[test]
     fn names_of_the_allowed_alphabet_pass_up_to_the_limit() {
-        for name in ["a", "0", "A.b-c_d", "orders", &"x".repeat(128)] {
+        for name in ["a", "0", "A.b-c_d", "orders", "_schemas", "-x", "...", &"x".repeat(249)] {
             assert_eq!(check_name(NameKind::Stream, name), Ok(()), "{name}");
         }
         for id in ["broker-0", "a.b_c", "_x", &"n".repeat(253)] {
@@ -105,6 +118,9 @@ mod tests {
                 matches!(check_name(kind, name), Err(NameError::Character { at: a, .. }) if a == at),
                 "{name}"
             );
+        }
+        for name in [".", "..", "a/b", &"x".repeat(250)] {
+            assert!(check_name(NameKind::Stream, name).is_err(), "{name}");
         }
         assert!(matches!(check_node_id("Broker"), Err(NameError::Character { at: 0, .. })));
         assert!(matches!(check_node_id(&"n".repeat(254)), Err(NameError::TooLong { len: 254, .. })));

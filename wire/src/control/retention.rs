@@ -59,7 +59,7 @@ impl StreamView {
             })
         };
         StreamView {
-            effective_retention: strictest(stream.retention),
+            effective_retention: strictest(stream.active_retention()),
             default_retention: strictest(Retention::default()),
             stream,
             copies: None,

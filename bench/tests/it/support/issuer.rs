@@ -140,6 +140,8 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         revision: Default::default(),
         incarnation: 1,
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     };
     let assignment = Assignment {
         key: AssignmentKey {

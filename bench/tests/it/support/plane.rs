@@ -168,6 +168,8 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         tier: None,
         growth: Vec::new(),
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     }
 }
 

@@ -14,6 +14,7 @@ fn head() -> SegmentHead {
         size_bytes: 1 << 20,
         ceiling: Offset(65_536),
         policy: Fsync::Periodic,
+        compacted: None,
         before: Some(SegmentEnd {
             segment: SegmentSeq(8),
             offset: Offset(1_000),

@@ -217,9 +217,9 @@ fn a_sound_volume_a_locked_one_and_a_newer_format_are_left_alone() {
     assert_eq!(run(&dir, false).unwrap().logs, []);
     assert!(dir.contents() == before);
 
-    change(&find(&dir, 0).0, 8, |bytes| (bytes[0], bytes[4]) = (2, !bytes[4]), 8);
+    change(&find(&dir, 0).0, 8, |bytes| (bytes[0], bytes[4]) = (3, !bytes[4]), 8);
     let before = dir.contents();
-    assert!(matches!(run(&dir, false), Err(RepairError::Version { version: 2, .. })));
+    assert!(matches!(run(&dir, false), Err(RepairError::Version { version: 3, .. })));
     let lock = fs::File::open(dir.0.join(names::LOCK)).unwrap();
     lock.lock_shared().unwrap();
     assert!(matches!(run(&dir, false), Err(RepairError::Inspect(InspectError::InUse { .. }))));

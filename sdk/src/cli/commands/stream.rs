@@ -2,6 +2,7 @@
 
 mod abandon;
 pub(super) mod backup;
+mod compaction;
 mod grow;
 pub(super) mod positions;
 mod relocate;
@@ -16,13 +17,14 @@ use std::ops::Range;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_wire::control::{
-    ClusterLoad, Consistency, DEFAULT_STORE, Delivery, KeyRouting, ResourceKind, Retention, Stream,
-    StreamCreate, StreamKind, StreamPatch, StreamView, Tier,
+    Cleanup, CleanupPolicy, ClusterLoad, Consistency, DEFAULT_STORE, Delivery, KeyRouting, ResourceKind,
+    Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView, Tier,
 };
 use felix_wire::input::{self, TimeUnit};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
+use self::compaction::CompactionArgs;
 use super::redundancy::Requested;
 use super::served::wait_until_served;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
@@ -38,8 +40,17 @@ const SHARDS_AT_ONCE: usize = 256;
 /// The most streams that a listing gets sizes for.
 const LISTED_MAX: u32 = 100_000;
 /// What `stream create` prints for people; `stream info` has the rest.
-const CREATED_FIELDS: [&str; 8] =
-    ["stream", "shards", "durable", "copies", "consistency", "effective_retention", "region", "tier"];
+const CREATED_FIELDS: [&str; 9] = [
+    "stream",
+    "shards",
+    "durable",
+    "copies",
+    "consistency",
+    "cleanup",
+    "effective_retention",
+    "region",
+    "tier",
+];
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -134,13 +145,16 @@ pub struct SetArgs {
     /// Add shards up to this count, keeping each key's records in order. This cannot be undone
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
-    /// Add shards although the stream has commits. An entity that moves to a new shard starts without state
+    /// Add shards although the stream has commits or is compacted. A key that moves leaves its state in the old shard
     #[arg(long, requires = "shards")]
     accept_state_loss: bool,
     /// Return at once instead of waiting for the new shards to accept records
     #[arg(long, requires = "shards")]
     no_wait: bool,
-    /// Skip the confirmation prompt of a lower retention limit
+    /// Stop compacting the stream. It then keeps every record, unless you give a retention limit
+    #[arg(long, conflicts_with = "compact")]
+    no_compact: bool,
+    /// Skip the confirmation prompt of a lower retention limit, or of --compact
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -187,6 +201,8 @@ struct MutableArgs {
     /// Delivery guarantee (recorded, not enforced)
     #[arg(long, value_enum)]
     delivery: Option<DeliveryArg>,
+    #[command(flatten)]
+    compaction: CompactionArgs,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -295,6 +311,10 @@ impl MutableArgs {
         }
     }
 
+    fn cleanup(&self, held: Cleanup, stops: bool) -> Outcome<Cleanup> {
+        self.compaction.cleanup(held, self.names_retention(), stops)
+    }
+
     fn names_retention(&self) -> bool {
         self.retention_age.is_some() || self.retention_bytes.is_some()
     }
@@ -353,7 +373,9 @@ impl Verb {
                 let path = [&all[..], &[&stream]].concat();
                 context.format.one(&details(context.format, &api.get(&path).map_err(no_stream(&stream))?))
             }
-            Verb::Create(args) => {
+            Verb::Create(mut args) => {
+                args.durable |= args.mutable.compaction.compact;
+                let cleanup = args.mutable.cleanup(Cleanup::default(), false)?;
                 args.mutable.check_retention(args.durable)?;
                 args.mutable.warn_of_bare_ages();
                 let requested = Requested {
@@ -361,10 +383,12 @@ impl Verb {
                     consistency: args.mutable.consistency.map(Into::into),
                     durable: args.durable,
                 };
-                let create =
-                    |factor, consistency| api.post::<StreamView>(&all, &args.body(factor, consistency));
+                let create = |factor, consistency| {
+                    api.post::<StreamView>(&all, &args.body(factor, consistency, cleanup))
+                };
                 let path = [&all[..], &[&args.stream]].concat();
                 let response = requested.create(&api, &path, create).map_err(no_namespace)?;
+                compaction::check_applied(&response.document.stream, cleanup)?;
                 warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
@@ -377,17 +401,8 @@ impl Verb {
             }
             Verb::Set(args) => {
                 let path = [&all[..], &[&args.stream]].concat();
-                let held: StreamView = api.get(&path).map_err(no_stream(&args.stream))?;
-                args.mutable.check_retention(held.stream.durable)?;
-                args.mutable.warn_of_bare_ages();
-                let patch = args.body(&held.stream)?;
-                retention::review(context, &held, &patch, args.yes)?;
-                let mut view: StreamView = api.patch(&path, &patch)?;
-                if let Some(shards) = args.shards {
-                    view = grow::follow(&api, &path, view, shards, args.no_wait)?;
-                    grow::extend_groups(&context.settings, &held.stream, &view.stream);
-                }
-                context.format.one(&details(context.format, &view))
+                let held = api.get(&path).map_err(no_stream(&args.stream))?;
+                args.run(context, &api, &path, &held)
             }
             Verb::Backup(args) => args.run(context, &api),
             Verb::Backups(args) => args.run(context, &api),
@@ -402,6 +417,22 @@ impl Verb {
                 Ok(())
             }
         }
+    }
+}
+
+impl SetArgs {
+    fn run(&self, context: &Context, api: &Api, path: &[&str], held: &StreamView) -> Outcome {
+        self.mutable.check_retention(held.stream.durable)?;
+        self.mutable.warn_of_bare_ages();
+        let patch = self.body(&held.stream)?;
+        retention::review(context, held, &patch, self.yes)?;
+        let mut view: StreamView = api.patch(path, &patch)?;
+        compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
+        if let Some(shards) = self.shards {
+            view = grow::follow(api, path, view, shards, self.no_wait)?;
+            grow::extend_groups(&context.settings, &held.stream, &view.stream);
+        }
+        context.format.one(&details(context.format, &view))
     }
 }
 
@@ -457,7 +488,13 @@ fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
             format!("{:?}", stream.consistency),
             format!("{:?}", stream.delivery),
             stream.durable.to_string(),
-            shown(stream.retention, view.effective_retention),
+            match stream.cleanup.policy {
+                CleanupPolicy::Delete => shown(stream.retention, view.effective_retention),
+                CleanupPolicy::Compact => "compact".to_owned(),
+                CleanupPolicy::CompactDelete => {
+                    format!("compact,{}", shown(stream.retention, view.effective_retention))
+                }
+            },
         ];
         if let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped) {
             let state = match &tier.moving {
@@ -510,6 +547,9 @@ fn details(format: Format, view: &StreamView) -> Value {
     if format == Format::Table {
         document["copies"] = copies(view.copies, view.stream.replication_factor).into();
         document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
+        if view.stream.cleanup != Cleanup::default() {
+            document["cleanup"] = compaction::describe(view.stream.cleanup).into();
+        }
         if !view.stream.growth.is_empty() {
             document["growth"] = grow::describe(&view.stream).into();
         }
@@ -526,13 +566,15 @@ fn details(format: Format, view: &StreamView) -> Value {
 }
 
 impl CreateArgs {
-    fn body(&self, replication_factor: u32, consistency: Consistency) -> StreamCreate {
+    fn body(&self, replication_factor: u32, consistency: Consistency, cleanup: Cleanup) -> StreamCreate {
         StreamCreate {
             stream: self.stream.clone(),
             kind: StreamKind::Stream,
             shards: self.shards,
             replication_factor,
-            retention: self.mutable.retention(Retention::default()),
+            retention: self.mutable.retention(compaction::kept_limits(None, cleanup)),
+            cleanup,
+            kafka_configs: BTreeMap::new(),
             consistency,
             delivery: self.mutable.delivery.map_or(Delivery::AtLeastOnce, Into::into),
             durable: self.durable,
@@ -551,9 +593,22 @@ impl SetArgs {
         if tier.is_some() && self.mutable.tier.is_none() && held.stores().next().is_none() {
             return Err(Failure::usage("the stream has no tier; choose a store with --tier"));
         }
+        let mut cleanup = self.mutable.cleanup(held.cleanup, self.no_compact)?;
+        let limits = self.mutable.retention(compaction::kept_limits(Some(held), cleanup));
+        if cleanup.policy == CleanupPolicy::Compact
+            && held.cleanup.policy == CleanupPolicy::Delete
+            && limits.effective(Retention::default()) != Retention::default()
+        {
+            // The limits that the stream already has stay in force.
+            cleanup.policy = CleanupPolicy::CompactDelete;
+        }
+        let names_cleanup = cleanup != held.cleanup || self.mutable.compaction.compact || self.no_compact;
         let patch = StreamPatch {
             tier,
-            retention: self.mutable.names_retention().then(|| self.mutable.retention(held.retention)),
+            retention: (self.mutable.names_retention() || cleanup.policy != held.cleanup.policy)
+                .then_some(limits),
+            cleanup: names_cleanup.then_some(cleanup),
+            kafka_configs: None,
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
             durable: None,
@@ -576,6 +631,7 @@ mod tests {
     #[test]
     fn retention_is_for_streams_on_disk() {
         let none = MutableArgs {
+            compaction: CompactionArgs::default(),
             dedup_window: None,
             retention_age: None,
             retention_bytes: None,

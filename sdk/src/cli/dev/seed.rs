@@ -87,6 +87,8 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         tier: None,
         growth: Vec::new(),
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }

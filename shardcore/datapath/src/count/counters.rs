@@ -131,6 +131,8 @@ counters! {
     LogRetiredBytes Counter "log_segments_retired_bytes" "File bytes of removed segments.";
     LogCompactedBytes Counter "log_compacted_bytes" "Bytes rewritten by compaction.";
     LogCompactedSegments Counter "log_compacted_segments" "Segments removed by compaction.";
+    LogCompactionPasses Counter "log_compaction_passes" "Completed passes over the logs of compacted streams.";
+    LogCompactionFailures Counter "log_compaction_failures" "Such passes that failed for lack of space or a disk error.";
     LogsCompacting Gauge "log_compacting" "Logs that need compaction.";
     LogUnansweredEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
     LogUnanswered Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";

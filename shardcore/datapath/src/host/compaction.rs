@@ -73,7 +73,7 @@ impl Compaction {
 }
 
 /// The time allowed for moving `bytes`.
-fn time_for(bytes: u64, bytes_per_sec: u64) -> Duration {
+pub(super) fn time_for(bytes: u64, bytes_per_sec: u64) -> Duration {
     let nanos = u128::from(bytes.max(STEP_BYTES_MIN)) * 1_000_000_000 / u128::from(bytes_per_sec.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
@@ -90,7 +90,7 @@ impl Hosts {
     }
 
     pub(super) fn find_logs_to_compact(&mut self, env: &Env) {
-        if self.compaction.ended || self.compact_bytes_per_sec() == 0 || env.now < self.compaction.next_look {
+        if !self.may_compact() || env.now < self.compaction.next_look {
             return;
         }
         self.compaction.next_look = env.now + LOOK_EVERY;
@@ -105,7 +105,8 @@ impl Hosts {
                 self.compaction.add((*id, LogRole::Groups), env.now);
             }
         }
-        env.counters.set(Counter::LogsCompacting, self.compaction.too_long.len() as u64);
+        env.counters
+            .set(Counter::LogsCompacting, (self.compaction.too_long.len() + self.cleaner.backlog()) as u64);
     }
 
     /// Takes one step in one log, if a step is due.
@@ -145,6 +146,10 @@ impl Hosts {
         };
         count(figures, env);
         Some(step)
+    }
+
+    pub(super) fn may_compact(&self) -> bool {
+        !self.compaction.ended && self.compact_bytes_per_sec() > 0
     }
 
     fn compact_bytes_per_sec(&self) -> u64 {

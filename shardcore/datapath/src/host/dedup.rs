@@ -13,8 +13,6 @@ use crate::id::Resource;
 use crate::projection::dedup::{ID_BYTES, IDS_MAX, IdWindow};
 use crate::snapshot::StreamRoute;
 
-const WINDOW_SECONDS_DEFAULT: u32 = 600;
-
 impl Hosts {
     pub(super) fn bound_ids(&mut self, env: &Env) {
         let leaders = self.all.values_mut().filter_map(|host| match &mut host.machine {
@@ -51,11 +49,10 @@ impl Hosts {
 
 /// The time of the oldest id to keep, by the clock that stamps the shard's log.
 fn window_start_ms(route: &StreamRoute, env: &Env) -> u64 {
-    let seconds = env.routes.cluster.dedup_window_seconds.get(&route.uid).unwrap_or(&WINDOW_SECONDS_DEFAULT);
     // As with retention, a step of the wall clock must not expire a stream's ids early.
     let now_ms =
         if route.resource == Resource::Cache { env.steady_ms } else { env.unix_ms.min(env.steady_ms) };
-    now_ms.saturating_sub(u64::from(*seconds) * 1_000)
+    now_ms.saturating_sub(env.routes.cluster.dedup_window_ms(route.uid))
 }
 
 /// The highest limit per holder that keeps their total within `budget`.

@@ -21,6 +21,8 @@ pub struct ReplicaStep {
     pub stored: [VoterState; LOGS],
     pub histories: [History; LOGS],
     pub committed: [Offset; LOGS],
+    /// How far the first log is compacted.
+    pub compacted: Offset,
     pub outputs: Vec<Output>,
 }
 
@@ -34,7 +36,8 @@ impl Hosts {
         let (steps, replica) = (self.replicas.steps.as_mut()?, &self.replicas.all[slot]);
         let (protocol, store) = (replica.protocol.as_ref()?, self.shared.store.as_ref()?);
         let outputs = Some(Vec::from_iter(outputs)).filter(|outputs| !outputs.is_empty())?;
-        let [first, second] = replica.files.as_ref()?.logs.map(|at| Some(store.log(at)?.replica()?.voter));
+        let logs = replica.files.as_ref()?.logs;
+        let [first, second] = logs.map(|at| Some(store.log(at)?.replica()?.voter));
         steps.push(ReplicaStep {
             shard: unsalted(replica.route.logs[0]),
             salt: replica.route.salt,
@@ -42,6 +45,7 @@ impl Hosts {
             stored: [first?, second?],
             histories: std::array::from_fn(|log| protocol.history(log).clone()),
             committed: std::array::from_fn(|log| protocol.committed(log)),
+            compacted: store.log(logs[0])?.cleaned().end(),
             outputs,
         });
         Some(())

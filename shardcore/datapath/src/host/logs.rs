@@ -142,6 +142,7 @@ impl Hosts {
                     job.transfer.complete(result, env.now);
                 }
             }
+            Event::Rewritten { result, .. } => self.cleaner_wrote(volume, result, env),
             Event::Space { writes } => {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
             }
@@ -209,6 +210,9 @@ impl Hosts {
         if let PageReader::Tier { token } = page.reader {
             let page = Some(self.page_for_tier(page.shard, read));
             return self.shared.to_tier.push_back(ToTier::Page { token, page });
+        }
+        if let PageReader::Cleaner { volume } = page.reader {
+            return self.cleaner_page(volume, read, env);
         }
         if matches!(page.reader, PageReader::Scrub) {
             return self.replicas.scrub.page_read(read.unwrap_or_default());

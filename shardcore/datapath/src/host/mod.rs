@@ -3,6 +3,7 @@
 //! Invariants: `serve` alone decides that a shard may serve a request, and `commit` alone that a write is committed.
 //! Not here: what a request does (`shard`), who sent it (`turn`).
 
+mod cleaner;
 mod commit;
 mod compaction;
 mod confirm;
@@ -100,6 +101,7 @@ pub struct Hosts {
     /// Group members of the streams whose shard 0 is here.
     members: Leases,
     compaction: Compaction,
+    cleaner: cleaner::Cleaner,
     next_retention: Tick,
     /// The bytes written to segments when retention last ran.
     retained_at_bytes: u64,
@@ -166,6 +168,9 @@ impl Hosts {
         self.run_timers(env);
         self.run_caches(env);
         self.run_compaction(env);
+        if !self.cleaner.is_idle() {
+            self.run_cleaner(env);
+        }
         opened |= self.run_replicas(env);
         if !self.shared.switching.is_empty() {
             self.report_boundaries(env);
@@ -221,6 +226,7 @@ impl Hosts {
             self.shared.groups_due,
             self.members.next_deadline(),
             self.compaction.due(),
+            self.cleaner.due(),
             self.replicas.next_timeout(),
             self.next_transfer_timeout(),
         ]

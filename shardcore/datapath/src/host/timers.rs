@@ -66,6 +66,7 @@ impl Hosts {
         self.save_snapshots(Some(env.now));
         self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
         self.sweep_tiers(env);
+        self.find_streams_to_compact(env);
         self.find_logs_to_compact(env);
         self.next_idle_sweep = env.now + pause;
         self.shared.active = false;

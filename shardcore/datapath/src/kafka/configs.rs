@@ -1,9 +1,8 @@
 //! The configs of topics and brokers. Scope: functions.
 //! Invariants: a config is refused if it is unknown, or promises something that Felix does not do; a description has the
-//! values that are in effect.
+//! values that were set, and otherwise those in effect.
 
-use felix_logstore::retention::Retention as Limits;
-use felix_wire::control::Retention;
+use felix_wire::control::{Cleanup, CleanupPolicy, ConfigChanges, Retention};
 use felix_wire::input::excerpt;
 use felix_wire::kafka::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
@@ -15,6 +14,8 @@ use super::login::Client;
 use super::request::Step;
 use super::topics::Failure;
 use super::{Cx, dedup_by_key, metadata};
+use crate::cluster::{DIRTY_RATIO, SEGMENT_MS, TopicSettings};
+use crate::snapshot::StreamRoute;
 
 /// Kafka's resource types, config sources and config types.
 pub(super) const TOPIC: i8 = 2;
@@ -24,21 +25,24 @@ const FROM_DEFAULT: i8 = 5;
 const BOOLEAN: i8 = 1;
 const STRING: i8 = 2;
 const LONG: i8 = 5;
+const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
 /// A retention limit that overrides the broker's default and is never reached.
 const UNLIMITED: u64 = i64::MAX as u64 / 1_000;
 const NEVER: &str = "9223372036854775807";
 
-/// Numbers that only tune Kafka's storage, or apply only to compaction.
-const TUNING: [&str; 11] = [
-    "delete.retention.ms",
+/// The longest value that is stored.
+const VALUE_BYTES_MAX: usize = 256;
+
+/// Numbers that only tune Kafka's storage.
+const TUNING: [&str; 10] = [
+    "compression.gzip.level",
+    "compression.lz4.level",
+    "compression.zstd.level",
     "file.delete.delay.ms",
     "index.interval.bytes",
     "local.retention.bytes",
     "local.retention.ms",
-    "max.compaction.lag.ms",
-    "min.cleanable.dirty.ratio",
-    "min.compaction.lag.ms",
     "segment.bytes",
     "segment.index.bytes",
     "segment.jitter.ms",
@@ -50,8 +54,7 @@ struct Choice {
     values: &'static [&'static str],
 }
 
-const CHOICES: [Choice; 12] = [
-    Choice { name: "cleanup.policy", values: &["delete"] },
+const CHOICES: [Choice; 11] = [
     Choice {
         name: "compression.type",
         values: &["uncompressed", "producer", "gzip", "snappy", "lz4", "zstd"],
@@ -68,9 +71,16 @@ const CHOICES: [Choice; 12] = [
     Choice { name: "unclean.leader.election.enable", values: &["false", "true"] },
 ];
 
-/// Applies one config to a topic with this many replicas. Without a value it returns to the broker's default.
+/// The configs of one request about one topic.
+#[derive(Default)]
+pub(super) struct Wanted {
+    pub retention: Retention,
+    pub configs: ConfigChanges,
+}
+
+/// Adds one config of a topic with this many replicas. Without a value it returns to the broker's default.
 pub(super) fn apply(
-    retention: &mut Retention,
+    Wanted { retention, configs }: &mut Wanted,
     name: &str,
     value: Option<&str>,
     replicas: u32,
@@ -92,17 +102,37 @@ pub(super) fn apply(
         Ok(_) => Err(refusal(&format!("Felix supports at most {max} for this topic"))),
         Err(_) => Err(refusal("expected a number")),
     };
+    let at_least = |min: i64| match value.map_or(Ok(min), str::parse::<i64>) {
+        Ok(number) if number >= min => Ok(()),
+        _ => Err(refusal(&format!("expected a whole number of at least {min}"))),
+    };
+    let can_store = cx.core.env.routes.cluster.compaction;
     match name {
-        "retention.ms" => retention.max_age_seconds = limit(1_000, default.age_ms)?,
-        "retention.bytes" => retention.max_size_bytes = limit(1, default.bytes)?,
+        _ if value.is_some_and(|value| value.len() > VALUE_BYTES_MAX) => {
+            return Err(refusal("the value is too long"));
+        }
+        "retention.ms" => return limit(1_000, default.age_ms).map(|own| retention.max_age_seconds = own),
+        "retention.bytes" => return limit(1, default.bytes).map(|own| retention.max_size_bytes = own),
+        "cleanup.policy" => match CleanupPolicy::from_kafka(value.unwrap_or("delete")) {
+            None => return Err(refusal("expected delete, compact or both")),
+            Some(policy) if policy.compacts() && !can_store => {
+                return Err(refusal("upgrade all brokers, then run `felix cluster upgrade finish`"));
+            }
+            Some(_) => {}
+        },
+        "delete.retention.ms" | "min.compaction.lag.ms" => at_least(0)?,
+        "max.compaction.lag.ms" | "segment.ms" => at_least(1)?,
+        "min.cleanable.dirty.ratio" => {
+            if value.is_some_and(|value| !value.parse().is_ok_and(|ratio: f64| (0.0..=1.0).contains(&ratio)))
+            {
+                return Err(refusal("expected a number from 0 to 1"));
+            }
+        }
         "max.message.bytes" => at_most(BATCH_BYTES_MAX as f64)?,
         "min.insync.replicas" => at_most(majority(replicas).into())?,
         "message.format.version"
         | "leader.replication.throttled.replicas"
         | "follower.replication.throttled.replicas" => {}
-        "segment.ms" | "compression.gzip.level" | "compression.lz4.level" | "compression.zstd.level" => {
-            at_most(f64::INFINITY)?
-        }
         _ if TUNING.contains(&name) => at_most(f64::INFINITY)?,
         _ => {
             let Choice { values, .. } =
@@ -112,7 +142,18 @@ pub(super) fn apply(
             }
         }
     }
+    configs.extend(can_store.then(|| (name.to_owned(), value.map(str::to_owned))));
     Ok(())
+}
+
+/// A topic's settings as this broker knows them.
+pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
+    cx.core.env.routes.cluster.topics.get(&route.uid).cloned().unwrap_or_else(|| {
+        let own = route.log.unwrap_or_default();
+        let retention =
+            Retention { max_age_seconds: own.age_ms.map(|ms| ms / 1_000), max_size_bytes: own.bytes };
+        TopicSettings { retention, ..TopicSettings::default() }
+    })
 }
 
 pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
@@ -122,7 +163,7 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
         let name = &resource.resource_name;
         let configs = match resource.resource_type {
             TOPIC => client.topic(name, None, cx).map(|route| {
-                of_topic(route.get().log.unwrap_or_default(), metadata::replicas(Some(route.get()), cx), cx)
+                of_topic(&settings_of(route.get(), cx), metadata::replicas(Some(route.get()), cx), cx)
             }),
             BROKER if metadata::is_broker(name, cx) => Ok(of_broker(cx)),
             _ => Ok(Vec::new()),
@@ -141,16 +182,39 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
     Step::respond(response)
 }
 
-/// The configs of a topic with these limits of its own.
-pub(super) fn of_topic(own: Limits, replicas: u32, cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
+/// The configs of a topic, by name.
+pub(super) fn of_topic(
+    own: &TopicSettings,
+    replicas: u32,
+    cx: &Cx<'_>,
+) -> Vec<DescribeConfigsResourceResult> {
+    let TopicSettings { cleanup, retention, kafka_configs, .. } = own;
     let default = cx.core.env.limits.kafka.retention;
-    let mut all = Vec::from_iter(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
+    let source = |is_own: bool| if is_own { FROM_TOPIC } else { FROM_DEFAULT };
+    let time = |name, own: Option<u64>, default: u64| {
+        let ms = Some(own.unwrap_or(default)).filter(|ms| *ms < Retention::UNLIMITED);
+        config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(own.is_some()))
+    };
+    let mut all = vec![
+        config("cleanup.policy", cleanup.policy.as_kafka())
+            .with_config_source(source(cleanup.policy.compacts())),
+        time("delete.retention.ms", cleanup.tombstone_retention_ms, Cleanup::DAY_MS),
+        time("max.compaction.lag.ms", cleanup.max_lag_ms, Cleanup::DAY_MS),
+        time("min.compaction.lag.ms", cleanup.min_lag_ms, 0),
+        limit("retention.bytes", retention.max_size_bytes, default.bytes),
+        limit("retention.ms", retention.max_age_seconds.map(|own| own.saturating_mul(1_000)), default.age_ms),
+    ];
+    all.extend(kafka_configs.iter().map(|(name, value)| config(name, value).with_config_source(FROM_TOPIC)));
+    all.extend(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
     all.extend([
         config("max.message.bytes", BATCH_BYTES_MAX),
+        config("min.cleanable.dirty.ratio", DIRTY_RATIO),
         config("min.insync.replicas", majority(replicas)),
-        limit("retention.bytes", own.bytes, default.bytes),
-        limit("retention.ms", own.age_ms, default.age_ms),
+        config("segment.ms", SEGMENT_MS),
     ]);
+    // The first of each name stays.
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all.dedup_by(|later, first| later.name == first.name);
     all
 }
 
@@ -171,21 +235,23 @@ fn of_broker(cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
     all.map(|config| config.with_read_only(true)).into()
 }
 
-fn config(name: &'static str, value: impl ToString) -> DescribeConfigsResourceResult {
+fn config(name: &str, value: impl ToString) -> DescribeConfigsResourceResult {
     let value = value.to_string();
     let kind = match () {
         () if name.ends_with("cleanup.policy") => LIST,
+        () if name.ends_with(".ratio") => DOUBLE,
         () if value.parse::<bool>().is_ok() => BOOLEAN,
         () if value.parse::<i64>().is_ok() => LONG,
         () => STRING,
     };
-    let config =
-        DescribeConfigsResourceResult::default().with_name(name.into()).with_value(Some(value.into()));
+    let config = DescribeConfigsResourceResult::default()
+        .with_name(name.to_owned().into())
+        .with_value(Some(value.into()));
     config.with_config_source(FROM_DEFAULT).with_config_type(kind)
 }
 
 fn limit(name: &'static str, own: Option<u64>, default: Option<u64>) -> DescribeConfigsResourceResult {
-    config(name, own.or(default).filter(|value| *value < UNLIMITED).map_or(-1, u64::cast_signed))
+    config(name, own.or(default).filter(|value| *value < Retention::UNLIMITED).map_or(-1, u64::cast_signed))
         .with_config_source(if own.is_some() { FROM_TOPIC } else { FROM_DEFAULT })
 }
 

@@ -25,6 +25,7 @@ use crate::count::counters::Counter;
 use crate::projection::producer::kafka_sequence;
 use crate::route::Place;
 use crate::session::acks;
+use crate::session::metadata::{NEEDS_KEYS, lacks_keys};
 
 /// Converted bytes of one request.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
@@ -204,6 +205,9 @@ impl Produce {
     }
 
     fn publish(&mut self, batch: &Batch, records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
+        if cx.core.env.routes.cluster.is_compacted(batch.place.get().shard.stream) && lacks_keys(&records) {
+            return self.fail(batch.part, ResponseError::InvalidRecord, Some(NEEDS_KEYS.into()));
+        }
         let producer = reader.producer().map(|producer| {
             (ProducerId(producer.id.cast_unsigned()), kafka_sequence(producer.epoch, producer.sequence))
         });

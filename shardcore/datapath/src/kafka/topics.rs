@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_logstore::retention::Retention as Limits;
 use felix_wire::control::{
-    Action as Right, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
+    Action as Right, ConfigChanges, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
+    is_short_name,
 };
 use felix_wire::kafka::messages::create_partitions_request::CreatePartitionsTopic;
 use felix_wire::kafka::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -25,11 +25,12 @@ use felix_wire::kafka::messages::{
 };
 use felix_wire::kafka::{Response, ResponseError, StrBytes, Uuid};
 
-use super::configs::{self, TOPIC};
+use super::configs::{self, TOPIC, Wanted};
 use super::login::Client;
 use super::request::{Step, Work};
 use super::{Action, Cx, Outcome, dedup_by_key, metadata, text};
-use crate::snapshot::{FromCore, StreamRoute, TopicError};
+use crate::cluster::TopicSettings;
+use crate::snapshot::{FromCore, TopicError};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long after the last change the response waits for the routes.
@@ -37,6 +38,8 @@ const ROUTES_WAIT: Duration = Duration::from_secs(3);
 /// Kafka's config operations.
 const SET: i8 = 0;
 const RESET: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
 
 pub(super) type Failure = (ResponseError, StrBytes);
 type Respond = dyn FnOnce(Vec<Topic>, &mut Cx<'_>) -> Step;
@@ -47,10 +50,22 @@ struct Topic {
     name: StrBytes,
     /// Nil unless the request names it by its id.
     id: Uuid,
-    /// Its route before the change.
-    before: Option<Arc<StreamRoute>>,
     request: Result<TopicRequest, Failure>,
     outcome: Result<TopicChanged, Failure>,
+}
+
+/// A change with its configs, as in [`TopicRequest`].
+#[derive(Clone)]
+struct Change {
+    what: TopicChange,
+    configs: ConfigChanges,
+    replaces_configs: bool,
+}
+
+impl From<TopicChange> for Change {
+    fn from(what: TopicChange) -> Change {
+        Change { what, configs: ConfigChanges::new(), replaces_configs: false }
+    }
 }
 
 /// The changes of one request, applied one at a time.
@@ -82,24 +97,19 @@ fn created(topic: Topic, cx: &Cx<'_>) -> CreatableTopicResult {
         .with_name(TopicName(topic.name))
         .with_error_code(code)
         .with_error_message(message);
-    let (Ok(TopicRequest { change: TopicChange::Create { retention, .. }, validate_only, .. }), Ok(created)) =
-        (topic.request, topic.outcome)
-    else {
-        return result;
-    };
-    let own = Limits {
-        age_ms: retention.max_age_seconds.map(|seconds| seconds * 1_000),
-        bytes: retention.max_size_bytes,
-    };
-    let configs = configs::of_topic(own, created.replication_factor, cx).into_iter().map(|own| {
-        CreatableTopicConfigs::default()
-            .with_name(own.name)
-            .with_value(own.value)
-            .with_config_source(own.config_source)
-    });
+    let (Ok(request), Ok(created)) = (topic.request, topic.outcome) else { return result };
+    let configs =
+        configs::of_topic(&changed(TopicSettings::default(), &request), created.replication_factor, cx)
+            .into_iter()
+            .map(|own| {
+                CreatableTopicConfigs::default()
+                    .with_name(own.name)
+                    .with_value(own.value)
+                    .with_config_source(own.config_source)
+            });
     let id = metadata::topic_id(created.incarnation, &cx.core.env.routes.cluster);
     result
-        .with_topic_id(if validate_only { Uuid::nil() } else { id })
+        .with_topic_id(if request.validate_only { Uuid::nil() } else { id })
         .with_num_partitions(created.shards.cast_signed())
         .with_replication_factor(created.replication_factor as i16)
         .with_configs(Some(configs.collect()))
@@ -113,7 +123,8 @@ pub(super) fn create_missing(
     respond: impl FnOnce(BTreeMap<StrBytes, ResponseError>, &mut Cx<'_>) -> Step + 'static,
 ) -> Step {
     let change = TopicChange::Create { shards: 1, replication_factor: None, retention: Retention::default() };
-    let topics = names.into_iter().map(|name| Topic::new(name.0, Ok(change.clone()), false, client, cx));
+    let topics =
+        names.into_iter().map(|name| Topic::new(name.0, Ok(change.clone().into()), false, client, cx));
     Changes::then(topics.collect(), client, |topics, cx| {
         let errors = topics.into_iter().filter_map(|topic| Some((topic.name, topic.outcome.err()?.0)));
         let is_final =
@@ -126,7 +137,7 @@ pub(super) fn grow(request: CreatePartitionsRequest, client: &Client, cx: &mut C
     let topic = |topic: CreatePartitionsTopic| {
         let change = match topic.assignments.is_some_and(|assignments| !assignments.is_empty()) {
             true => Err((ResponseError::InvalidReplicaAssignment, "Felix places replicas itself".into())),
-            false => Ok(TopicChange::Grow { shards: topic.count.try_into().unwrap_or(0) }),
+            false => Ok(TopicChange::Grow { shards: topic.count.try_into().unwrap_or(0) }.into()),
         };
         Topic::new(topic.name.0, change, request.validate_only, client, cx)
     };
@@ -148,12 +159,14 @@ pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<
     let topic = |DeleteTopicState { name, topic_id: id, .. }| {
         let mut topic = match (name, by_id.get(&id)) {
             (Some(name), _) if id.is_nil() => {
-                return Topic::new(name.0, Ok(TopicChange::Delete), false, client, cx);
+                return Topic::new(name.0, Ok(TopicChange::Delete.into()), false, client, cx);
             }
             (Some(name), _) => {
                 Topic::refused(name.0, ResponseError::InvalidRequest, "give a name or an id, not both")
             }
-            (None, Some(name)) => Topic::new(name.0.clone(), Ok(TopicChange::Delete), false, client, cx),
+            (None, Some(name)) => {
+                Topic::new(name.0.clone(), Ok(TopicChange::Delete.into()), false, client, cx)
+            }
             (None, None) => {
                 Topic::refused(StrBytes::default(), ResponseError::UnknownTopicId, "no topic has this id")
             }
@@ -176,7 +189,7 @@ pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<
 
 pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |resource: AlterConfigsResource| {
-        let change = alteration(&resource, replicas_of(&resource.resource_name, client, cx), cx);
+        let change = alteration(&resource, client, cx);
         Topic::of_resource(
             resource.resource_type,
             resource.resource_name,
@@ -201,12 +214,13 @@ pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx
 /// The older AlterConfigs, which resets the configs that it does not name.
 pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |resource: alter_configs_request::AlterConfigsResource| {
-        let mut retention = Retention::default();
+        let mut wanted = Wanted::default();
         let replicas = replicas_of(&resource.resource_name, client, cx);
         let applied = resource.configs.iter().try_for_each(|config| {
-            configs::apply(&mut retention, &config.name, config.value.as_deref(), replicas, cx)
+            configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas, cx)
         });
-        let change = applied.map(|()| TopicChange::Alter { retention, sets_age: true, sets_size: true });
+        let what = TopicChange::Alter { retention: wanted.retention, sets_age: true, sets_size: true };
+        let change = applied.map(|()| Change { what, configs: wanted.configs, replaces_configs: true });
         Topic::of_resource(
             resource.resource_type,
             resource.resource_name,
@@ -227,7 +241,7 @@ pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx
     })
 }
 
-fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<TopicChange, Failure> {
+fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<Change, Failure> {
     if !topic.assignments.is_empty() {
         return Err((ResponseError::InvalidReplicaAssignment, "Felix places replicas itself".into()));
     }
@@ -243,26 +257,56 @@ fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<TopicChange, Failure>
         ResponseError::InvalidReplicationFactor,
         "replication factor",
     )?;
-    let mut retention = Retention::default();
+    let mut wanted = Wanted::default();
     let replicas = replication_factor.unwrap_or(metadata::replicas(None, cx));
     for config in &topic.configs {
-        configs::apply(&mut retention, &config.name, config.value.as_deref(), replicas, cx)?;
+        configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas, cx)?;
     }
-    Ok(TopicChange::Create { shards, replication_factor, retention })
+    let Wanted { retention, configs } = wanted;
+    Ok(Change { configs, ..TopicChange::Create { shards, replication_factor, retention }.into() })
 }
 
-fn alteration(resource: &AlterConfigsResource, replicas: u32, cx: &Cx<'_>) -> Result<TopicChange, Failure> {
-    let mut retention = Retention::default();
+fn alteration(resource: &AlterConfigsResource, client: &Client, cx: &mut Cx<'_>) -> Result<Change, Failure> {
+    let replicas = replicas_of(&resource.resource_name, client, cx);
+    let route = client.topic(&resource.resource_name, None, cx).ok();
+    let policy = route.map(|route| configs::settings_of(route.get(), cx).cleanup.policy).unwrap_or_default();
+    let mut wanted = Wanted::default();
     for config in &resource.configs {
+        let (given, is_list) = (config.value.as_deref(), config.name.as_str() == "cleanup.policy");
+        let others = policy.as_kafka().split(',');
+        let others =
+            others.filter(|word| !given.unwrap_or_default().split(',').any(|own| own.trim() == *word));
         let value = match config.config_operation {
-            SET => config.value.as_deref(),
+            SET => given.map(str::to_owned),
             RESET => None,
-            _ => return Err((ResponseError::InvalidConfig, "a config can only be set or deleted".into())),
+            APPEND if is_list => Some(Vec::from_iter(others.chain(given)).join(",")),
+            SUBTRACT if is_list => Some(Vec::from_iter(others).join(",")),
+            _ => return Err((ResponseError::InvalidConfig, "this config can only be set or deleted".into())),
         };
-        configs::apply(&mut retention, &config.name, value, replicas, cx)?;
+        configs::apply(&mut wanted, &config.name, value.as_deref(), replicas, cx)?;
     }
     let sets = |name| resource.configs.iter().any(|config| config.name.as_str() == name);
-    Ok(TopicChange::Alter { retention, sets_age: sets("retention.ms"), sets_size: sets("retention.bytes") })
+    let Wanted { retention, configs } = wanted;
+    let what =
+        TopicChange::Alter { retention, sets_age: sets("retention.ms"), sets_size: sets("retention.bytes") };
+    Ok(Change { configs, ..what.into() })
+}
+
+/// A topic's settings after a creation or an alteration.
+fn changed(mut settings: TopicSettings, request: &TopicRequest) -> TopicSettings {
+    match request.change {
+        TopicChange::Create { retention, .. } => settings.retention = retention,
+        TopicChange::Alter { retention, sets_age, sets_size } => {
+            let old = settings.retention;
+            settings.retention = Retention {
+                max_age_seconds: if sets_age { retention } else { old }.max_age_seconds,
+                max_size_bytes: if sets_size { retention } else { old }.max_size_bytes,
+            };
+        }
+        TopicChange::Delete | TopicChange::Grow { .. } => {}
+    }
+    request.apply_configs(&mut settings.cleanup, &mut settings.kafka_configs);
+    settings
 }
 
 fn replicas_of(topic: &str, client: &Client, cx: &mut Cx<'_>) -> u32 {
@@ -273,7 +317,7 @@ fn replicas_of(topic: &str, client: &Client, cx: &mut Cx<'_>) -> u32 {
 impl Topic {
     fn new(
         name: StrBytes,
-        change: Result<TopicChange, Failure>,
+        change: Result<Change, Failure>,
         validate_only: bool,
         client: &Client,
         cx: &mut Cx<'_>,
@@ -294,6 +338,10 @@ impl Topic {
             (Some((.., stream)), Err(_)) if let Err(error) = check_name(NameKind::Stream, stream) => {
                 Err((ResponseError::InvalidTopicException, error.to_string().into()))
             }
+            (Some((.., stream)), Err(_)) if !is_short_name(stream) && !cx.core.env.routes.cluster.compaction => Err((
+                ResponseError::InvalidTopicException,
+                "until `felix cluster upgrade finish`, a name has at most 128 bytes and starts with a letter or digit".into(),
+            )),
             (Some((tenant, namespace, stream)), _) => change.map(|change| TopicRequest {
                 tenant_id: tenant.to_owned(),
                 namespace: namespace.to_owned(),
@@ -301,26 +349,21 @@ impl Topic {
                 token: String::new(),
                 incarnation: None,
                 validate_only,
-                change,
+                change: change.what,
+                configs: change.configs,
+                replaces_configs: change.replaces_configs,
             }),
         };
         let timed_out =
             (ResponseError::RequestTimedOut, "timed out; the change may have been applied".into());
         let outcome = Err(request.as_ref().err().cloned().unwrap_or(timed_out));
-        Topic {
-            resource_type: TOPIC,
-            name,
-            id: Uuid::nil(),
-            before: before.ok().map(|route| Arc::clone(route.get())),
-            request,
-            outcome,
-        }
+        Topic { resource_type: TOPIC, name, id: Uuid::nil(), request, outcome }
     }
 
     fn of_resource(
         resource_type: i8,
         name: StrBytes,
-        change: Result<TopicChange, Failure>,
+        change: Result<Change, Failure>,
         validate_only: bool,
         client: &Client,
         cx: &mut Cx<'_>,
@@ -336,7 +379,7 @@ impl Topic {
 
     fn refused(name: StrBytes, error: ResponseError, why: &'static str) -> Topic {
         let (request, outcome) = (Err((error, why.into())), Err((error, why.into())));
-        Topic { resource_type: TOPIC, name, id: Uuid::nil(), before: None, request, outcome }
+        Topic { resource_type: TOPIC, name, id: Uuid::nil(), request, outcome }
     }
 
     fn error(&self) -> (i16, Option<StrBytes>) {
@@ -348,23 +391,23 @@ impl Topic {
 
     /// Whether the routes show the change, if there was one.
     fn is_visible(&self, cx: &mut Cx<'_>) -> bool {
-        let (Ok(request @ TopicRequest { validate_only: false, .. }), Ok(changed)) =
+        let (Ok(request @ TopicRequest { validate_only: false, .. }), Ok(outcome)) =
             (&self.request, &self.outcome)
         else {
             return true;
         };
         let routes = &cx.core.env.routes;
         let route = routes.stream((&request.tenant_id, &request.namespace, &request.stream), cx.core.scratch);
-        let route = route.filter(|route| route.incarnation.0 == changed.incarnation);
+        let route = route.filter(|route| route.incarnation.0 == outcome.incarnation);
         match request.change {
             TopicChange::Create { .. } => route.is_some_and(|route| {
                 route.owners.iter().all(|owner| metadata::leader(owner, &routes.cluster).is_some())
             }),
             TopicChange::Delete => route.is_none(),
             TopicChange::Grow { shards } => route.is_none_or(|route| route.routed_shards() >= shards),
-            TopicChange::Alter { sets_age: false, sets_size: false, .. } => true,
             TopicChange::Alter { .. } => {
-                route.map(|route| route.log) != self.before.as_ref().map(|route| route.log)
+                let settings = route.map(|route| configs::settings_of(route, cx));
+                settings.is_none_or(|settings| changed(settings.clone(), request) == settings)
             }
         }
     }
@@ -397,6 +440,7 @@ impl Work for Changes {
         self.took = cx.core.env.now.saturating_since(cx.current.arrived);
         let topic = &mut self.topics[part];
         let grows = matches!(topic.request, Ok(TopicRequest { change: TopicChange::Grow { .. }, .. }));
+        let has_configs = topic.request.as_ref().is_ok_and(|request| !request.configs.is_empty());
         topic.outcome = outcome.map_err(|TopicError { status, message }| {
             let error = match status {
                 403 => ResponseError::TopicAuthorizationFailed,
@@ -404,6 +448,7 @@ impl Work for Changes {
                 404 if !topic.id.is_nil() => ResponseError::UnknownTopicId,
                 404 => ResponseError::UnknownTopicOrPartition,
                 409 => ResponseError::TopicAlreadyExists,
+                400 if has_configs => ResponseError::InvalidConfig,
                 400 | 422 => ResponseError::InvalidRequest,
                 0 | 500.. => ResponseError::RequestTimedOut,
                 _ => ResponseError::PolicyViolation,

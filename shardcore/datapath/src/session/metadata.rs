@@ -24,6 +24,16 @@ const NOT_ENABLED: &str =
 const MALFORMED_DELAY: &str =
     "the headers felix-delay and felix-deliver-at must be decimal numbers of milliseconds";
 
+const NO_DELAYS: &str =
+    "a compacted stream takes no delays, because compaction could remove a record before it is due";
+
+pub const NEEDS_KEYS: &str = "a compacted stream takes only records with a stored key";
+
+/// Whether some record has no key.
+pub fn lacks_keys(records: &Records) -> bool {
+    records.entries().any(|entry| entry.key.is_none())
+}
+
 /// Checks a client's records, and adds `subject` as their publisher if the cluster records publishers.
 ///
 /// # Errors
@@ -37,6 +47,9 @@ pub fn admit(
     cx: &Cx<'_>,
 ) -> Result<Ids, Refusal> {
     let (cluster, mut ids) = (&cx.routes.cluster, Ids::None);
+    if cluster.is_compacted(route.uid) && lacks_keys(records) {
+        return Err(Refusal::invalid(NEEDS_KEYS));
+    }
     if records.is_annotated() && check(records, cluster)? {
         ids =
             check_directives(records, route, features.contains(Features::QUEUES), cx.hosts.store(), cx.env)?;
@@ -70,6 +83,7 @@ pub fn check_directives(
         }
         match (entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?, age_ms) {
             (Some(_), _) if !cluster.queues => return Err(Refusal::invalid(NOT_ENABLED)),
+            (Some(_), _) if cluster.is_compacted(route.uid) => return Err(Refusal::invalid(NO_DELAYS)),
             // `due_ms` rounds up by a millisecond.
             (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
                 return Err(delay_too_long(age_ms));

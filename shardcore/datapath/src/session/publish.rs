@@ -13,7 +13,7 @@ use felix_wire::client::{
     AckRequest, BinaryPublish, Form, PublishAgain, PublishDecodeError, PublishWidth, RecordRun, Records,
     encode_names,
 };
-use felix_wire::control::{Action as Right, NAME_BYTES_MAX};
+use felix_wire::control::{Action as Right, STREAM_NAME_BYTES_MAX};
 use felix_wire::error_code::RetryClass;
 use felix_wire::features::Features;
 use felix_wire::frame::{HEADER_LEN, whole_frame};
@@ -152,7 +152,7 @@ impl Session {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.publishes = true;
         // No stream has a longer name, so there is nothing to check or remember.
-        if width.namespace.len().max(width.stream.len()) > NAME_BYTES_MAX {
+        if width.namespace.len().max(width.stream.len()) > STREAM_NAME_BYTES_MAX {
             stream.declared = None;
             return;
         }
@@ -265,7 +265,11 @@ pub(super) fn take_in_place(
     if cx.routes.cluster.record_publishers {
         return 0;
     }
-    let Some(memo) = stream.memo.take_if(|memo| memo.holds(&identity.principal, cx.routes.version)) else {
+    let takes_values = |memo: &mut Memo| {
+        memo.holds(&identity.principal, cx.routes.version)
+            && !cx.routes.cluster.is_compacted(memo.granted.get().uid)
+    };
+    let Some(memo) = stream.memo.take_if(takes_values) else {
         return 0;
     };
     let (tenant, max) = (identity.tenant, stream.reader.max_payload().min(IN_PLACE_BYTES_MAX));

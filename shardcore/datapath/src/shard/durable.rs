@@ -249,9 +249,29 @@ pub fn page_of(batches: &[Batch], from: Offset) -> Page {
         if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
             continue;
         }
-        page.slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records: records_of(batch) });
+        match head.kept {
+            Some(_) => page.slots.extend(runs_of(batch)),
+            None => page.slots.push(Slot {
+                base: head.base,
+                appended_ms: head.timestamp_ms,
+                records: records_of(batch),
+            }),
+        }
     }
     page
+}
+
+/// The runs of consecutive records in a sparse batch.
+fn runs_of(batch: &Batch) -> impl Iterator<Item = Slot> {
+    let mut records = batch.record_refs().peekable();
+    std::iter::from_fn(move || {
+        let (first, mut run) = (*records.peek()?, RecordsBuilder::default());
+        let mut offsets = first.offset.0..;
+        while let Some(record) = records.next_if(|record| Some(record.offset.0) == offsets.next()) {
+            run.push(record.payload);
+        }
+        Some(Slot { base: first.offset, appended_ms: first.timestamp_ms, records: run.finish_annotated() })
+    })
 }
 
 /// What readers see of a data or commit batch.

@@ -201,10 +201,16 @@ impl Shard {
         Some(RecordsAt { at: log.at(), start: log.start(store), end: self.records_end(), holes })
     }
 
-    /// The number of available records at or after `from`. It reads nothing.
+    /// The number of available records at or after `from`. It reads nothing, and is too high inside a compacted segment.
     pub fn count_from(&self, from: Offset, store: Option<&Store>) -> u64 {
         let holes = self.log().zip(store).map(|(at, store)| store.holes(at)).unwrap_or_default();
-        holes.count_records(from.max(self.start(store))..self.records_end())
+        let from = from.max(self.start(store));
+        let removed = self
+            .log()
+            .zip(store)
+            .and_then(|(at, store)| store.log(at))
+            .map_or(0, |log| log.removed_from(from));
+        holes.count_records(from..self.records_end()).saturating_sub(removed)
     }
 
     /// One past the last record: offsets at the end that no record will have are not counted.

@@ -19,6 +19,7 @@ use felix_logstore::log::{ClaimError, CutError, Log, StopReason};
 use felix_logstore::record::{self, BatchFault};
 use felix_replica::{Batch, DiskOp, History, LOGS, Position, Read, State};
 use felix_runtime::file::DiskError;
+use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset};
 
 use super::{LogAt, Store};
@@ -84,6 +85,8 @@ enum Failure {
     Damaged,
     #[error("the terms in a log contradict each other or the stored ballot")]
     Terms,
+    #[error("its files are older than tombstones that compaction has removed, so it may hold deleted keys")]
+    Outdated,
     #[error("cannot create a log: {0}")]
     Create(DiskError),
     #[error("{0}; check the drive and restart the broker")]
@@ -256,6 +259,7 @@ impl ReplicaDisk {
                     Failure::Unreplicated
                         | Failure::Damaged
                         | Failure::Terms
+                        | Failure::Outdated
                         | Failure::Read { .. }
                         | Failure::Cut(_)
                 );
@@ -381,6 +385,13 @@ impl ReplicaDisk {
         }
         let checked = batches::to_stored(&batch, self.identity.first_term)
             .map_err(|fault| Failure::Batch { base, fault })?;
+        // No member lacks a tombstone when it is purged, but a disk that was restored from a snapshot can.
+        if checked.trace().is_some_and(|trace| trace.purged_end > base)
+            && store.log(at).is_some_and(|log| log.found_end() > log.start())
+            && !planted::is(Defect::TombstonesPurgedAlone)
+        {
+            return Err(Failure::Outdated);
+        }
         let engine = store.engine_for_work(at);
         match engine.claim_copy(at.log, &checked) {
             Ok(claim) => {

@@ -146,7 +146,10 @@ impl IdempotentBatch {
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
-        let digest = || Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record)));
+        let digest = || match batch.trace() {
+            Some(trace) => Digest(trace.digest),
+            None => Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record))),
+        };
         Some((IdempotentBatch::new((producer, sequence), count, digest), head.base))
     }
 }

@@ -255,6 +255,7 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         timestamp_ms: 5,
         producer: Some((ProducerId(u64::MAX), Sequence(9))),
         annotated: false,
+        kept: None,
     };
     let batch = |head: BatchHead| {
         let mut encoder = Encoder::new(head, Epoch(4), 15);

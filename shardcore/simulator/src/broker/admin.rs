@@ -132,6 +132,9 @@ impl Broker {
         routes.cluster = cluster;
         routes.cluster.id_mask = self.id_mask;
         (routes.cluster.record_metadata, routes.cluster.queues) = (true, true);
+        if let Some(table) = self.plan.table {
+            routes.cluster.topics.insert(self.catalog.route(Resource::Stream, 0).uid, table.settings());
+        }
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
             storage.book.follow(&routes, &mut storage.orders);

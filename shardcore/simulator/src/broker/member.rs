@@ -171,6 +171,9 @@ impl Broker {
                 Phase::Halted(Halt::DiskFailed) if self.storage.as_ref().is_some_and(Storage::fails) => {
                     "replica halts"
                 }
+                Phase::Halted(Halt::DiskFailed) if crate::table::may_be_outdated(&self.plan) => {
+                    "replica is outdated"
+                }
                 Phase::Halted(_) => {
                     return Err(format!("{} halted on a sound disk: {report:?}", self.machine.node_id()));
                 }

@@ -1,4 +1,4 @@
-//! The connection of a producer or worker. After a refusal or a timeout, it tries the next broker. Scope: one per client.
+//! The connection of a producer, a worker or a table. After a refusal or a timeout, it tries the next broker. Scope: one per client.
 //! Invariants: each of its two streams has at most one request in flight; a request may never get a response.
 
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use felix_runtime::quic::{
     ConnKey, KEY_BYTES, Quic, QuicEvent, QuicSettings, ReadOutcome, StreamId, Transmits, VarInt,
 };
 use felix_runtime::sim::{Delivery, SimNet, SimRng};
-use felix_wire::client::{AckOutcome, Auth, Message, PublishAck};
+use felix_wire::client::{AckOutcome, Auth, Message, PublishAck, RefusalReason};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -126,6 +126,10 @@ impl Link {
         }
     }
 
+    pub fn is_connected(&self) -> bool {
+        self.conn.is_some()
+    }
+
     /// Whether the channel can take a request.
     pub fn is_idle(&self, channel: Channel) -> bool {
         self.streams.get(channel as usize).is_some_and(|stream| stream.sent_at.is_none())
@@ -205,6 +209,10 @@ fn is_refusal(frame: &Frame, authenticated: bool) -> Result<bool, String> {
     } else {
         match Message::decode_frame(frame).map_err(|error| error.to_string())? {
             Message::Error(error) => error.code,
+            Message::PublishRefused(refused) => match refused.reason {
+                RefusalReason::NotLeader { .. } => return Ok(true),
+                _ => None,
+            },
             other => return Ok(matches!(other, Message::NotLeader(_))),
         }
     };

@@ -114,6 +114,32 @@ impl Scenario {
         self.shared.model.routed = grower.stream.routed();
     }
 
+    /// Runs the table's clients. Once the faults have ended, its replicas take turns to lead.
+    pub(super) fn step_table(&mut self, net: &mut SimNet) -> Result<(), String> {
+        let Some(table) = &mut self.table else { return Ok(()) };
+        let shard =
+            ShardId { stream: self.brokers[0].catalog.route(Resource::Stream, 0).uid, shard: ShardIndex(0) };
+        for broker in &self.brokers {
+            let (node, report) = (broker.machine.node_id(), broker.member.reports.replicas.get(&shard));
+            if let Some((control, report)) = self.control.as_mut().zip(report.filter(|own| own.damaged)) {
+                let member = control.view.assignments.get(&shard).and_then(|own| own.member(&node));
+                if member.is_some_and(|member| member.salt == report.salt) {
+                    control.operate(shard, &node, ClusterFault::Rebuild);
+                }
+            }
+        }
+        let mut leader = (self.now >= self.plan.heal_at).then_some(0);
+        if let Some(control) = self.control.as_mut().filter(|_| leader.is_some()) {
+            let report = |broker: &Broker| broker.member.reports.replicas.get(&shard).map(|own| own.phase);
+            leader = self.brokers.iter().position(|broker| report(broker) == Some(Phase::Serving));
+            let is_idle = control.view.assignments.get(&shard).is_some_and(|own| own.successor.is_none());
+            if let Some(next) = table.unaudited.clone().last().filter(|_| is_idle && leader.is_some()) {
+                control.operate(shard, &self.brokers[next].machine.node_id(), ClusterFault::HandOver);
+            }
+        }
+        table.step(net, &mut self.shared.rng, self.now, self.plan.heal_at, leader)
+    }
+
     /// The state of the growing stream, until it has all its shards and every broker knows.
     pub(super) fn ungrown(&self) -> Option<String> {
         let grower = self.grower.as_ref()?;

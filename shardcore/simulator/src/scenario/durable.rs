@@ -216,9 +216,10 @@ impl Scenario {
         Ok(())
     }
 
-    /// The shards of the existing streams.
+    /// The shards of the existing streams. A table probes its own.
     fn there(&self) -> Vec<(usize, u32)> {
-        self.plan.all_shards().filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
+        let shards = self.plan.all_shards().filter(|_| self.table.is_none());
+        shards.filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
     }
 
     fn probe(&mut self, plan: ClientPlan) {
@@ -264,6 +265,7 @@ impl Scenario {
 
     /// Starts a client that reads every log from its beginning.
     pub fn read_all(&mut self) -> bool {
+        self.table.iter_mut().for_each(|table| table.audit_again(self.now));
         let subscriber = |(stream, shard)| SubscriberPlan {
             stream,
             shard,

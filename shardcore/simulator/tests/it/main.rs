@@ -6,3 +6,4 @@ mod cost;
 mod queues;
 mod seeds;
 mod session;
+mod table;

@@ -246,6 +246,8 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             incarnation,
             revision: Revision::default(),
             dedup_window_seconds: None,
+            cleanup: Default::default(),
+            kafka_configs: Default::default(),
         }),
         LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {
             tenant_id,

@@ -23,7 +23,7 @@ use super::memberships::Memberships;
 use super::tenure::{Tenure, is_in_memory};
 use crate::admin::logs::LogBook;
 use crate::admin::moves::CoreMoves;
-use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
+use crate::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
 use crate::growth::RouteGrowth;
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
@@ -52,8 +52,8 @@ type IncarnationKey = (Resource, StreamKey);
 impl Spec {
     fn of_stream(stream: &Stream) -> Spec {
         let retention = Retention {
-            bytes: stream.retention.max_size_bytes,
-            age_ms: stream.retention.max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
+            bytes: stream.active_retention().max_size_bytes,
+            age_ms: stream.active_retention().max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
         };
         let key = StreamKey {
             tenant_id: stream.tenant_id.clone(),
@@ -202,6 +202,8 @@ impl RouteMaker {
             record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
+            compaction: catalog.has_feature(control::COMPACTION_FEATURE),
+            topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
@@ -219,9 +221,23 @@ impl RouteMaker {
         self.incarnations.retain(|_, known| !known.route.as_deref().is_some_and(is_in_memory));
     }
 
+    fn topic(&self, stream: &Stream) -> Option<(StreamUid, TopicSettings)> {
+        let Stream { cleanup, retention, ref kafka_configs, revision, .. } = *stream;
+        if cleanup == control::Cleanup::default() && kafka_configs.is_empty() {
+            return None;
+        }
+        let settings = TopicSettings {
+            cleanup,
+            retention,
+            kafka_configs: kafka_configs.clone(),
+            unconfirmed: revision.unconfirmed,
+        };
+        Some((self.incarnations.get(&Spec::of_stream(stream).key)?.uid, settings))
+    }
+
     fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
         let default = || {
-            self.default_store.then(|| Tier {
+            (self.default_store && !stream.cleanup.policy.compacts()).then(|| Tier {
                 store: DEFAULT_STORE.into(),
                 read_only: stream.revision.unconfirmed,
                 ..Tier::default()

@@ -35,6 +35,8 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         revision: Default::default(),
         incarnation,
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     }
 }
 

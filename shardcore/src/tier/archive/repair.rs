@@ -116,7 +116,8 @@ impl Archive {
             }
             Err(error) => return Err(error),
         }
-        let Packed { mut extent, bytes, holes, last, records_end } = object;
+        let Packed { mut extent, bytes, holes, last, records_end, needs_end, .. } = object;
+        next.needs_end = next.needs_end.max(needs_end);
         self.bucket.put_verified(&self.name(&mut extent, &bytes), bytes.into()).await?;
         let end = extent.end;
         if lost.start < next.end {
@@ -201,6 +202,7 @@ pub fn gap(offsets: Range<u64>) -> Batch {
         timestamp_ms: 0,
         producer: None,
         annotated: false,
+        kept: None,
     };
     Encoder::new(head, Epoch(1), 0).finish()
 }

@@ -83,6 +83,8 @@ fn unreadable(key: &StreamKey, error: Error) -> Backup {
         incarnation: 0,
         revision: Default::default(),
         dedup_window_seconds: None,
+        cleanup: Default::default(),
+        kafka_configs: Default::default(),
     };
     Backup { problem: Some(error.into()), ..empty(unknown) }
 }

@@ -169,6 +169,11 @@ impl Link {
             return Err(stopped("the source and the destination are the same stream, which is a cycle"));
         }
         require_quorum(destination, "destination")?;
+        if destination.cleanup.policy.compacts() {
+            return Err(stopped(
+                "the destination is compacted, so it cannot be verified; turn that off with --no-compact",
+            ));
+        }
         if routing(source) != routing(destination) {
             return Err(stopped(
                 "the streams differ in routing; recreate the destination with the source's --routing",

@@ -163,7 +163,10 @@ impl Cluster {
             kind: StreamKind::Stream,
             shards: model.map_or(1, |model| model.growth.first().map_or(model.shards, |first| first.from)),
             replication_factor: self.info().await?.suggested_replication_factor.unwrap_or(1),
-            retention: model.map_or(Retention::default(), |model| model.retention),
+            retention: model.map_or(Retention::default(), Stream::active_retention),
+            // `verify` needs every record that was copied.
+            cleanup: Default::default(),
+            kafka_configs: Default::default(),
             consistency: Consistency::Quorum,
             delivery: Delivery::AtLeastOnce,
             durable: true,

@@ -17,7 +17,7 @@ use crate::log::{Log, PageLimits};
 use crate::record::Record;
 use crate::request::{ReadError, RequestError};
 
-const REMOVED: &str = "retention has removed the record";
+const REMOVED: &str = "compaction or retention has removed the record";
 
 #[derive(Serialize)]
 struct Document<'a> {

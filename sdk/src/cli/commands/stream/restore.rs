@@ -397,7 +397,10 @@ impl RestoreArgs {
     /// The new stream, apart from its redundancy.
     fn body(&self, from: &str, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<StreamCreate> {
         let (Origin { backups, backup }, name) = (origin, self.new_name());
-        let Stream { kind, retention, consistency, delivery, routing, ref region, .. } = backup.stream;
+        let Stream { kind, cleanup, consistency, delivery, routing, ref region, .. } = backup.stream;
+        if cleanup.policy.compacts() {
+            remark(&format!("warning: `{name}` will not be compacted, because a restored stream is tiered"));
+        }
         let newest = history.unwrap_or(origin).backup;
         let Stream { shards, ref growth, .. } = newest.stream;
         let restore = RestoreSource {
@@ -419,7 +422,9 @@ impl RestoreArgs {
             kind,
             shards,
             replication_factor: 1,
-            retention,
+            retention: backup.stream.active_retention(),
+            cleanup: Default::default(),
+            kafka_configs: backup.stream.kafka_configs.clone(),
             consistency,
             delivery,
             durable: true,
@@ -494,7 +499,7 @@ fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention>
     let limits = match backup.stream.tier.as_ref().filter(|tier| !tier.stopped) {
         Some(tier) => tier.retention,
         // The restored stream has the same limits, but only for its local records.
-        None => restored.effective_retention.unwrap_or(backup.stream.retention),
+        None => restored.effective_retention.unwrap_or(backup.stream.active_retention()),
     };
     let unlimited = restored.stream.tier.as_ref()?.retention.effective(none) == none;
     Some(limits.effective(none)).filter(|limits| unlimited && *limits != none)

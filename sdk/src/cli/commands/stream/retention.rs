@@ -25,13 +25,16 @@ struct Excess {
     bytes: u64,
 }
 
-/// Warns if `patch` lowers a limit that deletes records. On a terminal it also asks, unless `yes`.
+/// Warns if `patch` turns compaction on, or lowers a limit that deletes records. On a terminal it also asks, unless `yes`.
 pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bool) -> Outcome {
-    let lower = lowered(held, patch);
+    let (name, lower) = (held.stream.stream.as_str(), lowered(held, patch));
+    if patch.cleanup.is_some_and(|new| new.policy.compacts()) && !held.stream.cleanup.policy.compacts() {
+        let summary = "permanently remove every record that a later one with the same key supersedes";
+        warn(&format!("{summary} from `{name}`"), yes)?;
+    }
     if lower == Retention::default() {
         return Ok(());
     }
-    let name = held.stream.stream.as_str();
     let excess = on_runtime(async {
         let measured = tokio::time::timeout(MEASURE_WAIT, async {
             let client = connect(&context.settings).await?;
@@ -41,9 +44,12 @@ pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bo
         });
         Ok(measured.await.ok().and_then(Result::ok))
     })?;
-    let summary = summary(name, lower, excess);
+    warn(&summary(name, lower, excess), yes)
+}
+
+fn warn(summary: &str, yes: bool) -> Outcome {
     if !yes && stdin().is_terminal() && stderr().is_terminal() {
-        return confirm(&summary, false);
+        return confirm(summary, false);
     }
     remark(&format!("warning: this will {summary}"));
     Ok(())
@@ -55,7 +61,8 @@ fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
     let (old, new) = match (held.stream.tier.as_ref().filter(|tier| !tier.stopped), &patch.tier) {
         (None, None) => {
             let new = patch.retention.unwrap_or(held.stream.retention);
-            (held.stream.retention.effective(defaults), new.effective(defaults))
+            let new = patch.cleanup.unwrap_or(held.stream.cleanup).active(new);
+            (held.stream.active_retention().effective(defaults), new.effective(defaults))
         }
         (Some(_), None) => return Retention::default(),
         (old, Some(new)) => {

@@ -101,7 +101,7 @@ impl Ahead {
         }
         self.reading = None;
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
-        let records: u64 = batches.iter().map(|batch| batch.head().end().0 - batch.head().base.0).sum();
+        let records: u64 = batches.iter().map(|batch| u64::from(batch.head().count)).sum();
         if records > 0 {
             self.record_bytes = bytes / usize::try_from(records).unwrap_or(usize::MAX);
         }

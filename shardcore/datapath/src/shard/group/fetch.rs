@@ -58,7 +58,7 @@ pub(super) struct Fetching {
     /// The start of the next known damage.
     until_max: Offset,
     bytes: usize,
-    /// Offsets without records that reach further than a poll could.
+    /// Offsets without records that reach further than this poll.
     hole: Option<Range<u64>>,
 }
 
@@ -158,6 +158,11 @@ impl Fetching {
             && head.end().0.saturating_sub(self.until.0) > u64::from(GROUP_POLL_RECORDS_MAX)
         {
             self.hole = Some(head.base.0..head.end().0);
+        }
+        if let Some(batch) = batches.last().filter(|batch| batch.head().kept.is_some()) {
+            let next = batch.record_refs().map(|record| record.offset).find(|offset| *offset >= self.until);
+            self.hole =
+                Some(self.until.0..next.unwrap_or(batch.head().end()).0).filter(|hole| !hole.is_empty());
         }
         let read_to = batches.last().map_or(self.until, |batch| batch.head().end());
         self.settle(from, read_to.min(self.until).max(Offset(from.0 + 1)), &Found::Gone);

@@ -73,12 +73,14 @@ impl CountRead {
         match read {
             Ok([]) => self.stats.next = self.until,
             Ok(batches) => {
-                for head in batches.iter().map(Batch::head) {
+                for batch in batches {
+                    let head = batch.head();
                     if self.stats.records == self.records_max {
                         break;
                     }
                     self.stats.next = self.stats.next.max(head.base.min(self.until));
                     match head.kind {
+                        BatchKind::Data if head.kept.is_some() => self.add_sparse(batch),
                         BatchKind::Data | BatchKind::Commit => self.add(head.end()),
                         BatchKind::Skip | BatchKind::GenerationStart => {
                             self.stats.next = head.end().min(self.until);
@@ -90,6 +92,21 @@ impl CountRead {
             Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         }
         Step::Done(Reply::Stats(Box::new(self.stats)))
+    }
+
+    fn add_sparse(&mut self, batch: &Batch) {
+        for record in batch.record_refs() {
+            self.pass(record.offset);
+            self.add(Offset(record.offset.0 + 1));
+        }
+        self.pass(batch.head().end());
+    }
+
+    /// Moves to `offset` without counting, unless the count is complete.
+    fn pass(&mut self, offset: Offset) {
+        if self.stats.records < self.records_max {
+            self.stats.next = self.stats.next.max(offset.min(self.until));
+        }
     }
 
     /// Counts consecutive records from the current position up to `end`.

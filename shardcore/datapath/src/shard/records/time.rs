@@ -144,7 +144,7 @@ impl TimeRead {
             return self.halve();
         };
         let head = batch.head();
-        if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
+        if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) || head.kept == Some(0) {
             self.probe = head.end().max(Offset(self.probe.0 + 1));
             if self.probe >= self.high {
                 self.high = self.middle;
@@ -158,7 +158,7 @@ impl TimeRead {
             Some(record) => {
                 self.found = Some(record.offset);
                 self.high = first.min(self.middle).max(self.low);
-                if record.offset > first {
+                if batch.record_refs().any(|earlier| (first..record.offset).contains(&earlier.offset)) {
                     self.low = self.high;
                 }
             }

@@ -1,5 +1,5 @@
 //! Converts between the protocol's batches and the log's. Scope: functions.
-//! Invariants: records are copied only to cut a batch that a trim divides; bytes from a peer never panic.
+//! Invariants: records are copied only to cut a batch; bytes from a peer never panic.
 
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::Lineage;
@@ -63,6 +63,7 @@ pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record:
         timestamp_ms: 0,
         producer: None,
         annotated: false,
+        kept: None,
     };
     let mut encoder = Encoder::new(head, Epoch(0), 0);
     if kind == BatchKind::GenerationStart {
@@ -71,7 +72,8 @@ pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record:
     Ok(encoder.finish())
 }
 
-/// The part of a batch from `from` on. A log starts inside a batch after a trim, and a new replica gets only the rest.
+/// The part of a batch from `from` on. A log starts inside a batch after a trim, and compaction merges batches that
+/// another replica has in part.
 pub(super) fn suffix(batch: Batch, from: Offset) -> Batch {
     if from <= batch.offsets.start || from >= batch.offsets.end {
         return batch;
@@ -79,13 +81,7 @@ pub(super) fn suffix(batch: Batch, from: Offset) -> Batch {
     let mut content = batch.content.clone();
     if let Content::Records(bytes) = &mut content {
         let Ok(whole) = record::Batch::from_replica(bytes) else { return batch };
-        let count = whole.head().count - (from.0 - batch.offsets.start.0) as u32;
-        // A part of a batch cannot identify a retry of the whole, so it names no producer.
-        let head = BatchHead { base: from, count, producer: None, ..*whole.head() };
-        let rest = || whole.record_refs().filter(|record| record.offset >= from);
-        let mut encoder = Encoder::new(head, Epoch(0), rest().map(|record| record.payload.len()).sum());
-        rest().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
-        *bytes = encoder.finish().bytes().clone();
+        *bytes = whole.suffix(from).bytes().clone();
     }
     Batch { term: batch.term, offsets: from..batch.offsets.end, content }
 }

@@ -39,6 +39,7 @@ fn records(term: u64, base: u64, bytes: usize) -> Batch {
         timestamp_ms: 1_000,
         producer: Some((ProducerId(7), Sequence(base))),
         annotated: false,
+        kept: None,
     };
     let mut encoder = Encoder::new(head, Epoch(5), 2 * bytes);
     encoder.push(990, &vec![base as u8; bytes]);

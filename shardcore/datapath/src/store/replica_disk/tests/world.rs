@@ -76,6 +76,7 @@ impl World {
             retention: Retention::default(),
             retain_every: Duration::from_secs(1),
             compact_bytes_per_sec: 0,
+            compact_keys_max: 64,
             rebuild_bytes_per_sec: 64 << 20,
             scrub_bytes_per_sec: 0,
             offload_after: Duration::from_secs(3_600),

@@ -238,6 +238,8 @@ impl Restorer<'_> {
                 ..Default::default()
             }),
             dedup_window_seconds: stream.dedup_window_seconds,
+            cleanup: stream.cleanup,
+            kafka_configs: stream.kafka_configs.clone(),
         };
         let path = ["v1", "tenants", &stream.tenant_id, "namespaces", &stream.namespace, "streams"];
         self.repository.retry(|| api.post::<Value>(&path, &body))?;

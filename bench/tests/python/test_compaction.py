@@ -1,0 +1,158 @@
+"""Compacted streams on three brokers, for Kafka clients and the CLI."""
+
+import json
+import random
+
+import pytest
+from confluent_kafka import KafkaError, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+
+from instances import WAIT_S
+from kafka_dev import fails_with, result, take
+from production import Production
+from waiting import DEADLINE_S, until
+
+SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Production(tmp_path_factory.mktemp("compaction")) as cluster:
+        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
+        cluster.start(1)
+        yield cluster.start_nodes()
+
+
+def records(cluster, stream):
+    """The offset, key and value of each record, or `None` while the stream cannot be read."""
+    done = cluster.run("sub", stream, "--from=earliest", "--until-end", "--output=json", check=False)
+    lines = map(json.loads, done.stdout.splitlines())
+    found = [(own["offset"], own.get("key"), None if own.get("null") else own["payload"]) for own in lines]
+    return None if done.returncode else found
+
+
+def write(cluster, stream, updates):
+    """Produces pairs of a key and a value, and returns them as `records` does."""
+    sent = [{"key": key, "value": value} for key, value in updates]
+    offsets = cluster.produce(stream, sent, {"enable.idempotence": True})
+    return [(offset, *update) for offset, update in zip(offsets, updates, strict=True)]
+
+
+def latest(written):
+    return sorted({record[1]: record for record in written}.values())
+
+
+def until_compacted(cluster, stream, written):
+    live = [record for record in latest(written) if record[2] is not None]
+    until(f"{stream} holds only its live keys", lambda: records(cluster, stream) == live, WAIT_S)
+    return live
+
+
+def leader(cluster, stream):
+    return next(own for own in cluster.get("/v1/shard-assignments")["items"] if own["stream"] == stream)["leader"]
+
+
+def test_a_topic_keeps_the_latest_record_of_each_key_and_then_drops_its_tombstones(cluster):
+    admin, rng = AdminClient(cluster.config()), random.Random(1)
+    config = {"cleanup.policy": "compact", "max.compaction.lag.ms": 200, "retention.ms": 1}
+    result(admin.create_topics([NewTopic("prices", 1, config=config)]))
+    updates = [(f"k{rng.randrange(300)}", None if rng.random() < 0.2 else f"{n:0500}") for n in range(8_000)]
+    written = write(cluster, "prices", [*updates, ("last", "v")])
+    until("only the latest records remain", lambda: records(cluster, "prices") == latest(written), WAIT_S)
+
+    change = ConfigEntry("delete.retention.ms", "1", incremental_operation=AlterConfigOpType.SET)
+    result(admin.incremental_alter_configs([ConfigResource("topic", "prices", incremental_configs=[change])]))
+    live = until_compacted(cluster, "prices", written)
+    configs = result(admin.describe_configs([ConfigResource("topic", "prices")]))
+    assert (configs["cleanup.policy"].value, configs["delete.retention.ms"].value) == ("compact", "1")
+    with cluster.consumer("readers") as consumer:
+        consumer.subscribe(["prices"])
+        assert [(own.offset(), own.key().decode(), own.value().decode()) for own in take(consumer, len(live))] == live
+        assert consumer.get_watermark_offsets(TopicPartition("prices", 0), DEADLINE_S)[1] == live[-1][0] + 1
+    assert cluster.json("stream", "stats", "prices")["total"]["records"] == len(live)
+    with fails_with(KafkaError.INVALID_RECORD):
+        cluster.produce("prices", [b"no key"])
+
+
+def test_a_group_finishes_a_stream_whose_claimed_records_are_compacted_away(cluster):
+    cluster.run("stream", "create", "jobs", "--compact")
+    written = write(cluster, "jobs", [(f"k{number % 5}", str(number)) for number in range(3_000)])
+    cluster.run("group", "create", "jobs", "workers")
+    cluster.run("group", "poll", "jobs", "workers", "--max=3", "--visibility=1s")
+    assert "warning" not in cluster.run("stream", "set", "jobs", *SOON).stderr
+    live = until_compacted(cluster, "jobs", written)
+    polled = cluster.run("group", "poll", "jobs", "workers", "--ack", "--count=5").stdout
+    assert [line.split()[-1] for line in polled.splitlines()] == [value for _, _, value in live]
+
+    def is_finished():
+        cluster.run("group", "poll", "jobs", "workers", "--ack", "--until-empty")
+        return [own["lag"] for own in cluster.json("group", "ls", "jobs")] == [0]
+
+    until("the group has no lag", is_finished)
+
+
+def test_what_compaction_cannot_honor_is_refused(cluster):
+    cluster.run("stream", "create", "table", "--compact")
+    cluster.run("stream", "create", "tiered", "--durable", "--tier=default")
+    cluster.run("stream", "create", "memory")
+    for command, reason in [
+        ("stream create both --compact --tier=default", "tier"),
+        ("stream set table --tier=default", "tier"),
+        ("stream set tiered --compact", "tier"),
+        ("stream set memory --compact", "durable"),
+        ("stream set table --shards=2", "--accept-state-loss"),
+        ("stream create lagging --durable --compact-min-lag=1h", "--compact"),
+        ("stream set table --tombstone-retention=5", "unit"),
+    ]:
+        done = cluster.run(*command.split(), check=False)
+        assert done.returncode != 0 and reason in done.stderr, (command, done.stderr)
+    assert "key" in cluster.run("pub", "table", stdin="value\n", check=False).stderr
+    assert "compacted" in cluster.run("pub", "table", "--key=k", "--delay=1h", stdin="value\n", check=False).stderr
+    assert records(cluster, "table") == []
+
+
+def test_turning_compaction_on_warns_and_keeps_the_retention_limit(cluster):
+    cluster.run("stream", "create", "events", "--durable", "--retention-age=7d")
+    assert "permanently remove" in cluster.run("stream", "set", "events", "--compact").stderr
+    assert "compact,7d" in cluster.run("stream", "ls").stdout
+
+
+def test_turning_compaction_off_sets_no_retention_limit(cluster):
+    cluster.run("stream", "create", "former", "--compact")
+    cluster.run("stream", "set", "former", "--no-compact")
+    admin = AdminClient(cluster.config())
+
+    def configs():
+        found = result(admin.describe_configs([ConfigResource("topic", "former")]))
+        return [found[name].value for name in ("cleanup.policy", "retention.bytes", "retention.ms")]
+
+    until("Kafka clients see no limit", lambda: configs() == ["delete", "-1", "-1"])
+
+
+@pytest.mark.slow
+def test_a_replica_that_was_down_brings_no_deleted_key_back(cluster):
+    cluster.run("stream", "create", "users", *SOON)
+    written = write(cluster, "users", [(f"k{number}", "old") for number in range(100)])
+    until_compacted(cluster, "users", written)
+    name = next(name for name in cluster.nodes if name != leader(cluster, "users"))
+    cluster.nodes[name].kill()
+    deletes = [(f"k{number}", None) for number in range(50)]
+    written += write(cluster, "users", deletes + [(f"k{50 + n % 50}", f"{n:01000}") for n in range(5_000)])
+    until("the tombstones wait for the replica", lambda: records(cluster, "users") == latest(written), WAIT_S)
+    cluster.nodes[name].spawn().wait()
+    live = until_compacted(cluster, "users", written)
+    until("every replica is in sync", lambda: cluster.run("cluster", "health", check=False).returncode == 0, WAIT_S)
+    cluster.run("shard", "move", "users", "0", f"--to={name}")
+    until("the replica leads", lambda: leader(cluster, "users") == name, WAIT_S)
+    assert until_compacted(cluster, "users", written) == live
+
+
+def test_a_backup_of_a_compacted_stream_restores_its_table(cluster):
+    cluster.run("stream", "create", "saved", *SOON)
+    written = []
+    for round_number in range(2):
+        written += write(cluster, "saved", [(f"k{n % (40 - round_number)}", f"{n:0100}") for n in range(2_000)])
+        until_compacted(cluster, "saved", written)
+        cluster.run("stream", "backup", "saved")
+    cluster.run("stream", "restore", "saved", "--as=copy")
+    assert latest(until("the copy is served", lambda: records(cluster, "copy"))) == latest(written)

@@ -1,0 +1,239 @@
+//! Segments that compaction writes. Scope: values, and one [`Rewriter`] per new segment.
+//! Owns: what such a segment's header says about it and about its log.
+//! Invariants: a compacted segment covers exactly the offsets of the consecutive segments that it replaces, and takes the
+//! number of the last one, so the next segment's header still names it.
+//! Not here: which records stay (`felix_projection::compact`), writing the file (`engine::rewrite`).
+
+use felix_wire::id::Offset;
+
+use super::format::SegmentEnd;
+use super::index::Index;
+use crate::checksum::Epoch;
+use crate::field::{Fields, Writer};
+use crate::id::SegmentSeq;
+use crate::limits::BLOCK;
+use crate::log::Sealed;
+use crate::record::{Batch, BatchHead, Encoder, RecordRef, SparseBatch};
+
+/// The end of a pass: since `at_ms`, the log has held no record that another record below `end` supersedes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    pub end: Offset,
+    /// Milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+/// How far a log is compacted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Cleaned {
+    /// Oldest first.
+    pub checkpoints: [Checkpoint; 3],
+    /// One past the first tombstone that may be removed for its age, or 0 if there is none.
+    pub tombstone_end: Offset,
+}
+
+impl Cleaned {
+    /// Where the next pass starts to collect keys.
+    #[must_use]
+    pub fn end(&self) -> Offset {
+        self.checkpoints[2].end
+    }
+
+    /// The end as of `at_ms` or earlier.
+    #[must_use]
+    pub fn end_at(&self, at_ms: u64) -> Offset {
+        let reached = self.checkpoints.iter().filter(|checkpoint| checkpoint.at_ms <= at_ms);
+        reached.map(|checkpoint| checkpoint.end).max().unwrap_or_default()
+    }
+
+    /// Adds a checkpoint. It keeps the two that lie around `horizon_ms`, so that [`Cleaned::end_at`] advances with the
+    /// horizon however often passes end.
+    pub fn add(&mut self, newest: Checkpoint, horizon_ms: u64) {
+        if newest.end > self.end() {
+            let before = self.checkpoints.iter().rfind(|checkpoint| checkpoint.at_ms <= horizon_ms);
+            let after = self.checkpoints.iter().find(|checkpoint| checkpoint.at_ms > horizon_ms);
+            self.checkpoints = [before.copied().unwrap_or_default(), *after.unwrap_or(&newest), newest];
+        }
+    }
+}
+
+/// The part of a header that only compacted segments have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Compacted {
+    /// It overrides the position that marks and the next segment give for the same offset.
+    pub end: SegmentEnd,
+    /// The records that compaction has removed from its offsets.
+    pub removed: u64,
+    pub cleaned: Cleaned,
+}
+
+impl Compacted {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let Compacted { end, removed, cleaned } = self;
+        Writer::new(out).u32(end.checksum).u64(end.offset.0).u64(end.byte).u64(end.newest_ms).u64(*removed);
+        for checkpoint in cleaned.checkpoints {
+            Writer::new(out).u64(checkpoint.end.0).u64(checkpoint.at_ms);
+        }
+        Writer::new(out).u64(cleaned.tombstone_end.0);
+    }
+
+    pub(super) fn decode(fields: &mut Fields<'_>, segment: SegmentSeq) -> Option<Compacted> {
+        let (checksum, offset) = (fields.u32()?, Offset(fields.u64()?));
+        let end = SegmentEnd { segment, offset, byte: fields.u64()?, newest_ms: fields.u64()?, checksum };
+        let removed = fields.u64()?;
+        let mut checkpoint = || Some(Checkpoint { end: Offset(fields.u64()?), at_ms: fields.u64()? });
+        let checkpoints = [checkpoint()?, checkpoint()?, checkpoint()?];
+        Some(Compacted {
+            end,
+            removed,
+            cleaned: Cleaned { checkpoints, tombstone_end: Offset(fields.u64()?) },
+        })
+    }
+}
+
+/// Identifies the contents of a segment that is to be replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Original {
+    pub seq: SegmentSeq,
+    pub epoch: Epoch,
+}
+
+/// Whole blocks of a new segment, and their position in it.
+#[derive(Debug)]
+pub struct Blocks {
+    pub at: u64,
+    pub bytes: Vec<u8>,
+}
+
+/// A new segment that lacks only its header and its last blocks.
+#[derive(Debug)]
+pub struct Replacement {
+    pub(crate) first: Original,
+    pub(crate) last: Original,
+    pub(crate) epoch: Epoch,
+    pub(crate) compacted: Compacted,
+    pub(crate) index: Index,
+    pub(crate) tail: Blocks,
+}
+
+/// Lays out the batches of a new segment.
+#[derive(Debug)]
+pub struct Rewriter {
+    first: Original,
+    epoch: Epoch,
+    end: SegmentEnd,
+    removed: u64,
+    index: Index,
+    /// The last bytes before `end`. They start at a block.
+    unwritten: Vec<u8>,
+}
+
+impl Rewriter {
+    /// Starts a segment that begins where `first` does. `epoch` must be unused.
+    #[must_use]
+    pub fn new(first: &Sealed, epoch: Epoch) -> Rewriter {
+        Rewriter {
+            first: first.original(),
+            epoch,
+            end: SegmentEnd {
+                segment: first.seq,
+                offset: first.base,
+                byte: BLOCK,
+                newest_ms: 0,
+                checksum: 0,
+            },
+            removed: 0,
+            index: Index::complete(),
+            unwritten: Vec::new(),
+        }
+    }
+
+    /// Where its batches end.
+    #[must_use]
+    pub fn end(&self) -> SegmentEnd {
+        self.end
+    }
+
+    /// Adds a batch of another segment.
+    pub fn copy(&mut self, batch: &Batch) {
+        self.push(&batch.encoded_again(*batch.head(), self.epoch));
+    }
+
+    pub fn add(&mut self, batch: &SparseBatch) {
+        self.push(&batch.finish(self.epoch));
+    }
+
+    /// Adds one record of the batch with the header `of`, as an ordinary batch.
+    pub fn add_alone(&mut self, of: &BatchHead, record: RecordRef<'_>) {
+        let RecordRef { offset: base, timestamp_ms, payload } = record;
+        let head = BatchHead { base, count: 1, timestamp_ms, producer: None, kept: None, ..*of };
+        let mut encoder = Encoder::new(head, self.epoch, payload.len());
+        encoder.push(timestamp_ms, payload);
+        self.push(&encoder.finish());
+    }
+
+    /// Takes the unwritten blocks, once there are at least `bytes_min` of them.
+    pub fn take_blocks(&mut self, bytes_min: usize) -> Option<Blocks> {
+        let whole = self.unwritten.len() - self.unwritten.len() % BLOCK as usize;
+        (whole >= bytes_min.max(1)).then(|| {
+            let (at, rest) = (self.unwritten_at(), self.unwritten.split_off(whole));
+            Blocks { at, bytes: std::mem::replace(&mut self.unwritten, rest) }
+        })
+    }
+
+    /// Ends the segment where `last` ends. `cleaned` describes the log once the segment is in place.
+    #[must_use]
+    pub fn finish(self, last: &Sealed, cleaned: Cleaned) -> Replacement {
+        // Retention must not remove the offsets sooner than it would have.
+        let end = SegmentEnd {
+            segment: last.seq,
+            newest_ms: self.end.newest_ms.max(last.end.newest_ms),
+            ..self.end
+        };
+        Replacement {
+            first: self.first,
+            last: last.original(),
+            epoch: self.epoch,
+            compacted: Compacted { end, removed: self.removed, cleaned },
+            tail: Blocks { at: self.unwritten_at(), bytes: self.unwritten },
+            index: self.index,
+        }
+    }
+
+    fn unwritten_at(&self) -> u64 {
+        self.end.byte - self.unwritten.len() as u64
+    }
+
+    fn push(&mut self, batch: &Batch) {
+        let (head, end) = (batch.head(), &mut self.end);
+        assert_eq!(head.base, end.offset, "batches are consecutive");
+        let event_ms = batch.event_times().map(|(_, time)| time).max().unwrap_or(0);
+        self.index.push(head.base, end.byte, end.newest_ms, event_ms);
+        let times = batch.record_refs().map(|record| record.timestamp_ms);
+        end.newest_ms = times.fold(end.newest_ms.max(head.timestamp_ms), u64::max);
+        (end.offset, end.checksum) = (head.end(), batch.checksum());
+        end.byte += batch.bytes().len() as u64;
+        self.removed += head.kept.map_or(0, |kept| u64::from(head.count - kept));
+        self.unwritten.extend_from_slice(batch.bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_at_a_horizon_is_never_early_and_at_most_one_period_late() {
+        const PERIOD_MS: u64 = 100;
+        for step_ms in [1, 7, 60, 99, 100, 250] {
+            let mut cleaned = Cleaned::default();
+            for now_ms in (1_000..3_000).step_by(step_ms) {
+                let horizon_ms = now_ms - PERIOD_MS;
+                cleaned.add(Checkpoint { end: Offset(now_ms), at_ms: now_ms }, horizon_ms);
+                let ripe = cleaned.end_at(horizon_ms).0;
+                let oldest = horizon_ms - PERIOD_MS - 2 * step_ms as u64;
+                assert!(ripe <= horizon_ms && (ripe >= oldest || oldest < 1_000), "{cleaned:?} at {now_ms}");
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! How a stream removes records: by retention, by compaction, or both. Scope: values.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Retention, Stream, TopicRequest};
+
+/// The fleet feature for compacted streams, stored Kafka configs, and stream names that only Kafka's rules allow.
+pub const COMPACTION_FEATURE: &str = "compaction";
+
+/// Kafka's `cleanup.policy`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum CleanupPolicy {
+    /// Only retention removes records.
+    #[default]
+    Delete,
+    /// The latest record of each key stays, whatever the retention limits are.
+    Compact,
+    /// Compaction and retention both apply.
+    CompactDelete,
+}
+
+/// A stream's cleanup policy. The times matter only if it compacts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Cleanup {
+    pub policy: CleanupPolicy,
+    /// How long a tombstone outlives the older records of its key. The default is a day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tombstone_retention_ms: Option<u64>,
+    /// How long every record is kept. The default is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_lag_ms: Option<u64>,
+    /// How long a record may wait for compaction. The default is a day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_lag_ms: Option<u64>,
+}
+
+/// A change of a topic's Kafka configs. `None` resets a config.
+pub type ConfigChanges = BTreeMap<String, Option<String>>;
+
+impl CleanupPolicy {
+    #[must_use]
+    pub fn compacts(self) -> bool {
+        self != CleanupPolicy::Delete
+    }
+
+    /// Reads Kafka's list.
+    #[must_use]
+    pub fn from_kafka(list: &str) -> Option<CleanupPolicy> {
+        let words = || list.split(',').map(str::trim);
+        let has = |word| words().any(|own| own == word);
+        words().all(|word| matches!(word, "compact" | "delete")).then(|| {
+            match (has("compact"), has("delete")) {
+                (true, true) => CleanupPolicy::CompactDelete,
+                (true, false) => CleanupPolicy::Compact,
+                (false, _) => CleanupPolicy::Delete,
+            }
+        })
+    }
+
+    #[must_use]
+    pub fn as_kafka(self) -> &'static str {
+        match self {
+            CleanupPolicy::Delete => "delete",
+            CleanupPolicy::Compact => "compact",
+            CleanupPolicy::CompactDelete => "compact,delete",
+        }
+    }
+}
+
+impl Cleanup {
+    /// The default of `tombstone_retention_ms` and `max_lag_ms`.
+    pub const DAY_MS: u64 = 86_400_000;
+
+    /// The limits that apply under this policy.
+    #[must_use]
+    pub fn active(&self, retention: Retention) -> Retention {
+        let unlimited = Some(Retention::UNLIMITED);
+        match self.policy {
+            CleanupPolicy::Compact => Retention { max_age_seconds: unlimited, max_size_bytes: unlimited },
+            CleanupPolicy::Delete | CleanupPolicy::CompactDelete => retention,
+        }
+    }
+}
+
+impl TopicRequest {
+    /// Applies the configs that are about cleanup to `cleanup`, and the rest to `others`. Returns false for a bad value.
+    pub fn apply_configs(&self, cleanup: &mut Cleanup, others: &mut BTreeMap<String, String>) -> bool {
+        if self.replaces_configs {
+            (*cleanup, *others) = Default::default();
+        }
+        self.configs.iter().all(|(name, value)| {
+            let time = match (name.as_str(), value) {
+                ("delete.retention.ms", _) => &mut cleanup.tombstone_retention_ms,
+                ("min.compaction.lag.ms", _) => &mut cleanup.min_lag_ms,
+                ("max.compaction.lag.ms", _) => &mut cleanup.max_lag_ms,
+                ("cleanup.policy", _) => {
+                    let policy = CleanupPolicy::from_kafka(value.as_deref().unwrap_or("delete"));
+                    return policy.map(|policy| cleanup.policy = policy).is_some();
+                }
+                _ => {
+                    others.remove(name);
+                    others.extend(value.clone().map(|value| (name.clone(), value)));
+                    return true;
+                }
+            };
+            *time = value.as_ref().and_then(|ms| ms.parse().ok()).map(|ms| Retention::UNLIMITED.min(ms));
+            time.is_some() == value.is_some()
+        })
+    }
+}
+
+impl Stream {
+    /// Its retention limits, or no limits if it only compacts.
+    #[must_use]
+    pub fn active_retention(&self) -> Retention {
+        self.cleanup.active(self.retention)
+    }
+}
