@@ -108,7 +108,8 @@ def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_comple
     dev.run("stream", "create", "million", "--shards", "4")
     expected = write_text(tmp_path / "lines", LINES)
     reading = subscribe_to_file(dev, "million", LINES, tmp_path / "got")
-    dev.run("pub", "million", str(tmp_path / "lines"), "--key-column", "1")
+    # The unoptimized binaries share two CPUs with six other tests.
+    dev.run("pub", "million", str(tmp_path / "lines"), "--key-column", "1", within=300)
     assert reading.wait(60) == 0
     with open(tmp_path / "got", "rb") as got:
         assert numbers_by_key(got) == expected
