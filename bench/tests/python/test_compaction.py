@@ -80,6 +80,8 @@ def test_a_group_finishes_a_stream_whose_claimed_records_are_compacted_away(clus
     cluster.run("group", "create", "jobs", "workers")
     cluster.run("group", "poll", "jobs", "workers", "--max=3", "--visibility=1s")
     assert "warning" not in cluster.run("stream", "set", "jobs", *SOON).stderr
+    # Repeating a setting is not an error.
+    cluster.run("stream", "set", "jobs", SOON[1])
     live = until_compacted(cluster, "jobs", written)
     polled = cluster.run("group", "poll", "jobs", "workers", "--ack", "--count=5").stdout
     assert [line.split()[-1] for line in polled.splitlines()] == [value for _, _, value in live]

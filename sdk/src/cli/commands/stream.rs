@@ -602,7 +602,7 @@ impl SetArgs {
             // The limits that the stream already has stay in force.
             cleanup.policy = CleanupPolicy::CompactDelete;
         }
-        let names_cleanup = cleanup != held.cleanup || self.mutable.compaction.compact || self.no_compact;
+        let names_cleanup = cleanup != held.cleanup || self.mutable.compaction.is_given() || self.no_compact;
         let patch = StreamPatch {
             tier,
             retention: (self.mutable.names_retention() || cleanup.policy != held.cleanup.policy)

@@ -32,6 +32,14 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 }
 
 impl CompactionArgs {
+    pub fn is_given(&self) -> bool {
+        self.compact || self.names_time()
+    }
+
+    fn names_time(&self) -> bool {
+        self.tombstone_retention.or(self.compact_min_lag).or(self.compact_max_lag).is_some()
+    }
+
     /// The requested cleanup, with unset fields taken from `held`. `names_limit` says whether a retention flag was given,
     /// and `stops` whether --no-compact was.
     ///
@@ -46,7 +54,7 @@ impl CompactionArgs {
             CleanupPolicy::Delete => CleanupPolicy::Compact,
             policy => policy,
         };
-        if !policy.compacts() && tombstone_retention.or(compact_min_lag).or(compact_max_lag).is_some() {
+        if !policy.compacts() && self.names_time() {
             return Err(Failure::usage("the times of compaction apply only to streams with --compact"));
         }
         Ok(Cleanup {
