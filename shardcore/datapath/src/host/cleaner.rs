@@ -25,8 +25,10 @@ use crate::shard::mail::PageLoss;
 use crate::store::{LogAt, PageFor, PageReader};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Small enough that filtering a page delays the core's clients by about 0.1 ms.
-const PAGE_BYTES: usize = 128 << 10;
+/// The core's clients wait while a page is filtered, which takes time for each record. So a page is sized for this many.
+const PAGE_RECORDS: u64 = 200;
+const PAGE_BYTES_MIN: u64 = 16 << 10;
+const PAGE_BYTES_MAX: u64 = 128 << 10;
 /// A pass that has waited this long for its volume lets another start.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The pause after a failure. It doubles with each further one, up to six times.
@@ -60,6 +62,7 @@ struct Running {
     /// `None` once it only cleans up.
     pass: Option<Pass>,
     bytes_per_sec: u64,
+    page_bytes: u64,
     /// When the next step is due, or since when one has been in flight.
     time: Tick,
     in_flight: bool,
@@ -135,6 +138,9 @@ impl Hosts {
                 running.pass.iter_mut().for_each(|pass| pass.take_page(batches));
                 let bytes = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
                 running.time += time_for(bytes, running.bytes_per_sec);
+                let records: u64 = batches.iter().map(|batch| u64::from(batch.head().record_count())).sum();
+                running.page_bytes =
+                    (bytes * PAGE_RECORDS / records.max(1)).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
             }
             Err(PageLoss::TooOld(_)) => {}
             Ok([]) => self.fail_pass(volume, None, env),
@@ -218,7 +224,16 @@ impl Hosts {
         let pass = Some(Pass::new(log, plan?, seed));
         passes.insert(
             at.volume,
-            Running { shard, at, rules, pass, bytes_per_sec, time: env.now, in_flight: false },
+            Running {
+                shard,
+                at,
+                rules,
+                pass,
+                bytes_per_sec,
+                page_bytes: PAGE_BYTES_MAX,
+                time: env.now,
+                in_flight: false,
+            },
         );
         *last = Some(shard);
         Some(())
@@ -242,7 +257,7 @@ impl Hosts {
                     at,
                     PageFor { shard, reader, from: offsets.start, life: 0 },
                     offsets.end,
-                    PAGE_BYTES,
+                    running.page_bytes as usize,
                 );
             }
             Step::Rewrite(step) => {
