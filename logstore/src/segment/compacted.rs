@@ -28,7 +28,7 @@ pub struct Checkpoint {
 pub struct Cleaned {
     /// Oldest first.
     pub checkpoints: [Checkpoint; 3],
-    /// One past the first tombstone that may be removed for its age, or 0 if there is none.
+    /// The offset after the oldest tombstone that can still expire, or 0 if there is none.
     pub tombstone_end: Offset,
 }
 
