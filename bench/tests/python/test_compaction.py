@@ -115,6 +115,10 @@ def test_what_compaction_cannot_honor_is_refused(cluster):
 
 def test_turning_compaction_on_warns_and_keeps_the_retention_limit(cluster):
     cluster.run("stream", "create", "events", "--durable", "--retention-age=7d")
+    # The brokers give every durable stream the default tier, which must end first.
+    until("the stream has a history", lambda: (cluster.json("stream", "info", "events").get("tier") or {}).get("id"))
+    assert "abandon-history --stop" in cluster.run("stream", "set", "events", "--compact", check=False).stderr
+    cluster.run("stream", "abandon-history", "events", "--stop", "--yes")
     assert "permanently remove" in cluster.run("stream", "set", "events", "--compact").stderr
     assert "compact,7d" in cluster.run("stream", "ls").stdout
 
