@@ -89,7 +89,7 @@ fn parameter(name: &str, place: &str) -> Value {
         "top" => json!({"type": "integer", "minimum": 0}),
         "limit" => json!({"type": "integer", "minimum": 1, "maximum": PAGE_ITEMS_MAX}),
         "since" | "until" | "wait_ms" | "shard" => json!({"type": "integer", "minimum": 0}),
-        "dry_run" | "force" | "strict" => json!({"type": "boolean"}),
+        "dry_run" | "force" | "keys_only" | "strict" => json!({"type": "boolean"}),
         "kind" => json!({"enum": ["stream", "cache"]}),
         _ => json!({"type": "string"}),
     };

@@ -14,6 +14,7 @@ use super::auth::{self, Anonymous, TenantCaller};
 use super::error::ApiError;
 use super::mint::{self, Mint};
 use super::openapi::Routes;
+use super::page::Params;
 use super::request::{Deferred, Document};
 use crate::credentials::{self, Credential, Exchange, Source};
 use crate::idp::Identity;
@@ -27,7 +28,11 @@ const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
 pub fn routes(routes: &mut Routes) {
     let token = "POST /v1/tenants/{tenant_id}/token";
     routes.add(&format!("{token}/exchange"), "Exchange the OIDC token in the Authorization header", exchange);
-    routes.add(&format!("{token}/refresh"), "Trade a refresh token or service key for a token", refresh);
+    routes.add(
+        &format!("{token}/refresh?keys_only"),
+        "Trade a refresh token or service key for a token",
+        refresh,
+    );
     routes.add(&format!("{token}/delegate"), "Get a token for acting on behalf of a user", delegate);
 }
 
@@ -103,6 +108,7 @@ async fn refresh(
     State(plane): State<Arc<Plane>>,
     Anonymous(author): Anonymous,
     Path(tenant): Path<String>,
+    params: Params,
     Document(RefreshRequest { refresh_token: token, audience }): Document<RefreshRequest>,
 ) -> Result<Json<IssuedToken>, ApiError> {
     let now = clock::wall().as_secs();
@@ -119,6 +125,8 @@ async fn refresh(
                 .map(Json)
                 .ok_or_else(refused);
         }
+        // A client that cannot store the successor must not spend a refresh token.
+        Source::Exchange(_) if params.switch("keys_only")? => return Err(refused()),
         Source::Exchange(chain) if audience.is_some_and(|wanted| wanted != chain.audience) => {
             return Err(ApiError::invalid("audience: it must be the audience of the exchange"));
         }
