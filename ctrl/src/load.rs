@@ -1,10 +1,12 @@
 //! The latest load reports of the brokers. Sans-io. Scope: one per active instance; nothing is stored.
 //! Invariants: a broker that stops reporting has no figures, rather than old ones; memory is bounded by the assignments.
-//! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`).
+//! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`), past
+//! load (`history`).
 
 pub mod auto;
 pub mod balance;
 pub mod growth;
+pub mod history;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -28,6 +30,7 @@ const SMOOTHING: f64 = 0.3;
 #[derive(Debug, Default)]
 pub struct Loads {
     brokers: BTreeMap<String, Reported>,
+    history: history::History,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +80,8 @@ impl Loads {
             known.shards.insert(sample.shard, Measured { sample, busy_percent: 0.0, average_percent });
         }
         known.attribute();
+        self.history.add(node_id, known);
+        self.sample(supervisor, now);
         Some(LoadAck::default())
     }
 

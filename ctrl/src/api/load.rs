@@ -21,6 +21,7 @@ use crate::ledger::WriteError;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
 use crate::load::auto::Round;
 use crate::load::balance::{Destination, Move, Rules};
+use crate::load::history::{LoadHistory, Subject};
 use crate::load::view::Selection;
 use crate::plane::Plane;
 use crate::{assignment, balancer, clock, events, failover, row};
@@ -37,6 +38,11 @@ pub fn routes(routes: &mut Routes) {
         "GET /v1/cluster/load?top&tenant&namespace&name",
         "Show the load of brokers, shards, streams and groups",
         view,
+    );
+    routes.add(
+        "GET /v1/cluster/load/history?node&tenant&namespace&name&kind&group",
+        "Show the last 15 minutes of the cluster, a broker, a stream, a cache or a group",
+        history,
     );
     routes.add("GET /v1/placement/cores?node", "Plan pins that even out the load of the cores", plan);
     routes.add("POST /v1/placement/balance", "Move leaders to the brokers with the least load", balance);
@@ -98,20 +104,51 @@ async fn view(
         let streams = |key: &AssignmentKey| {
             let (tenant, namespace, name) = (&*key.tenant_id, &*key.namespace, &*key.stream);
             let filters = [("tenant", tenant), ("namespace", namespace), ("name", name)];
-            let manages = || match key.kind {
-                ResourceKind::Stream => {
-                    caller.allows(Action::StreamManage, Object::Stream { tenant, namespace, stream: name })
-                }
-                ResourceKind::Cache => {
-                    caller.allows(Action::CacheManage, Object::Cache { tenant, namespace, cache: name })
-                }
-            };
             filters.iter().all(|(filter, value)| params.get(filter).is_none_or(|wanted| wanted == *value))
-                && (brokers || caller.tenant.as_deref() == Some(tenant) && manages())
+                && (brokers || manages(&caller, key))
         };
         loads.view(supervisor, &Selection { brokers, streams: &streams, shards: limit, limit }, now)
     });
     Ok(Json(view.await?))
+}
+
+fn manages(caller: &Caller, key: &AssignmentKey) -> bool {
+    let (tenant, namespace, name) = (&*key.tenant_id, &*key.namespace, &*key.stream);
+    caller.tenant.as_deref() == Some(tenant)
+        && match key.kind {
+            ResourceKind::Stream => {
+                caller.allows(Action::StreamManage, Object::Stream { tenant, namespace, stream: name })
+            }
+            ResourceKind::Cache => {
+                caller.allows(Action::CacheManage, Object::Cache { tenant, namespace, cache: name })
+            }
+        }
+}
+
+async fn history(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<LoadHistory>, ApiError> {
+    let kind = match params.get("kind") {
+        Some("cache") => ResourceKind::Cache,
+        Some("stream") | None => ResourceKind::Stream,
+        Some(_) => return Err(ApiError::invalid("kind: expected stream or cache")),
+    };
+    let subject = match ["node", "tenant", "namespace", "name", "group"].map(|name| params.get(name)) {
+        [None, None, None, None, None] => Subject::Cluster,
+        [Some(node), None, None, None, None] => Subject::Broker(node.to_owned()),
+        [None, Some(tenant), Some(namespace), Some(name), group] => {
+            let key = Subject::key(tenant, namespace, name, kind);
+            group.map_or(Subject::Stream(key.clone()), |group| Subject::Group(key, group.to_owned()))
+        }
+        _ => return Err(ApiError::invalid("give either `node`, or `tenant`, `namespace` and `name`")),
+    };
+    if !matches!(&subject, Subject::Stream(key) | Subject::Group(key, _) if manages(&caller, key)) {
+        caller.require(Action::NodeView, Object::Cluster)?;
+    }
+    let items = plane.with_loads(move |loads, _, now| loads.history(&subject, now)).await?;
+    Ok(Json(LoadHistory { items }))
 }
 
 async fn plan(

@@ -1,6 +1,7 @@
-use felix_wire::control::{AssignmentKey, ClusterLoad, GroupSample};
+use felix_wire::control::{AssignmentKey, ClusterLoad, GroupSample, ResourceKind};
 use serde_json::{from_value, json};
 
+use super::history::Subject;
 use super::view::Selection;
 use super::*;
 
@@ -106,4 +107,28 @@ fn a_group_lags_by_the_shards_that_it_has_not_read_and_is_unknown_without_its_br
         (None, None, None)
     );
     assert!(!load.brokers.unwrap()[0].reachable);
+}
+
+#[test]
+fn history_has_the_means_of_fifteen_minutes_and_forgets_a_deleted_stream() {
+    let (supervisor, mut loads) = (cluster(1, 0), Loads::default());
+    let at = |second| NOW + Duration::from_secs(second);
+    for second in 0..=2_000 {
+        loads.report(
+            &supervisor,
+            "b",
+            report(second, &[(0, if second % 10 == 3 { 40 } else { 0 })]),
+            at(second),
+        );
+    }
+    let stream = Subject::Stream(Subject::key("t", "n", "s", ResourceKind::Stream));
+    for subject in [&Subject::Cluster, &Subject::Broker("b".into()), &stream] {
+        let ages = Vec::from_iter(loads.history(subject, at(2_000)).iter().map(|point| point.age_ms));
+        assert_eq!(ages, Vec::from_iter((0..90).rev().map(|step| step * 10_000)));
+    }
+    let last = |loads: &Loads, subject| loads.history(subject, at(2_010)).pop();
+    assert_eq!(last(&loads, &stream).unwrap().per_second.unwrap().requests, 4_000);
+    assert_eq!(last(&loads, &Subject::Cluster).unwrap().busy_percent, Some(2.0));
+    loads.report(&cluster(0, 0), "b", report(0, &[]), at(2_010));
+    assert_eq!(last(&loads, &stream), None);
 }

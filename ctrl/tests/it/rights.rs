@@ -232,6 +232,7 @@ fn load_routes() -> Vec<Route> {
     vec![
         route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
         route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
+        route("GET", "/v1/cluster/load/history", None, VIEW, NO_VIEW),
         route("POST", "/v1/nodes/b/tiers", Some(json!({})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/tiers/results", Some(json!({"id": 1, "outcome": "done"})), NODE, NO_NODE),
         route("GET", "/v1/stores", None, &["node.view:cluster:*", "stream.manage:stream:t/n/s"], NO_LOAD),
