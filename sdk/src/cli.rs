@@ -16,6 +16,7 @@ mod dev_file;
 mod doctor;
 mod failure;
 mod front;
+mod gateway;
 mod init;
 mod inspect;
 mod interrupt;
@@ -79,6 +80,8 @@ enum Command {
     Join(join::JoinArgs),
     /// Check that this host can run a broker, and show how to fix it
     Doctor(doctor::DoctorArgs),
+    /// Serve streams, queues, caches and counters over HTTP
+    Gateway(gateway::GatewayArgs),
     /// Save and select connection settings
     #[command(subcommand)]
     Context(context::Verb),
@@ -197,6 +200,7 @@ impl Command {
             Command::Invite(args) => args.run(&api::Api::of(&settings()?)?),
             Command::Join(args) => args.run(&target),
             Command::Doctor(args) => args.run(target),
+            Command::Gateway(args) => args.run(target),
             Command::Context(verb) => verb.run(target),
             Command::Bridge(verb) => verb.run(&target),
             Command::Tied(args) => args.run(),
@@ -266,7 +270,7 @@ impl Command {
             Command::Idp(verb) => verb.output().output,
             Command::Rbac(verb) => verb.output().output,
             Command::SigningKey(verb) => verb.output().output,
-            Command::Manual(_) => Format::Table,
+            Command::Manual(_) | Command::Gateway(_) => Format::Table,
             Command::Dev(_) | Command::Sub(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
         }
     }

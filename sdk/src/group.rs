@@ -11,7 +11,7 @@ mod holdings;
 mod keeper;
 pub(crate) mod lease;
 pub(crate) mod listing;
-mod order;
+pub(crate) mod order;
 mod poller;
 mod prefetch;
 pub(crate) mod settings;

@@ -25,7 +25,7 @@ use rustls_pki_types::pem::PemObject;
 
 use crate::error::Error;
 use crate::limits;
-pub(crate) use certificate::ClientCertificate;
+pub(crate) use certificate::CertificateFiles;
 use verifier::AddressOrLocalhost;
 
 /// The client protocol's ALPN id.
@@ -80,9 +80,10 @@ impl Transport {
     /// [`Error::Config`] when the anchors cannot be read or hold no certificate.
     pub(crate) fn new(
         trust: &Trust,
-        certificate: Option<&ClientCertificate>,
+        certificate: Option<&CertificateFiles>,
         name_is_configured: bool,
         congestion: CongestionControl,
+        stream_window: u32,
     ) -> Result<Self, Error> {
         let provider = Arc::new(default_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -95,7 +96,7 @@ impl Transport {
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut tls = match certificate {
             Some(files) => {
-                files.load().map_err(Error::config)?;
+                files.load().map_err(|why| Error::config(format!("client certificate {why}")))?;
                 builder.with_client_cert_resolver(Arc::new(files.clone()))
             }
             None => builder.with_no_client_auth(),
@@ -103,7 +104,11 @@ impl Transport {
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let crypto =
             QuicClientConfig::try_from(tls).map_err(|e| Error::config(format!("QUIC over TLS: {e}")))?;
-        Ok(Self { crypto: Arc::new(crypto), settings: Arc::new(transport_settings(congestion)?), provider })
+        Ok(Self {
+            crypto: Arc::new(crypto),
+            settings: Arc::new(transport_settings(congestion, stream_window)?),
+            provider,
+        })
     }
 
     /// The configuration for a connection to `core` of a broker, or to whichever core it lands on.
@@ -142,7 +147,7 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, Error> {
     Ok(store)
 }
 
-fn transport_settings(congestion: CongestionControl) -> Result<TransportConfig, Error> {
+fn transport_settings(congestion: CongestionControl, stream_window: u32) -> Result<TransportConfig, Error> {
     let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT)
         .map_err(|e| Error::config(format!("idle timeout: {e}")))?;
     let mut mtu = MtuDiscoveryConfig::default();
@@ -154,7 +159,7 @@ fn transport_settings(congestion: CongestionControl) -> Result<TransportConfig, 
         .keep_alive_interval(Some(limits::KEEP_ALIVE))
         .initial_mtu(limits::MTU_INITIAL)
         .mtu_discovery_config(Some(mtu))
-        .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))
+        .stream_receive_window(VarInt::from_u32(stream_window))
         .receive_window(VarInt::from_u32(limits::CONNECTION_WINDOW_BYTES))
         .send_window(limits::SEND_WINDOW_BYTES)
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
@@ -178,12 +183,12 @@ mod tests {
     #[test]
     fn anchors_without_a_certificate_are_refused() {
         assert!(matches!(
-            Transport::new(&Trust::Pem(b"nothing here".to_vec()), None, false, CongestionControl::Cubic),
+            Transport::new(&Trust::Pem(b"nothing here".to_vec()), None, false, CongestionControl::Cubic, 1),
             Err(Error::Config { .. })
         ));
         let missing = Trust::File(PathBuf::from("/nonexistent/ca.pem"));
         assert!(matches!(
-            Transport::new(&missing, None, false, CongestionControl::Cubic),
+            Transport::new(&missing, None, false, CongestionControl::Cubic, 1),
             Err(Error::Config { .. })
         ));
     }

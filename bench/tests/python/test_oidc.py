@@ -13,6 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
+from gateways import Gateway
 from ports import free_block
 from processes import end, start
 from secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
@@ -130,6 +131,14 @@ def test_a_replayed_refresh_token_ends_its_chain(d, idp):
     assert len({first, second, third}) == 3
     assert (d.refresh(first)[0], d.refresh(third)[0]) == (403, 403)
     assert "refresh_token_reused" in d.out("cluster", "events")
+
+
+def test_a_gateway_takes_a_users_token_and_does_not_spend_their_refresh_token(d, idp):
+    issued = d.json(*EXCHANGE, stdin=idp.sign_in("gil+readers"))
+    gateway, path = Gateway(d), f"streams/{d.stream()}/records"
+    assert gateway.ok(f"GET {path}", None, issued["felix_token"])["records"][0]["payload"] == "first"
+    assert gateway.call(f"GET {path}", None, issued["refresh_token"]).status == 401
+    assert gateway.stop() == 0 and d.refresh(issued["refresh_token"])[0] == 200
 
 
 def test_a_refresh_whose_response_was_lost_can_be_retried(d, idp):

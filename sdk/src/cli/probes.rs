@@ -20,7 +20,7 @@ use super::output::remark;
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 /// The pause after a failed accept, so that a lack of file descriptors does not cause a busy loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the registry and `routes` in the background.
 ///

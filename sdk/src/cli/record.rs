@@ -1,9 +1,12 @@
 //! The JSON fields of a record. Scope: values.
 //! Invariants: bytes that are not UTF-8 appear in a field that ends in `_base64`; absent metadata has no field.
 
+use std::borrow::Cow;
 use std::time::UNIX_EPOCH;
 
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::json;
 
 use super::output::text_or_base64;
 use crate::record::Record;
@@ -37,6 +40,24 @@ impl Serialize for Fields<'_> {
     }
 }
 
+impl JsonSchema for Fields<'_> {
+    fn schema_name() -> Cow<'static, str> {
+        "Fields".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        let text = json!({"type": "string"});
+        let header = json!({
+            "name": text, "name_base64": text, "value": {"type": ["string", "null"]}, "value_base64": text,
+        });
+        json_schema!({"type": "object", "properties": {
+            "payload": text, "payload_base64": text, "null": {"type": "boolean"}, "key": text, "key_base64": text,
+            "headers": {"type": "array", "items": {"type": "object", "properties": header}},
+            "event_time_ms": {"type": "integer"}, "publisher": text,
+        }})
+    }
+}
+
 impl Serialize for Header<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -59,8 +80,6 @@ fn bytes_field<M: SerializeMap>(map: &mut M, name: &str, bytes: &[u8]) -> Result
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use serde_json::json;
 
     use super::*;
 

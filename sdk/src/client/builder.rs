@@ -18,8 +18,9 @@ use crate::connection::{Deadlines, Identity};
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::learned::{Learned, merge};
+use crate::limits::STREAM_WINDOW_BYTES;
 use crate::retry::{OnRetry, Retry};
-use crate::tls::{ClientCertificate, Transport, Trust};
+use crate::tls::{CertificateFiles, Transport, Trust};
 use crate::token::{TokenResult, TokenSource, Tokens};
 
 /// Settings of a client. At least a broker, a tenant and a token are needed.
@@ -28,7 +29,7 @@ use crate::token::{TokenResult, TokenSource, Tokens};
 pub struct ClientBuilder {
     brokers: Vec<String>,
     trust: Option<Trust>,
-    certificate: Option<ClientCertificate>,
+    certificate: Option<CertificateFiles>,
     server_name: Option<String>,
     tenant: Option<String>,
     namespace: Option<String>,
@@ -39,6 +40,7 @@ pub struct ClientBuilder {
     on_event: Option<OnEvent>,
     retry_connect: Duration,
     learned: Option<Learned>,
+    stream_window: Option<u32>,
 }
 
 debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
@@ -65,7 +67,7 @@ impl ClientBuilder {
 
     /// Presents this certificate (PEM) to brokers that ask for one. Both paths may name the same file.
     pub fn client_certificate(mut self, chain: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.certificate = Some(ClientCertificate { chain: chain.into(), key: key.into() });
+        self.certificate = Some(CertificateFiles { chain: chain.into(), key: key.into() });
         self
     }
 
@@ -155,6 +157,20 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets how many unread bytes a broker may send on one QUIC stream.
+    #[cfg(feature = "cli")]
+    pub(crate) fn stream_window(mut self, bytes: u32) -> Self {
+        self.stream_window = Some(bytes);
+        self
+    }
+
+    /// Reads the CA and certificate files. Blocking.
+    pub(crate) fn transport(&self) -> Result<Transport, Error> {
+        let (trust, certificate) = (self.trust.as_ref().unwrap_or(&Trust::System), self.certificate.as_ref());
+        let window = self.stream_window.unwrap_or(STREAM_WINDOW_BYTES);
+        Transport::new(trust, certificate, self.server_name.is_some(), self.congestion_control, window)
+    }
+
     /// Connects to the first broker that answers and accepts the identity. Needs a tokio runtime with I/O and time.
     ///
     /// # Errors
@@ -167,7 +183,7 @@ impl ClientBuilder {
         };
         let retries =
             Retries { started: Instant::now(), limit: self.retry_connect, on_retry: self.on_retry.clone() };
-        let tokens = self.token.map(Tokens::new);
+        let tokens = self.token.take().map(Tokens::new);
         if let Some(learned) = self.learned.clone() {
             // The control plane names the brokers along with the first token.
             if let Some(tokens) = tokens.as_ref().filter(|_| self.brokers.is_empty()) {
@@ -184,20 +200,17 @@ impl ClientBuilder {
             return Err(missing("broker", "FELIX_BROKERS"));
         }
         let seeds = self.brokers.iter().map(|text| HostPort::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        let tenant = self.tenant.ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
+        let tenant = self.tenant.take().ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
         let tokens = tokens.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
-        let trust = self.trust.unwrap_or(Trust::System);
-        let (name_is_configured, congestion) = (self.server_name.is_some(), self.congestion_control);
-        let transport = tokio::task::spawn_blocking(move || {
-            Transport::new(&trust, self.certificate.as_ref(), name_is_configured, congestion)
-        })
-        .await
-        .map_err(|e| Error::config(e.to_string()))??;
+        let (transport, this) = tokio::task::spawn_blocking(move || (self.transport(), self))
+            .await
+            .map_err(|e| Error::config(e.to_string()))?;
+        self = this;
         let identity = Identity {
             writers: Default::default(),
             tenant: tenant.into(),
             tokens,
-            transport,
+            transport: transport?,
             deadlines: self.deadlines,
             on_retry: self.on_retry,
             cluster_changed: tokio::sync::Notify::new(),

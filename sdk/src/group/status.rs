@@ -76,6 +76,24 @@ impl Group {
         Ok(self.request_status(0).await?.incarnation)
     }
 
+    /// The incarnation that this handle's claims are from.
+    #[cfg(feature = "cli")]
+    pub(crate) fn pinned_incarnation(&self) -> Option<Incarnation> {
+        self.pinned().as_ref().map(|pinned| pinned.incarnation)
+    }
+
+    /// A handle for settling claims that another process made. It knows none of the broker's defaults.
+    #[cfg(feature = "cli")]
+    pub(crate) fn pinned_to(&self, incarnation: Option<Incarnation>) -> Group {
+        let pinned = incarnation.map(|incarnation| self.pin_for(incarnation, Duration::ZERO, 0));
+        Group { pinned: Arc::new(pinned.into()), ..self.clone() }
+    }
+
+    fn pin_for(&self, incarnation: Incarnation, visibility: Duration, attempts_max: u32) -> Pinned {
+        let name = status::pinned_name(self.place.name().stream(), incarnation).into();
+        Pinned { incarnation, name, outdated: false, visibility, attempts_max }
+    }
+
     /// Names the group and a shard in an extension request.
     pub(super) fn target(&self, shard: u32) -> StatusRequest {
         let (tenant_id, namespace, stream) = self.names();
@@ -104,13 +122,8 @@ impl Group {
             Err(RequestError::Unavailable(Error::NotServed { .. })) => return Ok(()),
             response => response?,
         };
-        self.pinned().get_or_insert_with(|| Pinned {
-            incarnation,
-            name: status::pinned_name(self.place.name().stream(), incarnation).into(),
-            outdated: false,
-            visibility: Duration::from_millis(status.visibility_ms),
-            attempts_max: status.attempts_max,
-        });
+        let visibility = Duration::from_millis(status.visibility_ms);
+        self.pinned().get_or_insert_with(|| self.pin_for(incarnation, visibility, status.attempts_max));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The client's own certificate. Its files are read for each handshake, so a renewed one needs no restart.
+//! A certificate and its key on disk. A client reads them for each handshake, so a renewed one needs no restart.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 #[derive(Clone, Debug)]
-pub(crate) struct ClientCertificate {
+pub(crate) struct CertificateFiles {
     pub chain: PathBuf,
     pub key: PathBuf,
 }
 
-impl ClientCertificate {
-    pub(super) fn load(&self) -> Result<CertifiedKey, String> {
-        let invalid = |path: &Path, why: String| format!("client certificate {}: {why}", path.display());
+impl CertificateFiles {
+    pub(crate) fn load(&self) -> Result<CertifiedKey, String> {
+        let invalid = |path: &Path, why: String| format!("{}: {why}", path.display());
         let read = |path| felix_wire::input::read_pem(path).map_err(|error| invalid(path, error.to_string()));
         let chain = CertificateDer::pem_slice_iter(&read(&self.chain)?).flatten().collect();
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
@@ -27,7 +27,7 @@ impl ClientCertificate {
     }
 }
 
-impl ResolvesClientCert for ClientCertificate {
+impl ResolvesClientCert for CertificateFiles {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.load().ok().map(Arc::new)
     }

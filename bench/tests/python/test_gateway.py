@@ -1,0 +1,439 @@
+"""The HTTP API, through two gateways in front of one broker."""
+
+import base64
+import contextlib
+import itertools
+import json
+import pathlib
+import re
+import socket
+import ssl
+import subprocess
+import sys
+
+import pytest
+
+from certificates import write_authority_and_leaf
+from gateways import WAIT_S, Gateway, finish
+from processes import ROOT
+from secured import Secured, granting
+from test_monitoring import FILES, prometheus_program
+from waiting import suspend, until
+
+ORIGIN = "https://app.example.com"
+STREAM, GROUP, CACHE = "stream:main/default/s", "group:main/default/s/g", "cache:main/default/c"
+CONSUME = [f"stream.subscribe:{STREAM}", f"group.consume:{GROUP}"]
+CLAIMS = {"claims": [":0/0/1"]}
+# Each operation's body, and the permissions of which any one allows it.
+MATRIX = {
+    "publish": ({"records": [{"payload": "x"}]}, [f"stream.publish:{STREAM}"]),
+    "read": (None, [f"stream.subscribe:{STREAM}"]),
+    "group": (None, CONSUME),
+    "poll": (None, CONSUME),
+    "ack": (CLAIMS, CONSUME),
+    "nack": (CLAIMS, CONSUME),
+    "extend": (CLAIMS | {"visibility_ms": 1}, CONSUME),
+    "watch": (None, [f"cache.read:{CACHE}"]),
+    "get": (None, [f"cache.read:{CACHE}"]),
+    "put": (b"x", [f"cache.write:{CACHE}"]),
+    "delete": (None, [f"cache.write:{CACHE}"]),
+    "counter": (None, [f"cache.read:{CACHE}"]),
+    "add": ({"delta": 1}, [f"cache.write:{CACHE}"]),
+}
+_NAMES = (f"n{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Secured(tmp_path_factory.mktemp("gateway")) as cluster:
+        cluster.ctrl()
+        cluster.broker("--commit-slot-bytes=4MiB")
+        cluster.run("tenant", "create", "acme")
+        cluster.acme = cluster.out("key", "create", "boss", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
+        as_boss = ["--tenant=acme", f"--credential-file={cluster.file(cluster.acme)}"]
+        cluster.run("namespace", "create", "default", *as_boss)
+        for flags in [], as_boss:
+            cluster.run("stream", "create", "s", "--durable", *flags)
+        cluster.run("cache", "create", "c")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def one(cluster):
+    return Gateway(cluster, f"--allow-origin={ORIGIN}")
+
+
+@pytest.fixture(scope="module")
+def two(cluster):
+    return Gateway(cluster)
+
+
+def new_stream(cluster, *flags):
+    cluster.run("stream", "create", name := next(_NAMES), *flags)
+    return name
+
+
+def batch(payloads, **fields):
+    return {"records": [{"payload": payload, "key": payload} | fields for payload in payloads]}
+
+
+def payloads(document):
+    return [record["payload"] for record in document["records"]]
+
+
+def test_records_keep_their_bytes_and_metadata(cluster, one):
+    path = f"streams/{new_stream(cluster, '--durable')}/records"
+    full = {
+        "payload": "a\n\nid: b",
+        "key_base64": "/w==",
+        "headers": [{"name": "h", "value": None}],
+        "event_time_ms": 7,
+    }
+    one.ok(f"POST {path}?key=k%2F%C3%A9", b"\xff\x00")
+    one.ok(f"POST {path}?raw=true", {"a": 1})
+    sent = one.ok(f"POST {path}", {"records": [full, {"null": True}, {"payload": ""}]})["results"]
+    records = one.ok(f"GET {path}?from=1h")["records"]
+    assert [own["offset"] for own in sent] == [own.pop("offset") for own in records][2:]
+    assert all(own.pop("appended_at_ms") > 0 and own.pop("shard") == 0 for own in records)
+    first = {"payload_base64": "/wA=", "key": "k/é"}
+    assert records == [first, {"payload": '{"a": 1}'}, full, {"payload": "", "null": True}, {"payload": ""}]
+    with one.events(f"{path}?last=3") as events:
+        assert [next(events)["data"].get("payload") for _ in range(2)] == [None, full["payload"]]
+
+
+def test_an_idempotency_key_makes_a_repeat_at_another_gateway_harmless(cluster, one, two):
+    path = f"streams/{new_stream(cluster, '--durable', '--shards=3')}/records"
+    for key, body in [("raw", b"raw"), ("batch", {"records": [{"payload": own} for own in "abc"]})]:
+        first, second = (own.ok(f"POST {path}", body, idempotency_key=key)["results"] for own in (one, two))
+        assert second == [own | {"duplicate": True} for own in first] != first
+    assert sorted(payloads(one.ok(f"GET {path}"))) == ["a", "b", "c", "raw"]
+
+
+@pytest.mark.parametrize("flags", [["--durable"], []], ids=["durable", "memory"])
+def test_pages_and_events_resume_at_any_gateway(cluster, one, two, flags):
+    path, sent = f"streams/{new_stream(cluster, '--shards=3', *flags)}/records", [str(n) for n in range(25)]
+    with one.events(path) as events:
+        last = next(events)["id"]
+    one.ok(f"POST {path}", batch(sent))
+    paged, page = [], {"more": True, "cursor": last}
+    while page["more"]:
+        page = two.ok(f"GET {path}?limit=7&cursor={page['cursor']}")
+        assert len(page["records"]) <= 7
+        paged += payloads(page)
+    followed = []
+    for gateway in [one, two, one, two, one]:
+        with gateway.events(f"{path}?from=earliest", last_event_id=last) as events:
+            for event in itertools.islice(events, 1, 6):
+                followed.append(event["data"]["payload"])
+                last = event["id"]
+    assert sorted(paged) == sorted(followed) == sorted(sent)
+    assert one.ok(f"GET {path}?cursor={last}")["records"] == []
+
+
+def test_nothing_from_before_a_purge_or_a_recreation_is_taken_for_current(cluster, one):
+    name = new_stream(cluster, "--durable")
+    path, group = f"streams/{name}/records", f"POST streams/{name}/groups/g"
+    one.ok(f"POST {path}", batch("ab"))
+    cursor, (job,) = one.ok(f"GET {path}?limit=1")["cursor"], one.ok(f"{group}/poll")["records"]
+    cluster.run("stream", "purge", name, "--yes")
+    assert one.call(f"GET {path}?cursor={cursor}").problem == (410, "position_gone", "not_written")
+    with one.events(path) as events:
+        cluster.run("stream", "rm", name, "--yes")
+        assert [own["event"] for own in events] == ["start", "failure"]
+    cluster.run("stream", "create", name, "--durable", "--shards=2")
+    assert one.call(f"GET {path}?cursor={cursor}").status == 410
+    one.ok(f"POST {path}", batch("cdef"))
+    assert one.call(f"GET {path}?cursor={cursor}").status == 410
+    jobs = [job for _ in range(2) for job in one.ok(f"{group}/poll?max=9")["records"]]
+    assert sorted(own["payload"] for own in jobs) == list("cdef")
+    assert one.call(f"{group}/ack", {"claims": [job["claim"]]}).problem == (409, "stale_claim", "not_written")
+
+
+def test_any_gateway_settles_a_claim(cluster, one, two):
+    name = new_stream(cluster, "--durable", "--shards=4")
+    cluster.run("group", "create", name, "g", "--max-attempts=2")
+    group = f"streams/{name}/groups/g"
+    waiting = one.begin(f"POST {group}/poll?wait_ms=20000")
+    until("the poll waits", lambda: one.used("requests"))
+    two.ok(f"POST streams/{name}/records?key=a", b"job")
+    (first,) = finish(waiting).json["records"]
+    claims = {"claims": [first["claim"]]}
+    assert two.ok(f"POST {group}/extend", claims | {"visibility_ms": 90_000})["results"] == [{"visibility_ms": 90_000}]
+    two.ok(f"POST {group}/nack", claims)
+    (second,) = two.ok(f"POST {group}/poll?wait_ms=20000")["records"]
+    assert (second["payload"], second["attempt"], second["id"]) == ("job", 2, first["id"])
+    mixed = one.call(f"POST {group}/nack", {"claims": [first["claim"], second["claim"]]})
+    assert (mixed.problem, mixed.json["results"][1]) == ((409, "stale_claim", "partial"), {})
+    two.ok(f"POST streams/{name}/records?key=a&delay_ms=3600000", b"later")
+    assert one.ok(f"POST {group}/poll?wait_ms=300")["records"] == []
+    assert one.ok(f"GET {group}")["shards"][first["shard"]]["dead_letter_offsets"] == [first["offset"]]
+
+
+def test_a_poll_that_was_abandoned_takes_no_attempt(cluster, one, two):
+    name = new_stream(cluster, "--durable", "--shards=2")
+    poll = f"POST streams/{name}/groups/g/poll?wait_ms=20000&visibility_ms=3600000"
+    with contextlib.closing(one.begin(poll)):
+        until("the poll waits", lambda: one.used("requests"))
+    until("the poll has ended", lambda: not one.used("requests"))
+    two.ok(f"POST streams/{name}/records", b"job")
+    assert [own["attempt"] for own in two.ok(poll)["records"]] == [1]
+
+
+def test_an_ordered_group_finishes_older_shards_before_added_ones(cluster, one):
+    name = new_stream(cluster, "--durable")
+    cluster.run("group", "create", name, "g", "--ordered")
+    group, keys = f"POST streams/{name}/groups/g", list("abcdefgh")
+    one.ok(f"POST streams/{name}/records", batch(keys, payload="old"))
+    old = one.ok(f"{group}/poll?max=99&visibility_ms=600000")["records"]
+    cluster.run("stream", "set", name, "--shards=2")
+    assert {own["shard"] for own in one.ok(f"POST streams/{name}/records", batch(keys))["results"]} == {0, 1}
+    assert one.ok(f"{group}/poll?max=99&visibility_ms=600000")["records"] == []
+    one.ok(f"{group}/ack", {"claims": [own["claim"] for own in old]})
+    new = []
+    while len(new) < len(keys):
+        new += payloads(one.ok(f"{group}/poll?max=99&wait_ms=20000")) or pytest.fail(f"only {new} arrived")
+    assert sorted(new) == keys
+
+
+def test_values_have_versions_ttls_and_watches(one, two):
+    key, page = "caches/c/keys/site/index.html", b"<script>alert(1)</script>\xff"
+    etag = one.call(f"PUT {key}", page, if_none_match="*", content_type="text/html").headers["etag"]
+    found = two.call(f"GET {key}", accept="text/html")
+    assert (found.body, found.headers["etag"], found.headers["content-type"]) == (
+        page,
+        etag,
+        "application/octet-stream",
+    )
+    assert (
+        found.headers["x-content-type-options"] == "nosniff" and "sandbox" in found.headers["content-security-policy"]
+    )
+    assert two.call(f"GET {key}", if_none_match=etag).status == 304
+    with one.events("caches/c/keys?prefix=site/") as every, two.events(key) as single:
+        assert one.call(f"PUT {key}", b"new", if_none_match="*").problem == (412, "condition_failed", "not_written")
+        one.ok(f"PUT {key}", b"new", if_match=etag)
+        assert one.call(f"DELETE {key}", if_match=etag).status == 412
+        one.ok(f"DELETE {key}")
+        for events in every, single:
+            old, new, gone = (own["data"] for own in itertools.islice(events, 1, 4))
+            assert (base64.b64decode(old["value_base64"]), f'"{old["version"]}"') == (page, etag)
+            assert (old["current"], new["value"], gone["deleted"]) == (True, "new", True)
+    one.ok(f"PUT {key}?ttl_ms=50", b"brief")
+    until("the value expires", lambda: one.call(f"GET {key}").status == 404)
+
+
+def test_counters_are_exact(one, two):
+    counter, most = "caches/c/counters/total", str(2**63 - 1)
+    assert one.ok(f"GET {counter}") == {"value": "0"}
+    for gateway, duplicate in (one, False), (two, True):
+        assert gateway.ok(f"POST {counter}", {"delta": most}, idempotency_key="k") == {
+            "value": most,
+            "duplicate": duplicate,
+        }
+    for delta in 1, 2**53, 0.5, "x":
+        assert one.call(f"POST {counter}", {"delta": delta}).status in (400, 422), delta
+    assert one.ok(f"POST {counter}", {"delta": -1})["value"] == str(2**63 - 2)
+
+
+def test_mistakes_are_named_and_write_nothing(cluster, one):
+    name = new_stream(cluster, "--durable")
+    path, group = f"streams/{name}/records", f"streams/{name}/groups/g"
+    for route, body, status, reason in [
+        (f"POST {path}", {"order": 7}, 400, "raw=true"),
+        (f"POST {path}", {"records": [{"payload": "a"}, {"paylod": "b"}]}, 400, "records[1]"),
+        (f"POST {path}", {"records": [{"payload": "a"}, {"payload": "b", "id": "x" * 129}]}, 400, "records[1]"),
+        (f"POST {path}", {"records": [{"payload": ""}] * 10_001}, 400, "10000"),
+        (f"POST {path}?delay=10m", b"a", 400, "delay_ms"),
+        (f"POST {path}?key=%FF", b"a", 400, "UTF-8"),
+        (f"POST {path}", bytes((8 << 20) + 1), 413, "8MiB"),
+        (f"POST {path}", iter([bytes(1 << 20)] * 9), 413, "8MiB"),
+        (f"POST streams/{name}@1/records", b"a", 400, "stream name"),
+        ("POST streams/absent/records", b"a", 404, "unknown stream"),
+        ("GET caches/absent/keys/k", None, 404, "unknown cache"),
+        (f"GET {path}?from=yesterday", None, 400, "is not a time"),
+        (f"GET {path}?from=99", None, 400, "past the end"),
+        (f"GET {path}?shard=1", None, 400, "no shard 1"),
+        (f"GET {path}?cursor=7", None, 400, "cursor"),
+        (f"POST {group}/poll", {"max": 5}, 400, "query"),
+        (f"POST {group}/poll?wait_ms=20001", None, 400, "20000"),
+        (f"POST {group}/ack", {"claims": ["0/1"]}, 400, "not a claim"),
+        (f"PUT {path}", None, 405, "PUT"),
+        (f"GET streams/{name}", None, 404, "openapi"),
+    ]:
+        reply = one.call(route, body)
+        assert (reply.status, reply.json["outcome"]) == (status, "not_written") and reason in reply.json["message"], (
+            route
+        )
+    assert one.call(f"GET {path}", padding="x" * 200_000).status == 431
+    assert one.ok(f"GET {path}")["records"] == []
+
+
+def test_the_authorization_matrix_covers_every_route(cluster, one):
+    document = one.ok("GET /v1/openapi.json", secret="")
+    assert document == json.loads((ROOT / "docs/gateway-openapi.json").read_text()), "replace it with /v1/openapi.json"
+    permissions = {permission for _, allowed in MATRIX.values() for permission in allowed}
+    permissions |= {f"{action}:stream:main/default/other" for action in ["stream.publish", "stream.subscribe"]}
+    tokens = {own: cluster.token("matrix", own) for own in permissions | {f"group.consume:{GROUP}2"}}
+    valid = cluster.admin_token("felix-broker")
+    forged = valid[:-8] + valid[-8:][::-1]
+    operations = {
+        own["operationId"]: (method, path) for path, all in document["paths"].items() for method, own in all.items()
+    }
+    assert set(operations) == set(MATRIX)
+    for name, (method, template) in operations.items():
+        body, allowed = MATRIX[name]
+        path = template.format(namespace="default", name="c" if "caches" in template else "s", group="g", key="k")
+
+        route = f"{method.upper()} {path}"
+
+        def status(secret, route=route, body=body):
+            with contextlib.closing(one.begin(route, body, secret)) as connection:
+                return connection.getresponse().status
+
+        assert status(valid) not in (401, 403)
+        for secret in "", "nonsense", forged, cluster.admin_token():
+            assert status(secret) == 401, (name, secret)
+        for permission, token in tokens.items():
+            assert (status(token) == 403) == (permission not in allowed), (name, permission)
+
+
+def test_a_tenant_reaches_only_its_own_streams(cluster, one):
+    one.ok("POST streams/s/records", b"secret", cluster.acme, felix_tenant="acme")
+    assert payloads(one.ok("GET streams/s/records", None, cluster.acme, felix_tenant="acme")) == ["secret"]
+    assert "secret" not in payloads(one.ok("GET streams/s/records"))
+    token = cluster.admin_token("felix-broker")
+    for secret, tenant in (cluster.acme, "main"), (cluster.acme[:-2], "acme"), (None, "acme"), (token, "acme"):
+        assert one.call("GET streams/s/records", None, secret, felix_tenant=tenant).status == 401
+    assert one.call(f"GET streams/s/records?access_token={token}", secret="").status == 200
+    for route in f"GET streams/s/records?access_token={one.secret}", f"POST streams/s/records?access_token={token}":
+        assert one.call(route, secret="").status == 401
+
+
+@pytest.mark.slow
+def test_revocation_and_expiry_end_access(cluster, one):
+    path = f"streams/{new_stream(cluster, '--durable')}/records"
+    rights = granting("ns.manage:namespace:main/default")
+    secrets = [
+        cluster.out("key", "create", "leaver", *rights),
+        cluster.out("token", "create", "--principal=leaver", *rights),
+    ]
+    secrets.append(cluster.out("token", "create", "--principal=brief", "--ttl=4s", *rights))
+    with contextlib.ExitStack() as stack:
+        for secret in secrets[::-1]:
+            one.ok(f"POST {path}", b"before", secret)
+        streams = [stack.enter_context(one.events(path, secret)) for secret in secrets]
+        cluster.run("token", "revoke", "leaver", "--yes")
+        for secret in secrets:
+            until(
+                "access ends", lambda own=secret: one.call("GET caches/c/counters/k", None, own).status == 401, WAIT_S
+            )
+            assert one.call(f"POST {path}", b"after", secret).status == 401
+        one.ok(f"POST {path}", b"secret")
+        for events in streams:
+            assert [(own["event"], own["data"].get("code")) for own in events][1:] == [("failure", "unauthenticated")]
+
+
+def test_only_listed_origins_get_cors_headers(one, two):
+    for gateway, origin, allowed in (one, ORIGIN, ORIGIN), (one, f"{ORIGIN}.evil.test", None), (two, ORIGIN, None):
+        for route in "OPTIONS streams/s/records", "GET streams/s/records":
+            assert gateway.call(route, secret="", origin=origin).headers["access-control-allow-origin"] == allowed
+
+
+def test_a_greedy_tenant_and_idle_connections_leave_room_for_others(cluster):
+    gateway = Gateway(cluster, "--max-connections=18", "--max-callers=3", "--body-memory=16MiB")
+    with contextlib.ExitStack() as stack:
+        for _ in range(16):
+            stack.enter_context(gateway.events("streams/s/records"))
+        assert gateway.call("GET streams/s/records").problem == (429, "overloaded", "not_written")
+        for _ in range(40):
+            stack.enter_context(socket.create_connection(("127.0.0.1", gateway.port)))
+        gateway.ok("GET streams/s/records", None, cluster.acme, felix_tenant="acme")
+    until("the streams have ended", lambda: gateway.used("requests") == 0)
+    with contextlib.ExitStack() as stack:
+        for _ in range(2):
+            upload = gateway.begin("POST streams/s/records", content_length=str(8 << 20))
+            stack.enter_context(contextlib.closing(upload)).send(bytes(7 << 20))
+        until("the bodies are counted", lambda: gateway.used("body_bytes") == 14 << 20)
+        assert gateway.call("POST streams/s/records", bytes(1 << 20)).status == 429
+        gateway.ok("POST streams/s/records", bytes(1 << 20), cluster.acme, felix_tenant="acme")
+    for number in range(4):
+        gateway.ok("GET streams/s/records", None, cluster.token(f"user-{number}", f"stream.subscribe:{STREAM}"))
+    assert gateway.used("callers") == 3
+    until("bad keys are limited", lambda: gateway.call("GET streams/s/records", None, "bad.key").status == 429)
+    assert gateway.stop() == 0
+
+
+@pytest.mark.slow
+def test_a_reader_that_stops_is_disconnected(cluster):
+    gateway, path = Gateway(cluster), f"streams/{new_stream(cluster, '--durable')}/records"
+    for _ in range(8):
+        gateway.ok(f"POST {path}", batch(["x"] * 100, payload="x" * 30_000))
+    with gateway.events(f"{path}?from=earliest") as events:
+        next(events)
+        assert gateway.used("body_bytes") < 1 << 20
+        until("the reader is disconnected", lambda: gateway.used("requests") == 0, 2 * WAIT_S)
+
+
+@pytest.mark.slow
+def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_written(tmp_path):
+    with Secured(tmp_path) as cluster:
+        cluster.ctrl()
+        broker, gateway = cluster.broker("--commit-slot-bytes=1MiB"), Gateway(cluster)
+        gateway.ok(route := f"POST streams/{cluster.stream()}/records", b"a")
+        suspend(broker.process.pid)
+        assert gateway.call(route, b"b").problem == (504, "outcome_unknown", "unknown")
+        broker.kill()
+        reply = gateway.call(route, b"c")
+        assert (reply.problem, reply.headers["retry-after"]) == ((503, "unavailable", "not_written"), "1")
+        assert gateway.metric('responses_total{route="publish",result="outcome_unknown"') == 1
+        assert "warning: publish" in gateway.log.read_text()
+        broker.start()
+        until("publishing works again", lambda: gateway.call(route, b"d").status == 200, WAIT_S)
+
+
+def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
+    for reason, *flags in [
+        ("--plaintext",),
+        ("no credential", "--plaintext", "--token=x"),
+        ("absent.pem", "--tls-cert=absent.pem"),
+        ("absent.pem", "--plaintext", "--ca-file=absent.pem"),
+        ("wildcard", "--plaintext", "--allow-origin=*"),
+    ]:
+        done = cluster.run("gateway", "--listen=127.0.0.1:0", *flags, check=False)
+        assert done.returncode == 2 and reason in done.stderr, done
+    gateway = Gateway(cluster)
+    assert cluster.http("GET", "/v1/openapi.json", url=gateway.url.replace("https", "http"))[0] == 400
+    (gateway.files / "leaf.key").write_text("damaged")
+    until("the damage is reported", lambda: "keeping the previous certificate" in gateway.log.read_text())
+    with gateway.events("streams/s/records") as events:
+        poll = gateway.begin(f"POST streams/{new_stream(cluster, '--durable')}/groups/g/poll?wait_ms=20000")
+        write_authority_and_leaf(gateway.files)
+        gateway.tls = ssl.create_default_context(cafile=gateway.ca_file)
+
+        def has_new_certificate():
+            with contextlib.suppress(ssl.SSLError):
+                return gateway.call("GET /v1/openapi.json")
+
+        until("the new certificate is used", has_new_certificate)
+        assert gateway.stop() == 0
+        assert (finish(poll).status, [own["event"] for own in events]) == (200, ["start"])
+    subprocess.run([prometheus_program("promtool"), "check", "rules", FILES / "gateway-alerts.yml"], check=True)
+
+
+@pytest.mark.parametrize(
+    "examples", [pytest.param(10, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.long)]
+)
+def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, one, examples):
+    cluster.run("cache", "create", name := new_stream(cluster, "--durable", "--shards=2"))
+    # An event stream never ends, and a long poll takes long.
+    fixed = {"path.namespace": "default", "path.name": name, "query.follow": "false", "query.wait_ms": "0"}
+    lines = [f'"{key}" = "{value}"' for key, value in (fixed | {"header.Felix-Tenant": "main"}).items()]
+    (cluster.directory / "schemathesis.toml").write_text("\n".join(["[parameters]", *lines]))
+    command = [pathlib.Path(sys.executable).with_name("schemathesis"), "run", f"{one.url}/v1/openapi.json"]
+    command += [f"--tls-verify={one.ca_file}", f"--header=Authorization: Bearer {one.secret}", "--seed=1"]
+    command += ["--checks=not_a_server_error,response_schema_conformance,content_type_conformance"]
+    command += [f"--phases={'coverage,' * (examples > 10)}fuzzing", f"--max-examples={examples}"]
+    command += ["--suppress-health-check=all", "--generation-database=none", "--exclude-operation-id=watch"]
+    result = subprocess.run(command, cwd=cluster.directory, env={"no_proxy": "*"}, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout[:8000] + result.stderr
+    assert int(re.search(r"Tested: (\d+)", result.stdout)[1]) == len(MATRIX) - 1
+    assert one.ok(f"GET streams/{name}/records")["records"], "no publish was valid"

@@ -1,0 +1,67 @@
+//! Server-sent events. Scope: per event stream.
+//! Invariants: data is JSON, so nothing stored can end an event early; the source is read only as fast as the client.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use serde::Serialize;
+
+use super::call::{EVENT_STREAM, Seat};
+use super::limits::KEEP_ALIVE;
+use super::problem::Problem;
+
+/// Events that are ready are written together, up to about this size.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// Encoded events. The stream ends after the first error.
+pub type Source = BoxStream<'static, Result<Vec<u8>, Problem>>;
+
+/// Encodes one event. Records and changes have no name, so they reach `EventSource.onmessage`.
+pub fn event(name: Option<&str>, id: Option<&str>, data: &impl Serialize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(256);
+    for (field, value) in [("event: ", name), ("id: ", id)] {
+        out.extend(value.iter().flat_map(|value| [field, value, "\n"]).flat_map(str::as_bytes));
+    }
+    out.extend_from_slice(b"data: ");
+    serde_json::to_writer(&mut out, data).expect("a document has string keys");
+    out.extend_from_slice(b"\n\n");
+    out
+}
+
+/// Sends a `start` event with this id, then the source's events, until the client leaves or the gateway shuts down.
+pub fn respond(seat: Arc<Seat>, id: Option<&str>, source: Source) -> Response {
+    let start = [b"retry: 1000\n", &event(Some("start"), id, &serde_json::json!({}))[..]].concat();
+    let rest = futures::stream::unfold((seat, Some(source)), async |(seat, mut source)| {
+        let (mut interrupt, events) = (seat.gateway.interrupt.clone(), source.as_mut()?);
+        let mut next = tokio::select! {
+            biased;
+            () = interrupt.wait() => return None,
+            next = events.next() => Some(next),
+            () = tokio::time::sleep(KEEP_ALIVE) => None,
+        };
+        let mut chunk = if next.is_none() { b":\n\n".to_vec() } else { Vec::new() };
+        while let Some(item) = next {
+            match item {
+                Some(Ok(event)) => chunk.extend(event),
+                end => {
+                    chunk.extend(
+                        end.and_then(Result::err).iter().flat_map(|why| event(Some("failure"), None, why)),
+                    );
+                    return Some((seat.charge(chunk.into()), (seat, None)));
+                }
+            }
+            next = if chunk.len() < CHUNK_BYTES { events.next().now_or_never() } else { None };
+        }
+        Some((seat.charge(chunk.into()), (seat, source)))
+    });
+    let body = futures::stream::iter([Bytes::from(start)]).chain(rest).map(Ok::<_, Infallible>);
+    // The second header keeps nginx from buffering.
+    ([(CONTENT_TYPE.as_str(), EVENT_STREAM), ("x-accel-buffering", "no")], Body::from_stream(body))
+        .into_response()
+}

@@ -1,0 +1,43 @@
+//! The gateway's fixed bounds and deadlines. docs/use/http.md lists those that callers can meet.
+
+use std::time::Duration;
+
+/// A request's body. It fits in one frame with room for metadata.
+pub const BODY_BYTES_MAX: usize = 8 << 20;
+/// A request's line and headers, which may hold a long token and a position for each shard.
+pub const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Records in one publish or page.
+pub const RECORDS_MAX: usize = 10_000;
+/// A page ends once its payloads have this size.
+pub const PAGE_BYTES: u64 = 1 << 20;
+/// Unread bytes that a broker may send for one shard of an event stream, and again for the stream's own buffer.
+pub const READ_AHEAD_BYTES: u32 = 128 << 10;
+/// Streams, groups and caches that one caller keeps open.
+pub const HANDLES_MAX: usize = 256;
+/// Callers that may be connecting at once.
+pub const LOGINS_MAX: usize = 64;
+/// Rejected service keys per address and [`UPKEEP_PAUSE`]. The control plane limits the gateway's own address.
+pub const BAD_KEYS_MAX: u32 = 10;
+/// Readers reconnect all at once when another gateway dies.
+pub const LISTEN_BACKLOG: u32 = 4_096;
+
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// For an idle connection and the next request's headers. It is longer than the idle timeout of common load balancers.
+pub const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client that accepts no data for this long is disconnected.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// From a request's body to its response. It leaves room for the longest poll.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub const POLL_WAIT_MAX: Duration = Duration::from_secs(20);
+/// How long a publish is retried. It is shorter than the request's timeout, so that the error has a cause.
+pub const PUBLISH_RETRY: Duration = Duration::from_secs(20);
+/// How long an unknown name is retried, because a new stream takes a moment to reach the brokers.
+pub const NOT_FOUND_PATIENCE: Duration = Duration::from_secs(1);
+/// An idle event stream sends a comment this often, so that proxies keep it open.
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// An unused caller's connections are closed after this long.
+pub const CALLER_IDLE: Duration = Duration::from_secs(120);
+pub const UPKEEP_PAUSE: Duration = Duration::from_secs(5);
+/// How long requests in flight may take at shutdown.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,181 @@
+//! `POST streams/{name}/records`. Scope: per request.
+//! Invariants: a batch is validated before any of it is sent; each record gets its own result.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use felix_wire::client::directive::ID_HEADER;
+use felix_wire::limits::KEY_LEN_MAX;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::call::{Call, Reply};
+use super::limits::{PUBLISH_RETRY, RECORDS_MAX};
+use super::problem::Problem;
+use crate::limits::BATCH_RECORDS_MAX;
+use crate::{Publisher, Record};
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PublishQuery {
+    /// Store the body as one record even if its type is `application/json`.
+    #[serde(default)]
+    raw: bool,
+    /// The key of a raw body.
+    key: Option<String>,
+    /// How long groups wait before they deliver a raw body.
+    delay_ms: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Batch {
+    #[schemars(length(min = 1, max = RECORDS_MAX))]
+    records: Vec<NewRecord>,
+}
+
+/// Bytes are given either as text or in the field that ends in `_base64`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewRecord {
+    payload: Option<String>,
+    payload_base64: Option<String>,
+    /// A null value, such as a tombstone, instead of a payload.
+    #[serde(default)]
+    null: bool,
+    key: Option<String>,
+    key_base64: Option<String>,
+    #[serde(default)]
+    headers: Vec<NewHeader>,
+    /// The deduplication id.
+    id: Option<String>,
+    delay_ms: Option<u64>,
+    /// Milliseconds since 1970.
+    deliver_at_ms: Option<u64>,
+    event_time_ms: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct NewHeader {
+    name: Option<String>,
+    name_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Published {
+    /// One for each record, in order.
+    results: Vec<Place>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Place {
+    shard: u32,
+    /// Null for an in-memory stream.
+    offset: Option<u64>,
+    /// An earlier record has the same id, and this is its offset.
+    duplicate: bool,
+}
+
+pub async fn publish(call: Call, query: PublishQuery) -> Reply {
+    let is_batch = call.is_json() && !query.raw;
+    let records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
+    let caller = &call.seat.caller;
+    let open =
+        async || Ok(caller.client.publisher(&call.name).retry_idempotent(PUBLISH_RETRY).open().await?);
+    let publisher: Publisher = caller.handle(&call.name, String::new(), open).await?;
+    let results = send(&publisher, &records).await;
+    let results = if is_batch { Problem::collect(results) } else { results.into_iter().collect() }?;
+    call.reply(&Published { results })
+}
+
+fn raw(call: &Call, PublishQuery { key, delay_ms, .. }: PublishQuery) -> Result<Record, Problem> {
+    let mut record = Record { key: key.map(Bytes::from), ..Record::new(call.body.clone()) };
+    record = delay_ms.map(Duration::from_millis).into_iter().fold(record, Record::delay);
+    Ok(call.idempotency_key()?.map(str::to_owned).into_iter().fold(record, Record::id))
+}
+
+fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
+    if query.key.is_some() || query.delay_ms.is_some() {
+        return Err(Problem::invalid(
+            "`key` and `delay_ms` are for a raw body; add raw=true, or set them in each record",
+        ));
+    }
+    let Batch { records } = call.json().map_err(|problem| {
+        Problem::invalid(format!("{}; to store a JSON body as one record, add ?raw=true", problem.message))
+    })?;
+    if !(1..=RECORDS_MAX).contains(&records.len()) {
+        return Err(Problem::invalid(format!("a batch must have 1 to {RECORDS_MAX} records")));
+    }
+    let key = call.idempotency_key()?;
+    let convert = |(index, mut new): (usize, NewRecord)| {
+        new.id = new.id.or_else(|| key.map(|key| format!("{key} {index}")));
+        new.into_record().map_err(|why| Problem::invalid(format!("records[{index}]: {why}")))
+    };
+    records.into_iter().enumerate().map(convert).collect()
+}
+
+impl NewRecord {
+    fn into_record(self) -> Result<Record, String> {
+        let time = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)).ok_or("a time is out of range");
+        let header = |own: NewHeader| {
+            let name = bytes("name", own.name, own.name_base64)?.ok_or("a header needs a `name`")?;
+            Ok((name, bytes("value", own.value, own.value_base64)?))
+        };
+        let mut record = Record {
+            value: bytes("payload", self.payload, self.payload_base64)?,
+            key: bytes("key", self.key, self.key_base64)?,
+            headers: self.headers.into_iter().map(header).collect::<Result<_, String>>()?,
+            event_time: self.event_time_ms.map(time).transpose()?,
+            publisher: None,
+        };
+        // A null value is read with an empty payload, and can be published again in that form.
+        record.value.take_if(|value| self.null && value.is_empty());
+        if record.value.is_some() == self.null {
+            return Err("give exactly one of `payload`, `payload_base64` and `null`".to_owned());
+        }
+        if record.key.as_ref().is_some_and(|key| key.len() > KEY_LEN_MAX) {
+            return Err(format!("a key may have {KEY_LEN_MAX} bytes"));
+        }
+        record = self.delay_ms.map(Duration::from_millis).into_iter().fold(record, Record::delay);
+        record = self.deliver_at_ms.map(time).transpose()?.into_iter().fold(record, Record::deliver_at);
+        record = self.id.into_iter().fold(record, Record::id);
+        record.routing_key()?;
+        Ok(record)
+    }
+}
+
+fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, String> {
+    match (text, base64) {
+        (text, None) => Ok(text.map(Bytes::from)),
+        (None, Some(encoded)) => match STANDARD.decode(encoded) {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(_) => Err(format!("`{field}_base64` is not base64")),
+        },
+        _ => Err(format!("give only one of `{field}` and `{field}_base64`")),
+    }
+}
+
+async fn send(publisher: &Publisher, records: &[Record]) -> Vec<Result<Place, Problem>> {
+    // The records of one send get consecutive offsets, unless some are duplicates.
+    let has_id = |record: &Record| record.headers.iter().any(|(name, _)| name == ID_HEADER);
+    let runs = records.chunk_by(|a, b| a.key == b.key && !has_id(a) && !has_id(b));
+    let mut receipts = Vec::new();
+    for run in runs.flat_map(|run| run.chunks(BATCH_RECORDS_MAX)) {
+        receipts.push((run.len() as u64, publisher.send_records(run).await));
+    }
+    let mut results = Vec::with_capacity(records.len());
+    for (count, receipt) in receipts {
+        let stored = async { receipt?.stored().await }.await.map_err(Problem::from);
+        results.extend((0..count).map(|step| {
+            let stored = stored.as_ref().map_err(Problem::clone)?;
+            let offset = stored.offset.map(|first| first.get() + step);
+            Ok(Place { shard: stored.shard, offset, duplicate: stored.duplicates > 0 })
+        }));
+    }
+    results
+}
