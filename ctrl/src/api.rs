@@ -61,7 +61,7 @@ use crate::plane::Plane;
 
 /// The public listener: everything under `/v1`, and the web console.
 pub fn public(plane: Arc<Plane>) -> Router {
-    let router = routes().router.merge(console::router());
+    let router = routes().router.merge(console::router(plane.settings.gateway_url.as_ref()));
     finished(router.route("/internal/bootstrap/{*path}", any(bootstrap::not_here)), plane)
 }
 

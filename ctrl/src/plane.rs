@@ -57,6 +57,7 @@ pub struct Settings {
     pub token_requests_per_second: NonZeroU32,
     pub delegate_unbound_tokens: bool,
     pub kafka_admin: bool,
+    pub gateway_url: Option<reqwest::Url>,
     pub idp: IdpSettings,
     pub dev: bool,
     /// Whether the instance is a Raft member, or can become one.
@@ -104,6 +105,7 @@ impl Default for Settings {
             token_requests_per_second: const { NonZeroU32::new(20).unwrap() },
             delegate_unbound_tokens: false,
             kafka_admin: false,
+            gateway_url: None,
             idp: IdpSettings::default(),
             dev: false,
             takes_members: false,

@@ -180,7 +180,7 @@ def test_top_fits_hundreds_of_cores_into_any_terminal_and_escapes_names(cluster)
         server.shutdown()
 
 
-def test_the_console_shows_markup_as_text_and_stores_no_credential(cluster, browser):
+def test_the_console_shows_markup_as_text_and_forgets_its_credential_at_sign_out(cluster, browser):
     with Console(browser, cluster.url, f"#token={cluster.admin}") as console:
         assert "default-src 'none'" in console.response.headers["content-security-policy"]
         console.shows("#summary", "Healthy")
@@ -188,8 +188,11 @@ def test_the_console_shows_markup_as_text_and_stores_no_credential(cluster, brow
         expect(console.row("groups", MARKUP).first).to_have_text("11,999")
         assert console.page.locator("main img").count() == 0
         assert console.page.url == f"{cluster.url}/ui"
-        assert console.page.evaluate("localStorage.length + sessionStorage.length + document.cookie.length") == 0
+        assert console.page.evaluate("localStorage.length + document.cookie.length") == 0
+        console.page.get_by_role("link", name="orders", exact=True).click()
+        console.shows("main", "This needs a gateway")
         console.page.get_by_role("button", name="Sign out").click()
+        assert console.page.evaluate("sessionStorage.length") == 0
         assert "orders" not in console.page.content()
 
 
@@ -266,7 +269,7 @@ def test_both_renew_their_tokens_and_the_console_works_through_a_standby(tmp_pat
             top.shows("reachable")
             console.sign_in(key)
             console.shows("#user", "main/console")
-            with console.page.expect_response("**/token/refresh", timeout=WAIT_S * 1000):
+            with console.page.expect_response("**/token/refresh?*", timeout=WAIT_S * 1000):
                 pass
             with console.page.expect_response(lambda own: own.url.endswith("/health") and own.ok):
                 cluster.run("stream", "create", "later")

@@ -26,10 +26,11 @@ def chromium():
 
 
 class Console(contextlib.AbstractContextManager):
-    """The console in a new browser profile. On exit, checks that it ran without errors and kept to its own server."""
+    """The console in a new browser profile. On exit, checks that it ran without errors and kept to its own servers."""
 
-    def __init__(self, browser, url, fragment="", **options):
+    def __init__(self, browser, url, fragment="", gateway=None, **options):
         self.url, self.requests, self.errors = url, [], []
+        self.servers = (f"{url}/", f"{gateway or url}/")
         self.page = browser.new_page(ignore_https_errors=True, **options)
         self.page.on("request", lambda request: self.requests.append(request.url))
         self.page.on("pageerror", self.errors.append)
@@ -39,7 +40,7 @@ class Console(contextlib.AbstractContextManager):
     def __exit__(self, *_):
         self.page.close()
         assert self.errors == []
-        assert all(url.startswith(f"{self.url}/") and "eyJ" not in url for url in self.requests), self.requests
+        assert all(url.startswith(self.servers) and "eyJ" not in url for url in self.requests), self.requests
 
     def sign_in(self, secret, tenant="main"):
         self.page.get_by_label("Token or service key").fill(secret)

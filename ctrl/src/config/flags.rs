@@ -152,6 +152,9 @@ pub struct Flags {
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub kafka_admin: bool,
+    /// The gateway through which the console reads records, as browsers reach it
+    #[arg(long, global = true, value_name = "URL")]
+    pub gateway_url: Option<String>,
     /// Signature algorithms accepted from identity providers
     #[arg(long, global = true, value_name = "LIST")]
     pub oidc_allowed_algorithms: Option<String>,

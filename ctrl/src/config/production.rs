@@ -75,6 +75,13 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             "certificate_ttl_seconds must be 10 seconds to 365 days",
         ),
         (
+            config
+                .gateway_url
+                .as_ref()
+                .is_some_and(|url| !is_url(url, &["http", "https"]) || url.contains(['@', ';'])),
+            "gateway_url must be an http:// or https:// URL",
+        ),
+        (
             config.oidc_proxy.as_ref().is_some_and(|url| !is_url(url, &["http", "https"])),
             "oidc_proxy must be an http:// or https:// URL",
         ),

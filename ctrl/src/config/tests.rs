@@ -155,6 +155,7 @@ fn every_setting_has_one_key_and_one_variable() {
         postgres_ca: Some("x".into()),
         oidc_ca: Some("x".into()),
         oidc_proxy: Some("x".into()),
+        gateway_url: Some("x".into()),
         kubernetes_release: Some("x".into()),
         ..Config::default()
     };

@@ -1,4 +1,10 @@
 import js from "@eslint/js";
 
-// tsc checks the console's names against the browser's types.
-export default [js.configs.recommended, { files: ["**/console.js"], rules: { "no-undef": "off" } }];
+const node = ["AbortSignal", "console", "fetch", "process", "setTimeout", "TextDecoderStream"];
+
+export default [
+  js.configs.recommended,
+  // tsc checks the console's names against the browser's types.
+  { files: ["**/console/*.js"], rules: { "no-undef": "off" } },
+  { files: ["**/examples/*.mjs"], languageOptions: { globals: Object.fromEntries(node.map((name) => [name, "readonly"])) } },
+];
