@@ -8,6 +8,7 @@ mod certificates;
 mod cluster;
 mod demo;
 mod folder;
+mod gateway;
 mod node;
 mod plan;
 mod port;
@@ -153,8 +154,12 @@ fn print(text: &str) {
 fn console_link(file: &DevFile) -> String {
     let url = format!("{}/ui", file.controlplane_url);
     let has_links = std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
-    match std::fs::read_to_string(&file.controlplane_token_file) {
-        Ok(token) if has_links => format!("\x1b]8;;{url}#token={}\x1b\\{url}\x1b]8;;\x1b\\", token.trim()),
+    match [&file.controlplane_token_file, &file.token_file].map(input::read_token) {
+        [Ok(token), Ok(broker)] if has_links => {
+            let records =
+                file.gateway_url.as_ref().map(|_| format!("&broker_token={broker}")).unwrap_or_default();
+            format!("\x1b]8;;{url}#token={token}{records}\x1b\\{url}\x1b]8;;\x1b\\")
+        }
         _ => url,
     }
 }
@@ -199,11 +204,15 @@ fn welcome(file: &DevFile, flag: Option<&Path>, has_logs: bool, kafka_tls: bool)
     if !kafka.is_empty() {
         brokers += &format!("  kafka          {}\n", kafka.join(","));
     }
+    if let Some(url) = &file.gateway_url {
+        brokers += &format!("  gateway        {url}\n");
+    }
+    let over_http = gateway::example(file, if has_logs { DURABLE_STREAM } else { STREAM });
     format!(
         "felix dev is ready\n\n{brokers}  control plane  {ctrl}\n  console        {console}\n  \
          metrics        {metrics}/metrics\n  data           {data}\n\n\
          In another terminal, try the in-memory stream `{STREAM}`:\n\n  {felix} sub {STREAM}\n  \
-         echo hello | {felix} pub {STREAM}\n\n{on_disk}Press Ctrl-C to stop.",
+         echo hello | {felix} pub {STREAM}\n\n{on_disk}{over_http}Press Ctrl-C to stop.",
         ctrl = file.controlplane_url,
         console = console_link(file),
         metrics = file.metrics_url,

@@ -17,11 +17,13 @@ const RUNNING: &str = "running";
 /// The file in the data directory that a `felix dev` keeps locked.
 pub const LOCK: &str = "lock";
 
-/// Process ids of the control plane and the first broker.
+/// Process ids of the control plane, the first broker and the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pids {
     pub ctrl: u32,
     pub broker: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<u32>,
 }
 
 /// One broker. `pid` changes once a restarted process is ready.
@@ -44,6 +46,9 @@ pub struct DevFile {
     /// The first broker's Kafka address, with `--kafka`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka_addr: Option<String>,
+    /// With `--gateway`. Its certificate is from `ca_file`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway_url: Option<String>,
     pub controlplane_url: String,
     /// Base of the broker's `/metrics`, `/live` and `/ready`.
     pub metrics_url: String,

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::folder::Folder;
+use super::gateway::Gateway;
 use super::node::Node;
 use super::plan::{ADOPT_SETTING, Plan};
 use super::port::Port;
@@ -96,6 +97,7 @@ pub struct Cluster {
     tokens: Tokens,
     ctrl: Supervisor<CtrlReady>,
     brokers: Vec<Supervisor<BrokerReady>>,
+    gateway: Option<Gateway>,
     ctrl_ports: Ports,
     broker_ports: Vec<Ports>,
     /// One per broker, or none for a single broker.
@@ -125,7 +127,10 @@ impl Cluster {
             // Remove any ready file that a killed `felix dev` left.
             let _ = std::fs::remove_file(path);
         }
-        for server in Node::all(plan.nodes).map(|node| node.name("broker")).chain(["ctrl".to_owned()]) {
+        for server in Node::all(plan.nodes)
+            .map(|node| node.name("broker"))
+            .chain(["ctrl", "gateway"].map(str::to_owned))
+        {
             // Each `felix dev` starts new logs. There may be no old one.
             let _ = std::fs::remove_file(folder.log_file(&server));
         }
@@ -142,6 +147,7 @@ impl Cluster {
             tokens: Tokens::new(&folder, plan.token_ttl, plan.nodes),
             ctrl: Supervisor::new("felix-ctrl".to_owned()),
             brokers: Node::all(plan.nodes).map(label).map(Supervisor::new).collect(),
+            gateway: plan.gateway_port.map(Gateway::new).transpose().map_err(no_port)?,
             ctrl_ports: ctrl_ports(&plan).map_err(no_port)?,
             broker_ports: broker_ports.map_err(no_port)?,
             peers: peers.map(|node| Certificates::prepare_peer(&folder, node)).collect::<Outcome<_>>()?,
@@ -187,6 +193,10 @@ impl Cluster {
         } else {
             self.fill_catalog().await?;
             self.start_brokers().await?;
+        }
+        if let (Some(launch), Some(gateway)) = (self.gateway_launch(), &mut self.gateway) {
+            gateway.server.start(&launch?)?;
+            gateway.server.until_ready().await?;
         }
         self.served().await?;
         // Write the context first, so that a process waiting for the ready file may use either.
@@ -248,6 +258,15 @@ impl Cluster {
                 Change::Ready => report(self.write_ready_files()),
                 Change::Failing(failure) if self.plan.nodes == 1 => return Err(failure),
                 Change::Failing(failure) => remark(&format!("{failure}; the other brokers keep running")),
+            },
+            Some(change) = async { Some(self.gateway.as_mut()?.server.next_change().await) } => match change {
+                Change::Due => {
+                    if let (Some(launch), Some(gateway)) = (self.gateway_launch(), &mut self.gateway) {
+                        gateway.server.restart(launch);
+                    }
+                }
+                Change::Ready => report(self.write_ready_files()),
+                Change::Failing(failure) => return Err(failure),
             },
             Some(kill) = self.kills.recv() => {
                 self.brokers[kill.broker].kill(kill.down_for).await;
@@ -334,11 +353,14 @@ impl Cluster {
         let mut flag = |name: &str, value: OsString| arguments.extend([OsString::from(name), value]);
         flag("--data-dir", self.folder.data_folder("ctrl").into());
         flag("--ready-file", ready_file.clone().into());
+        if let Some(gateway) = &self.gateway {
+            flag("--gateway-url", gateway.console_url().into());
+        }
         for (name, port) in &self.ctrl_ports {
             flag(name, port.address().to_string().into());
         }
         Ok(Launch {
-            name: "ctrl",
+            name: "felix-ctrl",
             program: find_program("felix-ctrl")?,
             arguments,
             environment: vec![
@@ -348,6 +370,14 @@ impl Cluster {
             ready_file,
             log_file: self.folder.log_file("ctrl"),
         })
+    }
+
+    fn gateway_launch(&self) -> Option<Outcome<Launch>> {
+        let gateway = self.gateway.as_ref()?;
+        Some(
+            self.dev_file()
+                .and_then(|file| gateway.launch(&file, &self.folder, &self.certificates, &self.plan.origins)),
+        )
     }
 
     fn broker_launch(&self, index: usize) -> Outcome<Launch> {
@@ -385,7 +415,7 @@ impl Cluster {
             argument
         });
         Ok(Launch {
-            name: "broker",
+            name: "felix-broker",
             program: find_program("felix-broker")?,
             arguments: arguments.collect(),
             environment: Vec::new(),
@@ -438,10 +468,11 @@ impl Cluster {
                 data_dir,
             });
         }
-        let broker = &nodes[0];
+        let (broker, gateway) = (&nodes[0], self.gateway.as_ref());
         Ok(DevFile {
             broker_addr: broker.broker_addr.clone(),
             kafka_addr: broker.kafka_addr.clone(),
+            gateway_url: gateway.map(Gateway::url),
             controlplane_url: ctrl.controlplane_url.clone(),
             metrics_url: broker.metrics_url.clone(),
             ca_file: self.certificates.ca_file.clone(),
@@ -453,7 +484,11 @@ impl Cluster {
             bootstrap_url: ctrl.bootstrap_url.clone(),
             bootstrap_token_file: self.folder.bootstrap_secret(),
             data_dir: self.folder.root().to_owned(),
-            pids: Pids { ctrl: self.ctrl.pid(), broker: broker.pid },
+            pids: Pids {
+                ctrl: self.ctrl.pid(),
+                broker: broker.pid,
+                gateway: gateway.map(|own| own.server.pid()),
+            },
             nodes,
         })
     }
@@ -483,8 +518,11 @@ impl Cluster {
             pass_on(context, self.folder.root());
         }
         let budget = self.plan.drain + BROKER_STOP_SLACK;
+        let mut graceful = match &mut self.gateway {
+            Some(gateway) => gateway.stop().await,
+            None => true,
+        };
         let stopping: Vec<_> = self.brokers.iter_mut().map(|broker| broker.stop(budget)).collect();
-        let mut graceful = true;
         for broker in stopping {
             graceful &= broker.await;
         }

@@ -12,6 +12,7 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 
 use super::node::Node;
 use crate::cli::failure::{Failure, Outcome};
+use crate::cli::gateway;
 
 /// The default client port, the same as the broker's own default.
 const DEFAULT_PORT: u16 = 5_000;
@@ -74,6 +75,15 @@ pub struct DevArgs {
     /// Kafka (TCP) port; each further broker uses the next one. 0 picks free ports [default: 9092, or 0 with --port 0]
     #[arg(long, value_name = "PORT", requires = "kafka")]
     kafka_port: Option<u16>,
+    /// Also run an HTTP gateway
+    #[arg(long)]
+    gateway: bool,
+    /// Gateway (TCP) port; 0 picks a free one [default: 8480, or 0 with --port 0]
+    #[arg(long, value_name = "PORT", requires = "gateway")]
+    gateway_port: Option<u16>,
+    /// Comma-separated origins whose pages may call the gateway, besides the console
+    #[arg(long, value_name = "LIST", requires = "gateway", value_delimiter = ',', value_parser = gateway::origin)]
+    allow_origin: Vec<String>,
     /// Once ready, write the addresses and credential paths to this JSON file
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
@@ -127,6 +137,9 @@ pub struct Plan {
     pub port: u16,
     /// The first broker's Kafka port, if there is a Kafka listener; 0 for any.
     kafka_port: Option<u16>,
+    /// The gateway's port, if there is one; 0 for any.
+    pub gateway_port: Option<u16>,
+    pub origins: Vec<String>,
     pub ready_file: Option<PathBuf>,
     /// The file to publish, if a demo was requested.
     pub demo: Option<PathBuf>,
@@ -158,6 +171,8 @@ impl Plan {
             DEV_SETTINGS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let nodes = node_count(args.nodes, &args.data_dir)?;
         let kafka_port = args.kafka_port.unwrap_or(if args.port == 0 { 0 } else { DEFAULT_KAFKA_PORT });
+        let gateway_port =
+            args.gateway_port.unwrap_or(if args.port == 0 { 0 } else { gateway::DEFAULT_PORT });
         for (flag, first, count) in [("--port", args.port, 2 * nodes), ("--kafka-port", kafka_port, nodes)] {
             if first.checked_add(count - 1).is_none() {
                 let message = format!("{flag} {first} is too high: {nodes} brokers need {count} ports");
@@ -194,6 +209,8 @@ impl Plan {
             cores,
             port: args.port,
             kafka_port: args.kafka.then_some(kafka_port),
+            gateway_port: args.gateway.then_some(gateway_port),
+            origins: args.allow_origin,
             ready_file: args.ready_file.map(absolute).transpose()?,
             demo,
             token_ttl: args.token_ttl,
@@ -232,9 +249,10 @@ impl Plan {
                 "{protocol} port {port} on 127.0.0.1 cannot be used: {error}. Choose another with {flag}, or {flag} 0"
             ))
         };
-        for port in Node::all(self.nodes).filter_map(|node| self.kafka_port(node)) {
+        let kafka = Node::all(self.nodes).filter_map(|node| Some(("--kafka-port", self.kafka_port(node)?)));
+        for (flag, port) in kafka.chain(self.gateway_port.map(|port| ("--gateway-port", port))) {
             bind_soon(|| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
-                .map_err(|error| taken("--kafka-port", "TCP", port, error))?;
+                .map_err(|error| taken(flag, "TCP", port, error))?;
         }
         if self.port == 0 {
             return Ok(());

@@ -44,7 +44,7 @@ const STAND_INS: [&str; 4] = [
 /// How a server is started.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// The name in messages and file names: `ctrl`, `broker`.
+    /// The name in messages.
     pub name: &'static str,
     pub program: PathBuf,
     pub arguments: Vec<OsString>,
@@ -238,8 +238,7 @@ impl Server {
 
     fn explain(&self, what: &str) -> Failure {
         let tail = tail(&self.log_file);
-        let program = if self.name == "ctrl" { "felix-ctrl" } else { "felix-broker" };
-        Failure::other(format!("{program} {what}; the end of {}:\n{tail}", self.log_file.display()))
+        Failure::other(format!("{} {what}; the end of {}:\n{tail}", self.name, self.log_file.display()))
     }
 }
 

@@ -5,6 +5,7 @@ fn dev_file(tenant: &str) -> DevFile {
     DevFile {
         broker_addr: "127.0.0.1:5000".to_owned(),
         kafka_addr: None,
+        gateway_url: None,
         controlplane_url: "http://127.0.0.1:5000".to_owned(),
         metrics_url: "http://127.0.0.1:5001".to_owned(),
         ca_file: "/d/ca.pem".into(),
@@ -16,7 +17,7 @@ fn dev_file(tenant: &str) -> DevFile {
         bootstrap_url: "http://127.0.0.1:5002".to_owned(),
         bootstrap_token_file: "/d/bootstrap.token".into(),
         data_dir: "/d".into(),
-        pids: Pids { ctrl: 1, broker: 2 },
+        pids: Pids { ctrl: 1, broker: 2, gateway: None },
         nodes: Vec::new(),
     }
 }

@@ -1,0 +1,75 @@
+"""The Node examples, while their gateway and the shards' leaders are killed."""
+
+import contextlib
+import http.client
+import os
+
+import pytest
+
+from gateways import ROOT, WAIT_S, Gateway
+from processes import ROOT as REPOSITORY
+from processes import end, start
+from production import Production
+from waiting import until
+
+BATCH = 20
+
+
+@pytest.mark.slow
+def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
+    with Production(tmp_path) as cluster, contextlib.ExitStack() as stack:
+        cluster.offloads = False
+        cluster.start(1).start_nodes()
+        cluster.run("stream", "create", "jobs", "--durable", "--shards=3")
+        cluster.run("cache", "create", "totals")
+        cluster.run("group", "create", "jobs", "workers", "--visibility=2s", "--max-attempts=100")
+        gateway, sent = Gateway(cluster), []
+
+        def node(script, *arguments):
+            """Returns a function that reads what the example has printed."""
+            env = {"FELIX_URL": gateway.url + ROOT.rstrip("/"), "FELIX_KEY": gateway.secret}
+            output = tmp_path / f"{script}.out"
+            command = ["node", REPOSITORY / f"docs/examples/{script}.mjs", *arguments]
+            env |= {"NODE_EXTRA_CA_CERTS": str(gateway.ca_file)}
+            stack.callback(
+                end, start(command, tmp_path / "node.log", env=env, stdout=stack.enter_context(output.open("w")))
+            )
+            return lambda: output.read_text().split()
+
+        def publish():
+            records = [{"key": f"k{n % 7}", "payload": str(n)} for n in range(len(sent), len(sent) + BATCH)]
+
+            def is_stored():
+                with contextlib.suppress(OSError, http.client.HTTPException):
+                    reply = gateway.call(
+                        "POST streams/jobs/records", {"records": records}, idempotency_key=str(len(sent))
+                    )
+                    assert reply.status in (200, 503, 504), reply
+                    return reply.status == 200
+
+            until("the batch is stored", is_stored, 2 * WAIT_S)
+            sent.extend(own["payload"] for own in records)
+
+        worked, read = node("worker", "jobs", "workers", "totals"), node("follow", "jobs")
+        for turn in range(30 if "FELIX_TEST_LONG" in os.environ else 3):
+            done = len(worked())
+            publish()
+            until("the worker is busy", lambda done=done: len(worked()) > done, WAIT_S)
+            leader = cluster.nodes[cluster.json("shard", "ls", "--name=jobs")[turn % 3]["leader"]]
+            victims = [[gateway], [leader], [gateway, leader]][turn % 3]
+            for victim in victims:
+                victim.kill()
+            if gateway in victims:
+                gateway.start()
+            publish()
+            if leader in victims:
+                leader.start()
+                cluster.healthy(4)
+
+        def lag():
+            return sum(own["lag"] for own in gateway.ok("GET streams/jobs/groups/workers")["shards"])
+
+        until("every job is done", lambda: lag() == 0 and len(read()) >= len(sent), 2 * WAIT_S)
+        assert set(worked()) == set(sent)
+        assert gateway.ok("GET caches/totals/counters/jobs")["value"] == str(len(sent))
+        assert sorted(read(), key=lambda own: int(own) % 7) == sorted(sent, key=lambda own: int(own) % 7)
