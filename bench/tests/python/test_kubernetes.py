@@ -32,8 +32,9 @@ TOOLS = ROOT / "target/kubernetes/bin"
 PREVIOUS_CHART = "cb1a8af:docs/deploy/helm"
 API_URL = "https://kubernetes.test:6443"
 INSTANCES, BROKERS = ([f"felix-{role}-{at}" for at in range(3)] for role in ["ctrl", "broker"])
+GATEWAY = "felix-gateway-0"
 # The API server has the address 10.0.0.1.
-ADDRESSES = {name: f"10.0.0.{at}" for at, name in enumerate([*INSTANCES, *BROKERS, "billing"], 2)}
+ADDRESSES = {name: f"10.0.0.{at}" for at, name in enumerate([*INSTANCES, *BROKERS, "billing", GATEWAY], 2)}
 SETTINGS = {"fsync": "on_commit", "segment_bytes": 16 << 20, "pin": False, "cores": [0], "spin_us": 0}
 SMALL = f"--set-json=broker.settings={json.dumps(SETTINGS)}"
 OWN_API = f"--set=ctrl.settings.kubernetes_url={API_URL}"
@@ -201,6 +202,8 @@ class Pod(contextlib.ExitStack):
             for source in volume.get("projected", {}).get("sources", []):
                 if config := source.get("configMap"):
                     files |= self.kube.get(f"-n {self.namespace} configmap {config['name']}").get("data", {})
+                elif secret := source.get("secret"):
+                    files |= self.kube.secrets[secret["name"]]
                 elif "downwardAPI" in source:
                     files["namespace"] = self.namespace
                 elif not (path / (token := source["serviceAccountToken"])["path"]).exists():
@@ -258,10 +261,12 @@ def test_the_schema_rejects_mistakes():
     for wrong in ["ctrl.replicas=2", "broker.replica=3", "broker.volumes=0", "broker.storage=20GB", "broker.kafka=on"]:
         with pytest.raises(AssertionError, match="schema"):
             sh(HELM, "template", CHART, "--set", wrong)
+    with pytest.raises(AssertionError, match="tlsSecret"):
+        sh(HELM, "template", CHART, "--set", "gateway.replicas=1")
 
 
 def test_the_chart_installs_unattended_and_replaces_lost_volumes(kube):
-    values = [SMALL, OWN_API, "--set=broker.volumes=2,broker.kafka=true"]
+    values = [SMALL, OWN_API, "--set=broker.volumes=2,broker.kafka=true,gateway.replicas=1,gateway.tlsSecret=web"]
     rendered = sh(HELM, "template", "felix", CHART, *values)
     kube.kubectl("create --dry-run=server --validate=strict --warnings-as-errors -f -", input=rendered)
     kube.run(HELM, "install", "felix", CHART, *values)
@@ -279,6 +284,16 @@ def test_the_chart_installs_unattended_and_replaces_lost_volumes(kube):
     (kube.dir / "felix.pem").write_text(kube.get("configmap felix-ca")["data"]["ca.pem"])
     with_dns = ["bwrap", "--dev-bind", "/", "/", "--ro-bind", kube.image / "etc/hosts", "/etc/hosts"]
     assert len(kube.run(*with_dns, "sh", "-c", kafka, "-", "felix.pem", token.strip(), timeout=60).split()) == 100
+
+    kube.secrets["web"] = {"tls.crt": (kube.dir / "leaf.pem").read_text()}
+    kube.secrets["web"]["tls.key"] = (kube.dir / "leaf.key").read_text()
+    spec = kube.get("deployment felix-gateway")["spec"]["template"]["spec"]
+    kube.pods[GATEWAY] = kube.enter_context(Pod(kube, kube.apply("Pod", {"name": GATEWAY}, spec=spec)))
+    kube.settle()
+    key = kube.admin("felix key create web --permission 'stream.subscribe:stream:main/default/*'").strip()
+    url = f"https://{ADDRESSES[GATEWAY]}:8480/v1/namespaces/default/streams/orders/records"
+    assert len(json.loads(kube.run("curl", "-fsk", "-H", f"Authorization: Bearer {key}", url))["records"]) == 100
+    kube.delete(GATEWAY)
 
     cluster = kube.get("configmap felix-ca")["data"]
     for name, claims in [(INSTANCES[0], "data"), (BROKERS[0], "data-1"), (BROKERS[1], "data*"), (BROKERS[2], "data")]:

@@ -24,6 +24,18 @@ from waiting import until
 
 BINARIES = ["felix", "felix-broker", "felix-ctrl", "felix-bench"]
 UNITS = ["felix-backup.service", "felix-bridge.service", "felix-broker.service", "felix-ctrl.service"]
+UNITS += ["felix-gateway.service"]
+GATEWAY = r"""
+mkdir /etc/felix/gateway; cd /etc/felix/gateway; cp ../ca.pem ../controlplane-ca.pem .
+cp /usr/share/felix/gateway.env .
+sed -i 's/^FELIX_BROKERS=/&10.0.0.1/; s|^FELIX_CONTROLPLANE_URL=|&https://10.0.0.1:8443|' gateway.env
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=gateway -keyout gateway-key.pem -out gateway.pem 2>/dev/null
+chown -R felix .; systemctl enable --now felix-gateway 2>/dev/null
+key=$(felix key create web --permission 'stream.subscribe:stream:main/default/*')
+request="GET /v1/namespaces/default/streams/orders/records HTTP/1.0\r\nAuthorization: Bearer $key\r\n\r\n"
+until printf "$request" | openssl s_client -quiet 10.0.0.1:8480 >/tmp/reply 2>/dev/null; do sleep 0.2; done
+printf %s $(head -1 /tmp/reply | cut -d' ' -f2)
+"""
 pytestmark = pytest.mark.install
 
 
@@ -207,6 +219,7 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
         until("all six servers are scraped", lambda: "=> 6 @" in query("sum(up)"), 120)
         until("Prometheus sees three live brokers", lambda: "=> 3 @" in query("sum(felix_broker_membership_live)"), 120)
         until("the stream has a size", lambda: "orders" in query("felix_stream_size_bytes > 0"), 120)
+        assert first.run(GATEWAY) == "200"
         # Its warnings depend on the host's UDP buffers.
         report = second.run("runuser -u felix -- felix doctor || true")
         assert "joined as broker-2" in report and "errors: 0" in report, report

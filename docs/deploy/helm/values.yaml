@@ -34,3 +34,15 @@ broker:
   seccompProfile:
     type: Localhost
     localhostProfile: felix.json
+
+# HTTP gateways, on port 8480 of the service RELEASE-gateway.
+gateway:
+  replicas: 0
+  # A secret of type kubernetes.io/tls. Behind an ingress that has TLS, set `plaintext: true` in the settings instead.
+  tlsSecret: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  # Flags of `felix gateway`; for example, `allow_origin: [https://app.example.com]`.
+  settings: {}
+  nodeSelector: {}
+  tolerations: []

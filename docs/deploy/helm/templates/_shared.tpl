@@ -1,4 +1,4 @@
-{{/* Each template takes a dict: `root` is the chart's context, and `role` is "ctrl" or "broker". */}}
+{{/* Each template takes a dict: `root` is the chart's context, and `role` is "ctrl", "broker" or "gateway". */}}
 
 {{- define "felix.labels" -}}
 app.kubernetes.io/name: felix
