@@ -171,6 +171,7 @@ def run_against_dev(blocks, terminal):
         ReadyFile(terminal["cwd"] / ".config/felix/dev.json").wait(dev, log)
         blocks = [block for block in blocks if block != blocks[0]]
         addresses = {"5000": ready["broker_addr"], "9092": ready.get("kafka_addr", "")}
+        addresses["8480"] = ready.get("gateway_url", "")
         run(blocks, {port: address.rpartition(":")[2] for port, address in addresses.items()}, terminal)
     finally:
         end(dev)
@@ -198,6 +199,14 @@ def test_the_security_guide_runs_on_that_cluster(terminal):
 
 def test_the_monitoring_guide_runs_on_that_cluster(terminal):
     run_with_init([*commands("cluster", "One machine"), *commands("monitoring")], terminal)
+
+
+def test_the_gateway_guide_runs_on_that_cluster(terminal):
+    run_with_init([*commands("cluster", "One machine"), *commands("gateway")], terminal)
+
+
+def test_the_http_guide_runs_against_felix_dev(terminal):
+    run_against_dev(commands("http"), terminal)
 
 
 def test_the_high_availability_guide_runs(terminal):
@@ -293,6 +302,7 @@ def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting", "campaign", "bridge"]
+    others += ["gateway", "http"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")
