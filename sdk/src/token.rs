@@ -86,11 +86,21 @@ pub(crate) struct Tokens {
     source: TokenSource,
     cell: Mutex<TokenCell>,
     fetching: tokio::sync::Mutex<()>,
+    patience: Duration,
 }
 
 impl Tokens {
     pub(crate) fn new(source: TokenSource) -> Self {
-        Self { source, cell: Mutex::default(), fetching: tokio::sync::Mutex::default() }
+        Self {
+            source,
+            cell: Mutex::default(),
+            fetching: tokio::sync::Mutex::default(),
+            patience: IDENTITY_PATIENCE,
+        }
+    }
+
+    pub(crate) fn with_patience(self, patience: Option<Duration>) -> Self {
+        Self { patience: patience.unwrap_or(self.patience), ..self }
     }
 
     fn cell(&self) -> MutexGuard<'_, TokenCell> {
@@ -153,7 +163,7 @@ impl Tokens {
     pub(crate) fn patience(&self) -> Duration {
         match &self.source {
             TokenSource::Fixed(token) if expiry_refusal(token).is_some() => Duration::ZERO,
-            _ => IDENTITY_PATIENCE,
+            _ => self.patience,
         }
     }
 

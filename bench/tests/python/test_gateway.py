@@ -23,16 +23,15 @@ from waiting import suspend, until
 ORIGIN = "https://app.example.com"
 STREAM, GROUP, CACHE = "stream:main/default/s", "group:main/default/s/g", "cache:main/default/c"
 CONSUME = [f"stream.subscribe:{STREAM}", f"group.consume:{GROUP}"]
-CLAIMS = {"claims": [":0/0/1"]}
 # Each operation's body, and the permissions of which any one allows it.
 MATRIX = {
     "publish": ({"records": [{"payload": "x"}]}, [f"stream.publish:{STREAM}"]),
     "read": (None, [f"stream.subscribe:{STREAM}"]),
     "group": (None, CONSUME),
     "poll": (None, CONSUME),
-    "ack": (CLAIMS, CONSUME),
-    "nack": (CLAIMS, CONSUME),
-    "extend": (CLAIMS | {"visibility_ms": 1}, CONSUME),
+    "ack": ({}, CONSUME),
+    "nack": ({}, CONSUME),
+    "extend": ({"visibility_ms": 1}, CONSUME),
     "watch": (None, [f"cache.read:{CACHE}"]),
     "get": (None, [f"cache.read:{CACHE}"]),
     "put": (b"x", [f"cache.write:{CACHE}"]),
@@ -159,6 +158,7 @@ def test_any_gateway_settles_a_claim(cluster, one, two):
     (first,) = finish(waiting).json["records"]
     claims = {"claims": [first["claim"]]}
     assert two.ok(f"POST {group}/extend", claims | {"visibility_ms": 90_000})["results"] == [{"visibility_ms": 90_000}]
+    assert two.ok(f"POST {group}2/poll")["records"] and two.call(f"POST {group}2/ack", claims).status == 400
     two.ok(f"POST {group}/nack", claims)
     (second,) = two.ok(f"POST {group}/poll?wait_ms=20000")["records"]
     assert (second["payload"], second["attempt"], second["id"]) == ("job", 2, first["id"])
@@ -215,10 +215,44 @@ def test_values_have_versions_ttls_and_watches(one, two):
         one.ok(f"DELETE {key}")
         for events in every, single:
             old, new, gone = (own["data"] for own in itertools.islice(events, 1, 4))
-            assert (base64.b64decode(old["value_base64"]), f'"{old["version"]}"') == (page, etag)
+            assert (base64.b64decode(old["value_base64"]), old["etag"]) == (page, etag)
             assert (old["current"], new["value"], gone["deleted"]) == (True, "new", True)
     one.ok(f"PUT {key}?ttl_ms=50", b"brief")
     until("the value expires", lambda: one.call(f"GET {key}").status == 404)
+
+
+def test_an_etag_does_not_match_a_value_of_a_recreated_cache(cluster, one):
+    etags = []
+    for value in b"old", b"new":
+        cluster.run("cache", "rm", "again", "--yes", check=False)
+        cluster.run("cache", "create", "again")
+        etags.append(one.call("PUT caches/again/keys/k", value, if_none_match="*").headers["etag"])
+    assert one.call("GET caches/again/keys/k", if_none_match=etags[0]).body == b"new"
+    assert [one.call("PUT caches/again/keys/k", b"", if_match=etag).status for etag in etags] == [412, 204]
+
+
+def test_an_invalid_record_fails_only_its_own_request(cluster, one):
+    path = f"POST streams/{new_stream(cluster, '--durable', '--retention-age=1h')}/records"
+    delays = [0, 7_200_000, None] * 5
+    for _ in range(10):
+        requests = [one.begin(path, batch("a", delay_ms=delay), content_length="999") for delay in delays]
+        for connection, delay in zip(requests, delays, strict=True):
+            connection.send(b" " * (999 - len(json.dumps(batch("a", delay_ms=delay)))))
+        assert [finish(own).status for own in requests] == [200, 400, 200] * 5
+
+
+def test_a_connection_quota_is_worth_a_retry(cluster, one):
+    one.ok("GET streams/s/records", None, cluster.acme, felix_tenant="acme")
+    cluster.run("tenant", "quota", "acme", "--connections=1")
+
+    def refusal():
+        key = cluster.out("key", "create", "more", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
+        reply = one.call("GET streams/s/records", None, key, felix_tenant="acme")
+        return reply.status != 200 and reply.status
+
+    assert until("a new caller is refused", refusal) == 429
+    cluster.run("tenant", "quota", "acme", "--connections=unlimited")
+    until("new callers are accepted", lambda: not refusal())
 
 
 def test_counters_are_exact(one, two):
@@ -242,12 +276,13 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
         (f"POST {path}", {"records": [{"payload": "a"}, {"paylod": "b"}]}, 400, "records[1]"),
         (f"POST {path}", {"records": [{"payload": "a"}, {"payload": "b", "id": "x" * 129}]}, 400, "records[1]"),
         (f"POST {path}", {"records": [{"payload": ""}] * 10_001}, 400, "10000"),
+        (f"POST {path}", b'{"records": []}', 400, "Content-Type"),
         (f"POST {path}?delay=10m", b"a", 400, "delay_ms"),
         (f"POST {path}?key=%FF", b"a", 400, "UTF-8"),
         (f"POST {path}", bytes((8 << 20) + 1), 413, "8MiB"),
         (f"POST {path}", iter([bytes(1 << 20)] * 9), 413, "8MiB"),
         (f"POST streams/{name}@1/records", b"a", 400, "stream name"),
-        ("POST streams/absent/records", b"a", 404, "unknown stream"),
+        ("POST streams/absent/records", b"a", 404, "default/absent: unknown stream"),
         ("GET caches/absent/keys/k", None, 404, "unknown cache"),
         (f"GET {path}?from=yesterday", None, 400, "is not a time"),
         (f"GET {path}?from=99", None, 400, "past the end"),
@@ -263,6 +298,7 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
         assert (reply.status, reply.json["outcome"]) == (status, "not_written") and reason in reply.json["message"], (
             route
         )
+    assert one.call(f"POST {path}", b"a", content_encoding="gzip").status == 415
     assert one.call(f"GET {path}", padding="x" * 200_000).status == 431
     assert one.ok(f"GET {path}")["records"] == []
 
@@ -273,6 +309,8 @@ def test_the_authorization_matrix_covers_every_route(cluster, one):
     permissions = {permission for _, allowed in MATRIX.values() for permission in allowed}
     permissions |= {f"{action}:stream:main/default/other" for action in ["stream.publish", "stream.subscribe"]}
     tokens = {own: cluster.token("matrix", own) for own in permissions | {f"group.consume:{GROUP}2"}}
+    one.ok("POST streams/s/records", b"job")
+    claims = {"claims": [own["claim"] for own in one.ok("POST streams/s/groups/g/poll")["records"]]}
     valid = cluster.admin_token("felix-broker")
     forged = valid[:-8] + valid[-8:][::-1]
     operations = {
@@ -281,6 +319,7 @@ def test_the_authorization_matrix_covers_every_route(cluster, one):
     assert set(operations) == set(MATRIX)
     for name, (method, template) in operations.items():
         body, allowed = MATRIX[name]
+        body = body | claims if name in ("ack", "nack", "extend") else body
         path = template.format(namespace="default", name="c" if "caches" in template else "s", group="g", key="k")
 
         route = f"{method.upper()} {path}"
@@ -308,7 +347,6 @@ def test_a_tenant_reaches_only_its_own_streams(cluster, one):
         assert one.call(route, secret="").status == 401
 
 
-@pytest.mark.slow
 def test_revocation_and_expiry_end_access(cluster, one):
     path = f"streams/{new_stream(cluster, '--durable')}/records"
     rights = granting("ns.manage:namespace:main/default")
@@ -379,6 +417,9 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
         cluster.ctrl()
         broker, gateway = cluster.broker("--commit-slot-bytes=1MiB"), Gateway(cluster)
         gateway.ok(route := f"POST streams/{cluster.stream()}/records", b"a")
+        cluster.run("stream", "create", "memory")
+        cursor = gateway.ok("GET streams/memory/records")["cursor"]
+        gateway.ok("POST streams/memory/records", b"lost")
         suspend(broker.process.pid)
         assert gateway.call(route, b"b").problem == (504, "outcome_unknown", "unknown")
         broker.kill()
@@ -388,6 +429,7 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
         assert "warning: publish" in gateway.log.read_text()
         broker.start()
         until("publishing works again", lambda: gateway.call(route, b"d").status == 200, WAIT_S)
+        assert gateway.call(f"GET streams/memory/records?cursor={cursor}").status == 410
 
 
 def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
@@ -400,6 +442,10 @@ def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
     ]:
         done = cluster.run("gateway", "--listen=127.0.0.1:0", *flags, check=False)
         assert done.returncode == 2 and reason in done.stderr, done
+    assert (
+        "MAX_CALERS"
+        in cluster.run("gateway", "--tls-cert=x", env={"FELIX_GATEWAY_MAX_CALERS": "1"}, check=False).stderr
+    )
     gateway = Gateway(cluster)
     assert cluster.http("GET", "/v1/openapi.json", url=gateway.url.replace("https", "http"))[0] == 400
     (gateway.files / "leaf.key").write_text("damaged")

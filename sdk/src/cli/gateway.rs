@@ -40,7 +40,7 @@ use super::failure::{Failure, Outcome};
 use super::interrupt::{self, Interrupt};
 use super::output::remark;
 use super::settings::{Settings, TargetArgs};
-use super::{private_file, variable};
+use super::{on_threads, private_file, variable};
 
 pub const DEFAULT_PORT: u16 = 8_480;
 
@@ -120,11 +120,9 @@ impl GatewayArgs {
         let has_certificate =
             target.client_cert_file.is_some() || variable("FELIX_CLIENT_CERT_FILE").is_some();
         let cluster = Cluster::new(Settings::resolve(target, &variable)?, has_certificate)?;
+        warn_of_unknown_variables();
         self.raise_file_limit();
-        let runtime = tokio::runtime::Runtime::new().map_err(|error| Failure::other(error.to_string()))?;
-        let outcome = runtime.block_on(self.serve(cluster));
-        runtime.shutdown_background();
-        outcome
+        on_threads(usize::MAX, self.serve(cluster))
     }
 
     async fn serve(self, cluster: Cluster) -> Outcome {
@@ -156,7 +154,9 @@ impl GatewayArgs {
             private_file::write(path, serde_json::json!({ "gateway_url": url }).to_string().as_bytes())
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
         }
-        remark(&format!("serving at {url}"));
+        let also =
+            if self.plaintext && certificate.is_some() { ", and plain HTTP on the same port" } else { "" };
+        remark(&format!("serving at {url}{also}"));
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(UPKEEP_PAUSE).await;
@@ -177,6 +177,16 @@ impl GatewayArgs {
             remark(&format!(
                 "warning: only {limit} files may be open; raise that limit to {needed}, or lower --max-connections"
             ));
+        }
+    }
+}
+
+fn warn_of_unknown_variables() {
+    let command = GatewayArgs::augment_args(clap::Command::default());
+    let is_known = |name: &std::ffi::OsStr| command.get_arguments().any(|flag| flag.get_env() == Some(name));
+    for (name, _) in std::env::vars_os().filter(|(name, _)| !is_known(name)) {
+        if let Some(name) = name.to_str().filter(|name| name.starts_with("FELIX_GATEWAY_")) {
+            remark(&format!("warning: ignoring the unknown variable {name}"));
         }
     }
 }

@@ -41,6 +41,7 @@ pub struct ClientBuilder {
     retry_connect: Duration,
     learned: Option<Learned>,
     stream_window: Option<u32>,
+    identity_patience: Option<Duration>,
 }
 
 debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
@@ -164,6 +165,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets how long a subscription or watch waits for a token that the broker accepts.
+    #[cfg(feature = "cli")]
+    pub(crate) fn identity_patience(mut self, patience: Duration) -> Self {
+        self.identity_patience = Some(patience);
+        self
+    }
+
     /// Reads the CA and certificate files. Blocking.
     pub(crate) fn transport(&self) -> Result<Transport, Error> {
         let (trust, certificate) = (self.trust.as_ref().unwrap_or(&Trust::System), self.certificate.as_ref());
@@ -183,7 +191,8 @@ impl ClientBuilder {
         };
         let retries =
             Retries { started: Instant::now(), limit: self.retry_connect, on_retry: self.on_retry.clone() };
-        let tokens = self.token.take().map(Tokens::new);
+        let tokens =
+            self.token.take().map(|source| Tokens::new(source).with_patience(self.identity_patience));
         if let Some(learned) = self.learned.clone() {
             // The control plane names the brokers along with the first token.
             if let Some(tokens) = tokens.as_ref().filter(|_| self.brokers.is_empty()) {

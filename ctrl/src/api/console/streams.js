@@ -53,7 +53,7 @@ export async function stream(session, [kinds, tenant_id, namespace, name, , grou
   const shards = load.shards.sort((a, b) => a.shard - b.shard);
   const parts = await Promise.all([
     settings(session, named),
-    charts(session, { ...subject(named), kind: named.kind }, ["Records/s", "In/s", "Out/s", "Size"]).catch(() => null),
+    charts(session, { ...subject(named), kind: named.kind }, ["Records/s", "In/s", "Out/s", "Size"]),
     named.kind === "stream" && found ? records(session, named, routeOf(named), found.shards, query) : null,
   ]);
   const groups = named.kind === "stream" ? [groupsSection(load)] : [];

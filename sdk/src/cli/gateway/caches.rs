@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::http::header::ETAG;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use felix_wire::routing::key_hash;
 use futures::StreamExt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use super::problem::Problem;
 use super::routes::NoQuery;
 use super::streams::unix_ms;
 use crate::cli::output::text_or_base64;
-use crate::{Cache, Change, Condition, Conditional, Counters, WatchBuilder, WatchStart};
+use crate::{Cache, Change, Condition, Conditional, Counters, ErrorCode, WatchBuilder, WatchStart};
 
 /// `Number.MAX_SAFE_INTEGER`
 const EXACT_MAX: u64 = (1 << 53) - 1;
@@ -89,55 +90,92 @@ pub async fn get(call: Call, query: GetQuery) -> Reply {
     let Some(entry) = cache.get(&call.item).await? else {
         return Err(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "the key has no value"));
     };
-    let response = match call.header("if-none-match")?.and_then(version) {
-        known @ Some(_) if known == entry.version => StatusCode::NOT_MODIFIED.into_response(),
+    let tag = entry.version.map(|version| Tag::of(version, &entry.value));
+    let response = match call.header("if-none-match")?.and_then(Tag::parse) {
+        known @ Some(_) if known == tag => StatusCode::NOT_MODIFIED.into_response(),
         _ => call.reply_to_read(BINARY, entry.value)?,
     };
-    Ok(tagged(response, entry.version))
+    Ok(tagged(response, tag))
 }
 
 pub async fn put(call: Call, query: PutQuery) -> Reply {
-    let (condition, ttl) = (condition(&call)?, query.ttl_ms.map(Duration::from_millis));
-    let (cache, value) = (cache(&call).await?, call.body.clone());
-    match condition {
-        Some(condition) => Ok(conditional(cache.put_if(&call.item, value, ttl, condition).await?)),
-        None => {
-            Ok(cache.put(&call.item, value, ttl).await.map(|()| StatusCode::NO_CONTENT.into_response())?)
-        }
-    }
+    let (cache, ttl) = (cache(&call).await?, query.ttl_ms.map(Duration::from_millis));
+    let Some(condition) = condition(&call, &cache).await? else {
+        cache.put(&call.item, call.body, ttl).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    let version = applied(cache.put_if(&call.item, call.body.clone(), ttl, condition).await?)?;
+    Ok(tagged(StatusCode::NO_CONTENT.into_response(), version.map(|version| Tag::of(version, &call.body))))
 }
 
 pub async fn delete(call: Call, _: NoQuery) -> Reply {
-    let (condition, cache) = (condition(&call)?, cache(&call).await?);
-    match condition {
-        Some(Condition::Version(version)) => Ok(conditional(cache.delete_if(&call.item, version).await?)),
-        Some(Condition::Absent) => Err(Problem::invalid("a delete takes If-Match, not If-None-Match")),
-        None => Ok(cache.delete(&call.item).await.map(|_| StatusCode::NO_CONTENT.into_response())?),
+    let cache = cache(&call).await?;
+    match condition(&call, &cache).await? {
+        Some(Condition::Version(version)) => _ = applied(cache.delete_if(&call.item, version).await?)?,
+        Some(Condition::Absent) => {
+            return Err(Problem::invalid("a delete takes If-Match, not If-None-Match"));
+        }
+        None => _ = cache.delete(&call.item).await?,
+    }
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// An ETag. Versions repeat after a cache was recreated or lost its memory, so it also has a hash of the value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Tag {
+    version: u64,
+    hash: u64,
+}
+
+impl Tag {
+    fn of(version: u64, value: &[u8]) -> Tag {
+        Tag { version, hash: key_hash(value) }
+    }
+
+    /// Proxies that compress a response make its ETag weak.
+    fn parse(etag: &str) -> Option<Tag> {
+        let (version, hash) = etag.trim().trim_start_matches("W/").trim_matches('"').split_once('-')?;
+        Some(Tag { version: version.parse().ok()?, hash: u64::from_str_radix(hash, 16).ok()? })
+    }
+
+    fn show(self) -> String {
+        format!("\"{}-{:x}\"", self.version, self.hash)
     }
 }
 
-/// Proxies that compress a response make its ETag weak.
-fn version(etag: &str) -> Option<u64> {
-    etag.trim().trim_start_matches("W/").trim_matches('"').parse().ok()
+async fn condition(call: &Call, cache: &Cache) -> Result<Option<Condition>, Problem> {
+    let tag = match (call.header("if-match")?.map(Tag::parse), call.header("if-none-match")?) {
+        (None, None) => return Ok(None),
+        (None, Some("*")) => return Ok(Some(Condition::Absent)),
+        (Some(Some(tag)), None) => tag,
+        _ => {
+            return Err(Problem::invalid(
+                "a write takes either If-Match with one ETag from a gateway, or If-None-Match: *",
+            ));
+        }
+    };
+    // The broker checks only the version, which must do for a caller that may not read.
+    let applies = match cache.get(&call.item).await {
+        Err(error) if error.code() == Some(&ErrorCode::Forbidden) => true,
+        found => found?.is_some_and(|entry| key_hash(&entry.value) == tag.hash),
+    };
+    applied(Conditional { applied: applies, version: None }).map(|_| Some(Condition::Version(tag.version)))
 }
 
-fn condition(call: &Call) -> Result<Option<Condition>, Problem> {
-    match (call.header("if-match")?.map(version), call.header("if-none-match")?) {
-        (None, None) => Ok(None),
-        (Some(Some(version)), None) => Ok(Some(Condition::Version(version))),
-        (None, Some("*")) => Ok(Some(Condition::Absent)),
-        _ => Err(Problem::invalid("a write takes either If-Match with one ETag, or If-None-Match: *")),
-    }
+/// The new version, if the condition held.
+fn applied(Conditional { applied, version }: Conditional) -> Result<Option<u64>, Problem> {
+    let failed = || {
+        Problem::new(
+            StatusCode::PRECONDITION_FAILED,
+            "condition_failed",
+            "the key is not in the expected state",
+        )
+    };
+    if applied { Ok(version) } else { Err(failed()) }
 }
 
-fn conditional(Conditional { applied, version }: Conditional) -> Response {
-    let failed =
-        Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", "the key's version is different");
-    tagged(if applied { StatusCode::NO_CONTENT.into_response() } else { failed.into_response() }, version)
-}
-
-fn tagged(mut response: Response, version: Option<u64>) -> Response {
-    let etag = version.and_then(|version| HeaderValue::try_from(format!("\"{version}\"")).ok());
+fn tagged(mut response: Response, tag: Option<Tag>) -> Response {
+    let etag = tag.and_then(|tag| HeaderValue::try_from(tag.show()).ok());
     response.headers_mut().extend(etag.map(|etag| (ETAG, etag)));
     response
 }
@@ -150,8 +188,10 @@ pub async fn watch(call: Call, query: WatchQuery) -> Reply {
 async fn follow(builder: WatchBuilder, call: Call) -> Reply {
     let watch = builder.from(WatchStart::Current).buffer_bytes(READ_AHEAD_BYTES).open().await?;
     let encode = |change: Change| {
-        let mut data =
-            json!({"key": change.key, "version": change.offset.to_string(), "current": change.current});
+        let mut data = json!({"key": change.key, "current": change.current});
+        if let Some(value) = &change.value {
+            data["etag"] = Tag::of(change.offset.get(), value).show().into();
+        }
         match change.value.as_deref().map(text_or_base64) {
             Some((None, base64)) => data["value_base64"] = base64.into(),
             Some((text, _)) => data["value"] = text.into(),

@@ -100,7 +100,12 @@ impl Call {
 
     pub async fn read_body(&mut self, body: Body) -> Result<(), Problem> {
         let too_large =
-            || Problem::too_large(format!("a body may have {}", show_size(BODY_BYTES_MAX as u64)));
+            || Problem::too_large(format!("a body may have at most {}", show_size(BODY_BYTES_MAX as u64)));
+        if self.header("content-encoding")?.is_some_and(|encoding| encoding != "identity") {
+            let message =
+                "the gateway does not decompress; remove Content-Encoding to store the body as it is";
+            return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "invalid_request", message));
+        }
         if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
             return Err(too_large());
         }

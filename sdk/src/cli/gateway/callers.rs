@@ -14,7 +14,8 @@ use tokio::sync::{OnceCell, Semaphore};
 use ureq::http::Method;
 
 use super::limits::{
-    BAD_KEYS_MAX, CALLER_IDLE, HANDLES_MAX, LOGINS_MAX, NOT_FOUND_PATIENCE, READ_AHEAD_BYTES,
+    BAD_KEYS_MAX, CALLER_IDLE, HANDLES_MAX, IDENTITY_PATIENCE, LOGINS_MAX, NOT_FOUND_PATIENCE,
+    READ_AHEAD_BYTES,
 };
 use super::pool::{Pool, Share};
 use super::problem::Problem;
@@ -25,7 +26,7 @@ use crate::cli::settings::Settings;
 use crate::credential::REFUSED;
 use crate::http::{Http, path};
 use crate::token::expiry_refusal;
-use crate::{Client, ClientBuilder, Deadlines, Error, StreamName, TokenResult};
+use crate::{Client, ClientBuilder, Deadlines, Error, ErrorCode, StreamName, TokenResult};
 
 /// Where the cluster is, and what to trust.
 pub struct Cluster {
@@ -87,7 +88,10 @@ impl Cluster {
 
     fn builder(&self) -> ClientBuilder {
         let deadlines = Deadlines { not_found: NOT_FOUND_PATIENCE, ..Deadlines::default() };
-        let mut builder = Client::builder().deadlines(deadlines).stream_window(READ_AHEAD_BYTES);
+        let mut builder = Client::builder()
+            .deadlines(deadlines)
+            .stream_window(READ_AHEAD_BYTES)
+            .identity_patience(IDENTITY_PATIENCE);
         builder = self.brokers.iter().fold(builder, ClientBuilder::broker);
         builder = self.settings.ca_file().into_iter().fold(builder, ClientBuilder::ca_file);
         builder = self.settings.server_name().into_iter().fold(builder, ClientBuilder::server_name);
@@ -110,7 +114,7 @@ impl Cluster {
         match http.send(&Method::POST, &target, None, Some(&body)) {
             Ok(ok) if ok.is_success() => Ok(serde_json::from_slice::<IssuedToken>(&ok.body)?.felix_token),
             Ok(response) if matches!(response.status, 400..=404) => {
-                Err(format!("{REFUSED}: it is not a valid service key of the tenant `{tenant}`").into())
+                Err(format!("{REFUSED}: it is not a valid service key of `{tenant}`; the header Felix-Tenant names the tenant").into())
             }
             Ok(response) => Err(response.message().into()),
             Err(failure) => Err(failure.to_string().into()),
@@ -175,6 +179,7 @@ impl Callers {
         let client = builder.connect().await.map_err(|error| match error {
             // The gateway's own files have become unusable.
             Error::Config { .. } => Problem::unavailable(error),
+            _ if error.is_code(&ErrorCode::LimitExceeded) => Problem::overloaded(error),
             Error::Token { ref message } if message.starts_with(REFUSED) => {
                 *lock(&self.bad_keys).entry(address).or_default() += 1;
                 error.into()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use felix_wire::id::Incarnation;
 use felix_wire::input::excerpt;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
+use felix_wire::routing::key_hash;
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -58,12 +59,14 @@ struct Job {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ack {
+    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
     claims: Vec<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Nack {
+    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
     claims: Vec<String>,
     /// How long to wait before the next attempt, instead of the group's backoff.
     delay_ms: Option<u64>,
@@ -72,6 +75,7 @@ pub struct Nack {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Extend {
+    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
     claims: Vec<String>,
     /// How long the claims should last from now.
     visibility_ms: u64,
@@ -139,17 +143,24 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
         claimed = queue.poll(max, deadline, interrupt.wait()).await;
     }
     let incarnation = queue.group.pinned_incarnation().map(|own| own.0.to_string()).unwrap_or_default();
+    let scope = scope(&call);
     let job = |(delivery, record): (Delivery, Record)| {
         let Claim { shard, offset, attempts, .. } = delivery.claim;
         let appended_at_ms = unix_ms(delivery.appended_at);
         Job {
-            claim: format!("{incarnation}:{shard}/{offset}/{attempts}"),
+            claim: format!("{scope}{incarnation}:{shard}/{offset}/{attempts}"),
             attempt: attempts,
             id: delivery.id(&queue.group),
             stored: StoredRecord { shard, offset: Some(offset.get()), appended_at_ms, record },
         }
     };
     call.reply(&Jobs { records: claimed?.into_iter().map(job).collect() })
+}
+
+/// How the claims of a group start. Brokers know a claim only by its offset, so they cannot detect a mix-up.
+fn scope(call: &Call) -> String {
+    let names = [call.name.namespace(), call.name.stream(), &call.item].join("/");
+    format!("{:08x}:", key_hash(names.as_bytes()) as u32)
 }
 
 /// A claim, and a handle for the incarnation that it is from.
@@ -162,9 +173,9 @@ async fn held(call: &Call, claims: &[String]) -> Result<Vec<Held>, Problem> {
     if !(1..=GROUP_POLL_RECORDS_MAX as usize).contains(&claims.len()) {
         return Err(Problem::invalid(format!("`claims` must have 1 to {GROUP_POLL_RECORDS_MAX} items")));
     }
-    let queue = queue(call, None).await?;
+    let (queue, scope) = (queue(call, None).await?, scope(call));
     let parse = |text: &str| {
-        let (incarnation, claim) = text.split_once(':')?;
+        let (incarnation, claim) = text.strip_prefix(&scope)?.split_once(':')?;
         let [shard, offset, attempts] = claim.split('/').collect::<Vec<_>>()[..] else { return None };
         let incarnation =
             if incarnation.is_empty() { None } else { Some(Incarnation(incarnation.parse().ok()?)) };
@@ -172,7 +183,7 @@ async fn held(call: &Call, claims: &[String]) -> Result<Vec<Held>, Problem> {
         let claim = Claim { shard, offset: Offset(offset), attempts, lease: None };
         Some(Held { group: queue.group.pinned_to(incarnation), claim })
     };
-    let invalid = |text: &str| Problem::invalid(format!("`{}` is not a claim from a poll", excerpt(text)));
+    let invalid = |text: &str| Problem::invalid(format!("`{}` is not a claim of this group", excerpt(text)));
     claims.iter().map(|text| parse(text).ok_or_else(|| invalid(text))).collect()
 }
 

@@ -34,6 +34,8 @@ pub const POLL_WAIT_MAX: Duration = Duration::from_secs(20);
 pub const PUBLISH_RETRY: Duration = Duration::from_secs(20);
 /// How long an unknown name is retried, because a new stream takes a moment to reach the brokers.
 pub const NOT_FOUND_PATIENCE: Duration = Duration::from_secs(1);
+/// How long an event stream whose token was rejected waits for a new one.
+pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(1);
 /// An idle event stream sends a comment this often, so that proxies keep it open.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An unused caller's connections are closed after this long.

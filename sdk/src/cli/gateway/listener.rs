@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::http::{Method, StatusCode};
@@ -32,6 +32,8 @@ use crate::cli::probes::ACCEPT_PAUSE;
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Closing with unread bytes would reset the connection before the client has read the response.
 const LINGER: Duration = Duration::from_secs(2);
+/// At shutdown, how long connections stay open after the last request has ended.
+const LAST_WRITE: Duration = Duration::from_millis(500);
 
 pub struct Listener {
     pub gateway: Arc<Gateway>,
@@ -85,8 +87,15 @@ impl Listener {
             }
         }
         drop(socket);
-        let busy = open.into_iter().filter(Open::is_busy).map(|own| own.task);
-        drop(timeout(DRAIN_TIMEOUT, futures::future::join_all(busy)).await);
+        // A connection may still be writing its last response, but one that sends nothing must not hold up the exit.
+        let (began, mut patience) = (Instant::now(), LAST_WRITE);
+        while open.iter().any(|own| !own.task.is_finished()) && began.elapsed() < patience.min(DRAIN_TIMEOUT)
+        {
+            if open.iter().any(Open::is_busy) {
+                patience = began.elapsed() + LAST_WRITE;
+            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
     }
 
     /// Forgets closed connections, or else closes the oldest idle one. Returns false if all are busy.

@@ -65,6 +65,9 @@ pub fn document(routes: &[Route]) -> Value {
                     json!({"description": "Success", "content": content(media, &mut schemas)})
             }
         }
+        if *id == "get" {
+            own["responses"]["304"] = json!({"description": "The value has the ETag in If-None-Match"});
+        }
         paths[path][method.as_str().to_lowercase()] = own;
     }
     let bearer =

@@ -149,6 +149,8 @@ impl From<Refusal> for Problem {
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
         match error {
+            // The tenant's connection quota.
+            Error::Auth(refusal) if refusal.is(&ErrorCode::LimitExceeded) => Problem::overloaded(refusal),
             Error::Auth(refusal) | Error::Refused(refusal) => refusal.into(),
             Error::Config { message } => Problem::invalid(message),
             Error::Token { message } if message.starts_with(REFUSED) => Problem::unauthenticated(message),
@@ -208,7 +210,9 @@ impl From<SubscribeError> for Problem {
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Problem {
         match error {
-            WatchError::BeginsAnew { .. } | WatchError::Cursor { .. } => Problem::gone(error),
+            WatchError::BeginsAnew { .. } | WatchError::Cursor { .. } => {
+                Problem::gone("some changes were missed; reconnect to get the current values")
+            }
             WatchError::UnknownCache | WatchError::UnknownShard { .. } => Problem::not_found(error),
             WatchError::Failed { error, .. } => error.into(),
             WatchError::Open(error) => error.into(),

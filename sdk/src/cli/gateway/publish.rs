@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use felix_wire::client::directive::ID_HEADER;
+use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
 use felix_wire::limits::KEY_LEN_MAX;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use super::call::{Call, Reply};
 use super::limits::{PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
 use crate::limits::BATCH_RECORDS_MAX;
-use crate::{Publisher, Record};
+use crate::{BatchLimits, Publisher, Record};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -75,7 +75,7 @@ pub struct Published {
 #[derive(Serialize, JsonSchema)]
 struct Place {
     shard: u32,
-    /// Null for an in-memory stream.
+    /// Null if the broker reports none.
     offset: Option<u64>,
     /// An earlier record has the same id, and this is its offset.
     duplicate: bool,
@@ -85,15 +85,26 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     let is_batch = call.is_json() && !query.raw;
     let records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
     let caller = &call.seat.caller;
-    let open =
-        async || Ok(caller.client.publisher(&call.name).retry_idempotent(PUBLISH_RETRY).open().await?);
-    let publisher: Publisher = caller.handle(&call.name, String::new(), open).await?;
+    // A broker refuses a whole frame for one invalid delay, so such records must not share a frame with other requests.
+    let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
+    let open = async || {
+        let limits = if is_delayed { BatchLimits::one_send_per_frame() } else { BatchLimits::default() };
+        Ok(caller.client.publisher(&call.name).batch(limits).retry_idempotent(PUBLISH_RETRY).open().await?)
+    };
+    let publisher: Publisher =
+        caller.handle(&call.name, if is_delayed { "delayed" } else { "" }.into(), open).await?;
     let results = send(&publisher, &records).await;
     let results = if is_batch { Problem::collect(results) } else { results.into_iter().collect() }?;
     call.reply(&Published { results })
 }
 
-fn raw(call: &Call, PublishQuery { key, delay_ms, .. }: PublishQuery) -> Result<Record, Problem> {
+fn raw(call: &Call, PublishQuery { raw, key, delay_ms }: PublishQuery) -> Result<Record, Problem> {
+    let fields = call.body.trim_ascii_start().strip_prefix(b"{").unwrap_or_default();
+    if !raw && fields.trim_ascii_start().starts_with(b"\"records\"") {
+        return Err(Problem::invalid(
+            "a batch needs `Content-Type: application/json`; to store this body as it is, add ?raw=true",
+        ));
+    }
     let mut record = Record { key: key.map(Bytes::from), ..Record::new(call.body.clone()) };
     record = delay_ms.map(Duration::from_millis).into_iter().fold(record, Record::delay);
     Ok(call.idempotency_key()?.map(str::to_owned).into_iter().fold(record, Record::id))
@@ -160,9 +171,13 @@ fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Op
     }
 }
 
+fn has_header(record: &Record, names: &[&str]) -> bool {
+    record.headers.iter().any(|(name, _)| names.iter().any(|own| name == own))
+}
+
 async fn send(publisher: &Publisher, records: &[Record]) -> Vec<Result<Place, Problem>> {
     // The records of one send get consecutive offsets, unless some are duplicates.
-    let has_id = |record: &Record| record.headers.iter().any(|(name, _)| name == ID_HEADER);
+    let has_id = |record: &Record| has_header(record, &[ID_HEADER]);
     let runs = records.chunk_by(|a, b| a.key == b.key && !has_id(a) && !has_id(b));
     let mut receipts = Vec::new();
     for run in runs.flat_map(|run| run.chunks(BATCH_RECORDS_MAX)) {

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::backoff::jitter_seed;
 use crate::group::Polled;
@@ -123,8 +123,13 @@ impl Queue {
         let (this, offer) = (self.clone(), Offer { shard, claimed: Arc::default() });
         let ((done, finished), own) = (oneshot::channel(), offer.clone());
         tokio::spawn(async move {
+            let next_poll = Instant::now() + wait.min(SHARD_PATIENCE);
             let claimed = this.poll_shard(shard, Poll { max_records, wait, reclaim: false }).await;
             if claimed.as_ref().is_ok_and(Vec::is_empty) {
+                // A broker may end a wait at once, which must not cause a busy loop.
+                if Instant::now() < next_poll {
+                    sleep_until(next_poll).await;
+                }
                 return;
             }
             *own.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Some(claimed);

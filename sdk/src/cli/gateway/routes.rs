@@ -132,10 +132,12 @@ impl Route {
                 Method::GET => Err(Problem::unavailable(silent())),
                 _ => Err(Problem::unknown(silent())),
             });
-        reply.inspect_err(|problem| {
+        reply.map_err(|mut problem| {
             if problem.code == "not_found" || problem.status.is_server_error() {
                 caller.forget(&name);
+                problem.message = format!("{}/{}: {}", name.namespace(), name.stream(), problem.message);
             }
+            problem
         })
     }
 }

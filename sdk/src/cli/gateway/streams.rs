@@ -78,17 +78,25 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
         return Err(Problem::invalid(format!("`limit` must be 1 to {RECORDS_MAX}")));
     }
     let resumed = call.header("last-event-id")?.filter(|id| !id.is_empty()).or(query.cursor.as_deref());
-    let subscription = start(&call, &query, resumed, follows)?.open().await.map_err(|error| match error {
-        // A cursor is past the end only if its stream was recreated or restored.
-        SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
-        _ => error.into(),
-    })?;
+    let resumed = resumed.map(Cursor::parse).transpose()?;
+    let subscription =
+        start(&call, &query, resumed.as_ref(), follows)?.open().await.map_err(|error| match error {
+            // A cursor is past the end only if its stream was recreated or restored.
+            SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
+            SubscribeError::StreamDeleted { .. } => {
+                Problem::gone("the cursor is from another stream, or from before this one was recreated")
+            }
+            _ => error.into(),
+        })?;
     if follows {
         let id = cursor(subscription.incarnation(), &subscription.positions());
         return Ok(events::respond(call.seat, Some(&id), follow(subscription)));
     }
     let page = match subscription.incarnation() {
         Some(_) => read_log(&call, subscription, limit).await?,
+        None if resumed.is_some_and(|own| !own.is_start_of(&subscription)) => {
+            return Err(Problem::gone("the records after the cursor are no longer in memory"));
+        }
         None => read_memory(subscription, limit).await?,
     };
     call.reply_to_read(JSON, encode(&page))
@@ -98,18 +106,13 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
 fn start(
     call: &Call,
     query: &ReadQuery,
-    resumed: Option<&str>,
+    resumed: Option<&Cursor>,
     follows: bool,
 ) -> Result<SubscribeBuilder, Problem> {
     let builder = call.seat.caller.client.subscribe(&call.name).buffer_bytes(READ_AHEAD_BYTES);
     let builder = builder.shards(query.shard.map_or(Shards::All, Shards::One));
-    if let Some(text) = resumed {
-        let parsed = text.split_once(':').and_then(|(incarnation, positions)| {
-            let incarnation = if incarnation.is_empty() { None } else { Some(incarnation.parse().ok()?) };
-            Some(builder.from(Start::Positions(positions.parse().ok()?)).incarnation(incarnation))
-        });
-        return parsed
-            .ok_or_else(|| Problem::invalid("the cursor is not from a page or an event of a gateway"));
+    if let Some(Cursor { incarnation, positions }) = resumed {
+        return Ok(builder.from(Start::Positions(positions.clone())).incarnation(*incarnation));
     }
     Ok(match (query.from.as_deref(), query.last) {
         (Some(_), Some(_)) => return Err(Problem::invalid("give only one of `from` and `last`")),
@@ -118,12 +121,36 @@ fn start(
         (Some("latest"), _) => builder,
         (Some("earliest") | None, _) => builder.from(Start::Earliest),
         (Some(text), _) => {
-            match moment::point(text).map_err(|why| Problem::invalid(format!("from: {why}")))? {
+            match moment::point(text).map_err(|why| {
+                Problem::invalid(format!("`from` takes earliest, latest, an offset or a time: {why}"))
+            })? {
                 Point::Offset(offset) => builder.from(Start::Offset(offset)),
                 Point::Time(at) => builder.since(at),
             }
         }
     })
+}
+
+struct Cursor {
+    incarnation: Option<u64>,
+    positions: Positions,
+}
+
+impl Cursor {
+    fn parse(text: &str) -> Result<Cursor, Problem> {
+        let parsed = text.split_once(':').and_then(|(incarnation, positions)| {
+            let incarnation = if incarnation.is_empty() { None } else { Some(incarnation.parse().ok()?) };
+            Some(Cursor { incarnation, positions: positions.parse().ok()? })
+        });
+        parsed.ok_or_else(|| Problem::invalid("the cursor is not from a page or an event of a gateway"))
+    }
+
+    /// Whether the subscription continues exactly here. One of an in-memory stream starts later if records are gone.
+    fn is_start_of(&self, subscription: &Subscription) -> bool {
+        subscription
+            .progress()
+            .all(|own| self.positions.0.get(&own.shard).is_none_or(|at| Some(*at) == own.next))
+    }
 }
 
 fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
