@@ -69,8 +69,8 @@ pub struct GatewayArgs {
     #[arg(long, env = "FELIX_GATEWAY_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000,
           value_parser = clap::value_parser!(u32).range(1..))]
     max_connections: u32,
-    /// The most tokens and service keys in use at once; each has its own connections to brokers
-    #[arg(long, env = "FELIX_GATEWAY_MAX_CALLERS", value_name = "N", default_value_t = 1_024,
+    /// The most tokens and service keys in use at once; keep it below the brokers' max_connections_per_ip
+    #[arg(long, env = "FELIX_GATEWAY_MAX_CALLERS", value_name = "N", default_value_t = 400,
           value_parser = clap::value_parser!(u32).range(1..))]
     max_callers: u32,
     /// Memory for the bodies of requests and responses

@@ -2,9 +2,9 @@
 //! Invariants: the caller is known before any of the body is read; bodies count towards the tenant's share of memory.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName};
@@ -16,8 +16,8 @@ use felix_wire::control::{NameKind, check_name};
 use felix_wire::input::{excerpt, show_size};
 use futures::StreamExt;
 use hyper::body::Body as _;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::Gateway;
 use super::callers::{Caller, Credential};
@@ -32,6 +32,8 @@ pub const BINARY: &str = "application/octet-stream";
 pub const EVENT_STREAM: &str = "text/event-stream";
 /// `EventSource` cannot set headers.
 const TOKEN_PARAMETER: &str = "access_token=";
+/// The most that is allocated for a body before it arrives.
+const RESERVED_BYTES: usize = 512 << 10;
 
 pub type Reply = Result<Response, Problem>;
 
@@ -106,11 +108,13 @@ impl Call {
                 "the gateway does not decompress; remove Content-Encoding to store the body as it is";
             return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "invalid_request", message));
         }
-        if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        let expected = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        if expected > BODY_BYTES_MAX {
             return Err(too_large());
         }
         let mut share = self.seat.gateway.body_memory.charge(&self.seat.caller.tenant, 0);
-        let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
+        let (mut chunks, mut bytes) =
+            (body.into_data_stream(), Vec::with_capacity(expected.min(RESERVED_BYTES)));
         let read = async {
             while let Some(chunk) = chunks.next().await {
                 let chunk =
@@ -139,11 +143,19 @@ impl Call {
         if replaced > 0 && replaced > self.query.to_string().to_uppercase().matches("%EF%BF%BD").count() {
             return Err(Problem::invalid("the query is not valid UTF-8"));
         }
-        Query::try_from_uri(&self.query).map(|query| query.0).map_err(|error| unparsed("query", &error))
+        Query::try_from_uri(&self.query)
+            .map(|query| query.0)
+            .map_err(|error| unparsed("query", error.source().unwrap_or(&error).to_string()))
     }
 
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
-        Json::from_bytes(&self.body).map(|json| json.0).map_err(|error| unparsed("body", &error))
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Problem> {
+        serde_json::from_slice(&self.body).map_err(|error| {
+            // Tracking the path is slow, so only a body that has failed is parsed that way.
+            let tracked = serde_path_to_error::deserialize::<_, T>(
+                &mut serde_json::Deserializer::from_slice(&self.body),
+            );
+            unparsed("body", tracked.err().map_or_else(|| error.to_string(), |error| error.to_string()))
+        })
     }
 
     pub fn header(&self, name: &'static str) -> Result<Option<&str>, Problem> {
@@ -218,9 +230,8 @@ fn credential<'a>(request: &'a Parts, in_query: Option<&'a str>) -> Result<Crede
     }
 }
 
-/// Keeps the root cause, which names the field. It may also quote a long value.
-fn unparsed(what: &str, error: &dyn std::error::Error) -> Problem {
-    let cause = error.source().unwrap_or(error).to_string();
+/// The cause may quote a long value.
+fn unparsed(what: &str, cause: String) -> Problem {
     let cause = if cause.len() > 512 { excerpt(&cause) } else { cause };
     Problem::invalid(format!("invalid {what}: {cause}"))
 }

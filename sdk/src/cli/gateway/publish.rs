@@ -1,6 +1,7 @@
 //! `POST streams/{name}/records`. Scope: per request.
 //! Invariants: a batch is validated before any of it is sent; each record gets its own result.
 
+use std::borrow::Cow;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -31,24 +32,26 @@ pub struct PublishQuery {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Batch {
+pub struct Batch<'a> {
+    #[serde(borrow)]
     #[schemars(length(min = 1, max = RECORDS_MAX))]
-    records: Vec<NewRecord>,
+    records: Vec<NewRecord<'a>>,
 }
 
 /// Bytes are given either as text or in the field that ends in `_base64`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct NewRecord {
-    payload: Option<String>,
-    payload_base64: Option<String>,
+struct NewRecord<'a> {
+    #[serde(borrow)]
+    payload: Option<Text<'a>>,
+    payload_base64: Option<Text<'a>>,
     /// A null value, such as a tombstone, instead of a payload.
     #[serde(default)]
     null: bool,
-    key: Option<String>,
-    key_base64: Option<String>,
+    key: Option<Text<'a>>,
+    key_base64: Option<Text<'a>>,
     #[serde(default)]
-    headers: Vec<NewHeader>,
+    headers: Vec<NewHeader<'a>>,
     /// The deduplication id.
     id: Option<String>,
     delay_ms: Option<u64>,
@@ -59,12 +62,18 @@ struct NewRecord {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct NewHeader {
-    name: Option<String>,
-    name_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
+struct NewHeader<'a> {
+    #[serde(borrow)]
+    name: Option<Text<'a>>,
+    name_base64: Option<Text<'a>>,
+    value: Option<Text<'a>>,
+    value_base64: Option<Text<'a>>,
 }
+
+// A string that is borrowed from the body unless it has escapes.
+#[derive(Deserialize, JsonSchema)]
+#[serde(transparent)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[derive(Serialize, JsonSchema)]
 pub struct Published {
@@ -125,21 +134,21 @@ fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
     let key = call.idempotency_key()?;
     let convert = |(index, mut new): (usize, NewRecord)| {
         new.id = new.id.or_else(|| key.map(|key| format!("{key} {index}")));
-        new.into_record().map_err(|why| Problem::invalid(format!("records[{index}]: {why}")))
+        new.into_record(&call.body).map_err(|why| Problem::invalid(format!("records[{index}]: {why}")))
     };
     records.into_iter().enumerate().map(convert).collect()
 }
 
-impl NewRecord {
-    fn into_record(self) -> Result<Record, String> {
+impl NewRecord<'_> {
+    fn into_record(self, body: &Bytes) -> Result<Record, String> {
         let time = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)).ok_or("a time is out of range");
         let header = |own: NewHeader| {
-            let name = bytes("name", own.name, own.name_base64)?.ok_or("a header needs a `name`")?;
-            Ok((name, bytes("value", own.value, own.value_base64)?))
+            let name = bytes(body, "name", own.name, own.name_base64)?.ok_or("a header needs a `name`")?;
+            Ok((name, bytes(body, "value", own.value, own.value_base64)?))
         };
         let mut record = Record {
-            value: bytes("payload", self.payload, self.payload_base64)?,
-            key: bytes("key", self.key, self.key_base64)?,
+            value: bytes(body, "payload", self.payload, self.payload_base64)?,
+            key: bytes(body, "key", self.key, self.key_base64)?,
             headers: self.headers.into_iter().map(header).collect::<Result<_, String>>()?,
             event_time: self.event_time_ms.map(time).transpose()?,
             publisher: None,
@@ -160,10 +169,17 @@ impl NewRecord {
     }
 }
 
-fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, String> {
+fn bytes(
+    body: &Bytes,
+    field: &str,
+    text: Option<Text<'_>>,
+    base64: Option<Text<'_>>,
+) -> Result<Option<Bytes>, String> {
     match (text, base64) {
-        (text, None) => Ok(text.map(Bytes::from)),
-        (None, Some(encoded)) => match STANDARD.decode(encoded) {
+        (None, None) => Ok(None),
+        (Some(Text(Cow::Borrowed(text))), None) => Ok(Some(body.slice_ref(text.as_bytes()))),
+        (Some(Text(Cow::Owned(text))), None) => Ok(Some(text.into())),
+        (None, Some(Text(encoded))) => match STANDARD.decode(&*encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(_) => Err(format!("`{field}_base64` is not base64")),
         },
