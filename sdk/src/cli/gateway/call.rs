@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Gateway;
 use super::callers::{Caller, Credential};
-use super::limits::{BODY_BYTES_MAX, BODY_TIMEOUT};
+use super::limits::{BODY_BYTES_MAX, BODY_TIMEOUT, DOCUMENT_BYTES_MAX};
 use super::listener::Peer;
 use super::pool::Share;
 use super::problem::Problem;
@@ -101,8 +101,6 @@ impl Call {
     }
 
     pub async fn read_body(&mut self, body: Body) -> Result<(), Problem> {
-        let too_large =
-            || Problem::too_large(format!("a body may have at most {}", show_size(BODY_BYTES_MAX as u64)));
         if self.header("content-encoding")?.is_some_and(|encoding| encoding != "identity") {
             let message =
                 "the gateway does not decompress; remove Content-Encoding to store the body as it is";
@@ -110,7 +108,7 @@ impl Call {
         }
         let expected = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         if expected > BODY_BYTES_MAX {
-            return Err(too_large());
+            return Err(too_large(BODY_BYTES_MAX));
         }
         let mut share = self.seat.gateway.body_memory.charge(&self.seat.caller.tenant, 0);
         let (mut chunks, mut bytes) =
@@ -120,7 +118,7 @@ impl Call {
                 let chunk =
                     chunk.map_err(|error| Problem::invalid(format!("cannot read the body: {error}")))?;
                 if bytes.len() + chunk.len() > BODY_BYTES_MAX {
-                    return Err(too_large());
+                    return Err(too_large(BODY_BYTES_MAX));
                 }
                 share.grow(chunk.len())?;
                 bytes.extend_from_slice(&chunk);
@@ -148,7 +146,16 @@ impl Call {
             .map_err(|error| unparsed("query", error.source().unwrap_or(&error).to_string()))
     }
 
-    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Problem> {
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        if self.body.len() > DOCUMENT_BYTES_MAX {
+            Err(too_large(DOCUMENT_BYTES_MAX))
+        } else {
+            self.json_of_any_size()
+        }
+    }
+
+    /// For a type that bounds its own lists.
+    pub fn json_of_any_size<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Problem> {
         serde_json::from_slice(&self.body).map_err(|error| {
             // Tracking the path is slow, so only a body that has failed is parsed that way.
             let tracked = serde_path_to_error::deserialize::<_, T>(
@@ -228,6 +235,10 @@ fn credential<'a>(request: &'a Parts, in_query: Option<&'a str>) -> Result<Crede
         (_, Some(_)) => Err(Problem::unauthenticated("access_token takes only a token, and only in a GET")),
         _ => Err(Problem::unauthenticated("send `Authorization: Bearer` with a token or a service key")),
     }
+}
+
+fn too_large(limit: usize) -> Problem {
+    Problem::too_large(format!("the body may have at most {}", show_size(limit as u64)))
 }
 
 /// The cause may quote a long value.

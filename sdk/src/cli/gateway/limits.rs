@@ -8,6 +8,10 @@ pub const BODY_BYTES_MAX: usize = 8 << 20;
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Records in one publish or page.
 pub const RECORDS_MAX: usize = 10_000;
+/// Headers of one published record.
+pub const HEADERS_MAX: usize = 100;
+/// A JSON body other than a batch. It has room for the most claims.
+pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// A page ends once its payloads have this size.
 pub const PAGE_BYTES: u64 = 1 << 20;
 /// Unread bytes that a broker may send for one shard of an event stream, and again for the stream's own buffer.

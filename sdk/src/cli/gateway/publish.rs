@@ -10,10 +10,11 @@ use bytes::Bytes;
 use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
 use felix_wire::limits::KEY_LEN_MAX;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::call::{Call, Reply};
-use super::limits::{PUBLISH_RETRY, RECORDS_MAX};
+use super::limits::{HEADERS_MAX, PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
 use crate::limits::BATCH_RECORDS_MAX;
 use crate::{BatchLimits, Publisher, Record};
@@ -33,7 +34,7 @@ pub struct PublishQuery {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Batch<'a> {
-    #[serde(borrow)]
+    #[serde(borrow, deserialize_with = "at_most::<_, _, RECORDS_MAX>")]
     #[schemars(length(min = 1, max = RECORDS_MAX))]
     records: Vec<NewRecord<'a>>,
 }
@@ -50,7 +51,8 @@ struct NewRecord<'a> {
     null: bool,
     key: Option<Text<'a>>,
     key_base64: Option<Text<'a>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "at_most::<_, _, HEADERS_MAX>")]
+    #[schemars(length(max = HEADERS_MAX))]
     headers: Vec<NewHeader<'a>>,
     /// The deduplication id.
     id: Option<String>,
@@ -90,10 +92,39 @@ struct Place {
     duplicate: bool,
 }
 
+/// Stops at the limit, because a parsed item can be a hundred times the size of its JSON.
+fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    list: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Items<T, const MAX: usize>(Vec<T>);
+
+    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Items<T, MAX> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a list")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() == MAX {
+                    return Err(serde::de::Error::custom(format!("it may have at most {MAX} items")));
+                }
+                self.0.push(item);
+            }
+            Ok(self.0)
+        }
+    }
+
+    list.deserialize_seq(Items::<T, MAX>(Vec::new()))
+}
+
 pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     let is_batch = call.is_json() && !query.raw;
     let records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
     let caller = &call.seat.caller;
+    let parsed = records.iter().map(|own| size_of::<Record>() + size_of_val(&own.headers[..])).sum();
+    let _share = call.seat.gateway.body_memory.take(&caller.tenant, parsed)?;
     // A broker refuses a whole frame for one invalid delay, so such records must not share a frame with other requests.
     let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
     let open = async || {
@@ -125,11 +156,11 @@ fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
             "`key` and `delay_ms` are for a raw body; add raw=true, or set them in each record",
         ));
     }
-    let Batch { records } = call.json().map_err(|problem| {
+    let Batch { records } = call.json_of_any_size().map_err(|problem| {
         Problem::invalid(format!("{}; to store a JSON body as one record, add ?raw=true", problem.message))
     })?;
-    if !(1..=RECORDS_MAX).contains(&records.len()) {
-        return Err(Problem::invalid(format!("a batch must have 1 to {RECORDS_MAX} records")));
+    if records.is_empty() {
+        return Err(Problem::invalid("a batch needs at least one record"));
     }
     let key = call.idempotency_key()?;
     let convert = |(index, mut new): (usize, NewRecord)| {
