@@ -15,8 +15,9 @@ import time
 
 import pytest
 
+from certificates import write_authority_and_leaf
 from deployment import Deployment
-from machines import Machine, as_root, build_package, debian_root, need, network, sh
+from machines import ENV, Machine, as_root, build_package, debian_root, need, network, sh
 from processes import program
 from seccomp import compile_profile
 from test_manual import commands
@@ -25,16 +26,13 @@ from waiting import until
 BINARIES = ["felix", "felix-broker", "felix-ctrl", "felix-bench"]
 UNITS = ["felix-backup.service", "felix-bridge.service", "felix-broker.service", "felix-ctrl.service"]
 UNITS += ["felix-gateway.service"]
-GATEWAY = r"""
-mkdir /etc/felix/gateway; cd /etc/felix/gateway; cp ../ca.pem ../controlplane-ca.pem .
-cp /usr/share/felix/gateway.env .
+GATEWAY = """
+mkdir /etc/felix/gateway; cd /etc/felix/gateway
+cp /usr/share/felix/gateway.env ../ca.pem ../controlplane-ca.pem .
+cp /root/leaf.pem gateway.pem; cp /root/leaf.key gateway-key.pem; chown -R felix .
 sed -i 's/^FELIX_BROKERS=/&10.0.0.1/; s|^FELIX_CONTROLPLANE_URL=|&https://10.0.0.1:8443|' gateway.env
-openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=gateway -keyout gateway-key.pem -out gateway.pem 2>/dev/null
-chown -R felix .; systemctl enable --now felix-gateway 2>/dev/null
-key=$(felix key create web --permission 'stream.subscribe:stream:main/default/*')
-request="GET /v1/namespaces/default/streams/orders/records HTTP/1.0\r\nAuthorization: Bearer $key\r\n\r\n"
-until printf "$request" | openssl s_client -quiet 10.0.0.1:8480 >/tmp/reply 2>/dev/null; do sleep 0.2; done
-printf %s $(head -1 /tmp/reply | cut -d' ' -f2)
+systemctl enable --now felix-gateway
+felix key create web --permission 'stream.subscribe:stream:main/default/*'
 """
 pytestmark = pytest.mark.install
 
@@ -219,7 +217,11 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
         until("all six servers are scraped", lambda: "=> 6 @" in query("sum(up)"), 120)
         until("Prometheus sees three live brokers", lambda: "=> 3 @" in query("sum(felix_broker_membership_live)"), 120)
         until("the stream has a size", lambda: "orders" in query("felix_stream_size_bytes > 0"), 120)
-        assert first.run(GATEWAY) == "200"
+        write_authority_and_leaf(first.root / "root")
+        curl = ["curl", "-fsS", "--retry", "8", "--retry-connrefused", "--cacert", first.root / "root/ca.pem"]
+        curl += ["-H", f"Authorization: Bearer {first.run(GATEWAY).strip()}"]
+        url = "https://127.0.0.1:8480/v1/namespaces/default/streams/orders/records"
+        assert json.loads(sh("nsenter", f"--net={namespaces[0]}", *curl, url, env=ENV))["records"]
         # Its warnings depend on the host's UDP buffers.
         report = second.run("runuser -u felix -- felix doctor || true")
         assert "joined as broker-2" in report and "errors: 0" in report, report
