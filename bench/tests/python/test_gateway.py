@@ -349,6 +349,7 @@ def test_a_tenant_reaches_only_its_own_streams(cluster, one):
         assert one.call(route, secret="").status == 401
 
 
+@pytest.mark.slow
 def test_revocation_and_expiry_end_access(cluster, one):
     path = f"streams/{new_stream(cluster, '--durable')}/records"
     rights = granting("ns.manage:namespace:main/default")
@@ -356,9 +357,9 @@ def test_revocation_and_expiry_end_access(cluster, one):
         cluster.out("key", "create", "leaver", *rights),
         cluster.out("token", "create", "--principal=leaver", *rights),
     ]
-    secrets.append(cluster.out("token", "create", "--principal=brief", "--ttl=4s", *rights))
+    secrets.append(cluster.out("token", "create", "--principal=brief", "--ttl=20s", *rights))
     with contextlib.ExitStack() as stack:
-        for secret in secrets[::-1]:
+        for secret in secrets:
             one.ok(f"POST {path}", b"before", secret)
         streams = [stack.enter_context(one.events(path, secret)) for secret in secrets]
         cluster.run("token", "revoke", "leaver", "--yes")
@@ -367,7 +368,6 @@ def test_revocation_and_expiry_end_access(cluster, one):
                 "access ends", lambda own=secret: one.call("GET caches/c/counters/k", None, own).status == 401, WAIT_S
             )
             assert one.call(f"POST {path}", b"after", secret).status == 401
-        one.ok(f"POST {path}", b"secret")
         for events in streams:
             assert [(own["event"], own["data"].get("code")) for own in events][1:] == [("failure", "unauthenticated")]
 

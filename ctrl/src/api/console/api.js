@@ -69,6 +69,8 @@ export class Session {
   /** When the figures on the page were requested. */
   requested = 0;
   error = "";
+  /** Why the gateway rejected the last broker token. */
+  #rejection = "";
   /** @type {Map<string, {until: number, result: Promise<any>}>} */
   #results = new Map();
 
@@ -114,6 +116,7 @@ export class Session {
   /** @param {string} token */
   setBrokerToken(token) {
     this.tokens[BROKER] = token;
+    this.#rejection = "";
     this.forget();
   }
 
@@ -129,10 +132,16 @@ export class Session {
     if (!gateway) return null;
     // The gateway would read the stream of that name in the token's own tenant.
     if (claims(this.tokens[BROKER]).tid !== tenant_id) this.tokens[BROKER] = "";
-    if (!this.tokens[BROKER] && !(this.key && this.tenant === tenant_id)) throw new NeedsToken();
+    if (!this.tokens[BROKER] && !(this.key && this.tenant === tenant_id)) throw new NeedsToken(this.#rejection);
     const url = gateway + path`/v1/namespaces/${namespace}/streams/${stream}/` + target;
     return this.#reuse(url, reuseMs, () => this.#send(BROKER, url)).catch((error) => {
-      if (error instanceof Rejected) throw error.status === 401 ? new NeedsToken(error.message) : error;
+      if (error instanceof Rejected && error.status === 401) {
+        // Retrying it would replace the form while the user is filling it in.
+        this.tokens[BROKER] = "";
+        this.#rejection = error.message;
+        throw new NeedsToken(error.message);
+      }
+      if (error instanceof Rejected) throw error;
       const causes = `this browser trusts its certificate, and its --allow-origin has ${location.origin}`;
       throw new Rejected(0, `The gateway at ${gateway} does not respond. Check that it runs, ${causes}`);
     });
