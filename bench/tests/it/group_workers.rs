@@ -144,7 +144,9 @@ async fn a_job_that_crashes_its_worker_is_the_only_dead_letter() {
             running.push(worker.next().await);
         }
         queue.until_in_flight(0, 4).await;
-        assert!(worker.started.is_empty() && running[0].job.delivery.payload == "0");
+        assert!(worker.started.is_empty());
+        // Concurrent handlers start in any order.
+        assert!(running.iter().any(|own| own.job.delivery.payload == "0"));
         client.close().await;
         queue.until_in_flight(0, 0).await;
     }
