@@ -28,7 +28,7 @@ pub struct Checkpoint {
 pub struct Cleaned {
     /// Oldest first.
     pub checkpoints: [Checkpoint; 3],
-    /// The offset after the oldest tombstone that can still expire, or 0 if there is none.
+    /// One past the offset of the oldest expirable tombstone; 0 if the log has no such tombstone.
     pub tombstone_end: Offset,
 }
 

@@ -253,7 +253,8 @@ fn idle_since(login: &Login) -> Option<Instant> {
 }
 
 impl Caller {
-    /// The handle of this type for a stream or cache. `open` runs if there is none, and should fail for an unknown name.
+    /// Returns the cached handle for a stream or cache, or calls `open` and caches the result. `open` must fail for an
+    /// unknown name, so that such names are not cached.
     pub async fn handle<T: Clone + Send + 'static, F: Future<Output = Result<T, Problem>>>(
         &self,
         name: &StreamName,
