@@ -313,6 +313,20 @@ def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, res
         check_follower(stream, reader)
 
 
+@pytest.mark.slow
+def test_damaged_records_are_not_given_up_before_the_manifest_is_read(make_folder):
+    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+        stream = stop_and_lose_records(broker, "early", "damaged")
+        with broker.store.outage():
+            broker.start()
+            until_problem(stream, "store_unavailable")
+            reader = broker.spawn("sub early --from earliest --until-end --show-offsets")
+            assert "damaged" not in first_warning(reader)
+            assert broker.run("group poll early workers --wait 100ms", check=False).stdout == ""
+        check_follower(stream, reader)
+        assert stream.consume("workers", len(stream.sent[0])) == stream.sent[0]
+
+
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
     with LimitedS3() as store, running(make_folder, TieredBroker, store) as broker:
         stream = Stream.create(broker, "probed")

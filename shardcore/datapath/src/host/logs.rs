@@ -117,6 +117,9 @@ impl Hosts {
                     if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
                         return;
                     }
+                    if self.store().is_some_and(|store| store.awaits_manifest(read)) {
+                        return self.page_read(read, Err(&PageLoss::Offline), env);
+                    }
                 }
                 self.page_read(read, Err(&loss), env);
             }

@@ -199,12 +199,18 @@ impl Store {
         self.count_offloaded(at, page.from..end) > 0 && self.divert_below(read, end.min(uploaded))
     }
 
+    /// Whether it is still unknown if the object store has what the log cannot give this read.
+    pub fn awaits_manifest(&self, read: ReadId) -> bool {
+        let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return false };
+        // The tier thread compares the log with a manifest before it announces that manifest.
+        self.history(at).is_some_and(|history| history.summary.is_none())
+            && !matches!(page.reader, PageReader::Tier { .. })
+    }
+
     /// Ends a page before the first gap that the store can fill. A repair leaves such gaps, also at the end of the log.
     pub fn check_page<'a>(&mut self, read: ReadId, batches: &'a [Batch]) -> Checked<'a> {
         let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return Checked::Local(batches) };
-        // The tier thread compares the log with a manifest before it announces that manifest.
-        let unknown = self.history(at).is_some_and(|history| history.summary.is_none())
-            && !matches!(page.reader, PageReader::Tier { .. });
+        let unknown = self.awaits_manifest(read);
         let may_be_filled = |batch: &Batch| {
             let head = batch.head();
             head.kind == BatchKind::Skip
