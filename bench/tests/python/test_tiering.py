@@ -691,3 +691,13 @@ def test_kills_during_a_restore_lose_and_repeat_nothing(cluster, failpoint):
         copy.until_tidy()
 
     survive(cluster, failpoint, restore, stream)
+
+
+def test_delays_are_limited_by_the_age_of_the_tier_and_not_by_the_local_age(broker):
+    for name, flag, is_kept in [("lasting", "--retention-age", True), ("expiring", "--tier-retention-age", False)]:
+        Stream.create(broker, name, f"--tier archive {flag} 1h")
+        broker.run(f"pub {name}", stdin="job\n")
+        broker.run(f"group poll {name} workers --wait 20s --visibility 5m")
+        for command in [f"pub {name}", f"group nack {name} workers 0/0"]:
+            done = broker.run(f"{command} --delay 2h", stdin="later\n", check=False)
+            assert done.returncode == 0 if is_kept else "retention age of 3600 s" in done.stderr, done

@@ -335,7 +335,7 @@ fn answering(
 
 /// Refuses a nack whose record would be removed before it is due. The shard checks those of a report one by one.
 fn check_delay(what: &mut GroupWhat, route: &StreamRoute, cx: &Cx<'_>) -> Result<(), Refusal> {
-    let Some(age_ms) = retention_age_ms(route, cx.hosts.store()) else { return Ok(()) };
+    let Some(age_ms) = retention_age_ms(route, &cx.routes.cluster, cx.hosts.store()) else { return Ok(()) };
     match what {
         GroupWhat::Report(from) => from.retention_ms = Some(age_ms),
         GroupWhat::Nack { delay, .. } if cx.limits.groups.outlasts(*delay, age_ms) => {

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use felix_wire::client::directive::{HEADER_PREFIX, INVALID_ID, is_valid_id};
 use felix_wire::client::{Entry, Records, RecordsBuilder};
+use felix_wire::control::Retention;
 use felix_wire::features::Features;
 use felix_wire::limits::{FRAME_PAYLOAD_MAX, JSON_RECORD_LEN_MAX, PUBLISHER_LEN_MAX, RECORD_LEN_MAX};
 
@@ -75,7 +76,7 @@ pub fn check_directives(
     if !cluster.queues && !negotiated {
         return Ok(Ids::None);
     }
-    let age_ms = retention_age_ms(route, store);
+    let age_ms = retention_age_ms(route, cluster, store);
     for entry in records.entries() {
         if let Some(id) = entry.id() {
             check_id(id, cluster)?;
@@ -99,8 +100,12 @@ pub fn check_directives(
     }
 }
 
-/// The stream's retention age, or else the broker's default.
-pub(super) fn retention_age_ms(route: &StreamRoute, store: Option<&Store>) -> Option<u64> {
+/// The age at which the stream's records are deleted. With a tier, the local limit only moves them to the object store.
+pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, store: Option<&Store>) -> Option<u64> {
+    if let Some(tiered) = cluster.tiers.get(&route.uid) {
+        let limits = tiered.tier.retention.effective(Retention::default());
+        return Some(limits.max_age_seconds?.saturating_mul(1_000));
+    }
     route.log?.age_ms.or_else(|| store?.settings().retention.age_ms)
 }
 
