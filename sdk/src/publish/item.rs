@@ -102,6 +102,8 @@ pub(crate) struct Item {
     pub(crate) accepted: Instant,
     /// How often it was requeued because its route or its stream's token was out of date.
     pub(crate) returns: u32,
+    /// It shared a frame that had an invalid record, and now needs a frame of its own.
+    pub(crate) isolated: bool,
     done: Option<Done>,
     _budget: Option<OwnedSemaphorePermit>,
 }
@@ -143,7 +145,8 @@ impl Item {
             (None, Receipt::accepted())
         };
         let run_len = payloads.run_len();
-        let item = Self { key, payloads, run_len, accepted, returns: 0, done, _budget: budget };
+        let item =
+            Self { key, payloads, run_len, accepted, returns: 0, isolated: false, done, _budget: budget };
         (item, receipt)
     }
 

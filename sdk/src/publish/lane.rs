@@ -567,9 +567,13 @@ impl Lane {
         let batch = &self.rules.batch;
         let fits = records + next.records() <= batch.max_records && bytes + next.run_len <= batch.max_bytes;
         let merges = self.grant.merge_keys && next.key.is_some() && first.key.is_some();
-        fits && (merges || next.key == first.key)
+        // Without a producer, resending part of a refused frame could reorder records.
+        let can_split = self.grant.directives && self.numbers.numbering().is_some();
+        fits && !first.isolated
+            && !next.isolated
+            && (merges || next.key == first.key)
             && next.payloads.is_annotated() == first.payloads.is_annotated()
-            && (self.grant.directives || !next.payloads.has_directives())
+            && (can_split || next.payloads.has_directives() == first.payloads.has_directives())
     }
 
     fn fail_waiting(&mut self, error: &PublishError, doomed: impl Fn(&Item) -> bool) {

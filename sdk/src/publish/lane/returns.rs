@@ -96,6 +96,9 @@ impl Lane {
         }
         let returns = batch.items.as_slice().first().map_or(0, |item| item.returns);
         if !self.comes_back(&batch, &refusal, now) {
+            if refusal.is(&ErrorCode::InvalidRequest) && self.split(&mut batch) {
+                return self.returned.push((request, batch));
+            }
             return self.give_up(batch, PublishError::Refused(refusal));
         }
         // The first stale route is retried at once. Later retries back off, for a broker whose route lags.
@@ -114,6 +117,19 @@ impl Lane {
             self.leaderless = Some(refusal);
         }
         self.returned.push((request, batch));
+    }
+
+    /// A broker refuses a whole frame for one record's metadata, such as its delay. This prepares the frame's sends to be
+    /// renumbered and resent one by one, and returns false if that is unsafe or of no use.
+    fn split(&mut self, batch: &mut Batch) -> bool {
+        let Some((numbering, number)) = self.numbers.numbering_mut().zip(batch.number) else { return false };
+        let items = batch.items.as_mut_slice();
+        if batch.maybe_written || !matches!(items, [first, _, ..] if first.payloads.is_annotated()) {
+            return false;
+        }
+        items.iter_mut().for_each(|item| item.isolated = true);
+        numbering.give_up(number);
+        true
     }
 
     /// A failover can end between two plain batches. Retrying the refused one would put it after the `stored` one.

@@ -69,6 +69,14 @@ impl Rig {
     fn offer_keyed(&mut self, record: &str, key: Option<&str>) {
         let payload = Payloads::One(Bytes::copy_from_slice(record.as_bytes()));
         let key = key.map(|key| Bytes::copy_from_slice(key.as_bytes()));
+        self.offer_payloads(payload, key);
+    }
+
+    fn offer_record(&mut self, record: &crate::Record) {
+        self.offer_payloads(Payloads::Entry(record.encode(true)), None);
+    }
+
+    fn offer_payloads(&mut self, payload: Payloads, key: Option<Bytes>) {
         let (item, receipt) =
             Item::new(key, payload, self.lane.rules.acked.then(Default::default), self.now, None);
         self.lane.accept([item]);
@@ -461,4 +469,16 @@ fn arbitrary_answers_and_losses_settle_every_send_once_and_keep_the_order_of_wha
             }
         }
     }
+}
+
+#[test]
+fn without_a_producer_records_with_ids_share_no_frame_with_others() {
+    let grant = StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true };
+    let mut rig = Rig::new(true, BatchLimits::default(), grant);
+    rig.lane.hurry(true);
+    let plain = || crate::Record::new("a");
+    for record in [plain(), plain(), plain().id("1"), plain().id("2"), plain()] {
+        rig.offer_record(&record);
+    }
+    assert_eq!(Vec::from_iter(rig.send().iter().map(|(_, records)| records.len())), [2, 2, 1]);
 }

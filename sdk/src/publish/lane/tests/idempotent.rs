@@ -543,3 +543,31 @@ fn a_frame_of_duplicates_passes_its_number_on_unless_a_later_frame_may_still_arr
     rig.reopen();
     assert_eq!(rig.send_idempotent(), [(1, P2, 0, vec!["c".to_owned()])]);
 }
+
+#[test]
+fn an_invalid_record_fails_only_its_own_send_and_the_others_keep_their_order() {
+    let mut rig = Rig::idempotent_in(BatchLimits { max_records: 4, ..BatchLimits::default() });
+    rig.lane.hurry(true);
+    let values = ["a", "invalid", "b", "c", "d", "e", "f", "g", "invalid", "h", "invalid", "i", "j"];
+    for value in values {
+        rig.offer_record(&crate::Record::new(value));
+    }
+    let (mut expected, mut end) = (0, 0);
+    for _round in values {
+        for (request, _, sequence, records) in rig.send_idempotent() {
+            let answer = if records.iter().any(|record| record.contains("invalid")) {
+                refuse(ErrorCode::InvalidRequest)
+            } else if sequence == expected {
+                let base = end;
+                (expected, end) = (expected + 1, end + records.len() as u64);
+                stored(base)
+            } else {
+                gap(expected)
+            };
+            rig.answer(request, answer).unwrap();
+        }
+    }
+    let (invalid, valid): (Vec<_>, Vec<_>) = (0..values.len()).partition(|at| values[*at] == "invalid");
+    assert_eq!(Vec::from_iter(valid.into_iter().map(|at| rig.offset(at))), Vec::from_iter(0..10));
+    assert!(invalid.into_iter().all(|at| matches!(rig.error(at), PublishError::Refused(_))));
+}
