@@ -38,6 +38,8 @@ pub enum StorageFault {
     Damaged,
     /// Reads have failed in the last few seconds.
     Unreadable,
+    /// Compaction keeps failing. Reads and writes work.
+    Uncompacted,
     /// A fault that only a newer broker knows.
     #[serde(other)]
     Other,

@@ -153,6 +153,27 @@ def test_a_replica_that_was_down_brings_no_deleted_key_back(cluster):
     assert until_compacted(cluster, "users", written) == live
 
 
+@pytest.mark.slow
+def test_health_reports_a_compaction_that_keeps_failing(cluster):
+    def codes():
+        return {own["code"] for own in cluster.json("cluster", "health", check=False)["findings"]}
+
+    cluster.run("stream", "create", "stuck", "--compact")
+    written = write(cluster, "stuck", [(f"k{number % 5}", str(number)) for number in range(100)])
+    obstacles = [log / "compacting.tmp" for log in cluster.files.glob("*/log/shards/*")]
+    for path in obstacles:
+        until("no pass is writing", lambda path=path: not path.exists())
+        path.mkdir()
+    cluster.run("stream", "set", "stuck", *SOON)
+    until("health reports it", lambda: "compaction_failing" in codes(), WAIT_S)
+    assert "failed" not in cluster.run("shard", "ls", "--name=stuck").stdout
+    written += write(cluster, "stuck", [("k0", "still writable")])
+    for path in obstacles:
+        path.rmdir()
+    until_compacted(cluster, "stuck", written)
+    until("the finding ends", lambda: "compaction_failing" not in codes(), WAIT_S)
+
+
 def test_a_backup_of_a_compacted_stream_restores_its_table(cluster):
     cluster.run("stream", "create", "saved", *SOON)
     written = []

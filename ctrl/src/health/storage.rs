@@ -56,6 +56,12 @@ const UNREADABLE: Kind = Kind {
     problem: "reads from {places} fail",
     action: "check the drive and the log of {nodes}",
 };
+const UNCOMPACTED: Kind = Kind {
+    severity: WARNING,
+    code: "compaction_failing",
+    problem: "compaction keeps failing on {places}, so the log grows",
+    action: "see the log of {nodes}; check the drive and its free space",
+};
 const OTHER: Kind = Kind {
     severity: WARNING,
     code: "storage_fault",
@@ -96,6 +102,7 @@ pub(super) fn kind_of(fault: StorageFault) -> Kind {
         StorageFault::Unwritable => UNWRITABLE,
         StorageFault::Damaged => DAMAGED,
         StorageFault::Unreadable => UNREADABLE,
+        StorageFault::Uncompacted => UNCOMPACTED,
         StorageFault::Other => OTHER,
     }
 }

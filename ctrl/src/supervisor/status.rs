@@ -129,7 +129,7 @@ impl Supervisor {
         let (node_id, up) = (&shard.row.leader, self.is_up(&shard.row.leader, now));
         let fault =
             self.storage_fault(shard.row.shard_ref(), node_id).filter(|_| up && !self.has_lost_log(shard));
-        let (state, replica) = match fault {
+        let (state, replica) = match fault.filter(|fault| fault.impairs()) {
             _ if !up => (ShardState::Unavailable, ReplicaState::Down),
             _ if self.has_lost_log(shard) => (ShardState::Unavailable, ReplicaState::Lost),
             Some(fault) if fault.blocks_reads() => {
@@ -168,7 +168,8 @@ impl Supervisor {
         let intact = self.replica(shard, node_id).is_some_and(|status| status.intact);
         let current = follower.is_some_and(|follower| follower.in_sync || intact && follower.lag == Some(0));
         let storage = self.storage_fault(shard.row.shard_ref(), node_id).filter(|_| !down);
-        let impaired = storage.map(|fault| ReplicaState::Impaired(fault.kind));
+        let impaired =
+            storage.filter(|fault| fault.impairs()).map(|fault| ReplicaState::Impaired(fault.kind));
         let state = match self.replica(shard, node_id) {
             _ if down => ReplicaState::Down,
             None => ReplicaState::Starting,

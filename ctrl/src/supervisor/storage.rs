@@ -53,7 +53,13 @@ impl Fault<'_> {
     }
 
     pub fn blocks_writes(self) -> bool {
-        !matches!(self.kind, StorageFault::Damaged | StorageFault::Unreadable | StorageFault::Other)
+        self.impairs()
+            && !matches!(self.kind, StorageFault::Damaged | StorageFault::Unreadable | StorageFault::Other)
+    }
+
+    /// Whether the replica may fail some requests.
+    pub fn impairs(self) -> bool {
+        self.kind != StorageFault::Uncompacted
     }
 }
 

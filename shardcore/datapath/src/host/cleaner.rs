@@ -3,7 +3,7 @@
 //! no other. A pass has one read or write in flight, and ends only between two of them.
 //! Not here: what a pass does (`projection::compact`), the logs of caches and groups (`compaction`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -33,6 +33,9 @@ const PAGE_BYTES_MAX: u64 = 128 << 10;
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The pause after a failure. It doubles with each further one, up to six times.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
+/// Health reports this many failures in a row, until a pass succeeds or no retry has failed for a while.
+const REPORTED_FAILURES: u32 = 3;
+const REPORTED_FOR: Duration = Duration::from_secs(300);
 /// A pass over this many bytes runs at four times the configured rate.
 const HURRY_BYTES: u64 = 4 << 30;
 
@@ -83,6 +86,12 @@ impl Cleaner {
 
     pub fn is_idle(&self) -> bool {
         self.passes.is_empty()
+    }
+
+    /// The logs whose passes keep failing.
+    pub fn failing(&self, now: Tick) -> BTreeSet<LogAt> {
+        let fails = |log: &&Watched| log.failures >= REPORTED_FAILURES && now < log.retry_at + REPORTED_FOR;
+        self.logs.values().filter(fails).map(|log| log.at).collect()
     }
 
     /// The logs that need a pass or are in one.

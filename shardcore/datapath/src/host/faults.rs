@@ -34,6 +34,7 @@ pub(super) struct Faults<'a> {
     pub shared: &'a Shared,
     pub reads: &'a DiskFaults,
     pub volumes: &'a [VolumeSample],
+    pub uncompacted: BTreeSet<LogAt>,
 }
 
 impl Hosts {
@@ -112,6 +113,9 @@ impl Faults<'_> {
             _ if store.find(key).is_some_and(|at| store.is_held_back(at)) => StorageFault::Full,
             _ if self.reads.damaged.contains_key(&key) => StorageFault::Damaged,
             _ if self.reads.unreadable.contains_key(&key) => StorageFault::Unreadable,
+            _ if store.find(key).is_some_and(|at| self.uncompacted.contains(&at)) => {
+                StorageFault::Uncompacted
+            }
             _ => return None,
         })
     }

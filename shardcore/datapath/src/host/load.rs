@@ -42,7 +42,9 @@ impl Hosts {
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
         let volumes = self.measure_volumes(env.now);
-        let faults = Faults { shared: &self.shared, reads: &self.disk_faults, volumes: &volumes };
+        let uncompacted = self.cleaner.failing(env.now);
+        let faults =
+            Faults { shared: &self.shared, reads: &self.disk_faults, volumes: &volumes, uncompacted };
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
         let start_of =
