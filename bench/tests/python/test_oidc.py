@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import threading
+import tomllib
 import urllib.parse
 import urllib.request
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
+from deployment import Deployment
 from gateways import Gateway
 from ports import free_block
 from processes import end, start
@@ -258,3 +260,15 @@ def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp)
         own.run(*EXCHANGE, stdin=idp.sign_in("ann+readers"))
         proxy.shutdown()
     assert [agent.partition("/")[0] for agent in agents] == ["felix-ctrl"] * 2
+
+
+def test_a_machine_that_joins_gets_the_settings_that_signing_in_needs(tmp_path):
+    with Deployment(tmp_path) as first:
+        ca, proxy, gateway = first.files / "ca.pem", "http://user:secret@127.0.0.1:1", "https://127.0.0.1:2"
+        first.ctrl(f"--oidc-ca={ca}", f"--oidc-proxy={proxy}", f"--gateway-url={gateway}")
+        token, port, second = first.run("invite", "second").stdout, free_block(6), tmp_path / "second"
+        first.run("join", second, "--token-file=-", f"--port={port}", f"--broker-port={port + 3}", stdin=token)
+        settings = tomllib.loads((second / "ctrl.toml").read_text())
+        assert (settings["oidc_proxy"], settings["gateway_url"]) == (proxy, gateway)
+        assert settings["oidc_ca"] == str(second / "oidc-ca.pem")
+        assert (second / "oidc-ca.pem").read_text().split() == ca.read_text().split()

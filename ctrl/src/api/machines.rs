@@ -2,6 +2,7 @@
 //! Invariants: the check changes nothing; an invitation admits one attempt; only an invitation by an operator with every
 //! permission, or the control plane's own service account, gets the store key.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,8 +116,19 @@ impl Applicant {
             store_key: plane.settings.vault.export(),
             admin_key: Credential::create(tx, tenant, &principal, source, None, now)?.1,
             settings: plane.settings.shared.clone(),
+            oidc_ca: plane.settings.idp.ca_file.as_deref().map(read_oidc_ca).transpose()?,
+            oidc_proxy: plane.settings.idp.proxy.clone(),
         })
     }
+}
+
+/// Leaves out everything but certificates, because a bundle may also hold a private key.
+fn read_oidc_ca(path: &Path) -> Result<String, ApiError> {
+    let pem = felix_wire::input::read_pem(path)
+        .map_err(|error| ApiError::conflict(format!("the control plane cannot read its oidc_ca: {error}")))?;
+    let text = String::from_utf8_lossy(&pem);
+    let blocks = text.split_inclusive("-----END CERTIFICATE-----\n");
+    Ok(blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..)).collect())
 }
 
 fn usable_invitation(tx: &mut Tx<'_>, request: &MachineRequest) -> Result<Invitation, ApiError> {

@@ -120,7 +120,14 @@ impl JoinArgs {
             let store_key =
                 instance.store_key.as_ref().map(|key| machine.save("store.key", key)).transpose()?;
             let token = machine.save("ctrl.token", &instance.join_token)?;
-            let own = config([("join_token_file", json!(token)), ("store_key_file", json!(store_key))]);
+            let oidc_ca =
+                instance.oidc_ca.as_ref().map(|pem| machine.save("oidc-ca.pem", pem)).transpose()?;
+            let own = config([
+                ("join_token_file", json!(token)),
+                ("store_key_file", json!(store_key)),
+                ("oidc_ca", json!(oidc_ca)),
+                ("oidc_proxy", json!(instance.oidc_proxy)),
+            ]);
             machine.save_ctrl(instance.settings.clone().into_iter().chain(own).collect())?;
         }
         Ok(saved)

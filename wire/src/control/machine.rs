@@ -76,4 +76,7 @@ pub struct InstanceAdmission {
     pub admin_key: String,
     /// The settings that all instances must share, as far as they differ from the defaults.
     pub settings: BTreeMap<String, serde_json::Value>,
+    /// The certificates in the file `oidc_ca`, as PEM.
+    pub oidc_ca: Option<String>,
+    pub oidc_proxy: Option<String>,
 }
