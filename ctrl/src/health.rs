@@ -10,7 +10,7 @@ mod tiers;
 
 pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
-pub(crate) use risks::{check_backups, check_risks};
+pub(crate) use risks::{check_backups, check_restore, check_risks};
 pub(crate) use tiers::check_tiers;
 
 use std::collections::BTreeSet;

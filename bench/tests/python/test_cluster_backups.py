@@ -118,8 +118,10 @@ def test_a_restore_resumes_and_replaces_nothing(site):
     new.felix("cache put blobs key0 newer")
     failed = new.felix("cluster restore", check=False)
     assert failed.returncode == 1 and "not restored: stream main/default/b: this cluster has its own" in failed.stderr
+    assert "restore_unfinished" in new.out("cluster health -o json", check=False)
     new.felix("stream rm b --yes")
     report = new.json("cluster", "restore")
+    assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
     assert report["failures"] == [] and any("stream main/default/a: no record" in own for own in report["warnings"])
     assert new.replay("a") == new.replay("b") == ["old"] and new.values(values) == values | {"key0": "newer"}
     assert {new.out(f"counter get blobs {key}") for key in values} == {"7\n"}
@@ -136,6 +138,8 @@ def test_damage_is_reported_and_a_full_backup_repairs_it(site):
     new = site("new")
     refused = new.felix("cluster restore", check=False)
     assert refused.returncode == 1 and "wrong checksum" in refused.stderr and "--accept-gaps" in refused.stderr
+    assert "--finish" in refused.stderr and new.felix("cluster restore --finish", check=False).returncode == 1
+    assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
     assert "it lacks the keys in 1 of" in new.felix("cluster restore --accept-gaps").stderr
     assert 0 < len(set(new.values(values).items()) & set(values.items())) < len(values)
 

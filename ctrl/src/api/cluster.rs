@@ -99,6 +99,7 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     health::check_recovery(&super::recovery::view(&plane)?, &mut health);
     let mut warnings = super::members::findings(&members);
     warnings.extend(plane.ledger.view(|tx| health::check_backups(tx, clock::wall().as_secs()))?);
+    warnings.extend(health::check_restore(plane.ledger.get(row::cluster_restore())?));
     health.healthy &= warnings.is_empty();
     warnings.extend(risks.into_iter().filter(|_| !plane.settings.dev));
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");

@@ -1,6 +1,6 @@
 //! Findings about what the cluster would not survive.
 
-use felix_wire::control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE};
+use felix_wire::control::{ClusterHealth, ClusterRestore, Definition, Finding, KAFKA_NAMESPACE};
 use felix_wire::input::show_seconds;
 
 use super::{Facts, Kind, WARNING};
@@ -31,6 +31,12 @@ const BACKUP_OVERDUE: Kind = Kind {
     code: "backup_overdue",
     problem: "",
     action: "read the output of `felix cluster backup --store {nodes} --every`, or start it; --unschedule ends the schedule",
+};
+const RESTORE_UNFINISHED: Kind = Kind {
+    severity: WARNING,
+    code: "restore_unfinished",
+    problem: "a cluster restore has not finished, so data may be missing and quotas do not apply",
+    action: "wait for `felix cluster restore`, or run it again; --finish does without the parts that fail",
 };
 
 /// Nothing has failed yet, so these findings leave the cluster healthy.
@@ -63,4 +69,9 @@ pub fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreErr
         ))
     });
     Ok(overdue.collect())
+}
+
+/// A finding while `felix cluster restore` runs, or after it was interrupted.
+pub fn check_restore(restore: Option<ClusterRestore>) -> Option<Finding> {
+    restore.filter(|own| !own.is_finished()).map(|_| RESTORE_UNFINISHED.finding("cluster", "", ""))
 }

@@ -106,6 +106,15 @@ pub struct ClusterRestore {
     pub done: BTreeMap<String, Vec<String>>,
 }
 
+impl ClusterRestore {
+    /// The last entry of `done`, which follows every stream and cache.
+    pub const QUOTAS: &str = "quotas";
+
+    pub fn is_finished(&self) -> bool {
+        self.done.contains_key(Self::QUOTAS)
+    }
+}
+
 /// An object of a cluster backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

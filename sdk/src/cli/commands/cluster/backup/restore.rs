@@ -45,6 +45,9 @@ pub struct RestoreArgs {
     /// Leave out the records and streams that were offloaded after the backup
     #[arg(long)]
     no_newer: bool,
+    /// Apply the quotas and end the restore even if some streams or caches fail
+    #[arg(long)]
+    finish: bool,
     #[command(flatten)]
     options: RestoreOptions,
     #[command(flatten)]
@@ -103,13 +106,14 @@ impl RestoreArgs {
         let import = |tenant: &TenantDefinition| {
             repository.retry(|| api.change(&Method::POST, &["v1", "cluster", "definitions"], tenant))
         };
-        if !progress.state.done.contains_key("quotas") {
+        if !progress.state.is_finished() {
             tenants
                 .iter()
                 .try_for_each(|tenant| import(&TenantDefinition { quota: None, ..tenant.clone() }))?;
         }
         let failures = restore_parts(&restorer, &parts, &mut progress, is_table);
-        if failures.is_empty() && progress.state.done.insert("quotas".to_owned(), Vec::new()).is_none() {
+        if (failures.is_empty() || self.finish) && !progress.state.is_finished() {
+            progress.state.done.insert(ClusterRestore::QUOTAS.to_owned(), Vec::new());
             tenants.iter().filter(|tenant| tenant.quota.is_some()).try_for_each(import)?;
         }
         progress.record()?;
@@ -127,7 +131,7 @@ impl RestoreArgs {
                 .chain(by_part)
                 .chain([NEW_KEYS.to_owned()]),
         );
-        report(context.format, &snapshot, &parts, &warnings, &failures)
+        report(context.format, &snapshot, &parts, &warnings, &failures, progress.state.is_finished())
     }
 
     fn choose_cluster(&self, own: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {
@@ -221,6 +225,7 @@ fn report(
     parts: &[Part<'_>],
     warnings: &[String],
     failures: &[String],
+    is_finished: bool,
 ) -> Outcome {
     let caches = parts.iter().filter(|part| matches!(part, Part::Cache(_))).count();
     let (streams, name, cluster) = (parts.len() - caches, snapshot.name(), &snapshot.cluster);
@@ -232,13 +237,19 @@ fn report(
         warnings.iter().for_each(|warning| remark(&format!("warning: {warning}")));
         failures.iter().for_each(|failure| remark(&format!("not restored: {failure}")));
     }
+    let advice = match is_finished {
+        true => "",
+        false => {
+            ", and quotas do not apply yet; run the command again to resume, or with --finish to do without them"
+        }
+    };
     match failures.len() {
         0 if format == Format::Json => Ok(()),
         0 => print_line(&format!(
             "restored {streams} stream(s) and {caches} cache(s) from backup {name} of the cluster {cluster}"
         )),
         count => Err(Failure::other(format!(
-            "{count} of {} streams and caches are not restored, and quotas do not apply yet; run the command again to resume",
+            "{count} of {} streams and caches are not restored{advice}",
             parts.len()
         ))),
     }
