@@ -211,6 +211,19 @@ impl DiskQueue {
         self.close(handles.plain).await;
     }
 
+    /// Closes the files, and then deletes those of `paths` that it can.
+    pub async fn discard(&self, files: Vec<FileId>, handles: Vec<Handles>, paths: Vec<DiskPath>) {
+        for file in files {
+            self.close(file).await;
+        }
+        for handles in handles {
+            self.close_both(handles).await;
+        }
+        for path in paths {
+            let _ = self.unlink(path).await;
+        }
+    }
+
     pub async fn lock(&self, file: FileId, kind: LockKind, wait: Duration) -> Result<(), DiskError> {
         self.ask(Op::Lock { file, kind, wait }).await.and_then(done)
     }

@@ -341,15 +341,7 @@ impl Engine {
         self.events.push_back(Event::Cut { log, end: point.at });
         let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            for file in files {
-                disk_queue.close(file).await;
-            }
-            for handles in handles {
-                disk_queue.close_both(handles).await;
-            }
-            for path in paths {
-                let _ = disk_queue.unlink(path).await;
-            }
+            disk_queue.discard(files, handles, paths).await;
             Ended::Tidied
         });
     }
@@ -412,15 +404,7 @@ impl Engine {
         self.reads.forget_log(log, &mut files);
         let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            for file in files {
-                disk_queue.close(file).await;
-            }
-            for handles in handles {
-                disk_queue.close_both(handles).await;
-            }
-            for path in paths {
-                let _ = disk_queue.unlink(path).await;
-            }
+            disk_queue.discard(files, handles, paths).await;
             Ended::LogClosed { machine: Box::new(shard.log), log }
         });
     }

@@ -78,6 +78,12 @@ impl OpenSegment {
         let (newest_ms, checksum) = (self.newest_ms, self.checksum);
         SegmentEnd { segment: self.seq, offset, byte: self.last_byte, newest_ms, checksum }
     }
+
+    fn seal(self, offset: Offset) -> Sealed {
+        let end = self.end(offset);
+        let OpenSegment { seq, epoch, base, size_bytes, index, files, .. } = self;
+        Sealed { seq, epoch, base, end, size_bytes, removed: 0, index, files: Some(files) }
+    }
 }
 
 /// A segment that takes no more appends.
@@ -261,17 +267,7 @@ impl Log {
         }
         let Some(open) = self.open.pop_front() else { return false };
         self.close_runs_of(open.seq);
-        let end = open.end(self.submitted);
-        self.sealed.push_back(Sealed {
-            seq: open.seq,
-            epoch: open.epoch,
-            base: open.base,
-            end,
-            size_bytes: open.size_bytes,
-            removed: 0,
-            index: open.index,
-            files: Some(open.files),
-        });
+        self.sealed.push_back(open.seal(self.submitted));
         true
     }
 
@@ -410,17 +406,7 @@ impl Log {
                 bare.push(open);
                 continue;
             }
-            let end = open.end(self.submitted);
-            self.sealed.push_back(Sealed {
-                seq: open.seq,
-                epoch: open.epoch,
-                base: open.base,
-                end,
-                size_bytes: open.size_bytes,
-                removed: 0,
-                index: open.index,
-                files: None,
-            });
+            self.sealed.push_back(open.seal(self.submitted));
         }
         for sealed in &mut self.sealed {
             sealed.files = None;
