@@ -22,7 +22,7 @@ const UNASSIGNED: Kind = Kind {
     severity: CRITICAL,
     code: "unassigned",
     problem: "not assigned to a broker",
-    action: "start a broker in its region, or raise max_shards",
+    action: "start a broker in its region, or raise the capacity.max_shards of a node over REST",
 };
 const LEADER_UNAVAILABLE: Kind = Kind {
     severity: CRITICAL,

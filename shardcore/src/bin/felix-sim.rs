@@ -20,7 +20,7 @@ static UNHEALTHY: AtomicU64 = AtomicU64::new(0);
 #[derive(Parser)]
 #[command(about = "Simulates brokers, their clients and a bad network from one seed")]
 struct Args {
-    /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts; those from 2000000 on add moves between cores instead, and those from 3000000 on also moves and faults of volumes.
+    /// Seeds to run, from..to. Ranges from 500000 on add workloads and faults; see docs/internals/testing.md.
     #[arg(long, default_value = "0..1000", value_parser = range)]
     seeds: Range<u64>,
     /// Replay one seed and print its plan and final events.

@@ -22,7 +22,7 @@ pub struct QuotaArgs {
     /// Shards of all streams and caches
     #[arg(long, value_name = "NUMBER", value_parser = count)]
     shards: Option<Limit>,
-    /// Sum of the size limits of all durable streams, over their shards and replicas
+    /// Sum of the size limits of all durable streams, over their shards and replicas. Caches and groups share what is left
     #[arg(long, value_name = "SIZE", value_parser = size)]
     stored_bytes: Option<Limit>,
     /// Connections to all brokers

@@ -22,7 +22,7 @@ pub enum Rules<R: Args> {
     Ls(#[command(flatten)] OutputArgs),
     /// Add a rule; it applies to tokens issued from now on
     Add(#[command(flatten)] R),
-    /// Remove a rule; tokens keep its permission until they are refreshed or revoked
+    /// Remove a rule, and revoke the tokens that depend on it
     Rm(#[command(flatten)] R),
 }
 
