@@ -327,6 +327,29 @@ def test_damaged_records_are_not_given_up_before_the_manifest_is_read(make_folde
         assert stream.consume("workers", len(stream.sent[0])) == stream.sent[0]
 
 
+@pytest.mark.slow
+def test_an_added_shard_starts_no_history_in_an_empty_mount_point(make_folder):
+    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+        stream, root = Stream.create(broker, "growing"), broker.store.root
+        stream.offload(100)
+        mounted = root.rename(f"{root}-mounted")
+        root.mkdir(exist_ok=True)
+        broker.run("stream set growing --shards 2 --no-wait")
+
+        def has_stalled():
+            assert broker.store.objects("streams") == {}
+            return "growth_stalled" in broker.run("cluster health", check=False).stdout
+
+        until("the new shard waits for the store", has_stalled, RECOVERY_S)
+        root.rename(f"{root}-empty")
+        mounted.rename(root)
+        until("the shard is added", lambda: broker.run("cluster health", check=False).returncode == 0, RECOVERY_S)
+        broker.run("pub growing --shard 1", stdin="new\n")
+        stream.sent.append(["new"])
+        stream.until_uploaded()
+        stream.check()
+
+
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
     with LimitedS3() as store, running(make_folder, TieredBroker, store) as broker:
         stream = Stream.create(broker, "probed")

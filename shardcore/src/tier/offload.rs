@@ -258,6 +258,7 @@ impl Offload {
         let dir = layout::shard(&layout::history(&key_of(&route.stream), &route.id)?, self.shard.shard.0);
         // A shard that is being added has no history yet. The stream does not route to it until it has opened one.
         if route.is_ready() && !route.tier.read_only && self.shard.shard.0 >= route.stream.routed_shards() {
+            tier.checked_bucket(&route.tier.store).await?;
             Archive::create(&bucket, &dir, &route.id).await?;
         }
         let found = Archive::open(&bucket, &tier.cache, dir.clone()).await?;
