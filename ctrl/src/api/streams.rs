@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
-    Action, Namespace, Object, ObjectKind, Page, Stream, StreamCreate, StreamPatch, StreamView,
+    Action, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch, StreamView,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -89,6 +89,7 @@ pub async fn get(
 }
 
 /// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.
+/// Its retention is that of the whole log, so that a copy without a tier keeps the same records.
 pub async fn layout(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
@@ -98,7 +99,15 @@ pub async fn layout(
     may_manage(&caller, &tenant, &namespace, &name)
         .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
     let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
-    Ok(Json(Stream { tier: None, ..found.ok_or_else(|| ApiError::not_found("the stream does not exist"))? }))
+    let mut stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+    if let Some(tier) = stream.tier.take().filter(|tier| !tier.stopped) {
+        let limits = tier.retention.effective(Retention::default());
+        stream.retention = Retention {
+            max_age_seconds: limits.max_age_seconds.or(Some(Retention::UNLIMITED)),
+            max_size_bytes: limits.max_size_bytes.or(Some(Retention::UNLIMITED)),
+        };
+    }
+    Ok(Json(stream))
 }
 
 pub async fn patch(
