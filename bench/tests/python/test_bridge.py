@@ -233,6 +233,74 @@ def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
     assert bridge("status")[0]["state"] == "stopped" and not bridge("verify", check=False)[0]["passed"]
 
 
+def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
+    with Region(tmp_path, "eu", *SMALL, f"--offload-dir={tmp_path / 'store'}") as home:
+        until("the store is known", lambda: home.json("store", "ls"))
+        limits = ["--retention-bytes=1MiB", "--retention-age=1h", "--tier-retention-age=30d"]
+        home.run("stream", "create", "tiered", "--durable", "--tier=default", *limits)
+        home.run("pub", "tiered", "--delay=2d", stdin="later\n")
+        bridge = Bridge(home, us, ["tiered"])
+        with bridge.agent():
+            bridge.until_copied()
+    kept = us.json("stream", "show", "tiered")["effective_retention"]
+    assert kept == {"max_age_seconds": 30 * 86_400, "max_size_bytes": None}
+
+
+@pytest.mark.slow
+def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
+    def keep_tombstones(time, *streams):
+        for stream in streams:
+            eu.run("stream", "set", stream, f"--tombstone-retention={time}")
+
+    def has_caught_up(stream):
+        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]["source_ends"] == [1]
+
+    def status(stream):
+        return bridge("status", f"--stream={stream}")[0]
+
+    streams = ["table-idle", "table-resumed", "table-promoted"]
+    for stream in streams:
+        eu.run("stream", "create", stream, "--compact")
+        eu.run("pub", stream, "--key=k", stdin="value\n")
+    bridge = Bridge(eu, us, streams)
+    with bridge.agent():
+        bridge.until_copied()
+        until("the agent has saved its progress", lambda: all(map(has_caught_up, streams)), WAIT_S)
+    keep_tombstones("1s", "table-idle")
+    assert "--tombstone-retention" in status("table-idle")["reason"]
+    keep_tombstones("10s", *streams)
+    for stream in streams[1:]:
+        eu.run("pub", stream, "--key=k", "--null", stdin="k\n")
+    until("the retention has passed", lambda: all(status(own)["state"] == "stopped" for own in streams[1:]), WAIT_S)
+    eu.refused("deleted keys", "bridge", "promote", bridge.file, "--wait=0s")
+    assert "deleted keys" in bridge("promote", "--stream=table-promoted")[0]["warnings"][0]
+    with bridge.agent():
+        bridge.until_stopped("table-resumed", "deleted keys")
+        bridge.until_copied("--stream=table-idle")
+        us.run("stream", "rm", "table-resumed", "--yes")
+        keep_tombstones("1d", "table-resumed")
+        bridge("resume", "--stream=table-resumed", "--yes")
+        bridge.until_copied("--stream=table-resumed")
+    assert us.replay("table-resumed") == eu.replay("table-resumed")
+
+
+@pytest.mark.slow
+def test_a_restored_copy_of_a_compacted_stream_continues_only_if_that_is_accepted(eu, tmp_path):
+    eu.run("stream", "create", "table-restored", "--compact")
+    eu.run("pub", "table-restored", "--key=k", stdin="value\n")
+    with Region(tmp_path, "us", *SMALL, f"--offload-dir={tmp_path / 'store'}") as away:
+        bridge = Bridge(eu, away, ["table-restored"])
+        with bridge.agent():
+            bridge.until_copied()
+        away.run("stream", "backup", "table-restored")
+        away.run("stream", "rm", "table-restored", "--yes")
+        away.run("stream", "restore", "table-restored", "--name=latest")
+        for reason in ["was recreated", "deleted keys"]:
+            assert reason in str(bridge("resume", "--yes")[0]["accepted"])
+        with bridge.agent():
+            bridge.until_copied()
+
+
 def test_an_intent_may_follow_one_that_was_lost(eu, us):
     stream = eu.stream()
     bridge = Bridge(eu, us, [stream])

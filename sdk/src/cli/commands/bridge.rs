@@ -14,6 +14,7 @@ mod promote;
 mod side;
 mod state;
 mod status;
+mod tombstones;
 mod verify;
 
 use std::net::SocketAddr;

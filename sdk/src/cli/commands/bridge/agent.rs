@@ -227,7 +227,7 @@ impl PairAgent<'_> {
             JoinSet::from_iter((0..shards).map(|shard| Copier { shard, ..copier.clone() }.run()));
         let ended = tokio::select! {
             Some(ended) = copiers.join_next() => Err(ended.unwrap_or_else(|error| Failure::other(error.to_string()))),
-            ended = self.heartbeat(store) => ended,
+            ended = self.heartbeat(link, store) => ended,
             ended = self.watch(link, shards) => ended,
             never = groups::follow(link, store, self.live), if bridge.copies_groups => match never {},
         };
@@ -235,10 +235,15 @@ impl PairAgent<'_> {
         ended
     }
 
-    /// Saves the progress, until someone else changes the state.
-    async fn heartbeat(&self, store: &Store) -> Outcome {
+    /// Saves the progress, until someone else changes the state, or the copy may have missed tombstones.
+    async fn heartbeat(&self, link: &Link, store: &Store) -> Outcome {
+        let (source, mut target) = (&link.source.stream, self.live.state().lag);
         loop {
             sleep(HEARTBEAT).await;
+            if self.live.lock().state.caught_up.as_ref().is_some_and(|last| last.has_expired(source)) {
+                return Ok(());
+            }
+            self.live.lock().state.catch_up(&mut target, source);
             let problem = self.live.fault();
             let mut state = State { problem, anchor: self.agent.bridge.trail.latest(), ..self.live.state() };
             if !store.save(&mut state).await? {
@@ -249,14 +254,14 @@ impl PairAgent<'_> {
         }
     }
 
-    /// Returns when more shards can be copied, and fails when the pair must stop. Copying needs no control plane, so
-    /// other failures are ignored.
+    /// Returns when more shards can be copied or the source's compaction has changed, and fails when the pair must stop.
+    /// Copying needs no control plane, so other failures are ignored.
     async fn watch(&self, link: &Link, shards: u32) -> Outcome {
         loop {
             let before = self.live.state();
             sleep(HEARTBEAT).await;
             let state = self.live.state();
-            let has_grown = async {
+            let has_changed = async {
                 let now = Link::checked(&self.agent.bridge, self.pair, Some(&state), false).await?;
                 // A shard that writes notices foreign records by itself.
                 let idle = (0..shards).filter(|shard| state.checkpoint(*shard) == before.checkpoint(*shard));
@@ -268,9 +273,12 @@ impl PairAgent<'_> {
                     }
                 })
                 .await?;
-                Outcome::Ok(state.open_shards(&now.source).await? > shards)
+                Outcome::Ok(
+                    state.open_shards(&now.source).await? > shards
+                        || now.source.stream.cleanup != link.source.stream.cleanup,
+                )
             };
-            match has_grown.await {
+            match has_changed.await {
                 Ok(true) => return Ok(()),
                 Err(failure) if failure.kind == Kind::Conflict => return Err(failure),
                 _ => {}

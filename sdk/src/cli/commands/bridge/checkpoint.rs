@@ -153,7 +153,7 @@ impl State {
             each(0..shards, async |shard| Checkpoint::find(link, shard, self.checkpoint(shard)).await)
                 .await?;
         (0..).zip(found).for_each(|(shard, checkpoint)| self.set_checkpoint(shard, checkpoint));
-        Ok(())
+        self.check_tombstones(&link.source).await
     }
 
     /// The same with [`Checkpoint::scan`].

@@ -10,7 +10,7 @@ use felix_wire::id::Offset;
 use super::file::{Name, Pair};
 use super::side::{Cluster, Side};
 use super::state::State;
-use super::{Bridge, Failure, Kind, Outcome, step, stopped};
+use super::{Bridge, Failure, Kind, Outcome, step, stopped, tombstones};
 use crate::log::{Log, LogRecord, PageLimits, RecordPage, ShardStats};
 use crate::record::Record;
 
@@ -169,6 +169,7 @@ impl Link {
             return Err(stopped("the source and the destination are the same stream, which is a cycle"));
         }
         require_quorum(destination, "destination")?;
+        tombstones::check_retention(source)?;
         if destination.cleanup.policy.compacts() {
             return Err(stopped(
                 "the destination is compacted, so it cannot be verified; turn that off with --no-compact",

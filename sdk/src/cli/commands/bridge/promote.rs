@@ -12,6 +12,7 @@ use super::file::Pair;
 use super::link::{End, Link};
 use super::side::DESTINATION;
 use super::state::{Promotion, State, Store, never_copied};
+use super::tombstones::{CaughtUp, MAY_HAVE_MISSED};
 use super::{Bridge, Failure, Kind, Outcome, each, groups, now_ms, show_ms, status, step, stopped};
 use crate::cli::output::{Format, confirm, remark};
 
@@ -95,9 +96,11 @@ async fn require_copied(bridge: &Bridge, pair: &Pair) -> Outcome {
             .map(drop)
             .map_err(|failure| failure.while_doing("cannot read the groups")),
         0 => Ok(()),
-        records => Err(stopped(format!(
-            "it lags by {records} records; stop the publishers, and keep an agent running"
-        ))),
+        records => {
+            let advice = "stop the publishers, and keep an agent running";
+            let reason = state.problem.as_ref().map_or(advice, |problem| &problem.reason);
+            Err(stopped(format!("it lags by {records} records; {reason}")))
+        }
     }
 }
 
@@ -123,6 +126,11 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         warnings.push(format!("the source was recreated, and {records} new records were not copied"));
     }
     let link = link.filter(|_| warnings.is_empty());
+    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none())
+        && stored.clone().check_tombstones(&link.source).await.is_err_and(|own| own.kind == Kind::Conflict)
+    {
+        warnings.push(MAY_HAVE_MISSED.to_owned());
+    }
     let (destination, mut state) = fence(bridge, pair, &store).await?;
     let lag = match &link {
         Some(link) => state.measure(&link.source).await.ok(),
@@ -269,6 +277,11 @@ async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed
     }
     // A cycle or a diverged source cannot be accepted.
     state.find_checkpoints(&link).await?;
+    // Missed tombstones must be accepted by themselves, so after any other reason the pair may stop again.
+    if reason != MAY_HAVE_MISSED && copied.checkpoints.iter().any(|own| own.destination > 0) {
+        state.caught_up =
+            same_copy.map_or(Some(CaughtUp::unknown(&link.source.stream)), |_| copied.caught_up);
+    }
     let event = Event::Resumed {
         reason: reason.clone(),
         checkpoints: state.checkpoints.clone(),

@@ -14,6 +14,7 @@ use super::checkpoint::Checkpoint;
 use super::file::{Name, Pair};
 use super::link::Link;
 use super::side::{Cluster, DESTINATION, cannot};
+use super::tombstones::CaughtUp;
 use super::{Bridge, Failure, Kind, Outcome, each, now_ms, step, stopped};
 use crate::cache::{Cache, Condition};
 use crate::cli::commands::stream::positions::Captured;
@@ -35,6 +36,8 @@ pub struct State {
     /// By shard. They may trail the destination's records, and stand in for them once those have expired.
     pub checkpoints: Vec<Checkpoint>,
     pub lag: Lag,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caught_up: Option<CaughtUp>,
     /// The agent's latest audit entry. Through the hash chain it vouches for all earlier ones.
     pub anchor: Option<Anchor>,
     pub problem: Option<Problem>,
@@ -94,6 +97,7 @@ impl State {
             source_id: link.source.id.clone(),
             destination_id: link.destination.id.clone(),
             checkpoints: each(0..link.source.stream.open_shards(), start).await?,
+            caught_up: Some(CaughtUp::start(&link.source.stream)),
             ..State::default()
         })
     }
