@@ -235,6 +235,28 @@ def test_a_stream_restore_adds_newer_offloaded_records_only_when_asked(site):
     until("the listing has sizes", lambda: own.out("stream ls").split()[-1].endswith("B"))
 
 
+def test_shards_that_were_added_after_the_backup_get_the_settings_of_its_groups(site):
+    old = site("old")
+    old.felix("stream create log --durable --tier nas")
+    old.felix("group create log workers --ordered")
+    old.felix("pub log", stdin="a\n")
+    old.felix("cluster backup")
+    old.felix("stream set log --shards 2")
+    old.felix("pub log --shard 1", stdin="b\n")
+    path = "/v1/tenants/main/namespaces/default/streams/log/backups/late?store=nas"
+    outdated = {"shards": [{"start": 0, "end": 1, "bytes": 0}]}
+    assert "gained shards" in old.http("PUT", path, outdated, old.admin_token())[1]["message"]
+
+    def ends():
+        return [[shard["end"] for shard in backup["shards"]] for backup in old.json("stream", "backups", "log")]
+
+    until("both shards are uploaded", lambda: [1, 1] in ends(), 60)
+    new = site("new")
+    new.felix("cluster restore")
+    assert sorted(new.replay("log")) == ["a", "b"]
+    assert "settings differ" not in new.felix("group describe log workers").stderr
+
+
 def test_a_later_tenant_of_the_same_name_gives_its_predecessor_nothing(site):
     old = site("old")
 

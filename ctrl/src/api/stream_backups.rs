@@ -262,6 +262,11 @@ async fn finish(
     let BackupRequest { shards, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let stream = target.source()?.clone();
+    if stream.growth.iter().any(|growth| growth.from as usize == shards.len()) {
+        return Err(ApiError::invalid(
+            "the stream has gained shards during the backup; run the backup again",
+        ));
+    }
     if shards.len() != stream.shards as usize || shards.iter().any(|shard| shard.start > shard.end) {
         return Err(ApiError::invalid("shards must have the copied range of each shard"));
     }

@@ -222,6 +222,13 @@ async fn restore_native(
         restored.dead_letters += own.dead_letters;
         restored.lost_dead_letters += own.lost_dead_letters;
     }
+    // A group with settings is saved for every shard, but the stream may have gained shards since.
+    let saved_shards = backup.groups.iter().map(|saved| saved.shard + 1).max().unwrap_or_default();
+    for saved in backup.groups.iter().filter(|saved| saved.shard == 0) {
+        for shard in saved_shards..stream.shards {
+            groups[&saved.group].inherit(shard, saved.settings.unwrap_or_default()).await?;
+        }
+    }
     Ok(())
 }
 
