@@ -230,6 +230,11 @@ impl<'a> Machine<'a> {
     fn prepare_storage(&self, dir: &Path) -> Outcome {
         let invalid = |why: String| Failure::usage(format!("--storage-dir {}: {why}", dir.display()));
         match std::fs::create_dir(dir) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(invalid(format!(
+                    "{error}; its parent must exist, so check that the drive is mounted"
+                )));
+            }
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
                 return Err(invalid(error.to_string()));
             }

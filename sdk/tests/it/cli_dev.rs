@@ -289,9 +289,11 @@ fn a_folder_in_use_and_a_taken_port_are_said_clearly() {
 #[test]
 fn a_setting_that_the_broker_refuses_is_wrong_usage_in_one_line() {
     let place = Place::new();
-    for (setting, words) in
-        [("max_frame_bytes=64GiB", "max_frame_bytes"), ("spin_us=soon", "spin-us"), ("no_such=1", "no-such")]
-    {
+    for (setting, words) in [
+        ("max_frame_bytes=64GiB", "max_frame_bytes"),
+        ("spin_us=soon", "spin-us"),
+        ("no_such=1", "unknown setting `no_such`"),
+    ] {
         let done = Done::from(place.dev(&["--set", setting]).output().unwrap());
         assert_eq!(done.stderr.lines().count(), 1, "{done:?}");
         done.fails(2, words);

@@ -119,6 +119,12 @@ fn refusal_in(said: &str) -> String {
     if first.ends_with(':') {
         return lines.map(str::trim).collect::<Vec<_>>().join("; ");
     }
+    let setting = |line: &str, before| Some(line.split_once(before)?.1.split('\'').next()?.replace('-', "_"));
+    if let Some(unknown) = setting(first, "unexpected argument '--") {
+        let similar = lines.find_map(|line| setting(line, "similar argument exists: '--"));
+        let hint = similar.map(|key| format!("; did you mean `{key}`?")).unwrap_or_default();
+        return format!("unknown setting `{unknown}`{hint}");
+    }
     let fronts = ["felix-broker: ", "error: "];
     fronts.iter().fold(first, |said, front| said.strip_prefix(front).unwrap_or(said)).to_owned()
 }
@@ -288,9 +294,12 @@ mod tests {
             refusal_in("warning: w\nfelix-broker: cannot be used:\n  a is 1\n  b is 2\n"),
             "a is 1; b is 2"
         );
+        assert_eq!(refusal_in("error: unexpected argument '--x' found\n\nUsage: u\n"), "unknown setting `x`");
         assert_eq!(
-            refusal_in("error: unexpected argument '--x' found\n\nUsage: u\n"),
-            "unexpected argument '--x' found"
+            refusal_in(
+                "error: unexpected argument '--a-bb' found\n\n  tip: a similar argument exists: '--a-b'\n"
+            ),
+            "unknown setting `a_bb`; did you mean `a_b`?"
         );
         assert_eq!(refusal_in("felix-broker: --spin-us: no number\n"), "--spin-us: no number");
     }

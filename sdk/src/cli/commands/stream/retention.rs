@@ -30,7 +30,7 @@ pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bo
     let (name, lower) = (held.stream.stream.as_str(), lowered(held, patch));
     if patch.cleanup.is_some_and(|new| new.policy.compacts()) && !held.stream.cleanup.policy.compacts() {
         let summary = "permanently remove every record that a later one with the same key supersedes";
-        warn(&format!("{summary} from `{name}`"), yes)?;
+        warn(&format!("{summary} from `{name}`, even if it is delayed or unread"), yes)?;
     }
     if lower == Retention::default() {
         return Ok(());
