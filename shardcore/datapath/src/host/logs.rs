@@ -109,20 +109,7 @@ impl Hosts {
             }
             Event::ReadFailed { read, error: ReadError::TooOld { .. }, .. }
                 if self.store_mut().is_some_and(|store| store.divert(read)) => {}
-            Event::ReadFailed { log, read, error } => {
-                let loss = self.report_read_error(at(log), &error, env);
-                self.read_failed(at(log), loss, env.now);
-                if let PageLoss::Damaged { next, .. } = loss {
-                    self.replica_damaged(at(log), env);
-                    if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
-                        return;
-                    }
-                    if self.store().is_some_and(|store| store.awaits_manifest(read)) {
-                        return self.page_read(read, Err(&PageLoss::Offline), env);
-                    }
-                }
-                self.page_read(read, Err(&loss), env);
-            }
+            Event::ReadFailed { log, read, error } => self.handle_read_error(at(log), read, &error, env),
             Event::Snapshot { read, snapshot, .. } => {
                 if let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) {
                     self.deliver_snapshot(page, snapshot.as_ref(), env);
@@ -162,6 +149,22 @@ impl Hosts {
             | Event::Cut { .. }
             | Event::CutFailed { .. } => {}
         }
+    }
+
+    /// Fails a read, unless the object store has the damaged records or may have them.
+    fn handle_read_error(&mut self, at: LogAt, read: ReadId, error: &ReadError, env: &Env) {
+        let loss = self.report_read_error(at, error, env);
+        self.read_failed(at, loss, env.now);
+        if let PageLoss::Damaged { next, .. } = loss {
+            self.replica_damaged(at, env);
+            if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
+                return;
+            }
+            if self.store().is_some_and(|store| store.awaits_manifest(read)) {
+                return self.page_read(read, Err(&PageLoss::Offline), env);
+            }
+        }
+        self.page_read(read, Err(&loss), env);
     }
 
     pub(super) fn log_changed(&mut self, at: LogAt, change: Change, env: &Env) {
