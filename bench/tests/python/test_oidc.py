@@ -5,7 +5,6 @@ import json
 import re
 import subprocess
 import threading
-import tomllib
 import urllib.parse
 import urllib.request
 from pathlib import Path
@@ -268,7 +267,7 @@ def test_a_machine_that_joins_gets_the_settings_that_signing_in_needs(tmp_path):
         first.ctrl(f"--oidc-ca={ca}", f"--oidc-proxy={proxy}", f"--gateway-url={gateway}")
         token, port, second = first.run("invite", "second").stdout, free_block(6), tmp_path / "second"
         first.run("join", second, "--token-file=-", f"--port={port}", f"--broker-port={port + 3}", stdin=token)
-        settings = tomllib.loads((second / "ctrl.toml").read_text())
+        settings = dict(re.findall(r'^(\w+) = "(.*)"$', (second / "ctrl.toml").read_text(), re.M))
         assert (settings["oidc_proxy"], settings["gateway_url"]) == (proxy, gateway)
         assert settings["oidc_ca"] == str(second / "oidc-ca.pem")
         assert (second / "oidc-ca.pem").read_text().split() == ca.read_text().split()
