@@ -159,12 +159,13 @@ def test_a_join_that_cannot_work_names_the_cause_and_leaves_nothing(shim):  # no
         until("health warns", lambda: "single_control_plane" in fleet.run(1, HEALTHY))
 
 
+# `poll --ack` may prefetch and release further records. They would count as owed, which a backup does not save.
 FILL = """
 felix tenant create acme; felix key create boss --tenant acme --permission tenant.manage:tenant:acme > /mnt/boss.key
 felix stream create jobs --durable --shards 2; felix stream create volatile
 felix cache create sessions --shards 3
 seq 200 | felix pub jobs --key-column 1
-felix group poll jobs workers --shard 0 --ack --count 10
+felix group ack jobs workers $(felix group poll jobs workers --shard 0 --max 10 | cut -f1)
 felix group dead add jobs workers $(felix group poll jobs workers --shard 0 --max 3 | cut -f1)
 for n in $(seq 20); do felix cache put sessions key$n value$n --ttl 1h; felix counter add sessions count$n -- -$n; done
 """
