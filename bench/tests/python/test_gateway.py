@@ -231,13 +231,16 @@ def test_an_etag_does_not_match_a_value_of_a_recreated_cache(cluster, one):
     assert [one.call("PUT caches/again/keys/k", b"", if_match=etag).status for etag in etags] == [412, 204]
 
 
-def test_an_invalid_record_fails_only_its_own_request(cluster, one):
-    path = f"POST streams/{new_stream(cluster, '--durable', '--retention-age=1h')}/records"
-    delays = [0, 7_200_000, None] * 5
+@pytest.mark.parametrize(
+    ("flags", "invalid"), [(["--durable", "--retention-age=1h"], {"delay_ms": 7_200_000}), ([], {"id": "a"})]
+)
+def test_an_invalid_record_fails_only_its_own_request(cluster, one, flags, invalid):
+    path = f"POST streams/{new_stream(cluster, *flags)}/records"
+    bodies = [batch("a", delay_ms=0), batch("a", **invalid), batch("a")] * 5
     for _ in range(10):
-        requests = [one.begin(path, batch("a", delay_ms=delay), content_length="999") for delay in delays]
-        for connection, delay in zip(requests, delays, strict=True):
-            connection.send(b" " * (999 - len(json.dumps(batch("a", delay_ms=delay)))))
+        requests = [one.begin(path, body, content_length="999") for body in bodies]
+        for connection, body in zip(requests, bodies, strict=True):
+            connection.send(b" " * (999 - len(json.dumps(body))))
         assert [finish(own).status for own in requests] == [200, 400, 200] * 5
 
 

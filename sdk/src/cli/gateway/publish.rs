@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use felix_wire::client::directive::ID_HEADER;
+use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
 use felix_wire::limits::KEY_LEN_MAX;
 use schemars::JsonSchema;
 use serde::de::{SeqAccess, Visitor};
@@ -17,7 +17,7 @@ use super::call::{Call, Reply};
 use super::limits::{HEADERS_MAX, PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
 use crate::limits::BATCH_RECORDS_MAX;
-use crate::{Publisher, Record};
+use crate::{BatchLimits, Publisher, Record};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -125,9 +125,14 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     let caller = &call.seat.caller;
     let parsed = records.iter().map(|own| size_of::<Record>() + size_of_val(&own.headers[..])).sum();
     let _share = call.seat.gateway.body_memory.take(&caller.tenant, parsed)?;
-    let open =
-        async || Ok(caller.client.publisher(&call.name).retry_idempotent(PUBLISH_RETRY).open().await?);
-    let publisher: Publisher = caller.handle(&call.name, String::new(), open).await?;
+    // A broker refuses a whole frame for one invalid record, and on an in-memory stream the SDK cannot resend the others.
+    let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
+    let open = async || {
+        let limits = if is_delayed { BatchLimits::one_send_per_frame() } else { BatchLimits::default() };
+        Ok(caller.client.publisher(&call.name).batch(limits).retry_idempotent(PUBLISH_RETRY).open().await?)
+    };
+    let publisher: Publisher =
+        caller.handle(&call.name, if is_delayed { "delayed" } else { "" }.into(), open).await?;
     let results = send(&publisher, &records).await;
     let results = if is_batch { Problem::collect(results) } else { results.into_iter().collect() }?;
     call.reply(&Published { results })
@@ -213,9 +218,13 @@ fn bytes(
     }
 }
 
+fn has_header(record: &Record, names: &[&str]) -> bool {
+    record.headers.iter().any(|(name, _)| names.iter().any(|own| name == own))
+}
+
 async fn send(publisher: &Publisher, records: &[Record]) -> Vec<Result<Place, Problem>> {
     // The records of one send get consecutive offsets, unless some are duplicates.
-    let has_id = |record: &Record| record.headers.iter().any(|(name, _)| name == ID_HEADER);
+    let has_id = |record: &Record| has_header(record, &[ID_HEADER]);
     let runs = records.chunk_by(|a, b| a.key == b.key && !has_id(a) && !has_id(b));
     let mut receipts = Vec::new();
     for run in runs.flat_map(|run| run.chunks(BATCH_RECORDS_MAX)) {
