@@ -12,6 +12,7 @@ from confluent_kafka import TopicPartition
 
 from bridged import WAIT_S, Bridge, Region
 from kafka_dev import take, values
+from object_stores import Directory
 from ports import free_block
 from test_monitoring import FILES, prometheus_program
 from waiting import suspend, until
@@ -246,19 +247,34 @@ def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
     assert kept == {"max_age_seconds": 30 * 86_400, "max_size_bytes": None}
 
 
+def test_the_copy_of_a_stream_that_awaits_the_default_tier_keeps_everything(us, tmp_path):
+    store = Directory(tmp_path / "store")
+    with Region(tmp_path, "eu", *SMALL, f"--offload-dir={store.root}") as home:
+        until("the store is ready", lambda: store.get("felix-store-id") and home.json("store", "ls"))
+        with store.outage():
+            home.run("stream", "create", "awaiting", "--durable", "--retention-age=1h")
+            bridge = Bridge(home, us, ["awaiting"])
+            with bridge.agent():
+                bridge.until_copied()
+    assert us.json("stream", "show", "awaiting")["effective_retention"]["max_age_seconds"] is None
+
+
 @pytest.mark.slow
 def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
     def keep_tombstones(time, *streams):
         for stream in streams:
             eu.run("stream", "set", stream, f"--tombstone-retention={time}")
 
+    def state(stream):
+        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))
+
     def has_caught_up(stream):
-        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]["source_ends"] == [1]
+        return state(stream)["caught_up"]["source_ends"] == [1]
 
     def status(stream):
         return bridge("status", f"--stream={stream}")[0]
 
-    streams = ["table-idle", "table-resumed", "table-promoted"]
+    streams = ["table-idle", "table-resumed", "table-promoted", "table-alone"]
     for stream in streams:
         eu.run("stream", "create", stream, "--compact")
         eu.run("pub", stream, "--key=k", stdin="value\n")
@@ -276,6 +292,9 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
     assert "deleted keys" in bridge("promote", "--stream=table-promoted")[0]["warnings"][0]
     with bridge.agent():
         bridge.until_stopped("table-resumed", "deleted keys")
+        until("the agent has saved its reason", lambda: "deleted keys" in str(state("table-alone")), WAIT_S)
+        (promoted,) = Bridge(eu, us, ["table-alone"], source={"context": "gone"})("promote")
+        assert "deleted keys" in str(promoted["warnings"])
         bridge.until_copied("--stream=table-idle")
         us.run("stream", "rm", "table-resumed", "--yes")
         keep_tombstones("1d", "table-resumed")

@@ -6,7 +6,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
-    Action, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch, StreamView,
+    Action, DEFAULT_STORE, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch,
+    StreamView, Tier,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -100,6 +101,10 @@ pub async fn layout(
         .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
     let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
     let mut stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+    // The catalog shows the default tier only once a broker has prepared the stream's directory.
+    if stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts() {
+        stream.tier = Stores::read(&plane, &[]).await?.require(DEFAULT_STORE).is_ok().then(Tier::default);
+    }
     if let Some(tier) = stream.tier.take().filter(|tier| !tier.stopped) {
         let limits = tier.retention.effective(Retention::default());
         stream.retention = Retention {
