@@ -228,7 +228,7 @@ def test_a_stream_restore_adds_newer_offloaded_records_only_when_asked(site):
 
     until("the last record is uploaded", lambda: 3 in ends(), 60)
     assert "only --newest restores" in own.felix("stream restore log --as old").stderr
-    own.felix("stream restore log --as new --newest")
+    assert "and 1 newer offset(s)" in own.out("stream restore log --as new --newest")
     assert (own.replay("old"), own.replay("new")) == (["a", "b"], ["a", "b", "c"])
     lags = {row["stream"]: row["lag"] for row in own.json("group", "ls")}
     assert lags == {"log": 2, "old": 1, "new": 2}

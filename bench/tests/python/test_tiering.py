@@ -583,13 +583,15 @@ def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new
             stuck = broker.run("stream move-history undecided --tier annex --retry-for 2s", check=False)
             assert stuck.returncode == UNREACHABLE and "moving to annex" in broker.run("stream ls").stdout
             until("health reports the move", lambda: broker.problem(stream))
+            stuck = broker.run("stream move-history undecided --tier annex --retry-for 2s", check=False)
+            assert stuck.stderr.startswith("the move is waiting: ")
             stream.offload(MIB)
             broker.run("stream move-history undecided --tier archive")
         (records,) = stream.check()
 
         broker.run("stream abandon-history undecided --stop --yes")
-        until("the history is gone", lambda: stream.read()[0][0] != records[0])
-        kept, objects = stream.read()[0], stream.objects()
+        until("the history is gone", lambda: stream.read_shrinking()[0][0] != records[0])
+        kept, objects = stream.read_shrinking()[0], stream.objects()
         assert kept == records[-len(kept) :]
         stream.publish(4 * MIB)
         until("retention applies without uploads", lambda: stream.stats()[0]["start"] > records[-1][0])

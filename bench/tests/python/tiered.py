@@ -132,6 +132,16 @@ class Stream:
         """The offsets and payloads of each shard."""
         return self.parse(self.broker.run(f"sub {self.name} {flags} --until-end --show-offsets").stdout)
 
+    def read_shrinking(self):
+        """Like `read`, but starts again if the broker removes records before the reader gets to them."""
+
+        def attempt():
+            done = self.broker.run(f"sub {self.name} --from earliest --until-end --show-offsets", check=False)
+            assert done.returncode == 0 or "is no longer available" in done.stderr, done.stderr
+            return done.returncode == 0 and self.parse(done.stdout)
+
+        return until(f"a replay of {self.name} finishes", attempt, RECOVERY_S)
+
     def parse(self, output):
         shards = [[] for _ in self.sent]
         for line in output.splitlines():

@@ -93,3 +93,15 @@ fn the_keys_of_a_cache_and_its_counters_are_listed() {
         .fails(4, "the token lacks cache.read on cache:demo/default/sessions");
     dev.stop();
 }
+
+#[test]
+fn a_group_that_has_only_released_records_is_not_called_unused() {
+    let place = Place::new();
+    let _dev = place.start(&[]);
+    let is_unused = || place.run(&["group", "describe", "orders", "one"]).stderr.contains("nobody has used");
+    place.run_with_input(&["pub", "orders"], b"a\n").ok();
+    assert!(is_unused());
+    place.run(&["group", "poll", "orders", "one", "--shard", "0", "--max", "1"]).ok();
+    place.run(&["group", "nack", "orders", "one", "0/0"]).ok();
+    assert!(!is_unused());
+}

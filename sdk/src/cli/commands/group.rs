@@ -431,7 +431,8 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
         }
         Ok(infos)
     })?;
-    if infos.iter().all(|info| info.committed.is_none() && info.in_flight == 0 && info.backlog.is_none()) {
+    let has_records = |info: &Info| info.in_flight > 0 || info.owed > 0 || info.dead_letters > 0;
+    if infos.iter().all(|info| info.committed.is_none() && !has_records(info) && info.backlog.is_none()) {
         remark(&format!("nobody has used a group `{}` of `{}` yet", group.group, group.stream));
         list::point_out_kafka_group(context, &group.stream, &group.group);
     }

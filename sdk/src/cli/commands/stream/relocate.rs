@@ -71,6 +71,7 @@ impl MoveArgs {
     fn wait(&self, api: &Api, path: &[&str]) -> Outcome {
         let (bar, mut copied, mut advanced_at) =
             (progress_bar(0, "{spinner} {bytes} copied ({bytes_per_sec})"), 0, Instant::now());
+        let mut is_reported = false;
         loop {
             let view: StreamView = self.patience.retry(&bar, || api.get(path))?;
             match view.stream.tier.unwrap_or_default() {
@@ -78,6 +79,10 @@ impl MoveArgs {
                 Tier { store, id: Some(_), .. } if store == self.tier => return Ok(()),
                 _ => return Err(Failure::new(Kind::Conflict, "someone else has cancelled it")),
             }
+            if let Some(problem) = view.tier_problem.as_ref().filter(|_| !is_reported) {
+                bar.suspend(|| remark(&format!("the move is waiting: {}", problem.message)));
+            }
+            is_reported = view.tier_problem.is_some();
             if let Some(more) = view.moved_bytes.filter(|bytes| *bytes > copied) {
                 (copied, advanced_at) = (more, Instant::now());
                 bar.set_position(copied);

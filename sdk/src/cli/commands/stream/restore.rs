@@ -205,11 +205,15 @@ impl RestoreArgs {
         if kept > 0 {
             remark(&format!("{kept} group position(s) already existed and were kept"));
         }
+        let newer = match report.newer_offsets {
+            0 => String::new(),
+            count => format!(" and {count} newer offset(s)"),
+        };
         print_line(&format!(
-            "restored `{name}` from `{}` in the store `{}`: {} shard(s), {}, {set} group position(s)",
+            "restored `{name}` from `{}` in the store `{}`: {} shard(s), {}{newer}, {set} group position(s)",
             backup.name,
             backups.store,
-            backup.shards.len(),
+            history.map_or(backup, |history| history.backup).shards.len(),
             show_bytes(total_bytes(backup)),
         ))
     }

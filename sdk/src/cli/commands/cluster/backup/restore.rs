@@ -240,7 +240,7 @@ fn report(
     let advice = match is_finished {
         true => "",
         false => {
-            ", and quotas do not apply yet; run the command again to resume, or with --finish to do without them"
+            ", and quotas do not apply yet; run the command again to resume, or with --finish to skip what fails"
         }
     };
     match failures.len() {
