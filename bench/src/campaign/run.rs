@@ -179,10 +179,17 @@ fn line(trial: &Trial) -> String {
         String::new()
     };
     let error = trial.generators.iter().find_map(|own| Some(format!(": {}", own.error.as_ref()?)));
-    let (Ledger { sent, refused, unanswered, .. }, error) = (trial.ledger, error.unwrap_or_default());
-    let unclean = format!(", NOT CLEAN ({refused} refused and {unanswered} unanswered of {sent}){error}");
+    let unclean = format!(", NOT CLEAN ({}){}", faults(trial.ledger), error.unwrap_or_default());
     let clean = if trial.ledger.is_clean() { "" } else { &unclean };
     format!("{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}", trial.mb_per_s, trial.messages_per_s)
+}
+
+fn faults(Ledger { sent, refused, unanswered, expected, delivered, repeated, .. }: Ledger) -> String {
+    let published = format!("{refused} refused and {unanswered} unanswered of {sent}");
+    match expected {
+        0 => published,
+        _ => format!("{published}; subscribers got {delivered} of {expected}, {repeated} repeated"),
+    }
 }
 
 fn program(path: &Path) -> Option<Program> {
@@ -202,6 +209,12 @@ fn program(path: &Path) -> Option<Program> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unclean_trial_reports_what_subscribers_missed() {
+        let ledger = Ledger { sent: 9, expected: 9, delivered: 7, missing: 2, ..Ledger::default() };
+        assert_eq!(faults(ledger), "0 refused and 0 unanswered of 9; subscribers got 7 of 9, 0 repeated");
+    }
 
     #[test]
     fn trials_of_all_cells_alternate_and_turn_around() {
