@@ -265,16 +265,13 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
         for stream in streams:
             eu.run("stream", "set", stream, f"--tombstone-retention={time}")
 
-    def state(stream):
-        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))
-
     def has_caught_up(stream):
-        return state(stream)["caught_up"]["source_ends"] == [1]
+        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]["source_ends"] == [1]
 
     def status(stream):
         return bridge("status", f"--stream={stream}")[0]
 
-    streams = ["table-idle", "table-resumed", "table-promoted", "table-alone"]
+    streams = ["table-idle", "table-resumed", "table-promoted"]
     for stream in streams:
         eu.run("stream", "create", stream, "--compact")
         eu.run("pub", stream, "--key=k", stdin="value\n")
@@ -292,9 +289,6 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
     assert "deleted keys" in bridge("promote", "--stream=table-promoted")[0]["warnings"][0]
     with bridge.agent():
         bridge.until_stopped("table-resumed", "deleted keys")
-        until("the agent has saved its reason", lambda: "deleted keys" in str(state("table-alone")), WAIT_S)
-        (promoted,) = Bridge(eu, us, ["table-alone"], source={"context": "gone"})("promote")
-        assert "deleted keys" in str(promoted["warnings"])
         bridge.until_copied("--stream=table-idle")
         us.run("stream", "rm", "table-resumed", "--yes")
         keep_tombstones("1d", "table-resumed")

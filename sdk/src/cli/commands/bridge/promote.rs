@@ -126,7 +126,9 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         warnings.push(format!("the source was recreated, and {records} new records were not copied"));
     }
     let link = link.filter(|_| warnings.is_empty());
-    if stored.promotion.is_none() && may_keep_deleted_keys(stored, link.as_ref()).await {
+    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none())
+        && stored.clone().check_tombstones(&link.source).await.is_err_and(|own| own.kind == Kind::Conflict)
+    {
         warnings.push(MAY_HAVE_MISSED.to_owned());
     }
     let (destination, mut state) = fence(bridge, pair, &store).await?;
@@ -166,14 +168,6 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         groups,
         warnings,
     })
-}
-
-/// Without the source, it relies on what an agent last found.
-async fn may_keep_deleted_keys(mut state: State, link: Option<&Link>) -> bool {
-    match link {
-        Some(link) => state.check_tombstones(&link.source).await.is_err_and(|own| own.kind == Kind::Conflict),
-        None => state.problem.is_some_and(|problem| problem.reason.contains(MAY_HAVE_MISSED)),
-    }
 }
 
 /// Stores the promotion and fences the agents. Returns the destination, and the state with its final checkpoints.
