@@ -74,7 +74,7 @@ impl Peers {
         let conn = self.conns.entry(key).or_default();
         if conn.stage == Stage::Dialling {
             let link = conn.link.as_ref().and_then(|id| self.links.get_mut(id));
-            if link.is_some_and(Link::should_retry_own_port) {
+            if link.is_some_and(|link| link.should_retry_own_port(self.own_port_works)) {
                 return self.close(key, &Failure::new(Cause::Routine, "retrying from another port"), env);
             }
             conn.stage = Stage::Greeting;
@@ -95,10 +95,7 @@ impl Peers {
             None if id.purpose != Purpose::ForwardOut => self.make_way(&id, env)?,
             _ => return Err(Failure::new(Cause::Rejected, "the hello is for another link")),
         }
-        let link = self.links.entry(id.clone()).or_insert(fresh);
-        link.conn = Some(key);
-        link.heard();
-        link.failure.clear();
+        self.links.entry(id.clone()).or_insert(fresh).establish(key, dialled.is_some());
         log!(INFO, node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, "peer link is up");
         match id.purpose {
             Purpose::Replication => self.reset(&id.peer),

@@ -66,7 +66,7 @@ pub(super) struct Link {
     /// The port of the last dial, and whether anything but silence has followed.
     pub port: Port,
     is_answered: bool,
-    /// A dial from the shared port has completed a handshake.
+    /// A dial from the shared port has completed a handshake, and only dials from the core's own have failed since.
     shared_port_works: bool,
 }
 
@@ -109,6 +109,8 @@ impl Link {
     /// met silence is followed by one from the shared port.
     pub fn dialled(&mut self, now: Tick, own_port_works: bool) {
         let was_silent = !std::mem::take(&mut self.is_answered);
+        // Silence on both ports is a partition, which reveals nothing about a firewall.
+        self.shared_port_works &= !(was_silent && self.port == Port::Shared);
         self.port =
             if was_silent && !own_port_works && self.port == Port::Own { Port::Shared } else { Port::Own };
         self.next_dial = now + self.backoff;
@@ -117,8 +119,21 @@ impl Link {
 
     /// A dial has completed its handshake. Returns whether to try the core's own port once more instead, since the
     /// silence there may have been a partition that has just healed.
-    pub fn should_retry_own_port(&mut self) -> bool {
-        self.port == Port::Shared && !std::mem::replace(&mut self.shared_port_works, true)
+    pub fn should_retry_own_port(&mut self, own_port_works: bool) -> bool {
+        let retry = self.port == Port::Shared && (own_port_works || !self.shared_port_works);
+        if retry {
+            // The retry starts at once, while the path is known to work.
+            (self.shared_port_works, self.is_answered, self.next_dial) = (true, true, Tick::ZERO);
+        }
+        retry
+    }
+
+    /// The hellos have been exchanged on `conn`, which the peer dialled unless `is_ours`.
+    pub fn establish(&mut self, conn: ConnKey, is_ours: bool) {
+        self.conn = Some(conn);
+        self.shared_port_works = is_ours && self.port == Port::Shared;
+        self.heard();
+        self.failure.clear();
     }
 
     /// The peer's process replied.

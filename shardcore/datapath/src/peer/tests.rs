@@ -298,18 +298,20 @@ fn a_one_way_partition_is_silence_at_both_ends_until_it_heals() {
 }
 
 #[test]
-fn a_partition_of_any_length_leaves_no_link_on_the_shared_port() {
-    for millis in (500..7_000).step_by(500) {
+fn repeated_partitions_of_any_length_leave_no_link_on_the_shared_port() {
+    for first in (500..7_000).step_by(500) {
         let mut pair = Pair::new();
         pair.route(0, true);
         pair.route(1, false);
-        pair.ends[1].state = State::Paused;
-        pair.run(millis);
-        pair.ends[1].socket.clear();
-        pair.ends[1].state = State::Running;
-        pair.run(3_000);
-        let link = pair.ends[0].link();
-        assert_eq!((link.health, link.port), (Some(Up), Port::Own), "{millis} ms");
+        for millis in [first, 3_000, 5_000, 7_000] {
+            pair.ends[1].state = State::Paused;
+            pair.run(millis);
+            pair.ends[1].socket.clear();
+            pair.ends[1].state = State::Running;
+            pair.run(3_000);
+            let link = pair.ends[0].link();
+            assert_eq!((link.health, link.port), (Some(Up), Port::Own), "{first} ms, then {millis} ms");
+        }
     }
 }
 
