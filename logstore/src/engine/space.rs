@@ -244,6 +244,12 @@ impl Engine {
             .is_some_and(|shard| shard.held_back.is_some_and(|size| !self.leaves(shard.limit.headroom, size)))
     }
 
+    /// Whether any log has reached its headroom. One scan is much cheaper than a lookup of each log.
+    #[must_use]
+    pub fn holds_back_any(&self) -> bool {
+        self.logs.iter().any(|(log, shard)| shard.held_back.is_some() && self.is_held_back(*log))
+    }
+
     fn leaves(&self, headroom: u64, size: u64) -> bool {
         let kept = self.config.space_low_bytes.saturating_add(headroom);
         self.space.above(kept).is_none_or(|above| above >= size)

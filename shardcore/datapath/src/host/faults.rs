@@ -31,10 +31,12 @@ pub(super) struct DiskFaults {
 
 /// What one measurement knows about storage.
 pub(super) struct Faults<'a> {
-    pub shared: &'a Shared,
-    pub reads: &'a DiskFaults,
-    pub volumes: &'a [VolumeSample],
-    pub uncompacted: BTreeSet<LogAt>,
+    shared: &'a Shared,
+    reads: &'a DiskFaults,
+    volumes: &'a [VolumeSample],
+    uncompacted: BTreeSet<LogAt>,
+    /// No log has a fault, so none is looked up. With thousands of idle shards, lookups would dominate the core's work.
+    is_healthy: bool,
 }
 
 impl Hosts {
@@ -79,7 +81,22 @@ fn volume_fault(store: &Store, engine: &Engine, volume: u16) -> Option<StorageFa
     }
 }
 
-impl Faults<'_> {
+impl<'a> Faults<'a> {
+    pub fn new(
+        shared: &'a Shared,
+        reads: &'a DiskFaults,
+        volumes: &'a [VolumeSample],
+        uncompacted: BTreeSet<LogAt>,
+    ) -> Faults<'a> {
+        let mut engines = shared.store.iter().flat_map(Store::engines);
+        let is_healthy = volumes.iter().all(|volume| volume.fault.is_none())
+            && reads.damaged.is_empty()
+            && reads.unreadable.is_empty()
+            && uncompacted.is_empty()
+            && engines.all(|engine| engine.stopped_logs() == 0 && !engine.holds_back_any());
+        Faults { shared, reads, volumes, uncompacted, is_healthy }
+    }
+
     /// The worst fault of these logs and their volumes.
     pub fn of_logs(&self, keys: &[ShardKey]) -> Option<ShardFault> {
         let fault = |key: &ShardKey| Some(ShardFault { kind: self.of_log(*key)?, volume: self.volume(*key) });
@@ -102,7 +119,7 @@ impl Faults<'_> {
     }
 
     fn of_log(&self, key: ShardKey) -> Option<StorageFault> {
-        let store = self.shared.store.as_ref()?;
+        let store = self.shared.store.as_ref().filter(|_| !self.is_healthy)?;
         let log = store.find(key).and_then(|at| store.log(at));
         let of_volume = self.volume(key).and_then(|volume| self.volumes.get(usize::from(volume))?.fault);
         Some(match of_volume {

@@ -43,8 +43,7 @@ impl Hosts {
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
         let volumes = self.measure_volumes(env.now);
         let uncompacted = self.cleaner.failing(env.now);
-        let faults =
-            Faults { shared: &self.shared, reads: &self.disk_faults, volumes: &volumes, uncompacted };
+        let faults = Faults::new(&self.shared, &self.disk_faults, &volumes, uncompacted);
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
         let start_of =

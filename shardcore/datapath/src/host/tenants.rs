@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_logstore::engine::SpaceLimit;
+use felix_logstore::engine::{Engine, SpaceLimit};
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
 use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
@@ -210,7 +210,7 @@ impl Hosts {
 
     /// The tenant whose log has stopped furthest from the end of its volume.
     fn exhausted_volume(&self) -> Option<PoolUse> {
-        let store = self.store()?;
+        let store = self.store().filter(|store| store.engines().any(Engine::holds_back_any))?;
         let leaders = self.all.values().filter_map(|host| Some((host.logs.first()?, &host.route)));
         let replicas = self.replicas.all.iter().map(|(_, replica)| (&replica.route.logs[0], &replica.stream));
         let held = |key: &ShardKey, tenant: &Arc<str>| {
