@@ -15,8 +15,11 @@ use crate::scenario::{DOWN, Scenario};
 const DEADLINE: Duration = Duration::from_secs(30);
 /// How often to check whether everything is done.
 const LOOK: Duration = Duration::from_millis(100);
-/// Idle time-outs and draining connections are over after this.
+/// Idle timeouts are over after this.
 const COOL_DOWN: Duration = Duration::from_secs(24);
+/// A closed connection drains for three probe timeouts, which is up to nine times its first round trip. Pauses and lost
+/// handshake packets can stretch that round trip to the idle timeout of 10 s.
+const DRAIN_MAX: Duration = Duration::from_secs(96);
 /// How long shards may still refuse writes after faults have healed or a process has started.
 const HEALING: Duration = Duration::from_secs(2);
 
@@ -107,15 +110,11 @@ impl World {
             }
         }
         self.each(|scenario, _| scenario.check_and_disconnect())?;
-        // A cluster never stops pinging, so it runs only until it is idle. Its pauses inflate the round-trip times on
-        // which the closing of a connection depends.
-        let clustered = self.scenarios.iter().any(|scenario| scenario.plan.brokers > 1);
-        let cool = self.now + COOL_DOWN * if clustered { 4 } else { 1 };
-        while self.now < cool
-            && self
-                .scenarios
-                .iter()
-                .any(|scenario| scenario.plan.brokers == 1 || scenario.check_idle().is_err())
+        // A cluster never stops pinging, so it runs only until it is idle.
+        let has_single = self.scenarios.iter().any(|scenario| scenario.plan.brokers == 1);
+        let (earliest, latest) = (self.now + COOL_DOWN * u32::from(has_single), self.now + DRAIN_MAX);
+        while self.now < earliest
+            || self.now < latest && self.scenarios.iter().any(|scenario| scenario.check_idle().is_err())
         {
             self.until(self.now + COOL_DOWN / 24)?;
         }
