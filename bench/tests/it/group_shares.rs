@@ -28,7 +28,7 @@ async fn a_tenant_leaves_room_for_the_members_of_another_and_alone_gets_all() {
     let client = world.client().await;
     for (tenant, token) in [(TENANT, &world.token), ("small", &token)] {
         world.plane.try_stream_of(tenant, NAMESPACE, &jobs);
-        client.until_served(tenant, token, NAMESPACE, "jobs").await;
+        client.until_served(&world.broker, tenant, token, NAMESPACE, "jobs").await;
     }
     let (mut greedy, mut small) =
         (client.authed(TENANT, &world.token).await, client.authed("small", &token).await);

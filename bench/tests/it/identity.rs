@@ -55,7 +55,7 @@ async fn a_running_broker_follows_a_new_control_plane_only_while_it_has_no_logs(
     let world = swap_plane(world);
     world.plane.try_stream_of(TENANT, NAMESPACE, &orders);
     until(&world.broker, |broker| broker.log().contains("--adopt-cluster") && broker.metric(LIVE) == Some(0));
-    world.client().await.until_served(TENANT, &token, NAMESPACE, "orders").await;
+    world.client().await.until_served(&world.broker, TENANT, &token, NAMESPACE, "orders").await;
     assert_eq!(as_operator(&world, "GET", "/v1/nodes")["items"], serde_json::json!([]));
 }
 

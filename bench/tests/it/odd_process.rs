@@ -119,7 +119,7 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
     transport.stream_receive_window(2_048_u32.into()).receive_window(4_096_u32.into());
     let config = support::raw::client_config(&world.broker.certificate(), transport);
     let deaf = Raw::connect_with(world.broker.addr, config).await.unwrap();
-    deaf.until_served(TENANT, &world.token, NAMESPACE, "s").await;
+    deaf.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
     let (_, _events) = deaf.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!("latest")).await;
     // Publishes pile up behind the subscriber, acked ones and others.
     let client = world.client().await;
@@ -182,10 +182,10 @@ async fn one_port_serves_ipv6_and_ipv4() {
     let port = world.broker.addr.port();
     let v4 = Raw::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)), &pem).await.expect("IPv4");
     let v6 = Raw::connect(SocketAddr::from((Ipv6Addr::LOCALHOST, port)), &pem).await.expect("IPv6");
-    v4.until_served(TENANT, &world.token, NAMESPACE, "s").await;
+    v4.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
     let who = (TENANT, world.token.as_str());
-    let (_, events) = v6.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
-    let mut by_v6 = events.unwrap();
+    let (response, events) = v6.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
+    let mut by_v6 = events.unwrap_or_else(|| panic!("{response}"));
     let (_, events) = v4.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
     let mut by_v4 = events.unwrap();
     for (id, client) in [&v4, &v6, &v4].into_iter().enumerate() {

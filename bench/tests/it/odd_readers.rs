@@ -45,7 +45,7 @@ async fn a_subscriber_that_never_reads_disturbs_no_other() {
 async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     let world = World::start(&[]);
     let client = narrow(&world, 2_048).await;
-    client.until_served(TENANT, &world.token, NAMESPACE, "s").await;
+    client.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
     let mut mute = client.authed(TENANT, &world.token).await;
     let writing = tokio::spawn(async move {
         for id in 0.. {
@@ -79,7 +79,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
 /// client and events, and the number of acked records.
 async fn stalled(world: &World, publisher: &Raw) -> (Raw, Events, u64) {
     let slow = narrow(world, 8_192).await;
-    slow.until_served(TENANT, &world.token, NAMESPACE, "s").await;
+    slow.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
     let events = reader_of(world, &slow, "s").await;
     let mut line = publisher.authed(TENANT, &world.token).await;
     let record = vec![7; 32 << 10];
@@ -168,7 +168,7 @@ async fn dropping(policy: &str) -> (Vec<u64>, u64, u64) {
     let world = World::start(&[&format!("--sub-queue-policy={policy}"), "--subscriber-queue-capacity=8"]);
     let publisher = world.client().await;
     let slow = narrow(&world, 8_192).await;
-    slow.until_served(TENANT, &world.token, NAMESPACE, "s").await;
+    slow.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
     let mut events = reader_of(&world, &slow, "s").await;
     let mut line = publisher.authed(TENANT, &world.token).await;
     let published = 400;
@@ -251,7 +251,7 @@ async fn a_tenant_that_floods_leaves_the_other_its_share() {
     let mut floods = Vec::new();
     for i in 0..4 {
         let client = world.client().await;
-        client.until_served("flood", &flooder, "default", "f").await;
+        client.until_served(&world.broker, "flood", &flooder, "default", "f").await;
         let token = flooder.clone();
         floods.push(tokio::spawn(async move {
             let mut line = client.authed("flood", &token).await;

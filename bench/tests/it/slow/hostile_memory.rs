@@ -377,7 +377,7 @@ mod long {
         let mut held = Vec::new();
         for name in &names {
             let client = deaf(&world).await;
-            client.until_served(TENANT, &world.token, NAMESPACE, name).await;
+            client.until_served(&world.broker, TENANT, &world.token, NAMESPACE, name).await;
             held.push((client.subscribe(who, (NAMESPACE, name), 0, json!("latest")).await.1, client));
         }
         let publisher = world.client_of("s").await;

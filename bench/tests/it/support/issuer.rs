@@ -91,7 +91,7 @@ impl Issuer {
                 .unwrap();
         let issuer = Issuer { signer, broker, key_fetches, _folder: folder };
         let token = issuer.signer.sign(&claims("waits"));
-        issuer.client().await.until_served(TENANT, &token, NAMESPACE, "s").await;
+        issuer.client().await.until_served(&issuer.broker, TENANT, &token, NAMESPACE, "s").await;
         issuer
     }
 

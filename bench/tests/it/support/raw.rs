@@ -15,6 +15,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
+use super::world::Broker;
 use super::{until, within};
 
 /// The capabilities that the client announces: those of the published client, plus positions.
@@ -90,8 +91,15 @@ impl Raw {
         line
     }
 
-    /// Waits until every shard of the stream is served.
-    pub async fn until_served(&self, tenant: &str, token: &str, namespace: &str, stream: &str) {
+    /// Waits until every shard of the stream is served, through every core.
+    pub async fn until_served(
+        &self,
+        broker: &Broker,
+        tenant: &str,
+        token: &str,
+        namespace: &str,
+        stream: &str,
+    ) {
         let mut line = self.authed(tenant, token).await;
         let request = json!({"type": "shard_owners", "tenant_id": tenant, "namespace": namespace, "name": stream,
             "kind": "stream", "request_id": 1});
@@ -104,6 +112,9 @@ impl Raw {
             here.then_some(())
         };
         until("served", async || served().await).await;
+        // Only this connection's core is known to have the routes. The thread that sends them to each core in turn also
+        // serves the metrics, so it has reached every core by the time it responds.
+        super::plane::call("GET", &format!("{}/metrics", broker.metrics_url), None, None);
     }
 
     /// Subscribes to one shard. Returns the broker's response, and the event stream if there is one.

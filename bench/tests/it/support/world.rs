@@ -54,7 +54,7 @@ impl World {
     /// A client that has waited until the stream is served.
     pub async fn client_of(&self, stream: &str) -> Raw {
         let client = self.client().await;
-        client.until_served(TENANT, &self.token, NAMESPACE, stream).await;
+        client.until_served(&self.broker, TENANT, &self.token, NAMESPACE, stream).await;
         client
     }
 }
