@@ -471,7 +471,8 @@ def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
 
 
 @pytest.mark.parametrize(
-    "examples", [pytest.param(10, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.long)]
+    "examples",
+    [pytest.param(10, marks=pytest.mark.slow), pytest.param(300, marks=[pytest.mark.long, pytest.mark.deadline(2000)])],
 )
 def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, one, examples):
     cluster.run("cache", "create", name := new_stream(cluster, "--durable", "--shards=2"))
