@@ -50,6 +50,7 @@ test-slow:
 test-long: long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
+long-%: export NEXTEST_PROFILE := long
 long-tools:
 	.ci/tools --long
 	$(CARGO) test -q --no-run --profile ci $(ALL)
