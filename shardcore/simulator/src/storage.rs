@@ -82,6 +82,8 @@ pub struct Storage {
     small: bool,
     /// Operations may have failed since the process started.
     fails: bool,
+    /// Reads may have returned flipped bits. A read and its retry that both do look like damage.
+    pub has_misread: bool,
 }
 
 impl Storage {
@@ -107,6 +109,7 @@ impl Storage {
             errors: false,
             small: false,
             fails: false,
+            has_misread: false,
         }
     }
 
@@ -253,6 +256,7 @@ impl Storage {
     /// Sets the read faults.
     pub fn set_reads(&mut self, reads: ReadFaults) {
         self.reads = reads;
+        self.has_misread |= reads.flip_ppm > 0;
         self.apply_faults();
     }
 

@@ -161,6 +161,7 @@ impl Broker {
     ) -> Result<(), String> {
         let last = self.member.reports.replicas.get(&report.shard);
         if last.is_none_or(|last| (last.term, last.phase) != (report.term, report.phase)) {
+            let is_faulty = |storage: &Storage| storage.fails() || report.damaged && storage.has_misread;
             let phase = match report.phase {
                 Phase::Following => "replica follows",
                 Phase::Fencing => "replica fences",
@@ -168,7 +169,7 @@ impl Broker {
                 Phase::Serving => "replica serves",
                 Phase::HandingOver => "replica hands over",
                 Phase::Resigned => "replica resigns",
-                Phase::Halted(Halt::DiskFailed) if self.storage.as_ref().is_some_and(Storage::fails) => {
+                Phase::Halted(Halt::DiskFailed) if self.storage.as_ref().is_some_and(is_faulty) => {
                     "replica halts"
                 }
                 Phase::Halted(Halt::DiskFailed) if crate::table::may_be_outdated(&self.plan) => {
