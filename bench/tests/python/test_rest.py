@@ -27,7 +27,8 @@ KNOWN_NAMES = ANY_NAMES + "".join(f'"path.{name}" = "{value}"\n' for name, value
 @pytest.fixture
 def cluster(tmp_path):
     with Deployment(tmp_path) as cluster:
-        cluster.ctrl("--token-requests-per-second=100000")
+        # The fuzzer uses one token, which must outlast the longest deadline.
+        cluster.ctrl("--token-requests-per-second=100000", "--token-ttl-seconds=3600")
         cluster.token = cluster.admin_token()
         stream = {"stream": "s", "kind": "Stream", "shards": 1, "retention": {}, "durable": False}
         stream |= {"consistency": "Leader", "delivery": "AtLeastOnce"}
