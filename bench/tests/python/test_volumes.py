@@ -100,6 +100,14 @@ def test_a_shard_can_be_moved_before_its_broker_has_reported_it(tmp_path):
             cluster.run("volume", "move", stream, "0", "--node=broker-2", "--to=broker-2-a")
 
 
+def test_a_volume_can_take_shards_as_soon_as_it_is_undrained(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs").run("stream", "create", "one", "--durable")
+        cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
+        cluster.run("volume", "undrain", "broker-2", "broker-2-a")
+        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a", "--wait")
+
+
 def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")

@@ -83,7 +83,7 @@ async fn order(
         ));
     }
     if let (Some(node_id), Some(shard)) = (&request.node_id, shard) {
-        await_log(&plane, node_id, shard).await?;
+        await_report(&plane, |supervisor, now| supervisor.awaits_log(node_id, shard, now)).await?;
     }
     for _ in 0..ATTEMPTS_MAX {
         let (shared, own) = (Arc::clone(&plane), request.clone());
@@ -92,27 +92,36 @@ async fn order(
         if request.dry_run {
             return Ok(page(items));
         }
-        let request = request.clone();
+        let volume = request.volume.as_ref().map(|path| format!(" {path}")).unwrap_or_default();
+        let message = format!("an operator's order: {:?}{volume}", request.action).to_lowercase();
         let written = caller.author.write(&plane, move |tx| {
             let written = store(tx, &updates)?;
-            let volume = request.volume.as_ref().map(|path| format!(" {path}")).unwrap_or_default();
             for Update { node_id, .. } in updates.iter().filter(|own| written && own.old != own.new) {
-                let message = format!("an operator's order: {:?}{volume}", request.action).to_lowercase();
-                events::record(tx, clock::wall_millis(), "volume_order", node_id, message)?;
+                events::record(tx, clock::wall_millis(), "volume_order", node_id, message.clone())?;
             }
             Ok::<_, WriteError>(written)
         });
         if written.await? {
+            if request.action == VolumeAction::Undrain
+                && let Some(node_id) = &request.node_id
+                && let Some(path) = &request.volume
+            {
+                // Until its broker has reported the change, the volume has no room for the next order.
+                await_report(&plane, |supervisor, now| supervisor.reports_drain(node_id, path, now)).await?;
+            }
             return Ok(page(items));
         }
     }
     Err(WriteError::Busy.into())
 }
 
-/// A broker reports its logs once a second, so an order for a new replica waits for the next few reports.
-async fn await_log(plane: &Plane, node_id: &str, shard: ShardRef) -> Result<(), ApiError> {
+/// Waits while a broker's latest report is outdated, for at most a few reports. Brokers send one every second.
+async fn await_report(
+    plane: &Plane,
+    is_outdated: impl Fn(&Supervisor, Duration) -> bool,
+) -> Result<(), ApiError> {
     let began = Instant::now();
-    while began.elapsed() < REPORT_WAIT && plane.supervise(|own, now| own.awaits_log(node_id, shard, now))? {
+    while began.elapsed() < REPORT_WAIT && plane.supervise(|supervisor, now| is_outdated(supervisor, now))? {
         tokio::time::sleep(REPORT_WAIT / 100).await;
     }
     Ok(())

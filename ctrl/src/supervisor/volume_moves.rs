@@ -216,6 +216,11 @@ impl Supervisor {
             && self.storage(node_id).is_none_or(|storage| !storage.logs.contains_key(&shard))
     }
 
+    /// Whether a broker that is up last reported this volume as draining.
+    pub fn reports_drain(&self, node_id: &str, path: &str, now: Duration) -> bool {
+        self.is_up(node_id, now) && self.find_volume(node_id, path).is_ok_and(|volume| volume.draining)
+    }
+
     /// Plans the queued moves that still apply, and then new ones until there are `limit`.
     fn plan_volumes<'a>(
         &'a self,
