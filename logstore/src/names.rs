@@ -1,6 +1,10 @@
 //! The names of a volume's files. Scope: functions.
 //! Invariants: a name fully identifies the file's owner; names contain no client-supplied text.
 //! Not here: the contents of the files.
+//!
+//! A log's name is a hash of its tenant, namespace, stream, shard and purpose. A replica that was added or rebuilt XORs a
+//! *salt* from its assignment into the lower 64 bits. Numbers are zero-padded hexadecimal: 32 digits for a name, 4 for a
+//! core, 8 for a slot and 16 otherwise.
 
 use felix_runtime::file::{BadPath, DiskPath, VolumeId};
 use felix_wire::id::{CoreId, Incarnation};

@@ -1,8 +1,39 @@
 //! A batch: the unit of atomic writes. Scope: values.
-//! Owns: the layout of a batch and of the records in it (`docs/reference/log-format.md`).
+//! Owns: the layout of a batch and of the records in it.
 //! Invariants: anything that [`decode`] accepts was written, byte for byte, as one batch in this epoch of this segment;
 //! a batch's length is a multiple of [`BATCH_ALIGN`]; data from disk never causes a panic.
 //! Not here: a batch's position or visibility.
+//!
+//! A batch is aligned and zero-padded to 8 bytes, holds at most 65,536 records and 16 MiB, and never spans segments.
+//!
+//! ```text
+//! byte  size  field
+//!    0     4  FLXB
+//!    4     1  version: 1 bare payloads, 2 payloads with metadata, 3 sparse
+//!    5     1  kind: 0 data, 1 skip, 2 generation start, 3 commit
+//!    6     2  flags: bit 2 producer, bits 8-11 codec (0 none)
+//!    8     4  total length, with padding
+//!   12     4  uncompressed length of the records
+//!   16     4  offset count
+//!   20     4  checksum of the header, then of the records' checksums
+//!   24     8  base offset
+//!   32     8  generation
+//!   40     8  lineage
+//!   48     8  durable end when appended
+//!   56     8  base timestamp
+//!   64     8  producer id, or 0
+//!   72     8  producer sequence, or 0
+//!   80     8  segment epoch
+//!   88     4  stored length of the records
+//!   92     4  in version 3: record count, without the directory
+//! ```
+//!
+//! Records start at byte 96. Each has a payload length (4), a checksum of its other fields (4), a signed time delta (4) and
+//! the payload. A skip has no records; it retires offsets that clients may have seen before a power loss.
+//! A generation start opens a term of a replicated log; it has one empty record and the time 0.
+//!
+//! A Kafka producer's sequence field has bit 63 set, the producer epoch in bits 32 to 47, and the sequence number of the
+//! batch's first record in bits 0 to 31.
 
 mod decode;
 mod encode;

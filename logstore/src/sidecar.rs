@@ -1,8 +1,18 @@
 //! Sidecar files: the sparse index and the snapshots stored next to a segment. Scope: values and functions.
-//! Owns: their names and their common header (`docs/reference/log-format.md`).
+//! Owns: their names and their common header.
 //! Invariants: a sidecar is a hint, and the log is complete without it. Its header names a segment's epoch and an offset.
 //! A segment is never rewritten under the same epoch, so the two identify the exact history that the file describes.
 //! Not here: index entries (`segment::index`), the contents of snapshots, when files are written (`engine::sidecars`).
+//!
+//! The header is `FLXINDEX`, `FLXPRODS` or `FLXSTATE` (8), version 1 (4) and a checksum of header and body (4). Six
+//! 8-byte fields follow: the segment's epoch, the end offset covered, the offset and position of a batch boundary near
+//! that end, the body's length, and zero. The file is padded to a block.
+//!
+//! | File | Body |
+//! |---|---|
+//! | `.idx` | One entry of `segment::index` per 64 KiB |
+//! | `.producers` | The end of damaged offsets or 0 (8); optionally `FLXD`, a count (4) and stored ids; then producer state |
+//! | `.state` | The snapshot of commit state (`felix_projection::commit::snapshot`) |
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;

@@ -2,6 +2,8 @@
 //! Owns: the file `journal`. Invariants: a commit is synced here before sled sees it; the file is replaced only by
 //! renaming a complete dump over it.
 //! Not here: the encoding (`dump`), which copy wins at startup (`sled`).
+//!
+//! Only the last line may be torn, and the file is rewritten after 16 MiB of commits.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -2,6 +2,32 @@
 //! Invariants: everything below `end` was durable when the round was written; a mark of a higher lineage overrides all
 //! lower ones; within one lineage, the later round wins.
 //! Not here: pieces.
+//!
+//! The first round of each slot marks every log on the core.
+//!
+//! ```text
+//! byte  size  field
+//!    0    16  log name
+//!   16     8  incarnation
+//!   24     8  lineage
+//!   32     8  end of the log when the lineage began
+//!   40     8  start offset
+//!   48     8  durable end
+//!   56     8  ceiling
+//!   64     8  segment holding the durable end, or 0
+//!   72     8  end byte of the last durable batch
+//!   80     8  newest record time before that byte
+//!   88     4  checksum of that batch
+//!   92     1  kind: 0 state, 1 truncated, 2 start moved, 3 deleted, 4 released
+//!   93     1  fsync mode
+//!   94     1  1 if the next replica state of the round belongs to this mark
+//!   95     1  with kind 4: 1 if the log is moving to or from another volume
+//!   96     8  next offset, if offsets after the durable end were lost
+//! ```
+//!
+//! A mark with a higher lineage than the newest segment gives the log's exact end. Deletion is permanent. A core
+//! repeats the last mark of each log that it released, because no other core may have marked the log yet. After a crash,
+//! the durable end is proven by the newest batch and the round entries.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::{Incarnation, Offset};

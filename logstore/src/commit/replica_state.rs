@@ -1,6 +1,39 @@
 //! What a replicated log stores besides its batches. Scope: values.
 //! Invariants: every mark of a replicated log carries its state, so a cut or a new start changes both atomically.
 //! Not here: what the fields mean to the replication protocol (`felix_replica`).
+//!
+//! A deletion mark has no state. The highest lineage wins, then the highest revision.
+//!
+//! ```text
+//! byte  size  field
+//!    0     8  revision
+//!    8     8  replica id
+//!   16     8  ballot: term
+//!   24     8  ballot: id of the leader's process
+//!   32     8  commit offset; may lag
+//!   40     8  ceiling: the replica acknowledged only lower offsets
+//!   48     8  term of the record before the start offset
+//!   56     1  1 once the replica id is set
+//!   57     1  1 if intact
+//!   58     1  1 if damaged
+//! ```
+//!
+//! Until they are compacted, all replicas store the same batches, with the term as their generation. Epochs, lineages,
+//! durable ends and segment boundaries are local. The ceilings in marks and segment headers are unused, because only a
+//! leader skips offsets. A truncation mark with segment 0 empties the log and sets its start. At startup, a binary search
+//! over the batches finds where each term ends.
+//!
+//! Each of a shard's two logs has its own state, written after both logs are synced. The replica has the higher of the two
+//! ballots, and is intact only if both logs are.
+//!
+//! | Event | Result |
+//! |---|---|
+//! | Reboot without a graceful shutdown, unless `fsync` is `on_commit` | Not intact until it has caught up |
+//! | A write or sync fails while settled records are unsynced | The same, after a restart |
+//! | A round of the last run is missing after a crash | Not intact until it has caught up |
+//! | The two logs have different ids, or one is new | A new replica id, which is not a voter |
+//! | Catch-up or startup reads a damaged batch, or the log is repaired | Marked damaged, and rebuilt under a new salt. A sole voter instead starts a new term, which clears the mark |
+//! | A log has records but no replica state | It becomes a replica only if its assignment has a `first_term`; batches of lower generations count as term 0 |
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::{Generation, Offset};

@@ -4,6 +4,32 @@
 //! Invariants: the checksum covers everything before the pieces' data; that data consists of batches, which have their
 //! own checksums, seeded with their segment's epoch.
 //! Not here: which pieces go into a round.
+//!
+//! A round occupies whole blocks. Rounds are numbered consecutively from 1 per run and core, across slots.
+//!
+//! ```text
+//! byte  size  field
+//!    0     4  FLXR
+//!    4     1  version
+//!    5     1  1 in the last round of a graceful shutdown
+//!    8     4  total length
+//!   12     4  length of the header and lists
+//!   16     4  checksum of the header and lists
+//!   24     8  round number
+//!   32     8  first round not yet copied to segments
+//!   40     8  slot epoch
+//!   48     4  entry count
+//!   52     4  mark count
+//!   56     4  piece count
+//!   60     4  replica state count (0 in a version 1 slot)
+//! ```
+//!
+//! The four lists start at byte 64, followed by the pieces' data.
+//!
+//! An *entry* confirms the previous round for one log: name (16), incarnation (8), lineage (8), durable end (8).
+//!
+//! A *piece* places whole batches at an exact position, so replaying it is idempotent: name (16), then incarnation,
+//! lineage, segment, byte position, segment epoch, base offset and end offset (8 each), length (4), zeros (4).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::{Incarnation, Offset};

@@ -2,6 +2,23 @@
 //! Invariants: a single damaged sector leaves one copy intact; each use of a slot has a new epoch, so rounds of earlier
 //! uses do not parse.
 //! Not here: rounds.
+//!
+//! ```text
+//! byte  size  field
+//!    0     8  FLXSLOT, zero-padded
+//!    8     4  version
+//!   12     4  checksum of the first 128 bytes
+//!   16     8  epoch
+//!   24     8  run
+//!   32    16  kernel boot id
+//!   48     2  core; 65,535 for recovery
+//!   56     8  use number, increasing per run and core
+//!   64     8  file length
+//!   72     8  first round, or 0 if unknown
+//! ```
+//!
+//! A core writes version 2 slots from its first replicated log or version 2 batch on. A volume returns to version 1 slots
+//! at the first start after its last replicated log was deleted.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::CoreId;

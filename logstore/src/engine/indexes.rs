@@ -3,6 +3,9 @@
 //! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing,
 //! unless they search by event time.
 //! Not here: searching without an index (`seek`), writing the files (`sidecars`).
+//!
+//! Sealing a segment of at least 1 MiB writes its index. Random reads map and lock it, up to 4 MiB per core and volume, and
+//! use the heap if locking fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -2,6 +2,10 @@
 //! Invariants: a state is durable before it is reported; only a cut or a reset blocks claims. The caller runs one save,
 //! trim, cut or reset of a log at a time.
 //! Not here: the order of these operations across the logs of a shard (`shardcore`).
+//!
+//! On a nearly full volume, records from the leader may use a quarter of the space that the broker keeps free, and three
+//! quarters once the replica has waited for 3 s, so that an election can finish. Start records may use seven eighths. Beyond
+//! that, the replica waits for space.
 
 use std::num::NonZeroU32;
 

@@ -1,6 +1,9 @@
 //! Sparse batches, which compaction writes: a range of offsets of which only some still have a record. Scope: values.
 //! Owns: the layout of the directory, an extra first record that lists the offsets of the others.
 //! Invariants: a sparse batch is annotated data; its offsets rise and lie in its range.
+//!
+//! Payloads are as in version 2. The directory has the four fields of [`Trace`], in order and 8 bytes each, and then each
+//! record's distance from the base offset (4). The digest recognizes a producer's retry.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::Offset;

@@ -1,9 +1,9 @@
 //! Merges the small segments that restarts leave at the end of a log. Scope: functions of one recovery.
 //!
 //! Each run starts a new segment, which takes two blocks however little it holds. Merging has three steps:
-//! 1. Copy the batches to a new segment and make it durable. The log's mark has a higher lineage and names the old last
-//!    segment, so after a crash the copy is just a leftover.
-//! 2. Write a recovery slot whose mark names the copy. This is the commit point.
+//! 1. Copy the batches to a new segment, which links to the segment before them, and make it durable. The log's mark has
+//!    a higher lineage and names the old last segment, so after a crash the copy is just a leftover.
+//! 2. Write a recovery slot, with the next run number, whose mark names the copy. This is the commit point.
 //! 3. Remove the originals, which are now the leftovers.
 //!
 //! Not here: steps 2 and 3 (`finish`).

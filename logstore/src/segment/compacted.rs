@@ -3,6 +3,20 @@
 //! Invariants: a compacted segment covers exactly the offsets of the consecutive segments that it replaces, and takes the
 //! number of the last one, so the next segment's header still names it.
 //! Not here: which records stay (`felix_projection::compact`), writing the file (`engine::rewrite`).
+//!
+//! It is synced and then renamed over the last of the segments that it replaces, and links to the segment before the
+//! first. Recovery removes any other originals. Its version 2 header continues:
+//!
+//! ```text
+//! byte  size  field
+//!  140     4  checksum of its last batch
+//!  144     8  end offset
+//!  152     8  end byte; it overrides the next segment's header and the marks
+//!  160     8  newest record time
+//!  168     8  number of removed records
+//!  176    48  three checkpoints, oldest first: the offset up to which the log was compacted (8), and when (8)
+//!  224     8  one past the first tombstone that will expire, or 0
+//! ```
 
 use felix_wire::id::Offset;
 

@@ -2,6 +2,32 @@
 //! Invariants: an accepted header names this log, this segment number and this epoch; it is durable before any data
 //! after it is submitted.
 //! Not here: batches (`record`).
+//!
+//! ```text
+//! byte  size  field
+//!    0     8  FLXSEG, zero-padded
+//!    8     4  version
+//!   12     4  checksum of the first 240 bytes
+//!   16     8  epoch
+//!   24    16  log name
+//!   40     8  incarnation
+//!   48     8  segment number
+//!   56     8  base offset
+//!   64     8  lineage
+//!   72     8  end of the log when the lineage began
+//!   80     8  allocated file length: 64 KiB times a power of two
+//!   88     8  ceiling: lower offsets may have been used (0 with on_commit)
+//!   96     1  fsync mode: 0 on_commit, 1 periodic, 2 none
+//!  104     8  previous segment: number, or 0
+//!  112     8  previous segment: end offset
+//!  120     8  previous segment: end byte
+//!  128     8  previous segment: newest record time
+//!  136     4  previous segment: checksum of its last batch
+//! ```
+//!
+//! Each batch follows the previous one directly or starts the next block. The segment ends where offsets stop being
+//! consecutive, or where the next segment's header says, and a sealed file may be truncated there. A file whose header does
+//! not match its path was prepared but never used.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::{Incarnation, Offset};

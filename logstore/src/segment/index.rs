@@ -2,6 +2,9 @@
 //! Owns: the layout of an entry, which is the same in memory and in an index file.
 //! Invariants: an index is a hint. Readers verify the batch that an entry points to; a missing index only slows them down.
 //! Not here: the walk from the hint to the offset (`walk`), the file's header (`sidecar`).
+//!
+//! Both times in an entry are maxima from the start of the segment, so they also work for times that are out of order. A
+//! record without an event time counts with its append time. If an event time is unknown, a search by it scans the segment.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::ops::Range;

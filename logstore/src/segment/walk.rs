@@ -3,6 +3,9 @@
 //! write may always resume. After damage, a [`Resync`] finds where another walk can begin, without trusting any length
 //! or offset in the damaged bytes.
 //! Not here: reading the windows.
+//!
+//! A reader that meets a bad batch rereads it, then scans in 8-byte steps for a batch with the right epoch, a valid
+//! checksum and plausible offsets. It reports the offsets in between as damaged.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::Bytes;

@@ -3,11 +3,15 @@
 //! Invariants: reading past the end is a fault, never a panic; a record has one encoding, and trailing bytes are a
 //! fault.
 //! Not here: what the records mean (each projection), the batches that hold them (`felix_logstore::record`).
+//!
+//! Consecutive puts, deletes, and non-idempotent adds and single-record publishes share batches of up to 4 KiB; larger
+//! batches would make reading one value more expensive. Small non-idempotent publishes that arrive together also form one
+//! batch.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::Offset;
 
-/// Version of all record layouts of this build (`docs/reference/log-format.md`).
+/// Version of all record layouts of this build.
 pub const RECORD_VERSION: u8 = 1;
 
 /// The maximum length in bytes of a cache, counter or state key, since the length is stored in 16 bits.

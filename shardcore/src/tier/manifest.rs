@@ -1,7 +1,12 @@
-//! The list of a shard's objects (`docs/reference/log-format.md`). Sans-io. Scope: values.
+//! The list of a shard's objects. Sans-io. Scope: values.
 //! Invariants: the extents cover `start..end` without a gap; neither offset ever decreases; an object's name begins with
 //! the end of the manifest that first listed it.
 //! Not here: storing it (`archive`).
+//!
+//! It is stored as the JSON of [`Manifest`]. `last` reveals a shard that has reused offsets, and `holes` is a hint for counts
+//! and retention. After a trim, an object may begin before its extent's `base`. An extent without a name reads as damaged;
+//! a gap that a restore has accepted is a skip batch instead. Repairing a backup can change the number and levels of the
+//! extents in an index.
 
 use std::ops::Range;
 

@@ -1,7 +1,6 @@
-//! Checks that cache, counter, group and commit records match the examples in `docs/reference/log-format.md`.
+//! Checks that cache, counter, group and commit records match worked examples and the golden files.
 
 use std::num::NonZeroU64;
-use std::path::Path;
 
 use bytes::Bytes;
 use felix_shardcore::projection::cache::expiry::Expiry;
@@ -16,19 +15,24 @@ use felix_shardcore::projection::group::record::{self, Change, Setting};
 use felix_wire::client::WriteTag;
 use felix_wire::id::Offset;
 
-/// The bytes of the page's examples, in order. The first is a batch.
-fn examples() -> Vec<Bytes> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/log-format.md");
-    let page = std::fs::read_to_string(page).expect("the page");
-    let blocks = page.split("```hex").skip(1).map(|rest| rest.split("```").next().unwrap_or_default());
-    let byte = |text: &str| u8::from_str_radix(text, 16).expect("two hexadecimal digits");
-    blocks.map(|block| block.split_whitespace().map(byte).collect()).collect()
-}
+const EXAMPLES: [&str; 4] = [
+    // A put of `felix` = `log` with an expiry.
+    "01 01 05 00 00 68 e5 cf 8b 01 00 00 66 65 6c 69 78 6c 6f 67",
+    // An add of -1 that gives 41.
+    "01 01 05 00 ff ff ff ff ff ff ff ff 29 00 00 00 00 00 00 00 66 65 6c 69 78",
+    // The group `workers` settles records 41 and 42, and has attempted 43 twice.
+    "01 01 07 77 6f 72 6b 65 72 73 03 29 00 00 00 00 00 00 00 02 00 00 00 00 00 00 00
+     04 2b 00 00 00 00 00 00 00 02 00 00 00 00 00 00 00",
+    // A commit of the event `paid`, which sets `state` = `open` and deletes `cart`.
+    "01 01 04 00 00 00 02 00 00 00 70 61 69 64 01 05 00 04 00 00 00 73 74 61 74 65 6f 70 65 6e
+     02 04 00 63 61 72 74",
+];
 
 #[test]
-fn the_examples_of_the_page_are_the_records_that_it_says() {
-    let examples = examples();
-    let [_, cache, counter, group, commit] = examples.as_slice() else { panic!("five examples") };
+fn each_kind_of_record_has_the_documented_bytes() {
+    let byte = |text: &str| u8::from_str_radix(text, 16).expect("two hexadecimal digits");
+    let [cache, counter, group, commit] =
+        &EXAMPLES.map(|example| example.split_whitespace().map(byte).collect::<Bytes>());
     let put =
         CacheRecord::Put { key: b"felix", value: b"log", expiry: Expiry::from_millis(1_700_000_000_000) };
     let mut bytes = Vec::new();

@@ -2,6 +2,17 @@
 //! Owns: the envelope. It is a binary message with an empty head, whose tail is one ordinary frame in which every record is
 //! an [`Entry`] instead of a bare value.
 //! Invariants: decoding validates every entry; envelopes do not nest.
+//!
+//! The inner frame is a binary publish, `publish_if`, an event batch, `group_records` or `stream_records`. Acks are
+//! unchanged. A broker annotates only batches and pages that contain metadata.
+//!
+//! A malformed entry, an entry with a publisher, or any annotated publish before the cluster has enabled metadata gets
+//! `invalid_request`. The routing key of a publish frame only selects the shard; it is never stored.
+//!
+//! Other clients receive only values, with null as empty. They also get the publisher on events if they offered the flag
+//! `0x2000`, on group records if they offered `GROUP_PUBLISHER`, and on `stream_records` if they offered either. A broker
+//! that records publishers returns `limit_exceeded` if the token's subject exceeds 255 bytes, or if adding it to each record
+//! takes the batch over 16 MiB.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::{BufMut, Bytes, BytesMut};

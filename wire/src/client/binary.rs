@@ -6,6 +6,9 @@
 //! Invariants: a head is verified before it is read, with limits proportional to its size; every byte of a frame
 //! belongs to the head or the tail; a decoded message survives a round trip.
 //! Not here: who may be sent this form (the session and the client negotiate it).
+//!
+//! Watches have no binary form. A response uses the form of its request, or JSON if the schema cannot express it. A damaged
+//! head, an unknown kind or unaccounted trailing bytes are `malformed`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 mod answer;

@@ -1,6 +1,17 @@
 //! One record with its metadata, laid out the same in frames, rings and version 2 batches. Scope: values.
-//! Owns: the layout (`docs/reference/log-format.md`): an attribute byte, the fields that it announces, then the value.
+//! Owns: the layout: an attribute byte, the fields that it announces, then the value.
 //! Invariants: null differs from empty; headers keep their order and duplicates; no input panics.
+//!
+//! | Bit | Field | Layout, little-endian |
+//! |---|---|---|
+//! | 0 | Event time | The producer's timestamp (8) |
+//! | 1 | Key | Length (4), bytes |
+//! | 2 | Headers | Total length (4); per header: name length (4), name, value length (4), value |
+//! | 3 | Publisher | Length (4), the subject of the publisher's token |
+//! | 4 | Null value | No field, and no value follows |
+//!
+//! A header value of length 0xffffffff is null. A log may mix bare and annotated batches. The time in a stored record's
+//! header is still the append time, which retention uses.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::{BufMut, Bytes};

@@ -1,6 +1,10 @@
 //! The conditional publishes of an exclusive writer, behind `Features::EXCLUSIVE_WRITER`. Scope: functions.
 //! Owns: their layout, a binary message: the mark (4), writer (8), request id (8), expected offset (8), shard (4), tenant,
 //! namespace and stream (each with a u16 length), record count (4), and a run of entries.
+//!
+//! The writer is a random number. An empty batch claims the shard for that writer and returns the next offset. A batch is
+//! appended only if it directly follows the writer's claim or previous batch, and otherwise gets `offset_mismatch`. Another
+//! claim, another publish or a new leader therefore ends a claim. The shard remembers the records' ids without checking them.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::borrow::Cow;

@@ -1,4 +1,13 @@
 //! Measuring and trimming one shard of a stream, behind `Features::STREAM_EXTENT`.
+//!
+//! These requests go to the shard's leader, and also work on in-memory streams.
+//!
+//! `shard_stats` needs permission to subscribe or manage. One request reads about 4 MiB of the log at most, so repeat it
+//! from `next_offset` until that reaches `end` or `tail`. `remaining_records` is an upper bound.
+//!
+//! `stream_trim` needs permission to manage. `stream_trimmed` is sent when a majority has synced a start with no record
+//! left below `before`. The start stays below `before` if only unused offsets lie between them. An offset past the end
+//! gets `invalid_request`. A trim whose outcome is unknown can be repeated.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,13 @@
 //! Members of a consumer group and the shards that are leased to them: private messages behind
 //! `Features::GROUP_LEASES`. One group of one stream per request, sent to the leader of shard 0 of the stream.
+//!
+//! `group_members` needs permission to manage the group, and the others to consume it. `group_leave` gets `cache_ok`. A term
+//! is 1,000 to 600,000 ms. A heartbeat renews the leases, then waits for a new `version`. A lease marked `give_back` is not
+//! renewed: the member stops polling, settles its claims and lists it in `released`.
+//!
+//! Polls and settlements carry `lease`. Rejections have the code `stale_claim` and the reason `stale_lease` (a newer lease
+//! has polled, or this one cannot have been issued yet), `unknown_member` (join again) or `member_replaced` (another
+//! instance joined).
 
 use std::borrow::Cow;
 

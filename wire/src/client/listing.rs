@@ -1,5 +1,10 @@
 //! Paged listings of groups and keys: private messages behind `Features::LISTINGS`. One shard per request, sent to its
 //! leader.
+//!
+//! A page has up to 100 groups, and only those that the client may manage. Their lag excludes unused offsets.
+//!
+//! `key_list` needs read permission on the whole prefix, and a page has 0 to 1,000 keys. A key that exists throughout
+//! appears once. After a broker restart the cursor gets `invalid_request`.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,15 @@
 //! JSON publishes, their responses, and the declaration of a shard count. Payloads of a batch are decoded straight into
 //! one record run.
 //! Not here: the binary forms (`publish_frame`, `publish_ack`).
+//!
+//! Deduplication ids need `Features::QUEUES`, and are refused until the cluster has enabled the fleet feature `queues`.
+//! `counter_add` and `commit` take a base64 `id` in their JSON form. The response to a repeat has `duplicate: true`, and the
+//! repeat uses no sequence number.
+//!
+//! A record's id is its last `felix-id` header. A batch with duplicates is acknowledged by the JSON message
+//! `publish_duplicates`, with `request_id` and `duplicates: {base, records: [{index, offset}]}`. The other records start at
+//! `base`. If `base` is null, nothing was stored and the shard still expects the batch's sequence number. An `offset` is null
+//! if the id expired between two attempts.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,7 @@
-//! How a Kafka consumer group is stored in its tenant's groups cache (`docs/reference/log-format.md`). Scope: values.
+//! How a Kafka consumer group is stored in its tenant's groups cache. Scope: values.
+//!
+//! A group is two JSON values, each with a TTL of 7 days: its offsets, and under `<login namespace>/members/<group id>` its
+//! last completed generation, with the protocol, the leader, and each member's subscription and assignment.
 
 use std::collections::BTreeMap;
 

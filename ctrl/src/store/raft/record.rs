@@ -1,5 +1,9 @@
 //! How Raft state is stored. The encoding is ours, so that upgrading openraft cannot change it.
 //! A line is 16 hex digits of the SHA-256 of its JSON, a space, and that JSON.
+//!
+//! The file `log` has a `header` with the format (1) and member id, then one record a line: `vote`, `blank`, `commit`,
+//! `members`, `truncated` or `purged`. The file `snapshot` has the last entry and the members, then every row in the backup
+//! format, which has its own checksum. A member takes a snapshot after 10,000 entries or 32 MiB.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,19 @@
 //! The records of a cache log. Scope: values.
-//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 put, 2 delete, 3 copy), key length (2); the expiry (8)
-//! for a put, or expiry (8) and version (8) for a copy; the key; then the value, to the end of the payload.
-//! Kinds 4 and 5 are tags, which precede a put and a delete. Kind 6 restates a receipt.
+//! Owns: the layout: version 1 (1), the kind (1), and the fields below.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes, less its tag.
 //! Not here: what a record does to the cache (`super`).
+//!
+//! | Kind | Fields |
+//! |---|---|
+//! | 1 put | key length (2), expiry or 0 (8), key, value |
+//! | 2 delete | key length (2), key |
+//! | 3 compacted copy | key length (2), expiry (8), original offset (8), key, value |
+//! | 4 tagged put | writer (8), sequence (8), a whole payload of kind 1 |
+//! | 5 tagged delete | writer (8), sequence (8), offset of the value that it returned (8), a whole payload of kind 2 |
+//! | 6 receipt | applied (1), writer (8), sequence (8), the key's version (8), time (8), the value that a delete returned |
+//!
+//! In tags and receipts, a missing offset is all ones, and writer 0 means that receipts were evicted. Kinds 4 to 6 need the
+//! fleet feature `queues`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::client::WriteTag;

@@ -1,10 +1,19 @@
 //! The records of a counter log. Scope: values.
-//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers, 5 delete),
-//! then for an add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for
-//! producers: their snapshot; for each answer: the offset of its add (8), sum (8); for a delete: key length (2), key.
-//! Kind 6 is an add followed by its id's fingerprint (16), and kind 7 is a list of stored ids.
+//! Owns: the layout: version 1 (1), the kind (1), and the fields below.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
-//! Not here: the snapshot of producers (`producer::snapshot`).
+//! Not here: the snapshot of producers (`producer::snapshot`), fingerprints and stored ids (`dedup`).
+//!
+//! | Kind | Fields |
+//! |---|---|
+//! | 1 add | key length (2), signed delta (8), new sum (8), key |
+//! | 2 checkpoint | key length (2), sum (8), key |
+//! | 3 producers | a snapshot of producer state |
+//! | 4 responses | offset (8) and sum (8) of up to 16,384 idempotent adds |
+//! | 5 delete | key length (2), key |
+//! | 6 add with an id | the fields of kind 1, fingerprint (16) |
+//! | 7 ids | up to 8,192 stored ids |
+//!
+//! Kinds 6 and 7 need the fleet feature `queues`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::Offset;

@@ -2,6 +2,9 @@
 //! Scope: one [`IdWindow`] per stream shard, and one per shard of counters.
 //! Invariants: ids are forgotten oldest first; an empty window allocates nothing.
 //! Not here: how long and how many ids are kept (`host::dedup`).
+//!
+//! A *fingerprint* is the 128-bit SipHash-1-3 of an id, with a key of zero. For an add, the input starts with the key's
+//! length (4) and the key. A *stored id* is a fingerprint (16), the offset or sum (8) and the time (8).
 
 mod records;
 #[cfg(test)]

@@ -1,8 +1,21 @@
 //! The records of a group log. Scope: values.
-//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind 1, length of the group's name (1), the name, then changes of 17
-//! bytes: code (1), offset (8), count (8). Kind 2 packs the same changes, so that a large snapshot fits one batch.
+//! Owns: the layout: version 1, kind 1, length of the group's name (1), the name, then changes of 17 bytes: code (1),
+//! offset (8), number (8). Kind 2 packs the same changes, so that a large snapshot fits one batch: it has shortest LEB128
+//! numbers, and each offset is its wrapping distance from the previous one.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`durable`).
+//!
+//! The codes are 1 delete the group, 2 set its position, 3 settle, 4 set attempts, 5 dead-letter, 6 discard, 7
+//! redrive and 8 set the shard's start. The number is a record count for 3, 5 and 6, and the attempt count for 4. Replaying
+//! code 8 counts a group's losses, and compaction preserves the totals as a leading sequence of codes 2, 5 and 8.
+//!
+//! Kind 2 and three more codes need the fleet feature `queues`:
+//!
+//! | Code | Offset field | Number |
+//! |---|---|---|
+//! | 9 due | A nacked record | Its due time, on the clock of cache logs; 1 for no delay. Code 4 erases it |
+//! | 10 worker | A worker's id | The milliseconds that a new leader waits for it; 0 removes it |
+//! | 11 setting | 1 ordered, 2 block on dead letter, 3 attempts, 4 visibility, 5 backoff, 6 longest backoff | The value, with times in milliseconds; all bits set for the default |
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::client::group::details::GroupOptions;

@@ -1,4 +1,7 @@
-//! Cluster-backup format 1, as `docs/reference/log-format.md` describes it.
+//! Cluster-backup format 1: the JSON of [`Snapshot`] and [`Contents`], and the entries of caches.
+//!
+//! An entry is a kind byte and a key. Kind 0 continues with an expiry (u64 milliseconds since 1970, or 0) and a value, and
+//! kind 1 with a counter's sum (i64). Keys and values follow their length (u32). Integers are little-endian.
 
 use std::collections::BTreeMap;
 
