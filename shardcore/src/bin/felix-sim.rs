@@ -20,8 +20,16 @@ static UNHEALTHY: AtomicU64 = AtomicU64::new(0);
 #[derive(Parser)]
 #[command(about = "Simulates brokers, their clients and a bad network from one seed")]
 struct Args {
-    /// Seeds to run, from..to. Ranges from 500000 on add workloads and faults; see docs/internals/testing.md.
-    #[arg(long, default_value = "0..1000", value_parser = range)]
+    /// Seeds to run, from..to. Higher ranges add workloads and faults.
+    ///
+    ///  500000..600000   repeated writes
+    ///  600000..700000   a work queue without disk faults (--asks, or --cluster for odd seeds)
+    ///  700000..800000   a compacted stream (--durable or --cluster)
+    /// 1000000..2000000  mixed sizes, long pauses, clock steps and many restarts
+    /// 2000000..3000000  moves between cores
+    /// 3000000..4000000  also moves and faults of volumes
+    /// 4000000..         a stream that gains shards
+    #[arg(long, default_value = "0..1000", value_parser = range, verbatim_doc_comment)]
     seeds: Range<u64>,
     /// Replay one seed and print its plan and final events.
     #[arg(long)]
