@@ -1,6 +1,10 @@
 //! Lets a leader with `leader` consistency reuse a confirmation round for a short time.
 //! Invariants: a lease is counted from before its round was sent; a successor that has not heard from the holder waits
 //! longer than any lease after it has fenced a majority.
+//!
+//! A lease lasts 1 s from the start of a round that a majority confirmed while in sync. A new leader that has heard from
+//! neither its predecessor nor every voter waits 1.25 s after fencing. It also skips past the highest ceiling, because the
+//! predecessor may have acknowledged offsets that no follower has.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! The leader's side of its session with one member.
 //! Invariants: a session number is never used twice in a term; a peer counts only with the replica id that a set lists.
+//!
+//! An idle shard sends nothing; a new commit offset travels with the next batch, or alone after 20 ms. If retention overtakes
+//! a member, it restarts from the leader's oldest record. After a trim, that record may lie inside a batch, and the leader
+//! sends only the rest of the batch.
 
 use std::time::Duration;
 

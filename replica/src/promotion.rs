@@ -1,5 +1,10 @@
 //! Brings a new leader's logs up to date before its term starts.
 //! Invariants: each log is copied from the best of an intact majority or, failing that, the best of all voters.
+//!
+//! If a majority has lost power, no intact majority exists: promotion then waits for every voter, and the leader skips to the
+//! highest ceiling so that no offset is reused. If a voter never returns, `felix shard promote` makes the survivor with the
+//! best logs the only voter. When another survivor has the better one of the two logs, both become voters, and the leader
+//! copies that log as in any promotion.
 
 use felix_wire::id::{NodeId, Offset};
 

@@ -5,6 +5,10 @@
 //! ready; no wakeup is lost; a panic ends the core and is reported by [`CoreJoin::join`] (release builds abort the
 //! process instead).
 //! Not here: what a turn does, and in which order cores are stopped.
+//!
+//! `glommio-ng`, glommio's community fork, starts and pins the cores; it compiles no C, and glommio 0.9 does not build with
+//! glibc 2.43. Cores do not sleep in its reactor, which rearms preemption timers and issues a process-wide `membarrier` for
+//! every sleep. A plain thread replaces it where io_uring or locked memory is lacking.
 
 mod buffers;
 mod poller;

@@ -100,7 +100,8 @@ impl Features {
         EXCLUSIVE_WRITER = (0, 0x0000_2000);
         /// Private, brokers only: the cluster has enabled the fleet feature `queues`.
         QUEUES_ENABLED = (0, 0x0000_4000);
-        /// Private: group settings, reasserted claims, delays, deduplication ids and idempotent cache writes.
+        /// Private: group settings, reasserted claims, delays, deduplication ids and idempotent cache writes. It adds the
+        /// extensions `group_claims` and `group_details`, and `holder` on `group_poll`.
         QUEUES = (0, 0x0000_8000);
         /// Private, clients only: a stream may go unread whatever the sizes of its QUIC frames, so the broker need not
         /// split them.
@@ -109,31 +110,34 @@ impl Features {
         RECORD_METADATA = (0, 0x0002_0000);
         /// Private, brokers only: the cluster has enabled metadata, so annotated publishes are accepted.
         METADATA_ENABLED = (0, 0x0004_0000);
-        /// Private: serves `counter_delete`.
+        /// Private: serves `counter_delete`, with the fields of `counter_get`. Its `counter_value` has the last sum.
         COUNTER_DELETE = (0, 0x0008_0000);
         /// Private: `cores` and `core` in `auth_ok`, `core` in `shard_owners_view` entries.
         CORE_HINTS = (0, 0x0100_0000);
-        /// Private: events of in-memory streams carry offsets, `subscribed` carries `boot`, `stream_shards_view`
-        /// carries `durable`.
+        /// Private: events of in-memory streams carry offsets, which restart when `boot` in `subscribed` changes. It also
+        /// adds `durable` to `stream_shards_view`, and `incarnation` to `subscribed` and `cache_watch_started`.
         POSITIONS = (0, 0x0200_0000);
         /// Private: the requests of one stream are answered in the order they were read, so that many may be in flight.
+        /// An `error` belongs to the oldest request. Publish acks are ordered separately.
         ORDERED_ANSWERS = (0, 0x0400_0000);
-        /// Private: serves `producer_id` and `sequence` on `counter_add` and `commit`.
+        /// Private: serves `producer_id` and `sequence` on `counter_add` and `commit`. A bad sequence gets `publish_refused`.
         NUMBERED_WRITES = (0, 0x0800_0000);
         /// Private: reads frames with the flags `Flags::BINARY_MESSAGE`, and answers a request in the form it came in.
         BINARY_MESSAGES = (0, 0x1000_0000);
         /// Private: serves `group_join`, `group_heartbeat`, `group_leave`, `group_members`, and `lease` on polls and
         /// settlements.
         GROUP_LEASES = (0, 0x2000_0000);
-        /// Private: serves the extension `group_status` and stream names with an incarnation in group requests.
+        /// Private: serves the extension `group_status` and `name@incarnation` as the stream of a group request.
         GROUP_STATUS = (0, 0x0010_0000);
         /// Private: `stream_read` returns a record that is too large for JSON as a binary `group_records` page.
         LARGE_READS = (0, 0x0020_0000);
         /// Private: serves `shard_stats` and `stream_trim`.
         STREAM_EXTENT = (0, 0x0040_0000);
         /// Private: `growth` in `stream_shards_view`. A client that offers it follows a stream that gains shards.
+        /// The subscriptions of other clients end with `stale_width`.
         SHARD_GROWTH = (0, 0x0080_0000);
-        /// Private: serves `count` on `group_ack`.
+        /// Private: serves `count` on `group_ack`, which atomically acks up to 1,000 consecutive records and ignores those
+        /// that are already settled.
         GROUP_RANGES = (0, 0x4000_0000);
         /// Private: serves `group_list` and `key_list`.
         LISTINGS = (0, 0x8000_0000);

@@ -1,4 +1,14 @@
 //! The campaigns that are compiled into the binary. Scope: plain values.
+//!
+//! The published settings correspond to ours as follows:
+//!
+//! - The campaigns set `fsync` and `mtu_upper_bound`.
+//! - They raise `publish_queue_wait_ms` to a minute. The published load keeps up to a gigabyte in flight, and a broker with
+//!   slower drives would otherwise refuse some of it.
+//! - `FELIX_ACK_ON_COMMIT=1` and `FELIX_STORAGE_IO_URING=1` are always on, and `FELIX_PUB_INGRESS_WAIT=1` is
+//!   `shed = false`.
+//! - `cores` replaces `FELIX_QUIC_LISTENERS` and `FELIX_IO_RUNTIME_THREADS`.
+//! - `FELIX_PUB_SHARD_STREAMS` has no equivalent; each publisher in these files has one QUIC stream.
 
 use toml::{Table, Value};
 

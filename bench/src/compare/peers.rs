@@ -1,6 +1,9 @@
 //! `peers`: the broker against NATS, Redis and the sink.
 //! Invariants: each trial starts its own server. A peer is compared with the broker whose ack promises at least as much.
 //! A system that is missing, failed or was not clean has a reason instead of figures.
+//!
+//! Before a peer's trial the benchmark writes to up to 1 GiB of memory and frees it, because a hypervisor may have taken idle
+//! pages back, which would slow a peer that writes to the page cache.
 
 use serde_json::{Value, json};
 

@@ -6,6 +6,9 @@
 //! Reading the rows: `two-cores` and `wrong-core` share a CPU with the load, so only their CPU time is meaningful.
 //! `readers-*-send` compare with `sink --relay`, which forwards without copying. `latency-beside` loads broker and sink
 //! at half the broker's measured rate. `idle-memory` is a fresh broker's growth over 1,000 authenticated connections.
+//!
+//! A host that throttles a virtual machine pauses all of it, which dominates `commit-tail`. To avoid that, give `--cpu` and
+//! `--server-cpu` the same CPU.
 
 use super::arm::Figure::{BytesPerSecond, CostPerByte, CostPerRecord, P50, P99, RecordsPerSecond};
 use super::arm::{Arm, Figure, Server};

@@ -2,6 +2,18 @@
 //! Owns: the rules with their bounds, and the table of verdicts.
 //! Invariants: a rule that cannot be judged is reported and does not pass; only the observations decide.
 //! Not here: collecting observations (`sample`, `tally`), what the load was (`steady`, `churn`, `slow`, `overload`).
+//!
+//! A run passes if:
+//!
+//! - every acknowledged record and change arrives once, in order and intact;
+//! - memory late in the run is within 1% plus 8 MiB of the first three cycles, with two extra cycles to confirm any growth;
+//! - descriptors, threads, gauges and locked memory (other than the indexes of existing segments) return to their earlier
+//!   levels;
+//! - overload keeps 80% of goodput, and refusals arrive within 100 ms of `publish_queue_wait_ms`;
+//! - idle p99 latency returns to three times its baseline, or 20 ms, within 5 s.
+//!
+//! The last two rules use the best cycle, because other processes disturb timing. Then come 20 restarts and kills, which
+//! must lose or dead-letter no record. Builds with `--profile ci` also step the broker's clock.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -1,6 +1,14 @@
 //! Takes the next step for a shard whose leader is serving: promotes learners, changes voters, and prepares handovers.
 //! Invariants: one voter change runs at a time, and never changes the leader's vote; a replica gets a vote only when it is
 //! in sync; a change ends only after both sets hold everything and have stored it.
+//!
+//! 1. **Copy.** The new replica joins as a learner and fetches pages.
+//! 2. **Join.** Once it is in sync, the assignment lists the next voters too, and a majority means one of each set.
+//! 3. **Switch.** The next voters replace the old ones when a majority of each set holds everything committed and has
+//!    stored both lists on disk. A restored catalog recovers the voters from those files.
+//! 4. **Hand over.** If the leader is to change, it waits until its successor is under 100 ms behind, and then holds new
+//!    requests back for up to 1 s. When everything is committed and on the successor, the control plane starts a new term.
+//! 5. **Delete.** The control plane orders the old replica's deletion, and repeats the order until the broker confirms it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

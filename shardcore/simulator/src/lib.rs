@@ -3,6 +3,17 @@
 //! The machines are those of the broker; the driver around them (`broker`) stands in for `turn::run`, the admin thread and
 //! the mailboxes, and the clients speak real frames over the real QUIC machine.
 //! Not here: sockets, threads, glommio.
+//!
+//! A power loss drops or tears any unsynced sector or directory entry. In a third of the seeds, reads also fail, come up
+//! short or flip a bit. After the faults heal, the simulator checks that:
+//!
+//! - every shard accepts writes, and every acknowledged record that its `fsync` mode protects is at its offset;
+//! - each key's and counter's history is linearizable, including expiry and cache deletion;
+//! - watches saw every change in order;
+//! - groups never redelivered an acked record or shared a claim, and finished every record;
+//! - commit state matches the log.
+//!
+//! With `--cluster`, it also checks the replication invariants after every step, and that replicas agree within 5 s of healing.
 
 // A workspace build unifies features, so this crate must not enable `sim` in the others unless it was asked to.
 #![cfg(feature = "sim")]

@@ -3,6 +3,9 @@
 //! Invariants: it shares only lanes with the cores and channels with the admin thread, so a slow store delays neither; each
 //! read of a core gets exactly one response.
 //! Not here: the cores' side (`host::tier`), the control plane (`node::tier`).
+//!
+//! The catalog records that manifests exist, so a missing one is an error rather than an empty history. Until a new leader
+//! has the manifest it treats the shard's start as 0, so no reader skips history.
 
 mod archive;
 mod backup;

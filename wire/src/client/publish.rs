@@ -10,6 +10,12 @@
 //! `publish_duplicates`, with `request_id` and `duplicates: {base, records: [{index, offset}]}`. The other records start at
 //! `base`. If `base` is null, nothing was stored and the shard still expects the batch's sequence number. An `offset` is null
 //! if the id expired between two attempts.
+//!
+//! A keyed publish is routed by the count in `publish_width`. If the stream has gained shards since, a retry that the old
+//! shard has stored is acknowledged, and anything else gets `stale_width`. The reason `shards_added` proves that no attempt
+//! was stored, so the client may send those records to another shard.
+//!
+//! An idempotent publish to an in-memory stream gets `invalid_request` with the reason `not_durable`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,9 @@
 //! Requests about brokers, shard counts and shard owners.
+//!
+//! After `{"type":"extension","name":"watch_leaders"}`, the broker sends the same message back at once, and again whenever a
+//! broker or a shard's leader changes, until the client finishes the stream. The client then repeats `topology` and
+//! `shard_owners`. A connection has one such stream. A lone broker gives no address in `shard_owners`, and to a client with
+//! `POSITIONS` it names no node in either reply.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,19 @@
-//! Adding shards to a stream. `docs/internals/replication.md` describes the steps.
+//! Adding shards to a stream.
+//!
+//! With jump-hash routing, a key either stays or moves to a new shard. Each step is a conditional write to the stream's row,
+//! and brokers' load reports drive the next, so a new control plane resumes.
+//!
+//! 1. **Placing.** The count rises and the new shards start, but clients still route by the old count.
+//! 2. **Switching.** Once every shard serves, clients see the new count. An old shard refuses publishes that were routed by
+//!    fewer shards. When those that it has accepted are committed, its leader reports its end as the *boundary*. New shards
+//!    hold their publishes back.
+//! 3. **Done.** The catalog has a boundary from the current leader of every old shard, and the new shards open.
+//!
+//! From the switch on, every assignment carries the new count, so a later leader refuses whatever an earlier one did, even
+//! before it has read the stream's row. The boundary therefore needs no record in the log.
+//!
+//! A publisher first retries its frames in doubt at the old shard, which either has them or proves that it has not, and then
+//! reroutes the rest in order. A reader starts a new shard once it has passed the boundary in every older one.
 
 use serde::{Deserialize, Serialize};
 

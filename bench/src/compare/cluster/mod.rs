@@ -1,6 +1,19 @@
 //! Measures three brokers against the cluster's targets. Scope: one run.
 //! Invariants: every round starts fresh servers and measures both sides of each ratio. All servers share one CPU and
 //! sync before they acknowledge. A case that fails is reported and does not stop the others.
+//!
+//! | Case | Method |
+//! |---|---|
+//! | `latency` | One 256 B record in flight, to a quorum shard and to a single broker |
+//! | `bulk` | The same with the default shape, counting each broker's CPU; then the single broker at the quorum rate |
+//! | `forward` | The default shape, sent to the leader and to another broker, with and without replication |
+//! | `failover` | Kill a broker while the SDK keeps one record in flight on each of 900 shards; 100 more are idle |
+//! | `stall` | Under that load, suspend a broker for 1.5 s, then for 50 ms in every 100 ms, and count promotions |
+//! | `catch-up` | Restart a follower that missed 3 s of bulk load, and resume the load |
+//! | `rebuild` | The same, but wipe the follower. Its traffic is compared with that of the follower that stayed up |
+//! | `handover` | Send SIGTERM under the `failover` load on 100 shards, and take the slowest ack of each shard that moves |
+//! | `idle` | Create 4,096 empty quorum shards and watch the brokers |
+//! | `nats` | One quorum shard against a three-server JetStream R3 stream with `sync_interval: always` |
 
 mod brokers;
 mod faults;

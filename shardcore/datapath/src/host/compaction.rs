@@ -2,6 +2,9 @@
 //! Invariants: together the logs copy at most the configured rate, or four times that when one is far too long; a turn
 //! takes one copying step, after client work.
 //! Not here: what a step does (`shard`).
+//!
+//! If a pass copied more than seven eighths of a log, the next waits until it has grown by half. On a nearly full volume,
+//! compaction may use half of the `disk_low` reserve.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! Invariants: requests pass the same access checks, quotas, lanes and hosts as native ones, and are never forwarded to
 //! another broker.
 //! Not here: the codec (`felix_wire::kafka`), sockets and TLS (`felix_runtime::tcp`).
+//!
+//! A client opens one connection per broker, so most batches cross cores; advertising each core as a broker would multiply its
+//! connections. Each completed generation of a consumer group is stored, so a failover needs no rebalance.
 
 mod calls;
 mod configs;

@@ -1,4 +1,15 @@
 //! The first frame of every link, and the frames of a replication link. Scope: values.
+//!
+//! Each end first sends `Hello` with its range of versions, the link's purpose, its node id, core and process id, and the
+//! process id that it expects. The only version is 3. The node id must match the certificate, and the process must be the
+//! one registered with the control plane. If both ends dial at once, the connection from the lower node id stays.
+//!
+//! | Close code | Meaning |
+//! |---|---|
+//! | 0 | The connection is unneeded or a duplicate, or the registration is not known yet |
+//! | 1 | No reply to pings, or too large a backlog |
+//! | 2 | Wrong certificate, no common version, or a malformed frame; the reason text says which |
+//! | 3 | The expected process is stopping or has been replaced |
 
 use felix_logstore::id::ShardKey;
 use felix_replica::Message;

@@ -1,5 +1,12 @@
 //! One link, across its connections: when to dial, and whether the peer is alive. Scope: one per link.
 //! Invariants: silence is counted in our own pings rather than in time, so a pause of this core suspects nobody.
+//!
+//! | State of the peer | Evidence | Detected in |
+//! |---|---|---|
+//! | Dead | An ICMP "port unreachable" error and then another, or two ping intervals of silence; a goodbye; a reply from a newer process | About 200 ms |
+//! | Silent | No reply to pings: a partition in either direction, a long pause, or a kill where ICMP is filtered | 2 s |
+//!
+//! Linux sends a host six ICMP errors and then one a second, so a core that gets one shares it with the others.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //! Invariants: a duplicate is reported only after its original is committed; a producer's sequence number covers the
 //! records that are stored, so a batch of only duplicates uses none.
 //! Not here: finding the duplicates (`projection::dedup`).
+//!
+//! Duplicates are removed before the sequence number is checked. After a batch of only duplicates, the client renumbers its
+//! later batches.
 
 use felix_wire::client::Duplicates;
 use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};

@@ -2,6 +2,10 @@
 //! Owns: the backlog of each snapshot, which is the bytes of the log that a restart would replay after it.
 //! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
 //! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `records`), pacing a core (`host::timers`).
+//!
+//! A shard with at least 128 KiB of new records saves a snapshot after 2 seconds or 32 MiB, and at shutdown. Large snapshots
+//! are saved less often, and a core saves at most 40 per second. No snapshot is kept that would exceed 64 MiB or a third
+//! of its log.
 
 use std::time::Duration;
 

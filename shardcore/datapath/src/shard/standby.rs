@@ -2,6 +2,9 @@
 //! Scope: one per projection of a replica that is not serving. Owns: the projection, and batches not yet applied to it.
 //! Invariants: only committed batches are applied, so nothing is ever undone; after any failure it goes cold, and a new
 //! leader loads that projection from the log as it would after a restart.
+//!
+//! A new leader reads cache values from the log on first use, and loads the state of atomic commits from a snapshot. When keys
+//! exceed `key_memory_percent`, followers drop theirs first.
 
 use std::collections::VecDeque;
 

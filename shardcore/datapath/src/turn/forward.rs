@@ -2,6 +2,9 @@
 //! Invariants: a publish travels one hop and is resent only if it was handed back, so each shard's order holds; a forward
 //! holds credit until its reply; if the link fails first, its outcome is unknown.
 //! Not here: the links (`peer`), waiting for a link or for credit (`publishes`, `pending`).
+//!
+//! If the shard has moved, the old owner hands a publish back, but passes a cache or counter request on to the new owner.
+//! A link carries up to 4,096 forwards or 32 MiB at a time, and one shard may use a quarter of that.
 
 mod frame;
 mod inbound;

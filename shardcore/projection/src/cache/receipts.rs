@@ -1,6 +1,10 @@
 //! Each recent writer's last write, so that a retry gets the first result. Scope: one [`Receipts`] per cache shard.
 //! Invariants: every receipt can be rebuilt from the log, because compaction restates it before removing its record; a
 //! retry is never applied while its receipt may have been evicted.
+//!
+//! Cache writes carry a tag in the record rather than a producer in the batch header, so they still share batches. A receipt
+//! is kept for five minutes, and compaction restates it along with any value that a delete returned. A retry whose
+//! condition fails also logs a receipt, because an earlier attempt may still arrive.
 
 use std::collections::VecDeque;
 use std::ops::Range;

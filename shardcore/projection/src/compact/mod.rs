@@ -3,6 +3,9 @@
 //! Invariants: a record is removed only for a later one that is committed and durable here; a tombstone only after every
 //! replica has been free of its key's older records for the retention; no offset changes, and the last record stays.
 //! Not here: the files (`felix_logstore::engine`), pacing and agreeing with other replicas (`host::cleaner`).
+//!
+//! One pass covers up to 1.6 million keys, as keyed 128-bit hashes in about 50 MiB. A replica that was rolled back to before
+//! a removed tombstone is rebuilt.
 
 mod filter;
 mod schedule;

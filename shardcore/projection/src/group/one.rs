@@ -3,6 +3,10 @@
 //! Invariants: at most one consumer holds an unfinished record; no claim outlasts its deadline; redeliveries go before
 //! new records; the position passes a record only when it is finished.
 //! Not here: the records' bytes, the group log (`super`).
+//!
+//! A poll whose client has gone claims nothing. An attempt is recorded when a claim expires or is nacked, but not when a
+//! client returns a prefetched record unread. While the dead-letter list is full, exhausted records stay unsettled. Expired
+//! claims are not dead-lettered while the volume is full.
 
 mod backlog;
 mod holders;

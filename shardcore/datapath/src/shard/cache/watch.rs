@@ -4,6 +4,10 @@
 //! pull, so a client that does not read gets no more; watches read a few pages at a time, so that other reads do not
 //! wait behind them all.
 //! Not here: choosing the events (`projection::cache::watch`), writing them to streams (`turn::readers`).
+//!
+//! Watch queues share a quarter of a core's subscriber memory. If large values exceed that, the broker ends the largest
+//! watches and sends each a resume offset; a watch in the middle of a frame is reset with code 3. A watch also ends, with a
+//! reason, when its shard moves or is deleted, its token expires or its log is unreadable.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

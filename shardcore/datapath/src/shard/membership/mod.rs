@@ -4,6 +4,13 @@
 //! Invariants: numbers only increase, even across restarts, because they start from steady time; groups, members and
 //! bytes are bounded; a request is answered once.
 //! Not here: who may join (`session::lease`), fencing by leases (`projection::group`).
+//!
+//! To move a shard, the core asks the holder to release it and waits for at most the rest of the term. Clients count the term
+//! from before their heartbeat, so a lease always expires for the client first.
+//!
+//! Lease numbers are fencing tokens. Each shard remembers the highest number that has polled it, rejects lower ones and
+//! redelivers the claims that no worker lists. The numbers are not stored. Lower numbers after a restart are safe, because
+//! shards forget both lease numbers and claims.
 
 mod roster;
 #[cfg(test)]

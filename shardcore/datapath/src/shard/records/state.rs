@@ -4,6 +4,9 @@
 //! Invariants: a value is returned only after every settled commit has been applied; if the log is damaged, only keys
 //! put after the damage can be read.
 //! Not here: what a commit does to keys (`projection::commit`), commits in flight (`super`).
+//!
+//! The state is unloaded after ten idle minutes. If it exceeds its memory budget, state that nobody reads goes first; then
+//! the largest shard's state is unloaded and refused for 30 seconds.
 
 use std::time::Duration;
 

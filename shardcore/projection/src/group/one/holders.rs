@@ -2,6 +2,8 @@
 //! Owns: when each holder was last heard from, and which holders the group is waiting for.
 //! Invariants: a holder is logged before it gets a record; nothing is delivered while a holder is awaited, so its records
 //! neither run twice nor get overtaken; only a claim's own holder can update it.
+//!
+//! A holder lists its claims twice a second, and is removed when it has been idle for 3 s or silent for 8 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,6 +6,16 @@
 //! page written, including preallocated files, which costs seven times as much as a small durable publish itself.
 //! The test build has assertions and overflow checks, so a figure is comparable only with earlier values of itself.
 //! Not here: what a run is (`super`).
+//!
+//! When a ceiling fails, profile the failing case under callgrind. `FELIX_COST_CASE` is its index in `CEILINGS`,
+//! and `BINARY` is the path that the failure prints:
+//!
+//! ```text
+//! FELIX_COST_CASE=2 valgrind --tool=callgrind --callgrind-out-file=cost.out \
+//!   --toggle-collect='*cost::instructions::collected*' --zero-before='*::cost::measured*' \
+//!   BINARY a_publish_takes_no_more_instructions
+//! callgrind_annotate cost.out
+//! ```
 
 use std::fs;
 use std::path::Path;
