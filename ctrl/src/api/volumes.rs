@@ -46,8 +46,13 @@ async fn list(
 ) -> Result<Json<Page<VolumeView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     plane.supervise(|supervisor, now| {
-        let nodes = select(supervisor, params.get("node"))?;
-        Ok(page(nodes.iter().flat_map(|node_id| supervisor.volume_views(node_id, now)).collect()))
+        let mut items = Vec::new();
+        for node_id in select(supervisor, params.get("node"))? {
+            // An order may be newer than the broker's last report, which is when the supervisor learns of it.
+            supervisor.set_volume_queue(&node_id, plane.ledger.view(|tx| read(tx, &node_id))?);
+            items.extend(supervisor.volume_views(&node_id, now));
+        }
+        Ok(page(items))
     })?
 }
 
