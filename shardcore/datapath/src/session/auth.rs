@@ -170,6 +170,11 @@ impl Session {
             .for_each(|identity| identity.revoked |= identity.principal.is_revoked(keys));
     }
 
+    /// Whether an identity has been revoked, but `handle_timeout` has not ended it yet.
+    pub fn has_pending_revocation(&self) -> bool {
+        self.identities.iter().any(|identity| identity.revoked && !identity.expired)
+    }
+
     /// Whether a stream of this connection has authenticated for the tenant.
     pub fn has_tenant(&self, tenant: &str) -> bool {
         self.identities.iter().any(|identity| *identity.principal.tenant == *tenant)

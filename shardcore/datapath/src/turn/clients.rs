@@ -221,6 +221,11 @@ impl Clients {
         self.access.forget_all();
     }
 
+    /// Whether the next `sweep` will end a revoked identity.
+    pub fn has_pending_revocation(&self) -> bool {
+        self.sessions.values().any(Session::has_pending_revocation)
+    }
+
     /// Authenticates the streams that waited for keys or routes.
     pub fn retry_auth(&mut self, hosts: &mut Hosts, env: &Env) {
         let waiting: Vec<ConnKey> =

@@ -90,6 +90,10 @@ impl Core {
                 kafka.iter_mut().for_each(|kafka| kafka.apply_revocations(&keys));
                 clients.set_keys(keys);
                 clients.retry_auth(hosts, env);
+                // New streams are refused from now on, so open ones must end in this turn too.
+                if clients.has_pending_revocation() {
+                    self.next_sweep = None;
+                }
                 self.retry_forwards();
             }
             ToCore::Allowances(allowances) => {

@@ -26,6 +26,7 @@ use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::client::{
     AckMode, AckOutcome, Auth, Message, PublishAck, PublishHead, PublishWidth, encode_publish,
 };
+use felix_wire::control::{AuthSnapshot, TenantAuth};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameHeader, FrameReader};
@@ -567,6 +568,26 @@ fn nothing_is_published_under_a_token_that_ran_out() {
     assert_eq!(pair.ack(stream), (2, Some(ErrorCode::Unauthenticated)));
     pair.run(Duration::from_secs(3));
     assert!(matches!(&pair.closed, Some(CloseReason::Peer { .. })), "nobody is left on it");
+}
+
+#[test]
+fn a_revocation_stops_open_publishers_without_waiting_for_a_sweep() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let stream = pair.publisher();
+    for request in 1..=2 {
+        pair.write(stream, &publish(request, None, 10));
+        assert_eq!(pair.ack(stream), (request, None));
+    }
+    let revoked = TenantAuth { revoked: [("p".to_owned(), u64::MAX)].into(), ..TenantAuth::default() };
+    let tenants = [(TENANT.to_owned(), revoked)].into();
+    let keys = Keys {
+        version: 2,
+        tenants: Credentials::get().keys(2, pair.now, true).tenants.clone(),
+        auth: Arc::new(AuthSnapshot { version: 1, tenants, ..AuthSnapshot::default() }),
+    };
+    pair.core.handle_admin(pair.now, ToCore::Keys(Arc::new(keys)));
+    pair.write(stream, &publish(3, None, 10));
+    assert_eq!(pair.ack(stream), (3, Some(ErrorCode::Unauthenticated)));
 }
 
 #[test]
