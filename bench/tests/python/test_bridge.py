@@ -215,6 +215,21 @@ def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):
     assert bridge("status")[0]["state"] == "promoted" and bridge("verify")[0]["passed"]
 
 
+def test_a_promotion_names_the_missing_records_of_shards_that_no_agent_has_seen(eu, us):
+    stream = eu.stream()
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+    eu.run("stream", "set", stream, "--shards=3")
+    eu.run("pub", stream, "--key-column=1", stdin=lines(range(30)))
+    (promoted,) = bridge("promote")
+    saved = []
+    for position in promoted["missing_from"].split(","):
+        shard, offset = position.split("/")
+        saved += eu.out("sub", stream, f"--shard={shard}", f"--from={offset}", "--until-end").split()
+    assert (promoted["missing_records"], sorted(map(int, saved))) == (30, list(range(30)))
+
+
 def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
     stream = eu.stream()
     eu.run("pub", stream, stdin=lines(range(1, 10)))

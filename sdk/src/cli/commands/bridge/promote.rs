@@ -27,7 +27,7 @@ struct Promoted {
     /// If false, whatever was published after `source_seen_ms` may be missing too.
     source_reachable: bool,
     source_seen_ms: u64,
-    /// Where the missing records begin at the source, as for `felix sub --from`.
+    /// Where the missing records begin at the source, as `SHARD/OFFSET` for each of its shards.
     missing_from: String,
     groups: usize,
     warnings: Vec<String>,
@@ -151,7 +151,9 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
             "promoted, but {missing_records} records of the source were not copied"
         )));
     }
-    let positions = state.checkpoints.iter().enumerate().map(|(shard, at)| format!("{shard}/{}", at.source));
+    // Shards that the source gained after the last copy have no checkpoint.
+    let shards = state.checkpoints.len().max(state.lag.source_ends.len());
+    let positions = (0..).take(shards).map(|shard| format!("{shard}/{}", state.checkpoint(shard).source));
     let missing_from = Vec::from_iter(positions).join(",");
     if missing_records > 0 {
         warnings.push(format!("the missing records begin at the source's positions {missing_from}"));
