@@ -92,6 +92,11 @@ impl ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
 
+    /// This instance gives up a request that was waiting.
+    pub fn stopping() -> ApiError {
+        ApiError::not_ready("the control-plane instance is shutting down or is no longer active")
+    }
+
     /// An object store, or the brokers that have it, cannot be reached.
     pub fn store_unavailable(message: String) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message)

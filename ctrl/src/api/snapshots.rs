@@ -169,7 +169,7 @@ async fn run(
     let mut drain = plane.drain_signal();
     tokio::select! {
         outcome = plane.relay.run(None, store, key, StoreAction::Snapshot(action)) => Ok(outcome?),
-        _ = drain.wait_for(|draining| *draining) => Err(ApiError::not_ready("draining")),
+        _ = drain.wait_for(|draining| *draining) => Err(ApiError::stopping()),
     }
 }
 

@@ -157,7 +157,7 @@ impl Target {
         let mut drain = plane.drain_signal();
         let mut outcome = tokio::select! {
             outcome = plane.relay.run(node_id, &self.store, self.key.clone(), action) => outcome,
-            _ = drain.wait_for(|draining| *draining) => return Err(ApiError::not_ready("draining")),
+            _ = drain.wait_for(|draining| *draining) => return Err(ApiError::stopping()),
         };
         let messages: Vec<&mut String> = match &mut outcome {
             _ if self.sees_locations => Vec::new(),
