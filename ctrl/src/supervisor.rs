@@ -35,7 +35,7 @@ pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
 pub use self::storage::{Fault, Logs, Storage};
-pub use self::volume_moves::VolumeQueue;
+pub use self::volume_moves::{VolumeQueue, find_volume};
 use self::volumes::Trend;
 pub use self::volumes::{VolumeCondition, VolumeState};
 

@@ -108,6 +108,36 @@ def test_a_volume_can_take_shards_as_soon_as_it_is_undrained(tmp_path):
         cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a", "--wait")
 
 
+def test_a_drain_can_be_ended_before_its_broker_reports_again(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("tmpfs").run("stream", "create", "one", "--durable")
+        cluster.publish("one")
+        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-b", "--wait")
+        cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
+        cluster.nodes["broker-2"].kill()
+        cluster.run("volume", "undrain", "broker-2", "broker-2-a")
+        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a")
+        assert [os.path.basename(own["to"]) for own in cluster.json("volume", "moves")] == ["broker-2-a"]
+
+
+def test_a_restarted_control_plane_ends_a_drain_while_its_broker_is_down(tmp_path):
+    with Production(tmp_path) as cluster:
+        node = cluster.start(1).node("broker-1", f"--storage-dir={cluster.files}/a,{cluster.files}/b").start()
+
+        def states():
+            return [own["state"] for own in cluster.json("volume", "ls")]
+
+        until("both volumes are listed", states, WAIT_S)
+        cluster.run("volume", "drain", "broker-1", "a", "--wait")
+        node.kill()
+        cluster.instances[0].kill()
+        cluster.instances[0].start()
+        cluster.run("volume", "undrain", "broker-1", "a")
+        assert "give one of these paths" in cluster.run("volume", "undrain", "broker-1", "c", check=False).stderr
+        node.start()
+        until("the volumes are in use", lambda: states() in (["ok", "ok"], ["low", "low"]), WAIT_S)
+
+
 def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{Action, Object, Page, ShardRef};
+use felix_wire::control::{Action, NodeVolume, Object, Page, ShardRef};
 use felix_wire::storage::{
-    VolumeAction, VolumeMoveReason, VolumeMoveView, VolumeOrders, VolumeRequest, VolumeView,
+    VolumeAction, VolumeMoveReason, VolumeMoveView, VolumeOrders, VolumeRequest, VolumeSample, VolumeView,
 };
 
 use super::auth::Caller;
@@ -19,8 +19,9 @@ use super::request::Deferred;
 use crate::features::Feature;
 use crate::ledger::{Tx, WriteError};
 use crate::plane::Plane;
+use crate::registry::registered_volumes;
 use crate::store::StoreError;
-use crate::supervisor::{Supervisor, VolumeQueue};
+use crate::supervisor::{Supervisor, VolumeQueue, find_volume};
 use crate::{clock, events, row};
 
 const REPORT_WAIT: Duration = Duration::from_secs(4);
@@ -88,7 +89,7 @@ async fn order(
         ));
     }
     if let (Some(node_id), Some(shard)) = (&request.node_id, shard) {
-        await_report(&plane, |supervisor, now| supervisor.awaits_log(node_id, shard, now)).await?;
+        await_log(&plane, node_id, shard).await?;
     }
     for _ in 0..ATTEMPTS_MAX {
         let (shared, own) = (Arc::clone(&plane), request.clone());
@@ -107,26 +108,16 @@ async fn order(
             Ok::<_, WriteError>(written)
         });
         if written.await? {
-            if request.action == VolumeAction::Undrain
-                && let Some(node_id) = &request.node_id
-                && let Some(path) = &request.volume
-            {
-                // Until its broker has reported the change, the volume has no room for the next order.
-                await_report(&plane, |supervisor, now| supervisor.reports_drain(node_id, path, now)).await?;
-            }
             return Ok(page(items));
         }
     }
     Err(WriteError::Busy.into())
 }
 
-/// Waits while a broker's latest report is outdated, for at most a few reports. Brokers send one every second.
-async fn await_report(
-    plane: &Plane,
-    is_outdated: impl Fn(&Supervisor, Duration) -> bool,
-) -> Result<(), ApiError> {
+/// A broker reports its logs once a second, so an order for a new replica waits for the next few reports.
+async fn await_log(plane: &Plane, node_id: &str, shard: ShardRef) -> Result<(), ApiError> {
     let began = Instant::now();
-    while began.elapsed() < REPORT_WAIT && plane.supervise(|supervisor, now| is_outdated(supervisor, now))? {
+    while began.elapsed() < REPORT_WAIT && plane.supervise(|own, now| own.awaits_log(node_id, shard, now))? {
         tokio::time::sleep(REPORT_WAIT / 100).await;
     }
     Ok(())
@@ -144,8 +135,14 @@ fn plan(
     for node_id in select(supervisor, request.node_id.as_deref())? {
         let old = plane.ledger.view(|tx| read(tx, &node_id))?;
         let mut new = old.clone();
+        let mut volumes = supervisor.volumes(&node_id).to_vec();
+        if volumes.is_empty() && request.action == VolumeAction::Undrain {
+            // A drain outlasts a restart of the control plane, but the broker's last report does not.
+            let sample = |NodeVolume { id, path, .. }| VolumeSample { id, path, ..VolumeSample::default() };
+            volumes.extend(plane.ledger.view(|tx| registered_volumes(tx, &node_id))?.into_iter().map(sample));
+        }
         let volume = || match (&request.node_id, &request.volume) {
-            (Some(_), Some(path)) => Ok(supervisor.find_volume(&node_id, path)?),
+            (Some(_), Some(path)) => Ok(find_volume(&volumes, &node_id, path)?),
             _ => Err(ApiError::invalid("this action needs `node_id` and `volume`")),
         };
         match request.action {

@@ -185,6 +185,11 @@ fn note_storage(
     Ok(())
 }
 
+/// The volumes that the node presented when it last registered.
+pub fn registered_volumes(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<NodeVolume>, StoreError> {
+    Ok(tx.get::<Known>(&row::node_identity(node_id))?.unwrap_or_default().volumes)
+}
+
 /// Stores the counter that the node's current registration has written to all its volumes.
 pub fn store_counter(
     tx: &mut Tx<'_>,

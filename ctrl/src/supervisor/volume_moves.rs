@@ -140,30 +140,6 @@ impl Supervisor {
             .collect()
     }
 
-    /// Finds a volume by its path, or by the end of its path.
-    pub fn find_volume(&self, node_id: &str, path: &str) -> Result<&VolumeSample, Refusal> {
-        let volumes = self.volumes(node_id);
-        let mut found = volumes.iter().filter(|own| std::path::Path::new(&own.path).ends_with(path));
-        match (found.next(), found.next()) {
-            (Some(volume), None) if !volume.id.is_empty() => Ok(volume),
-            (Some(_), None) => {
-                refuse(format!("{node_id} does not use that volume, or must be upgraded first"))
-            }
-            _ if volumes.is_empty() => {
-                refuse(format!("{node_id} has not reported any volume; is it running?"))
-            }
-            _ => {
-                let paths: Vec<&str> = volumes.iter().map(|own| &*own.path).collect();
-                let message = format!(
-                    "`{}` must match exactly one of the volumes of {node_id}; give one of these paths: {}",
-                    felix_wire::input::excerpt(path),
-                    paths.join(", ")
-                );
-                Err(Refusal { code: "unknown_volume", message })
-            }
-        }
-    }
-
     /// Adds a drain to `queue`.
     pub fn drain_volume(
         &self,
@@ -199,7 +175,7 @@ impl Supervisor {
             () if queue.moves.len() >= QUEUED_MAX => refuse(format!("{node_id} has too many moves waiting")),
             () if queue.draining.contains_key(&to.id) => refuse(format!("{} is being drained", to.path)),
             () if !from.is_some_and(is_readable) => refuse(UNREADABLE.to_owned()),
-            () if to.room_bytes().is_none_or(|room| room <= logs.size_bytes) => {
+            () if room_for_moves(to) <= logs.size_bytes => {
                 refuse(format!("{} is faulty or has too little space; see `felix volume ls`", to.path))
             }
             () => {
@@ -214,11 +190,6 @@ impl Supervisor {
         self.is_up(node_id, now)
             && self.row(shard).is_some_and(|row| row.has_member(node_id))
             && self.storage(node_id).is_none_or(|storage| !storage.logs.contains_key(&shard))
-    }
-
-    /// Whether a broker that is up last reported this volume as draining.
-    pub fn reports_drain(&self, node_id: &str, path: &str, now: Duration) -> bool {
-        self.is_up(node_id, now) && self.find_volume(node_id, path).is_ok_and(|volume| volume.draining)
     }
 
     /// Plans the queued moves that still apply, and then new ones until there are `limit`.
@@ -252,11 +223,40 @@ impl Supervisor {
     }
 }
 
+/// Finds one of a broker's `volumes` by its path, or by the end of its path.
+pub fn find_volume<'a>(
+    volumes: &'a [VolumeSample],
+    node_id: &str,
+    path: &str,
+) -> Result<&'a VolumeSample, Refusal> {
+    let mut found = volumes.iter().filter(|own| std::path::Path::new(&own.path).ends_with(path));
+    match (found.next(), found.next()) {
+        (Some(volume), None) if !volume.id.is_empty() => Ok(volume),
+        (Some(_), None) => refuse(format!("{node_id} does not use that volume, or must be upgraded first")),
+        _ if volumes.is_empty() => refuse(format!("{node_id} has not reported any volume; is it running?")),
+        _ => {
+            let paths: Vec<&str> = volumes.iter().map(|own| &*own.path).collect();
+            let message = format!(
+                "`{}` must match exactly one of the volumes of {node_id}; give one of these paths: {}",
+                felix_wire::input::excerpt(path),
+                paths.join(", ")
+            );
+            Err(Refusal { code: "unknown_volume", message })
+        }
+    }
+}
+
 const UNREADABLE: &str =
     "its volume cannot be written, which a move needs; replicas are rebuilt on another volume instead";
 
 fn refuse<T>(message: String) -> Result<T, Refusal> {
     Err(Refusal { code: "volume_unavailable", message })
+}
+
+/// Ignores a drain that the broker reports, which may have ended since. The broker receives its moves together with the
+/// current drains.
+fn room_for_moves(volume: &VolumeSample) -> u64 {
+    VolumeSample { draining: false, ..volume.clone() }.room_bytes().unwrap_or(0)
 }
 
 /// Whether shards can be copied off it.
@@ -277,7 +277,7 @@ impl<'a> Volume<'a> {
             ),
             capacity: sample.free_bytes.unwrap_or(0) as f64 - 2.0 * sample.low_bytes as f64,
             weight: 0,
-            room_bytes: sample.room_bytes().filter(|_| usable).unwrap_or(0),
+            room_bytes: if usable { room_for_moves(sample) } else { 0 },
             spare_bytes: if usable && state == VolumeState::Ok { spare_bytes(sample) } else { 0 },
             shards: BTreeSet::new(),
         }

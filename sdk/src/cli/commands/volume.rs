@@ -142,7 +142,7 @@ impl Verb {
             }
             Verb::Undrain { volume: Volume { node_id, path }, .. } => {
                 let left = order(api, &request(VolumeAction::Undrain, Some(node_id), Some(path)))?;
-                show_rest(format, "the volume is not draining", &left)
+                show_rest(format, "done; the volume is no longer being drained", &left)
             }
             Verb::Cancel(Brokers { node, .. }) => {
                 let left = order(api, &request(VolumeAction::Cancel, node, None))?;
@@ -246,7 +246,8 @@ fn remaining(api: &Api, request: &VolumeRequest) -> Outcome<Option<Remaining>> {
                 Err(Failure::new(Kind::Refused, "the drain was ended with `undrain`"))
             }
             (VolumeAction::Drain, Some(volume)) if volume.state != "drained" => blocked(
-                "the volume is faulty, or has logs that no shard uses; see `felix volume ls` and `felix cluster orphans`",
+                "the broker has not reported the volume as empty yet; if this lasts, check `felix volume ls` for a fault \
+                 and `felix cluster orphans` for unused logs",
             ),
             (VolumeAction::Move, Some(volume))
                 if !request.shard.as_ref().is_some_and(|key| is_on(api, key, volume)) =>
