@@ -115,6 +115,17 @@ def test_a_machine_at_another_address_takes_the_place_of_a_removed_one():
         assert "/var/lib/drive/felix" in fleet.run(4, "felix volume ls")
 
 
+def test_a_join_checks_that_the_offload_directory_is_shared():
+    with Fleet(3) as fleet:
+        set_up(fleet, "--set offload_dir=/mnt/store", lines=1)
+        fleet.run(1, "felix invite broker-2 > /mnt/token; until [ -e /mnt/store/felix-store-id ]; do sleep 0.1; done")
+        mistyped = fleet.attempt(2, f"{JOIN} --set offload_dir=/mnt/stroe")
+        assert mistyped.returncode == 2 and "/mnt/stroe does not exist" in mistyped.stderr, mistyped.stderr
+        assert "offload_dir" not in fleet.run(2, f"{JOIN} --set offload_dir=/mnt/store 2>&1")
+        fleet.run(1, "felix invite broker-3 > /mnt/token; mkdir /mnt/empty")
+        assert "/mnt/empty has no felix-store-id" in fleet.run(3, f"{JOIN} --set offload_dir=/mnt/empty 2>&1")
+
+
 def test_a_join_that_cannot_work_names_the_cause_and_leaves_nothing(shim):  # noqa: F811
     with Fleet(3) as fleet:
         set_up(fleet, lines=1)

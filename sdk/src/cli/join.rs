@@ -5,7 +5,7 @@
 pub(super) mod ports;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use clap::Args;
 use felix_wire::control::{
@@ -32,6 +32,9 @@ const SKEW_TOLERATED: Duration = Duration::from_secs(5);
 const SKEW_MAX: Duration = Duration::from_secs(30);
 /// A request whose response is lost can be repeated.
 const ATTEMPTS: u32 = 3;
+/// The first broker writes this file to its store shortly after it starts.
+const STORE_ID_FILE: &str = "felix-store-id";
+const STORE_ID_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Args)]
 pub struct InviteMachineArgs {
@@ -78,6 +81,7 @@ impl JoinArgs {
             ));
         }
         let machine = Machine::prepare(&self.machine, host)?;
+        machine.offload_dir().map_or(Ok(()), check_shared)?;
         let listeners = ports::Listeners::open(&machine);
         let mut broker_peer_addr = machine.host.bind(self.machine.broker_port + 1);
         if broker_peer_addr.ip().is_unspecified() {
@@ -238,6 +242,29 @@ fn unreachable(failure: &NoResponse) -> Failure {
             ),
         ),
     }
+}
+
+/// A broker with a mistyped or unmounted store would lead shards whose history it cannot read.
+fn check_shared(offload_dir: &Path) -> Outcome {
+    // An error proves nothing: the directory may be readable only by the broker's user.
+    let is_missing = |path: &Path| path.try_exists().is_ok_and(|exists| !exists);
+    let (id_file, began) = (offload_dir.join(STORE_ID_FILE), Instant::now());
+    while is_missing(&id_file) && began.elapsed() < STORE_ID_WAIT {
+        std::thread::sleep(STORE_ID_WAIT / 100);
+    }
+    let path = offload_dir.display();
+    if is_missing(offload_dir) {
+        return Err(Failure::usage(format!(
+            "offload_dir {path} does not exist; correct the path, mount the directory that the brokers share, or \
+             create it if no broker uses it yet"
+        )));
+    }
+    if is_missing(&id_file) {
+        remark(&format!(
+            "warning: offload_dir {path} has no {STORE_ID_FILE}; if other brokers already use it, check that it is mounted"
+        ));
+    }
+    Ok(())
 }
 
 /// The control plane read its clock at some time after `sent_at`.

@@ -246,6 +246,10 @@ impl<'a> Machine<'a> {
         rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).map_err(|error| invalid(error.to_string()))
     }
 
+    pub fn offload_dir(&self) -> Option<&Path> {
+        self.broker.get("offload_dir")?.as_str().map(Path::new)
+    }
+
     /// Runs `write`, and empties the directory again if it fails.
     pub fn or_undo<T>(&self, write: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         write().inspect_err(|_| {
