@@ -67,8 +67,8 @@ pub(super) struct Slot {
     pub failed: bool,
     /// A round of this use is durable; the first repeats the mark of every log.
     pub marked: bool,
-    /// An earlier attempt to create its file failed.
-    pub create_failed: bool,
+    /// Why the last attempt to create its file failed.
+    pub create_error: Option<DiskError>,
     /// Its header allows replica states.
     pub replicated: bool,
 }
@@ -132,7 +132,7 @@ impl Slots {
             }
             SlotState::Creating | SlotState::Aside => false,
         };
-        let coming = |slot: &Slot| slot.state == SlotState::Creating && !slot.create_failed;
+        let coming = |slot: &Slot| slot.state == SlotState::Creating && slot.create_error.is_none();
         match () {
             () if self.all.iter().any(ready) => Ways::Ready,
             () if self.all.iter().any(coming) => Ways::Coming,
@@ -224,7 +224,7 @@ impl Engine {
             pinned: false,
             failed: false,
             marked: false,
-            create_failed: false,
+            create_error: None,
             replicated: false,
         });
         self.start_slot(at);
@@ -236,7 +236,12 @@ impl Engine {
         let (disk_queue, bytes, buffered) =
             (self.disk_queue.clone(), self.config.slot_bytes, self.config.buffered);
         self.slots.all[at].state = SlotState::Creating;
+        // A failed attempt may also have failed to remove its file. One that found the name taken created none.
+        let may_remain = self.slots.all[at].create_error.is_some_and(|error| error != DiskError::Exists);
         self.scripts.start(async move {
+            if may_remain && let Err(error) = disk_queue.unlink(path.clone()).await {
+                return Ended::SlotCreated { index: at, files: Err(error) };
+            }
             let files = scripts::make_slot(&disk_queue, path, bytes, buffered).await;
             Ended::SlotCreated { index: at, files }
         });
@@ -249,11 +254,11 @@ impl Engine {
             Ok(files) => {
                 slot.files = Some(files);
                 slot.state = SlotState::Free;
-                slot.create_failed = false;
+                slot.create_error = None;
             }
             Err(error) => {
                 slot.state = SlotState::Aside;
-                slot.create_failed = true;
+                slot.create_error = Some(error);
                 self.slots.missing.push(index);
                 self.trouble("creating a commit slot", error);
             }

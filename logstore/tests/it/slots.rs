@@ -224,6 +224,26 @@ fn a_claim_before_the_first_slot_exists_gets_a_room_event() {
 }
 
 #[test]
+fn writes_resume_although_failed_attempts_left_their_slot_files_behind() {
+    let mut disk = fresh_disk(3);
+    let recovered = recover(&mut disk, 1);
+    disk.sim().choose_faults(|op| {
+        let fails = matches!(op.kind, OpKind::Presize | OpKind::Unlink);
+        fails.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    });
+    let mut world = World::over(disk, recovered, 1, |_| {});
+    world.pass(Duration::from_secs(5));
+    assert!(!world.engine.has_space());
+
+    world.disk.sim().choose_faults(|_| None);
+    world.pass(Duration::from_secs(5));
+    assert!(world.engine.has_space());
+    let log = world.create(key(1, 1), Fsync::OnCommit);
+    write_on(&mut world, &[log]);
+    check_after_power_loss(world, 1, Offset(600));
+}
+
+#[test]
 fn an_annotated_batch_goes_to_a_slot_that_older_releases_refuse() {
     let mut entry = Vec::new();
     Entry { key: Some(b"key"), ..Entry::default() }.encode(&mut entry);
