@@ -481,6 +481,10 @@ impl Shard {
     pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         self.stop(Failure::Closed(why), cx);
         self.end_reads(why, cx.out);
+        // The shard may reopen under the same route, and would then not know that these senders are waiting.
+        for sender in self.senders.drain(..).filter(|sender| sender.starved_bytes.is_some()) {
+            self.instance.send(sender.core, ShardOutput::Room, cx.out);
+        }
         for link in std::mem::take(&mut self.links) {
             let rest = match why {
                 // A durable shard's readers continue from the log.

@@ -222,6 +222,16 @@ fn a_core_without_budget_bounces_and_is_called_when_there_is_enough_for_what_wai
 }
 
 #[test]
+fn closing_a_shard_wakes_the_senders_that_wait_for_room() {
+    let mut shard = shard(LIMITS);
+    assert!(publish(&mut shard, HERE, 0, 1).is_ok());
+    assert_eq!(publish_at(&mut shard, THERE, LanePos { epoch: 0, seq: 1 }, 1), Err(Bounce::Full));
+    let mut out = Vec::new();
+    shard.close(Ending::Moved, &mut cx(0, &mut out));
+    assert!(matches!(out[..], [(THERE, FromShard { what: ShardOutput::Room, .. })]), "{out:?}");
+}
+
+#[test]
 fn history_that_is_held_stays_until_it_was_sent_or_released() {
     let mut shard = shard(LIMITS);
     for _ in 0..10 {
