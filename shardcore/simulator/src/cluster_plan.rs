@@ -11,6 +11,7 @@ use felix_runtime::sim::SimRng;
 use crate::plan::{Plan, ScheduledEvent, before, chance, on};
 use crate::request_plan::{CachePlan, RequesterPlan, WorkloadPlan};
 use crate::storage_plan::{End, ScheduledStorageEvent};
+use crate::volumes::VolumeEvent;
 
 const MS: Duration = Duration::from_millis(1);
 /// Longer than health may take to notice.
@@ -113,12 +114,14 @@ pub fn add(plan: &mut Plan) {
     outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
     // Only stream histories can judge the loss of acknowledged writes.
     plan.leased = plan.seed % 16 == 6 || plan.seed.is_multiple_of(32);
-    if may_suspend_votes(plan) {
-        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
-        let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
-        plan.happenings.retain(
-            |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)),
-        );
+    keep_majority(plan);
+    // A damaged replica compacts only after a rebuild, which needs a majority without it.
+    if let Some(storage) = plan.storage.as_mut().filter(|_| plan.brokers == 2 && plan.table.is_some()) {
+        for (_, what) in &mut storage.happenings {
+            if let ScheduledStorageEvent::Reads(reads) = what {
+                reads.flip_ppm = 0;
+            }
+        }
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
 }
@@ -159,10 +162,22 @@ fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
     plan.happenings.extend(times.into_iter().zip(faults.iter().map(scheduled)));
 }
 
+/// Removes the faults that cost a vote, if the plan's disk faults may suspend another.
+pub fn keep_majority(plan: &mut Plan) {
+    if may_suspend_votes(plan) {
+        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
+        let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
+        plan.happenings.retain(
+            |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)),
+        );
+    }
+}
+
 /// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.
 fn may_suspend_votes(plan: &Plan) -> bool {
     let suspends = |what: &ScheduledStorageEvent| match what {
         ScheduledStorageEvent::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
+        ScheduledStorageEvent::Volume { event, .. } => *event == VolumeEvent::Fail,
         _ => matches!(what, ScheduledStorageEvent::Restart { how: End::Power, .. }),
     };
     plan.has(|what| {

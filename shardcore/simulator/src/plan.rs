@@ -299,6 +299,7 @@ impl Plan {
         }
         if seed >= crate::volumes::FIRST_SEED {
             crate::volumes::add(&mut plan);
+            cluster_plan::keep_majority(&mut plan);
         }
         plan
     }
