@@ -121,6 +121,8 @@ impl Engine {
     pub(super) fn all_closed(&mut self) {
         self.closing = Closing::Done;
         self.logs.clear();
+        // Failed logs may still have held data.
+        self.memory_bytes = 0;
         self.by_key.clear();
         self.due.clear();
         self.events.push_back(Event::Closed);
