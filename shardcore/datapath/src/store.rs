@@ -315,8 +315,12 @@ impl Store {
     /// A log that a shard may open over: it has nothing in flight and is not leaving this core. A log that is being
     /// released is not served until it comes back, even if idle, because its shard would end when it leaves.
     pub fn at_rest(&self, at: LogAt) -> Option<&Log> {
-        let engine = self.engines.get(usize::from(at.volume)).filter(|engine| !engine.is_leaving(at.log))?;
-        engine.log(at.log).filter(|log| log.is_settled())
+        self.log(at).filter(|log| log.is_settled() && !self.is_leaving(at))
+    }
+
+    /// Whether a log is being released or deleted.
+    pub fn is_leaving(&self, at: LogAt) -> bool {
+        self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_leaving(at.log))
     }
 
     /// Syncs an unreplicated log, and returns whether it can become replicated now.

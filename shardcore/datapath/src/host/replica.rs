@@ -124,7 +124,9 @@ impl LocalReplica {
             self.fail(why);
             return None;
         }
-        if !keys.iter().all(|key| shared.granted.contains_key(key) || store.find(*key).is_some()) {
+        // A slow disk can keep a log here after its move has timed out. Its release would end the replica for good.
+        let stays = |key| store.find(key).is_some_and(|at| !store.is_leaving(at));
+        if !keys.iter().all(|key| shared.granted.contains_key(key) || stays(*key)) {
             return None;
         }
         let roles = LogRole::of(self.stream.resource);
