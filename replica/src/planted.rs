@@ -41,6 +41,7 @@ defects! {
     LeaseOnlyAtAdmission,
     NoSkipAfterLease,
     HandoverWithoutReply,
+    QueueOutlivesLink,
     // These three are mistakes of the model's control plane.
     ConcurrentChanges,
     RollbackKeepsId,

@@ -131,6 +131,10 @@ impl Replica {
 
     /// Reports that messages to or from `peer` may have been lost, for example because it restarted.
     pub fn link_failed(&mut self, peer: &NodeId) {
+        // On the next connection, a queued batch would follow lost ones, and the follower would halt at the gap.
+        if !Defect::QueueOutlivesLink.planted() {
+            self.storage.out.retain(|output| !matches!(output, Output::Send { to, .. } if to == peer));
+        }
         if let Role::Leader(leader) = &mut self.role {
             leader.link_failed(peer, &mut self.storage);
         }

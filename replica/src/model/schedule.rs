@@ -82,6 +82,10 @@ pub fn run(seed: u64) -> Result<World, &'static str> {
                 0..4 => world.read(at, log),
                 _ => world.write(at, log)?,
             }
+            // A request from another core precedes the other inputs of its turn.
+            if seed % 3 == 1 {
+                world.give_inputs(at);
+            }
         } else {
             world.give_inputs(at);
         }

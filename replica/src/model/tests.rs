@@ -125,6 +125,18 @@ fn a_follower_that_is_behind_does_not_become_in_sync_by_reconnecting() {
 }
 
 #[test]
+fn a_batch_that_is_queued_when_a_link_reconnects_leaves_no_gap() {
+    let mut world = serving();
+    world.fail_link(0, 1);
+    world.write(0, 0).unwrap();
+    world.poll(0).unwrap();
+    world.write(0, 0).unwrap();
+    assert!(world.deliver(0, 1), "the link reconnects before the leader's turn ends");
+    world.settle().unwrap();
+    assert_eq!(world.nodes[1].replica.ends(), world.nodes[0].replica.ends());
+}
+
+#[test]
 fn a_wiped_replica_resigns_when_appointed() {
     let mut world = serving();
     world.nodes[1].disk = Disk::new(ReplicaId(9));
