@@ -72,9 +72,18 @@ impl Moves {
         let within = |span: &RequestSpan| {
             span.may_be_within(before.call, now.ret) || span.may_be_within(now.call, before.ret)
         };
-        let mut reclaims = self.reclaims.iter();
-        self.seeks().any(|seek| within(&seek.span))
-            || reclaims.any(|(member, span)| before.member == Some(*member) && within(span))
+        self.seeks().any(|seek| within(&seek.span)) || self.reclaims_of(before).any(within)
+    }
+
+    /// The reclaims by the member that got this delivery.
+    fn reclaims_of(&self, handed: &Handed) -> impl Iterator<Item = &RequestSpan> {
+        self.reclaims.iter().filter(|(member, _)| handed.member == Some(*member)).map(|(_, span)| span)
+    }
+
+    /// Whether a reclaim may have ended the claim by `now`. A poll does not reclaim the records that it delivers.
+    fn may_reclaim(&self, handed: &Handed, now: Tick) -> bool {
+        let is_own = |span: &RequestSpan| span.call == handed.call && span.ret == Some(handed.ret);
+        self.reclaims_of(handed).any(|span| !is_own(span) && span.may_be_within(handed.call, now))
     }
 
     /// Whether a seek may have reopened the record at `offset` after it was finished.
@@ -208,8 +217,9 @@ impl QueueHistory {
         item.acked_last = Some(now);
         item.acks_open -= 1;
         let last = item.handed.iter().max_by_key(|handed| handed.attempts);
-        let held = last.is_some_and(|last| now < last.call + last.holds) && item.nacked.is_none();
-        item.acked_held |= held;
+        let held =
+            last.is_some_and(|last| now < last.call + last.holds && !self.moves.may_reclaim(last, now));
+        item.acked_held |= held && item.nacked.is_none();
     }
 
     /// Registers a seek that is about to be sent, and returns its number.
@@ -352,6 +362,25 @@ mod tests {
         let mut queue = QueueHistory::default();
         let seek = queue.seeking(9, Tick(S));
         assert!(queue.sought(seek, (8, true), Tick(S + 1)).is_err(), "elsewhere");
+    }
+
+    #[test]
+    fn an_acked_record_may_be_a_dead_letter_only_if_its_last_claim_was_reclaimed_first() {
+        let records = BTreeMap::from([(4, RecordId { lane: 1, seq: 7 })]);
+        let run = |member: u32, at: u64| {
+            let mut queue = QueueHistory { dead: Some(BTreeSet::from([4])), ..QueueHistory::default() };
+            let reclaim = queue.reclaiming(member, Tick(at));
+            queue.reclaimed(reclaim, Tick(at + 1));
+            queue.handed(4, Handed { member: Some(7), ..handed(3, 2 * S, 2 * S + 1) }, &RULES).unwrap();
+            queue.acking(4);
+            queue.acked(4, Tick(4 * S));
+            queue.check(&records, &RULES)
+        };
+        assert_eq!(run(7, 3 * S), Ok(()));
+        assert!(run(8, 3 * S).is_err(), "by another member");
+        assert!(run(7, S).is_err(), "before the delivery");
+        assert!(run(7, 2 * S).is_err(), "by the poll that delivered it");
+        assert!(run(7, 5 * S).is_err(), "after the ack");
     }
 
     #[test]
