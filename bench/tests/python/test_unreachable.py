@@ -2,12 +2,14 @@
 
 import fcntl
 import socket
+import subprocess
 
 from cluster import Cluster
 from conftest import Brokers
 from instances import Instances, url_of
 from ports import free_block
-from processes import TENANT
+from processes import TENANT, program
+from tuned import Tuned
 from waiting import suspend, until
 
 UNREACHABLE = 3
@@ -71,6 +73,14 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         suspend(first.process.pid)
         cluster.run("namespace", "create", "later")
         until("the write is visible", lambda: "later" in cluster.names(url_of(others[0])))
+
+
+def test_the_sdk_learns_the_brokers_although_its_token_is_cached(tmp_path):
+    with Tuned(tmp_path) as cluster:
+        stream = cluster.start(1).stream()
+        assert list(cluster.files.glob("admin.key.felix-broker")) and not list(cluster.files.glob("*.addresses"))
+        env = {"FELIX_CONTROLPLANE_URL": url_of(cluster.plane), "FELIX_CA_FILE": str(cluster.files / "ca.pem")}
+        subprocess.run([program("examples/publish"), stream], env=env | own(cluster), check=True, timeout=60)
 
 
 def own(cluster):

@@ -194,16 +194,14 @@ impl ClientBuilder {
         let tokens =
             self.token.take().map(|source| Tokens::new(source).with_patience(self.identity_patience));
         if let Some(learned) = self.learned.clone() {
-            // The control plane names the brokers along with the first token.
+            // The control plane names the brokers along with a token, so a cached token may have to be replaced.
             if let Some(tokens) = tokens.as_ref().filter(|_| self.brokers.is_empty()) {
-                retries.run(|| tokens.current()).await?;
+                let token = retries.run(|| tokens.current()).await?;
+                if with_learned(Vec::new(), learned.clone()).await?.is_empty() {
+                    retries.run(|| tokens.after_refusal(&token)).await?;
+                }
             }
-            let mut brokers = self.brokers;
-            let read = tokio::task::spawn_blocking(move || {
-                learned.add_brokers_to(&mut brokers);
-                brokers
-            });
-            self.brokers = read.await.map_err(|e| Error::config(e.to_string()))?;
+            self.brokers = with_learned(self.brokers, learned).await?;
         }
         if self.brokers.is_empty() {
             return Err(missing("broker", "FELIX_BROKERS"));
@@ -244,6 +242,14 @@ impl ClientBuilder {
         shared.status.start(Arc::downgrade(&shared));
         Ok(Client { shared })
     }
+}
+
+async fn with_learned(mut brokers: Vec<String>, learned: Learned) -> Result<Vec<String>, Error> {
+    let read = tokio::task::spawn_blocking(move || {
+        learned.add_brokers_to(&mut brokers);
+        brokers
+    });
+    read.await.map_err(|e| Error::config(e.to_string()))
 }
 
 /// The retry policy of one `connect`.
