@@ -356,6 +356,11 @@ pub(crate) fn unreachable_leader(address: &HostPort) -> Refusal {
 }
 
 impl ShardOwner {
+    /// Takes the core from `link` if the route had none, so that a move away from that core is noticed.
+    pub(crate) fn reached_by(&self, link: &Link) -> ShardOwner {
+        ShardOwner { core: self.core.or(link.granted().core), ..self.clone() }
+    }
+
     /// The owner's address, if it has both a node id and a valid address.
     pub(crate) fn dialable(&self) -> Option<HostPort> {
         self.node_id.as_ref()?;

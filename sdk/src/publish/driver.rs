@@ -110,12 +110,16 @@ impl Driver {
     pub(crate) async fn run(mut self) {
         let leaders = self.core.leaders.clone();
         while self.wait_for_work().await {
-            let owner = leaders.owner(self.shard, self.leader.take());
-            let owner = owner.as_ref();
-            let outcome = match leaders.unless_deposed(owner, Box::pin(self.open_in_time(owner))).await {
-                Ok((stream, link)) => self.use_stream(stream, &link, owner).await,
+            let mut owner = leaders.owner(self.shard, self.leader.take());
+            let opening = Box::pin(self.open_in_time(owner.as_ref()));
+            let outcome = match leaders.unless_deposed(owner.as_ref(), opening).await {
+                Ok((stream, link)) => {
+                    owner = owner.map(|owner| owner.reached_by(&link));
+                    self.use_stream(stream, &link, owner.as_ref()).await
+                }
                 Err(error) => Leave::Lost(error),
             };
+            let owner = owner.as_ref();
             let lost = matches!(outcome, Leave::Lost(_));
             match outcome {
                 Leave::Done | Leave::Confirm | Leave::Retire => continue,
@@ -269,7 +273,8 @@ impl Driver {
                     Some(until) => {
                         let left = until.max(self.looked_at + ATTEMPT_MIN) - now;
                         if timeout(left, self.inbox.bell.notified()).await.is_err() {
-                            let late = Error::TimedOut { what: "looking for the shard", waited: left };
+                            let waited = self.looked_at.elapsed();
+                            let late = Error::TimedOut { what: "looking for the shard", waited };
                             return self.lane.cannot_send_or_wait(Instant::now(), &late, jitter_seed());
                         }
                     }

@@ -250,7 +250,7 @@ impl Reader {
             let leader = self.leaders.owner(self.shard, owner);
             let attempt = async {
                 let (link, seat) = self.leaders.link_to(leader.as_ref(), Use::Events, Via::Leader).await?;
-                self.subscribe((&link, seat), leader.clone(), start)
+                self.subscribe((&link, seat), leader.as_ref().map(|leader| leader.reached_by(&link)), start)
                     .await
                     .inspect_err(|e| self.shared.note(e, &link))
             };
