@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::{Lane, NOT_DURABLE};
 use crate::error::{ProducerEnd, PublishError, Refusal};
 use crate::limits::REROUTES_MAX;
+use crate::publish::item::Items;
 use crate::publish::numbers::{Batch, Numbering, Numbers};
 
 impl Lane {
@@ -94,6 +95,9 @@ impl Lane {
             batch.maybe_written = false;
             numbering.never_stored(number);
         }
+        if !self.comes_back(&batch, &refusal, now) {
+            self.fail_expired(&mut batch, &refusal, now);
+        }
         let returns = batch.items.as_slice().first().map_or(0, |item| item.returns);
         if !self.comes_back(&batch, &refusal, now) {
             if refusal.is(&ErrorCode::InvalidRequest) && self.split(&mut batch) {
@@ -117,6 +121,20 @@ impl Lane {
             self.leaderless = Some(refusal);
         }
         self.returned.push((request, batch));
+    }
+
+    /// After an outage, a frame holds sends of very different ages. If only some are out of retry time, this fails
+    /// those and prepares the rest to be renumbered.
+    fn fail_expired(&mut self, batch: &mut Batch, refusal: &Refusal, now: Instant) {
+        let Items::Many(items) = &mut batch.items else { return };
+        let expired = items.iter().position(|item| now < item.accepted + self.retry_for()).unwrap_or(0);
+        if expired == 0 || batch.maybe_written || !refusal.is_retryable() {
+            return;
+        }
+        items.drain(..expired).for_each(|item| item.settle(Err(PublishError::Refused(refusal.clone()))));
+        if let Some((numbering, number)) = self.numbers.numbering_mut().zip(batch.number) {
+            numbering.give_up(number);
+        }
     }
 
     /// A broker refuses a whole frame for one record's metadata, such as its delay. This prepares the frame's sends to be

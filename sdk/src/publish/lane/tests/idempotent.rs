@@ -571,3 +571,18 @@ fn an_invalid_record_fails_only_its_own_send_and_the_others_keep_their_order() {
     assert_eq!(Vec::from_iter(valid.into_iter().map(|at| rig.offset(at))), Vec::from_iter(0..10));
     assert!(invalid.into_iter().all(|at| matches!(rig.error(at), PublishError::Refused(_))));
 }
+
+#[test]
+fn a_send_does_not_expire_with_an_older_one_in_its_frame() {
+    let mut rig = Rig::idempotent_in(BatchLimits { max_records: 2, ..BatchLimits::default() });
+    rig.lane.hurry(true);
+    rig.offer("old");
+    rig.now += Duration::from_secs(61);
+    rig.offer_all(&["a", "b", "c"]);
+    assert_eq!(sequences(&rig.send_idempotent()), [(0, "old"), (1, "b")]);
+    rig.answer(1, refuse(ErrorCode::Overloaded)).unwrap();
+    rig.answer(2, gap(0)).unwrap();
+    assert!(matches!(rig.error(0), PublishError::Refused(_)));
+    rig.later();
+    assert_eq!(sequences(&rig.send_idempotent()), [(0, "a"), (1, "c")]);
+}
