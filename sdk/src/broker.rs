@@ -139,6 +139,13 @@ struct LinkSlot {
 struct Attempts {
     backoff: Backoff,
     not_before: Option<Instant>,
+    unreachable: Option<FailedAttempt>,
+}
+
+/// Callers that were already waiting when it started share its error, instead of each waiting out another timeout.
+struct FailedAttempt {
+    started: Instant,
+    error: Error,
 }
 
 impl LinkSlot {
@@ -166,6 +173,7 @@ impl LinkSlot {
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
         }
+        let called = Instant::now();
         let mut attempts = self.attempts.lock().await;
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
@@ -176,13 +184,16 @@ impl LinkSlot {
                 format!("all {links} connections have reached their limit of publish or event streams");
             return Err(Error::NoStream { message });
         }
+        if let Some(failed) = attempts.unreachable.as_ref().filter(|failed| failed.started > called) {
+            return Err(failed.error.clone());
+        }
         if let Some(not_before) = attempts.not_before {
             drop(tokio::time::timeout_at(not_before, redial.notified()).await);
         }
+        let started = Instant::now();
         match connect().await {
             Ok(link) => {
-                attempts.backoff.reset();
-                attempts.not_before = None;
+                *attempts = Attempts::default();
                 let link = Arc::new(link);
                 let seat = link.seat(what);
                 self.links.lock().unwrap_or_else(PoisonError::into_inner).push(link.clone());
@@ -192,6 +203,9 @@ impl LinkSlot {
             Err(error) => {
                 let delay = attempts.backoff.next_delay(jitter_seed());
                 attempts.not_before = Some(Instant::now() + delay);
+                let is_unreachable = matches!(error, Error::Unreachable { .. });
+                attempts.unreachable =
+                    is_unreachable.then(|| FailedAttempt { started, error: error.clone() });
                 Err(error)
             }
         }

@@ -305,6 +305,13 @@ impl Shared {
         broker.link_on(None, what).await
     }
 
+    /// The error for a request that stopped waiting for [`Shared::link_to`].
+    pub(crate) fn connect_timed_out(&self, owner: Option<&ShardOwner>) -> Error {
+        let in_use = || self.candidates().first().map(|broker| broker.address().to_string());
+        let broker = owner.and_then(|owner| owner.addr.clone()).or_else(in_use).unwrap_or_default();
+        Error::Unreachable { broker, message: "no connection before the request's deadline".to_owned() }
+    }
+
     /// Gives a slow broker the whole connect deadline, while requests keep their own deadlines.
     fn keep_dialling(self: &Arc<Self>, broker: Arc<Broker>, core: Option<CoreId>, what: Use) {
         if broker.dialling.swap(true, Ordering::AcqRel) {

@@ -12,7 +12,7 @@ use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::RequestId;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use felix_wire::routing::shard_for;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
 use crate::client::{Shared, Via};
@@ -137,7 +137,8 @@ impl Place {
         }
         loop {
             let owner = self.leaders.owner(call.shard, named.take());
-            let outcome = self.attempt(owner, Call { repeat: plan.repeat(), ..call }, &message, read).await;
+            let call = Call { repeat: plan.repeat(), ..call };
+            let outcome = self.attempt(owner, call, plan.connect_wait(Instant::now()), &message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
                 Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
@@ -168,7 +169,7 @@ impl Place {
                     }
                     self.leaders.back_off(after).await;
                     if look {
-                        self.look_again(now).await;
+                        drop(timeout(plan.connect_wait(Instant::now()), self.look_again(now)).await);
                     }
                 }
                 Next::Fail(error) => return Err(error),
@@ -198,13 +199,18 @@ impl Place {
         &self,
         owner: Option<ShardOwner>,
         call: Call,
+        connect_wait: Duration,
         message: &(impl Fn(RequestId) -> Message<'m> + Sync),
         read: Read<T>,
     ) -> Result<Said<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
         let via = if leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
-        let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests, via)).await;
-        let (link, _) = connected.map_err(Failed::unsent)?;
+        let connected =
+            timeout(connect_wait, leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests, via)))
+                .await;
+        let (link, _) = connected
+            .unwrap_or_else(|_| Err(self.shared.connect_timed_out(owner)))
+            .map_err(Failed::unsent)?;
         leaders.check_cores(owner, &link);
         link.granted().require(call.needs, call.what).map_err(Failed::unsent)?;
         let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };

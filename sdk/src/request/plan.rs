@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::connection::Deadlines;
 use crate::error::{Error, Refusal};
-use crate::limits::{REDIRECT_HOPS_MAX, RETRY_IDEMPOTENT, RETRY_REFUSED};
+use crate::limits::{ATTEMPT_MIN, REDIRECT_HOPS_MAX, RETRY_IDEMPOTENT, RETRY_REFUSED};
 use crate::request::error::RequestError;
 use crate::request::pipe::NoAnswer;
 use crate::topology::ShardOwner;
@@ -53,6 +53,7 @@ pub(crate) struct Plan {
     /// How long transient failures are retried.
     patience: Duration,
     not_found: Duration,
+    connect: Duration,
     backoff: Backoff,
     /// The node ids of this round of redirects.
     seen: Vec<String>,
@@ -72,6 +73,7 @@ impl Plan {
             started: now,
             patience,
             not_found: deadlines.not_found,
+            connect: deadlines.connect,
             backoff: Backoff::default(),
             seen: Vec::new(),
             maybe_applied: false,
@@ -87,6 +89,11 @@ impl Plan {
     /// How the next attempt may be repeated.
     pub(crate) fn repeat(&self) -> Repeat {
         self.repeat
+    }
+
+    /// How long the next connection attempt or route lookup may take. Even a short retry time allows one handshake.
+    pub(crate) fn connect_wait(&self, now: Instant) -> Duration {
+        self.patience.max(self.connect).saturating_sub(now - self.started).max(ATTEMPT_MIN)
     }
 
     /// Handles a redirect to the leader.

@@ -194,6 +194,25 @@ async fn an_answer_that_cannot_be_ends_its_stream_and_no_other() {
 }
 
 #[tokio::test]
+async fn concurrent_calls_share_failed_connection_attempts() {
+    let mut broker = FakeBroker::start(1).await;
+    let deadlines = Deadlines { request: SHORT_TIMEOUT, connect: SHORT_TIMEOUT, ..Deadlines::default() };
+    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let cache = cache(&client);
+    cache.get("k").await.unwrap();
+    broker.stop().await;
+    let mut calls = JoinSet::new();
+    for _ in 0..100 {
+        let (client, cache) = (client.clone(), cache.clone());
+        calls.spawn(async move { RequestError::Unavailable(client.topology().await.unwrap_err()) });
+        calls.spawn(async move { cache.get("k").await.unwrap_err() });
+    }
+    for error in tokio::time::timeout(DEADLINE, calls.join_all()).await.expect("every call ends") {
+        assert!(matches!(error, RequestError::Unavailable(Error::Unreachable { .. })), "{error:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_answer_that_does_not_come_is_given_up_in_time() {
     let broker = FakeBroker::start(1).await;
     let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };

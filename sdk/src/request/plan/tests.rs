@@ -130,3 +130,15 @@ fn redirects_are_followed_three_times_and_never_in_a_circle() {
     let Next::Fail(RequestError::Refused(refused)) = far.elsewhere(nowhere, late, 0) else { panic!() };
     assert_eq!(refused.code, Some(ErrorCode::NotLeader));
 }
+
+#[test]
+fn connecting_gets_the_rest_of_the_retry_time_and_at_least_one_handshake() {
+    let start = Instant::now();
+    let wait = |repeat, after| {
+        Plan::new(repeat, start, &Deadlines::default())
+            .connect_wait(start + Duration::from_secs(after))
+            .as_secs()
+    };
+    assert_eq!([wait(Repeat::Read, 6), wait(Repeat::Read, 11)], [4, 1]);
+    assert_eq!([wait(Repeat::Same, 6), wait(Repeat::Twice, 0)], [54, 10]);
+}
