@@ -196,10 +196,15 @@ impl Ledger {
     /// Whether every sent record was appended, refused, shed or unanswered, and every reader saw all records.
     #[must_use]
     pub fn is_balanced(&self) -> bool {
-        let most = self.sent.saturating_sub(self.refused + self.shed);
-        let least = most.saturating_sub(self.unanswered);
+        let (least, most) = self.accepted_bounds();
         let appended = self.accepted.is_none_or(|accepted| (least..=most).contains(&accepted));
         appended && self.delivered == self.expected && self.missing == 0 && self.repeated == 0
+    }
+
+    /// The fewest and the most records that the brokers can have appended for this load.
+    pub(super) fn accepted_bounds(&self) -> (u64, u64) {
+        let most = self.sent.saturating_sub(self.refused + self.shed);
+        (most.saturating_sub(self.unanswered), most)
     }
 
     /// Balanced, and nothing refused or left unanswered.

@@ -184,8 +184,20 @@ fn line(trial: &Trial) -> String {
     format!("{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}", trial.mb_per_s, trial.messages_per_s)
 }
 
-fn faults(Ledger { sent, refused, unanswered, expected, delivered, repeated, .. }: Ledger) -> String {
-    let published = format!("{refused} refused and {unanswered} unanswered of {sent}");
+fn faults(ledger: Ledger) -> String {
+    let Ledger { sent, refused, unanswered, expected, delivered, repeated, .. } = ledger;
+    let (least, most) = ledger.accepted_bounds();
+    let miscount = match ledger.accepted {
+        Some(accepted) if accepted > most => format!(
+            "the brokers counted {accepted} records, {} more than this load explains, so stop any other publishers; ",
+            accepted - most
+        ),
+        Some(accepted) if accepted < least => {
+            format!("the brokers counted {accepted} records, {} too few; ", least - accepted)
+        }
+        _ => String::new(),
+    };
+    let published = format!("{miscount}{refused} refused and {unanswered} unanswered of {sent}");
     match expected {
         0 => published,
         _ => format!("{published}; subscribers got {delivered} of {expected}, {repeated} repeated"),
@@ -214,6 +226,15 @@ mod tests {
     fn an_unclean_trial_reports_what_subscribers_missed() {
         let ledger = Ledger { sent: 9, expected: 9, delivered: 7, missing: 2, ..Ledger::default() };
         assert_eq!(faults(ledger), "0 refused and 0 unanswered of 9; subscribers got 7 of 9, 0 repeated");
+    }
+
+    #[test]
+    fn an_unclean_trial_reports_a_broker_count_that_differs() {
+        let with =
+            |count| faults(Ledger { sent: 9, unanswered: 1, accepted: Some(count), ..Ledger::default() });
+        assert!(with(12).starts_with("the brokers counted 12 records, 3 more than"));
+        assert!(with(6).starts_with("the brokers counted 6 records, 2 too few"));
+        assert_eq!(with(8), "0 refused and 1 unanswered of 9");
     }
 
     #[test]
