@@ -55,6 +55,7 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
         eprintln!("Note: {MISSING}");
     }
     if args.list {
+        campaign::check_offline(&campaign, &args.shared.hosts)?;
         campaign.cells.iter().for_each(|cell| println!("{}", cell.name));
         eprintln!("{}", campaign::run::estimate(&campaign));
         return Ok(ExitCode::SUCCESS);

@@ -76,7 +76,8 @@ pub struct CampaignArgs {
     /// Run only the cells whose names start with this; may be repeated.
     #[arg(long = "cell", value_name = "PREFIX")]
     pub cells: Vec<String>,
-    /// Only check the campaign, and list its cells and the expected time.
+    /// Only list the cells and the expected time, after checking the file and the settings of new brokers. Hosts, agents
+    /// and running brokers are not checked.
     #[arg(long)]
     pub list: bool,
     /// Run each cell once, for two seconds, to try the setup.

@@ -11,11 +11,12 @@ use felix_wire::input;
 use super::result::{AgentFacts, HostFacts};
 use super::running::Running;
 use super::server::{exec, mismatch};
-use super::site::{Host, Seat, Site};
+use super::site::{Host, Hosts, Seat, Site};
 use super::{Campaign, CampaignError, Cell};
 use crate::agent::host::Request;
-use crate::agent::remote::in_parallel;
+use crate::agent::remote::{Remote, in_parallel};
 use crate::agent::talk::Found;
+use crate::cluster::binary;
 use crate::measure::{GB, MB};
 use crate::preflight::{Echo, Preflight, PreflightPlan, Qualification};
 use crate::shape::Acks;
@@ -196,12 +197,7 @@ impl Site {
 
     /// Checks that the broker accepts every cell's settings, and that NATS is recent enough.
     fn check_programs(&self, host: &Host, campaign: &Campaign) -> Result<(), CampaignError> {
-        for (flags, cell) in BTreeMap::from_iter(campaign.cells.iter().map(|cell| (cell.flags(), cell))) {
-            let print = "felix-broker config print --join-token-file=token --data-dir=data".split(' ');
-            let print = Request::Exec(print.map(str::to_owned).chain(flags).collect());
-            let brief = |why: &str| why.split("\n\nUsage").next().unwrap_or(why).replace("\n\n ", ";");
-            host.remote.call::<String>(print).map_err(|error| mismatch(cell, &brief(&error.why)))?;
-        }
+        check_settings(&host.remote, campaign)?;
         let Some(nats) = self.nats_server() else { return Ok(()) };
         let version = exec(host, &[&nats, "--version"]).unwrap_or_else(|error| error.why);
         let numbers = version.strip_prefix("nats-server: v").unwrap_or_default().split('.');
@@ -214,6 +210,47 @@ impl Site {
         }
         Ok(())
     }
+}
+
+/// The checks of `--list`, which contact no host. Missing CPUs and directories are only warnings, because the campaign
+/// may be meant for another machine.
+///
+/// # Errors
+/// The broker rejects a cell's settings.
+pub fn check_offline(campaign: &Campaign, hosts: &Hosts) -> Result<(), CampaignError> {
+    let here = Remote::local()?;
+    if hosts.broker_hosts.is_empty() {
+        let HostFacts { cpus, .. } = here.call(Request::Describe)?;
+        let mut wanted = campaign.cells.iter().filter(|cell| !cell.takes_all_cores()).flat_map(Cell::cores);
+        if let Some(cpu) = wanted.find(|cpu| !cpus.contains(cpu)) {
+            eprintln!("Warning: server_cores includes CPU {cpu}, which is not available on this machine");
+        }
+        if hosts.storage_dir.is_empty() && campaign.needs_disk() && !campaign.data_dir.is_dir() {
+            eprintln!("Warning: data_dir {} is not a directory on this machine", campaign.data_dir.display());
+        }
+    }
+    // A run compares the settings with those of the running brokers, which may be another version.
+    if campaign.ready_file().is_some() {
+        return Ok(());
+    }
+    if let Err(error) = binary("felix").and_then(|_| binary("felix-broker")) {
+        eprintln!("Warning: the broker settings were not checked: {error}");
+        return Ok(());
+    }
+    here.call::<Vec<PathBuf>>(Request::Reset(vec![std::env::temp_dir()]))?;
+    let checked = check_settings(&here, campaign);
+    here.call::<Vec<PathBuf>>(Request::Reset(Vec::new()))?;
+    checked
+}
+
+fn check_settings(remote: &Remote, campaign: &Campaign) -> Result<(), CampaignError> {
+    for (flags, cell) in BTreeMap::from_iter(campaign.cells.iter().map(|cell| (cell.flags(), cell))) {
+        let print = "felix-broker config print --join-token-file=token --data-dir=data".split(' ');
+        let print = Request::Exec(print.map(str::to_owned).chain(flags).collect());
+        let brief = |why: &str| why.split("\n\nUsage").next().unwrap_or(why).replace("\n\n ", ";");
+        remote.call::<String>(print).map_err(|error| mismatch(cell, &brief(&error.why)))?;
+    }
+    Ok(())
 }
 
 fn probe(from: &Host, echo: SocketAddr, mtu: u16) -> Result<AgentFacts, CampaignError> {

@@ -19,6 +19,7 @@ pub mod site;
 mod trial;
 
 pub use cell::{Cell, CellError, Kind, System, Topology};
+pub use checks::check_offline;
 pub use file::{Campaign, Distributed, FileError};
 pub use folder::{FolderError, RunFolder};
 pub use result::{CellResult, CountedAt, Ledger, RunResult, Trial};
