@@ -277,6 +277,11 @@ impl DevBroker {
 /// # Errors
 /// The file names no control plane, or the command fails; the error includes its output.
 pub fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
+    run_cli(&mut catalog_cli(ready_file)?, noun, args)
+}
+
+/// `felix` with the flags that select the cluster in `ready_file`.
+pub(crate) fn catalog_cli(ready_file: &Path) -> Result<Command, ClusterError> {
     let ready = Ready::read(ready_file)?;
     let (url, token_file) = ready.controlplane_url.zip(ready.controlplane_token_file).ok_or_else(|| {
         let reason = "managing streams needs controlplane_url and controlplane_token_file".to_owned();
@@ -288,7 +293,7 @@ pub fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(
     felix.arg("--ca-file").arg(ready.ca_file);
     felix.arg("--token-file").arg(ready.token_file);
     felix.arg("--controlplane-token-file").arg(token_file);
-    run_cli(&mut felix, noun, args)
+    Ok(felix)
 }
 
 /// Runs `felix NOUN ARGS` against the `felix dev` that wrote `ready_file`.

@@ -1,7 +1,8 @@
 //! A load generator that a remote driver controls. Scope: one process on a load machine, one CPU.
 //! Owns: the listener and the shared secret.
 //! Invariants: a driver without the secret gets no service; one driver is served at a time, and a silent driver is
-//! disconnected; every load is validated and finite. Traffic is not encrypted, so use it only on a private network.
+//! disconnected; every load is validated and finite, and stops when its driver leaves. Traffic is not encrypted, so use
+//! it only on a private network.
 //! Not here: generating (`load`), agents that the driver starts itself (`host`, `ssh`), the driver's side (`remote`).
 
 pub mod host;
@@ -13,10 +14,12 @@ mod workers;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_runtime::probe::Facts;
 use felix_runtime::udp::BufferSizes;
+use socket2::{SockRef, TcpKeepalive};
 
 use crate::campaign::result::Outcome;
 use crate::campaign::{Kind, System};
@@ -33,6 +36,10 @@ use talk::{Answer, Ask, Found, Job, Load, VERSION};
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 /// The longest gap between a driver's requests. It runs the trials of other cells meanwhile.
 const IDLE_DEADLINE: Duration = Duration::from_secs(600);
+/// How often to check during a load that the driver is still connected.
+const DRIVER_POLL: Duration = Duration::from_millis(100);
+/// The interval of TCP keepalive probes, which detect a driver whose machine is down.
+const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The limits on how far ahead a load may start, and on how long it may last.
 const START_AHEAD_MAX: Duration = Duration::from_secs(120);
 const LOAD_S_MAX: f64 = 3_600.0;
@@ -115,6 +122,8 @@ impl Agent {
     /// The driver sent the wrong secret, broke the protocol or timed out.
     pub fn talk(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        SockRef::from(&stream)
+            .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
         stream.set_read_timeout(Some(HELLO_DEADLINE))?;
         stream.set_write_timeout(Some(HELLO_DEADLINE))?;
         if let Err(why) = self.admit(&mut stream) {
@@ -128,11 +137,18 @@ impl Agent {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 received => received?,
             };
-            match &request {
+            match request {
                 Ask::Run(job) if job.shape.warmup_s + job.shape.duration_s > LOAD_S_MAX => {
                     send_loads(&mut stream, Err(format!("a load may last at most {LOAD_S_MAX} s")))?;
                 }
-                _ => answer(&mut stream, request, self.cpu)?,
+                Ask::Run(mut job) => {
+                    job.cpu.get_or_insert(self.cpu);
+                    match check(&job).and_then(|()| Remote::local().map_err(|error| error.why)) {
+                        Ok(child) => supervise(&mut stream, &child, *job)?,
+                        Err(why) => send_loads(&mut stream, Err(why))?,
+                    }
+                }
+                request => answer(&mut stream, request, self.cpu)?,
             }
         }
     }
@@ -151,6 +167,32 @@ impl Agent {
             Err(error) => Err(error.to_string()),
         }
     }
+}
+
+/// Runs `job` in a child process, because that can be stopped in any phase of any load if the driver leaves.
+fn supervise(driver: &mut TcpStream, child: &Remote, job: Job) -> io::Result<()> {
+    let (done, result) = mpsc::channel();
+    std::thread::scope(|scope| {
+        scope.spawn(move || done.send(child.run(vec![job], 0.0).map_err(|error| error.why)).is_ok());
+        loop {
+            match result.recv_timeout(DRIVER_POLL) {
+                Ok(loads) => return send_loads(driver, loads),
+                Err(RecvTimeoutError::Timeout) if is_connected(driver) => {}
+                Err(_) => {
+                    let error = io::Error::other("the driver disconnected, so its load was stopped");
+                    // The child exits when its connection closes.
+                    child.lost(&error);
+                    return Err(error);
+                }
+            }
+        }
+    })
+}
+
+fn is_connected(stream: &TcpStream) -> bool {
+    let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+    stream.set_nonblocking(false).is_ok()
+        && peeked.map_or_else(|error| error.kind() == io::ErrorKind::WouldBlock, |bytes| bytes > 0)
 }
 
 /// Handles the requests that every agent takes.
@@ -194,12 +236,17 @@ fn run_each(jobs: Vec<Job>) -> Result<Vec<Load>, String> {
         .map_err(|error| error.why)
 }
 
-fn run(job: Job, cpu: usize) -> Result<Load, String> {
+fn check(job: &Job) -> Result<(), String> {
     job.shape.check().map_err(|error| error.to_string())?;
     let ahead = job.start_unix_s - unix_s();
     if ahead.abs() > START_AHEAD_MAX.as_secs_f64() {
         return Err(format!("the start time is {ahead:.3} s ahead of this machine's clock"));
     }
+    parse_roots(&job.roots).map(drop)
+}
+
+fn run(job: Job, cpu: usize) -> Result<Load, String> {
+    check(&job)?;
     let Job { address, server_name, token, tenant, namespace, stream, server_pid, routing, shape, .. } = job;
     let roots = parse_roots(&job.roots)?;
     let target =

@@ -1,11 +1,13 @@
 //! Brokers that were running before the campaign, as a ready file describes them. Scope: one trial.
-//! Invariants: a cell runs only if every broker has the settings that the cell names. The trial's streams are deleted.
+//! Invariants: a cell runs only if every broker has the settings that the cell names. The trial's streams are deleted,
+//! even if this process is killed.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use felix_wire::input;
@@ -14,11 +16,25 @@ use super::cell::parse_cores;
 use super::server::{merge_settings, mismatch};
 use super::{Campaign, CampaignError, Cell, Distributed, Kind};
 use crate::agent::talk::Job;
-use crate::cluster::catalog_command;
+use crate::cluster::{catalog_cli, catalog_command};
 use crate::target::{self, Ready};
 use crate::{proc, scrape};
 
 const RESTART_DEADLINE: Duration = Duration::from_secs(120);
+
+/// Waits for EOF on standard input, which comes when we exit, then runs the command that deletes `$0`.
+const CLEANUP: &str = r#"
+    read -r _
+    why=$("$@" 2>&1) || printf 'felix-bench: cannot delete %s: %s\n' "$0" "$why" >&2"#;
+
+/// A process that deletes a stream or cache if we exit without running destructors. Dropping it cancels that.
+struct Cleanup(Child);
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
 
 pub struct Running<'c> {
     distributed: &'c Distributed,
@@ -29,7 +45,7 @@ pub struct Running<'c> {
     pub metrics: Vec<SocketAddr>,
     /// Empty unless every broker is a process on this machine.
     pub pids: Vec<u32>,
-    created: Vec<String>,
+    created: Vec<(String, Cleanup)>,
 }
 
 impl<'c> Running<'c> {
@@ -67,8 +83,13 @@ impl<'c> Running<'c> {
     }
 
     pub fn create(&mut self, name: &str, args: &[&str]) -> Result<(), CampaignError> {
-        catalog_command(self.cell.kind.noun(), self.file, args)?;
-        self.created.push(name.to_owned());
+        let (noun, felix, mut sh) = (self.cell.kind.noun(), catalog_cli(self.file)?, Command::new("sh"));
+        sh.args(["-c", CLEANUP, name]).arg(felix.get_program()).args(felix.get_args());
+        // Its own process group keeps Ctrl-C from reaching it.
+        sh.args([noun, "rm", name, "--yes"]).process_group(0);
+        let cleanup = Cleanup(sh.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?);
+        catalog_command(noun, self.file, args)?;
+        self.created.push((name.to_owned(), cleanup));
         Ok(())
     }
 
@@ -140,8 +161,8 @@ impl<'c> Running<'c> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        for name in &self.created {
-            if let Err(error) = catalog_command(self.cell.kind.noun(), self.file, &["rm", name, "--yes"]) {
+        for (name, _cleanup) in self.created.drain(..) {
+            if let Err(error) = catalog_command(self.cell.kind.noun(), self.file, &["rm", &name, "--yes"]) {
                 eprintln!("felix-bench: cannot delete {name}: {error}");
             }
         }

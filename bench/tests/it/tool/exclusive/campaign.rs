@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use felix_bench::agent::remote::Remote;
 use felix_bench::campaign::{Cell, RunFolder, RunResult};
 use felix_bench::cluster::{DevBroker, binary};
+use felix_bench::scrape::{self, Page};
 use felix_bench::shape::Shape;
 use felix_bench::sweep::{self, Knob};
+use felix_bench::watch::APPENDED;
 use serde_json::Value;
 
 const TOKEN: &str = "words that only a driver knows";
@@ -109,6 +112,21 @@ fn a_file_that_is_no_campaign_is_refused_before_anything_starts() {
     assert_eq!(String::from_utf8_lossy(&select("a-d16").stdout), "a-d16\n");
     assert!(said(&select("b")).contains("no cell name starts with `b`"));
     assert!(said(&bench(&["run", "small", "--duration", "48h"])).contains("the duration must be"));
+    for (keys, status, expected) in [
+        ("broker.retention_bytes = '32MiBB'", 1, "`32MiBB` is not a size"),
+        ("broker.retension_bytes = 1", 1, "retension"),
+        ("server_cores = '999'", 0, "Warning: server_cores includes CPU 999"),
+        ("data_dir = 'nosuch'", 0, "Warning: data_dir nosuch"),
+    ] {
+        std::fs::write(&file, format!("name = 'x'\n{keys}\n[[cells]]\nname = 'a'\nstorage = 'fsync_none'"))
+            .unwrap();
+        let output = select("a");
+        assert!(
+            output.status.code() == Some(status) && said(&output).contains(expected),
+            "{}",
+            said(&output)
+        );
+    }
 }
 
 #[test]
@@ -182,6 +200,65 @@ fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
     assert!(said(&output).contains("fewer than"), "{}", said(&output));
 }
 
+fn soon(what: &str, happened: &dyn Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !happened() {
+        assert!(Instant::now() < deadline, "{what} did not happen");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// A campaign of one agent on a running broker.
+struct Publishing {
+    agent: Agent,
+    broker: DevBroker,
+    place: tempfile::TempDir,
+}
+
+impl Publishing {
+    /// Returns, with the driver, once the load has begun.
+    fn start(duration: &str) -> (Publishing, Child) {
+        let place = folder();
+        let (token, file) = (place.path().join("token"), place.path().join("campaign.toml"));
+        std::fs::write(&token, TOKEN).unwrap();
+        let (agent, broker) = (Agent::start(&token), DevBroker::start(place.path(), "0", &[]).unwrap());
+        let rest = "ready_file = 'ready.json'\n[[cells]]\nname = 'a'\nrate = 50\nbatch_records = 1";
+        std::fs::write(file, with_agents(&[&agent], &token, rest).replace("lead_s = 10", "lead_s = 0.5"))
+            .unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+        command.args(["campaign", "campaign.toml", "--trials=1", "--duration", duration]);
+        let driver = command.current_dir(place.path()).stderr(Stdio::piped()).spawn().unwrap();
+        let metrics = scrape::address(broker.ready()).unwrap();
+        soon("a publish", &|| Page::read(metrics).is_ok_and(|page| page.total(APPENDED) > 0.0));
+        (Publishing { agent, broker, place }, driver)
+    }
+}
+
+/// The output ends when the driver's cleanup has finished.
+fn interrupt(driver: Child) -> String {
+    assert!(Command::new("kill").args(["-INT", &driver.id().to_string()]).status().unwrap().success());
+    said(&driver.wait_with_output().unwrap())
+}
+
+#[test]
+fn an_interrupted_campaign_deletes_its_stream() {
+    let (load, driver) = Publishing::start("60s");
+    let output = interrupt(driver);
+    let listed = said(&shell("felix stream ls --dev ready.json", load.place.path()));
+    assert!(!listed.contains("bench-"), "{listed}{output}");
+}
+
+#[test]
+fn an_interrupted_campaign_stops_its_load_and_names_a_stream_that_it_cannot_delete() {
+    let (load, driver) = Publishing::start("40s");
+    std::fs::remove_file(load.broker.ready().controlplane_token_file.as_ref().unwrap()).unwrap();
+    let (output, begun) = (interrupt(driver), Instant::now());
+    // An agent serves the next driver only after the load has ended.
+    Remote::connect(load.agent.address.parse().unwrap(), TOKEN).unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(20), "the load went on");
+    assert!(output.contains("cannot delete bench-"), "{output}");
+}
+
 fn brief_shape() -> String {
     toml::to_string(&Shape { warmup_s: 0.05, duration_s: 0.2, ..Shape::canonical() }).unwrap()
 }
@@ -199,6 +276,16 @@ fn shell(line: &str, home: &Path) -> Output {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn other_traffic_is_reported_as_the_reason_for_an_unclean_trial() {
+        let (load, driver) = Publishing::start("3s");
+        load.broker.create_stream("other", 1).unwrap();
+        shell("echo x | felix pub other --dev ready.json", load.place.path());
+        let output = driver.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{}", said(&output));
+        assert!(said(&output).contains(", 1 more than this load explains"), "{}", said(&output));
+    }
 
     #[test]
     fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
@@ -354,13 +441,6 @@ mod long {
         command.args(["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
         let mut run = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let count = |folder: &Path| std::fs::read_dir(folder).map_or(0, Iterator::count);
-        let soon = |what: &str, happened: &dyn Fn() -> bool| {
-            let deadline = Instant::now() + Duration::from_secs(60);
-            while !happened() {
-                assert!(Instant::now() < deadline, "{what} did not happen");
-                std::thread::sleep(Duration::from_millis(20));
-            }
-        };
         soon("a trial", &|| count(&out) == 1 && count(&dir) == 1);
         assert!(Command::new("kill").args(["-INT", &run.id().to_string()]).status().unwrap().success());
         assert!(!run.wait().unwrap().success());
