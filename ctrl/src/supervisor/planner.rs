@@ -255,6 +255,11 @@ impl<'a, 'h> Planner<'a, 'h> {
         }
         if after.len() < target && step.change.add.is_empty() {
             step.blocked = Some(self.explain(shard, &before));
+            // The step waits for one of these brokers, so their zones count.
+            after
+                .extend((0..self.hosts.all.len()).filter(|at| {
+                    self.hosts.obstacle(*at, shard, self.spec) == Some(Obstacle::StillDeleting)
+                }));
         } else if step.change.remove.as_ref() == Some(&row.leader) {
             step.change.leader = step.change.add.first().cloned();
         }

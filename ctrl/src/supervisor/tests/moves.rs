@@ -276,6 +276,27 @@ fn an_aborted_move_counts_against_a_stalled_broker_but_not_a_drained_one() {
 }
 
 #[test]
+fn a_drain_counts_the_zone_of_a_destination_that_is_still_deleting() {
+    for (zones, accepted) in [("", true), ("abcd", true), ("abca", false)] {
+        let zoned = |n: usize| Model { zone: zones.get(n..=n).map(String::from), ..Model::new(n as u64 + 1) };
+        let mut world = World::placed((0..3).map(zoned).collect(), &[(1, SPEC)]);
+        world.brokers.push(zoned(3));
+        world.step();
+        world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
+        let is_deleting = (0..20).any(|_| {
+            world.step();
+            !world.first().quorum.as_ref().unwrap().deletions.is_empty()
+        });
+        assert!(is_deleting);
+        let drained = world.first().replicas[0].clone();
+        let check = world.supervisor.check_drain(&drained, true, world.now);
+        assert_eq!(check.is_ok(), accepted, "{zones}: {check:?}");
+        world.settle();
+        assert_eq!(world.supervisor.check_drain(&drained, true, world.now).is_ok(), accepted, "{zones}");
+    }
+}
+
+#[test]
 fn an_impossible_move_is_refused_with_its_reason() {
     let check = |code, change: fn(&mut Model)| {
         let mut world = World::placed(
