@@ -7,7 +7,13 @@ export const headers = { authorization: `Bearer ${process.env.FELIX_KEY}` };
  * @param {string} path @param {RequestInit} options */
 export async function send(path, options) {
   for (;;) {
-    const response = await fetch(`${process.env.FELIX_URL}/${path}`, options).catch(console.error);
+    // Node's `fetch` may never settle if its first connection closes early. The deadline outlasts a long poll, and
+    // covers only the headers, because an event stream has no end.
+    const attempt = new AbortController();
+    const deadline = setTimeout(() => attempt.abort(), 30_000);
+    const url = `${process.env.FELIX_URL}/${path}`;
+    const response = await fetch(url, { ...options, signal: attempt.signal }).catch(console.error);
+    clearTimeout(deadline);
     if (response?.ok) return response;
     if (response && response.status < 500 && response.status !== 429) throw new Error(await response.text());
     await response?.body?.cancel();

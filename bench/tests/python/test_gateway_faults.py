@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import os
+import socket
 
 import pytest
 
@@ -76,3 +77,20 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
         assert set(worked()) == set(sent)
         assert gateway.ok("GET caches/totals/counters/jobs")["value"] == str(len(sent))
         assert sorted(read(), key=lambda own: int(own) % 7) == sorted(sent, key=lambda own: int(own) % 7)
+
+
+@pytest.mark.slow
+def test_a_node_example_retries_when_its_first_connection_closes_or_stays_silent(tmp_path):
+    with contextlib.ExitStack() as stack:
+        closing, silent = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+        for server in (closing, silent):
+            server.settimeout(WAIT_S)
+            env = {"FELIX_URL": f"http://127.0.0.1:{server.getsockname()[1]}", "FELIX_KEY": "key"}
+            command = ["node", REPOSITORY / "docs/examples/follow.mjs", "jobs"]
+            stack.callback(end, start(command, tmp_path / "node.log", env=env))
+        closing.accept()[0].close()
+        stack.enter_context(silent.accept()[0])
+        for server in (closing, silent):
+            retry = stack.enter_context(server.accept()[0])
+            retry.settimeout(WAIT_S)
+            assert retry.recv(1024).startswith(b"GET /streams/jobs/records")

@@ -1,6 +1,6 @@
 import js from "@eslint/js";
 
-const node = ["AbortSignal", "console", "fetch", "process", "setTimeout", "TextDecoderStream"];
+const node = ["AbortController", "AbortSignal", "clearTimeout", "console", "fetch", "process", "setTimeout", "TextDecoderStream"];
 
 export default [
   js.configs.recommended,
