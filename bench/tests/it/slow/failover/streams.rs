@@ -23,10 +23,17 @@ pub async fn records(client: Client, stream: &str, idempotent: bool, rounds: Rou
         live.reached(&writer.append_to_each().await.unwrap()).await.unwrap();
     }
     let ends = writer.append_to_each().await.unwrap();
-    let stored = read(&client, stream, &writer.ledger, &ends).await.unwrap();
-    assert!(live.reached(&ends).await.unwrap() == stored, "the live subscriber saw other records");
+    let mut stored = read(&client, stream, &writer.ledger, &ends).await.unwrap();
+    let mut seen = live.reached(&ends).await.unwrap();
     let ledger = writer.ledger.lock().unwrap();
-    ledger.check(&stored).unwrap();
+    for content in [&mut stored, &mut seen] {
+        ledger.check(content).unwrap();
+        // A publish with an unknown outcome may be stored after `ends`, where either reader may have stopped.
+        for (shard, records) in content {
+            records.retain(|offset, _| *offset <= ends[shard]);
+        }
+    }
+    assert!(seen == stored, "the live subscriber saw other records");
     assert!(!idempotent || ledger.unknown() == 0, "{:?}", ledger.why_unknown);
 }
 
