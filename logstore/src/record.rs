@@ -40,6 +40,8 @@ mod encode;
 mod reseal;
 mod sparse;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use felix_runtime::crc::Input;
 use felix_wire::client::Entry;
@@ -236,17 +238,27 @@ impl Batch {
     /// The part of a batch of records from `from` on, which must lie in it.
     #[must_use]
     pub fn suffix(&self, from: Offset) -> Batch {
-        let count = self.head.count - (from.0 - self.head.base.0) as u32;
+        self.slice(from..self.head.end())
+    }
+
+    /// The part of a batch that lies in `offsets`, which must overlap it.
+    #[must_use]
+    pub fn slice(&self, offsets: Range<Offset>) -> Batch {
+        let (from, end) = (offsets.start.max(self.head.base), offsets.end.min(self.head.end()));
+        let count = (end.0 - from.0) as u32;
+        if count == self.head.count {
+            return self.clone();
+        }
         // A part of a batch cannot identify a retry of the whole, so it names no producer.
         let head = BatchHead { base: from, count, producer: None, ..self.head };
-        let rest = self.record_refs().filter(|record| record.offset >= from);
+        let rest = self.record_refs().filter(|record| offsets.contains(&record.offset));
         let Some(trace) = self.trace() else {
             let mut encoder = Encoder::new(head, Epoch(0), rest.clone().map(|own| own.payload.len()).sum());
             encoder.push_all(rest.map(|record| (record.timestamp_ms, record.payload)));
             return encoder.finish();
         };
         let mut sparse = SparseBatch::timed(from, &head);
-        sparse.trace = Trace { digest: 0, ..trace };
+        sparse.trace = Trace { digest: 0, purged_end: trace.purged_end.min(end), ..trace };
         rest.for_each(|record| sparse.push(record));
         sparse.cover(head.end());
         sparse.finish(Epoch(0))

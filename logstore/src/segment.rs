@@ -5,6 +5,7 @@
 //! Not here: who may write to it (`log`), when a file is created, synced or removed (`engine`).
 
 pub mod compacted;
+pub mod copy;
 pub mod format;
 pub mod index;
 pub mod walk;

@@ -253,6 +253,15 @@ pub(super) async fn find_cut(
     if let Some(file) = page.opened {
         disk_queue.close(file).await;
     }
+    if let Some(PageError::Damaged { next, .. }) = page.error
+        && next == at
+    {
+        // The damaged batch stays until it is repaired. It ends no later than where the next one begins.
+        let next_batch = page.seen.iter().find(|(base, _)| *base == at);
+        let byte = next_batch.map_or(plan.limit_byte, |(_, byte)| *byte);
+        let end = SegmentEnd { segment: plan.segment, offset: at, byte, newest_ms, checksum: 0 };
+        return Ok(CutPoint { at, end, start_term: None });
+    }
     let batch = page.batches.first().ok_or(CutError::Unreadable)?;
     let head = batch.head();
     if head.end() > at {

@@ -15,6 +15,7 @@ use super::{Engine, Event, LogId, ReadError, ReadId};
 use crate::id::SegmentSeq;
 use crate::log::{FilePlan, ReadPlan};
 use crate::names;
+use crate::record::Batch;
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -193,9 +194,7 @@ impl Engine {
                 }
             }
         }
-        if let Some(shard) = self.logs.get_mut(&log) {
-            shard.log.note_holes(&batches);
-        }
+        self.note_holes(log, &batches);
         let event = match error {
             Some(error) if batches.is_empty() => {
                 let error = match error {
@@ -214,6 +213,13 @@ impl Engine {
             _ => Event::Page { read, log, batches },
         };
         self.events.push_back(event);
+    }
+
+    /// Learns which offsets have no record, from batches that were read here or stand in for damaged ones.
+    pub fn note_holes(&mut self, log: LogId, batches: &[Batch]) {
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.log.note_holes(batches);
+        }
     }
 
     /// Keeps a handle for the next read of the segment, and closes others when there are too many.

@@ -109,6 +109,12 @@ impl Engine {
         assert!(self.rewrite.replace(Box::new(rewrite)).is_none(), "one step runs at a time");
     }
 
+    /// Whether a step of any log is in progress.
+    #[must_use]
+    pub fn is_rewriting(&self) -> bool {
+        self.rewrite.is_some()
+    }
+
     /// Whether some segments of the log are about to be replaced.
     pub(super) fn is_replacing(&self, log: LogId) -> bool {
         self.rewrite.as_ref().is_some_and(|rewrite| rewrite.log == log && rewrite.originals.is_some())

@@ -138,17 +138,21 @@ impl<'a> Segment<'a> {
             newest_ms: 0,
             checksum: 0,
         });
-        let (byte, fault) = loop {
-            match self.next(&mut walk)? {
+        let (byte, fault, whole_behind) = loop {
+            let (byte, fault) = match self.next(&mut walk)? {
                 (Ok(batch), byte) => {
                     scanned.passed(&batch, walk.byte);
                     self.take(&batch, byte, sink);
+                    continue;
                 }
-                (Err(fault), byte) => break (byte, fault),
-            }
+                (Err(fault), byte) => (byte, fault),
+            };
+            scanned.ended(byte, fault);
+            let whole_behind = self.look_behind(&mut scanned)?;
+            let Some(next) = self.find_resumption(&scanned)? else { break (byte, fault, whole_behind) };
+            self.damage(byte, What::Unreadable { fault, from: walk.due, to: next.due }, sink);
+            walk = self.walk(next, limit);
         };
-        scanned.ended(byte, fault);
-        let whole_behind = self.look_behind(&mut scanned)?;
         let found = scanned.end.offset;
         let Err(refused) = self.layout.judge(&self.head, &scanned) else {
             let torn = scanned.torn || whole_behind > 0;
@@ -165,6 +169,15 @@ impl<'a> Segment<'a> {
         self.damage(refused.byte, what, sink);
         self.read_behind(scanned.end.byte, limit, walk.due, sink)?;
         Ok(Tail { refused: true, torn: false })
+    }
+
+    /// Where recovery resumes a scan that has stopped at damage, if it does.
+    fn find_resumption(&mut self, scanned: &Scanned) -> io::Result<Option<From>> {
+        let Some(durable) = self.layout.resumes_by(&self.head, scanned) else { return Ok(None) };
+        let SegmentEnd { byte, offset, .. } = scanned.end;
+        let until = self.overlay.len().min((byte - byte % BLOCK).saturating_add(EVIDENCE_SEARCH_BYTES));
+        let next = self.find_whole(byte, until, (Offset(offset.0.saturating_add(1)), Offset(u64::MAX)))?;
+        Ok(next.filter(|next| next.base <= durable).map(|next| From { byte: next.byte, due: next.base }))
     }
 
     /// Reads a segment whose end is unknown because the next segment is lost.

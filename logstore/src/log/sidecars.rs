@@ -46,6 +46,12 @@ impl Log {
         sealed.chain(active).filter(|extent| extent.end > self.start)
     }
 
+    /// The settled offsets of a segment.
+    #[must_use]
+    pub fn offsets_of(&self, segment: SegmentSeq) -> Option<std::ops::Range<Offset>> {
+        self.extents().find(|extent| extent.seq == segment).map(|extent| extent.base..extent.end)
+    }
+
     /// Whether it has a snapshot of a kind.
     #[must_use]
     pub fn has_snapshot(&self, kind: Kind) -> bool {

@@ -18,6 +18,7 @@ use crate::id::{Lineage, SegmentSeq, ShardKey};
 use crate::names;
 use crate::record::BatchFault;
 use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
+use crate::segment::walk::Walk;
 
 /// The segments of one log, according to the slots and segment headers.
 pub(crate) struct SegmentLayout<'a> {
@@ -50,6 +51,8 @@ pub(crate) struct Scanned {
     pub fault: BatchFault,
     /// The bytes there are a partial or corrupt batch.
     pub torn: bool,
+    /// A walk from the first intact batch after them.
+    pub next_whole: Option<Walk>,
     /// Base offsets and positions of batches, at most one per [`PLACE_EVERY_BYTES`].
     places: Vec<(Offset, u64)>,
 }
@@ -67,6 +70,7 @@ impl Scanned {
             stopped_at,
             fault: BatchFault::NotABatch,
             torn: false,
+            next_whole: None,
             places: Vec::new(),
         }
     }
@@ -225,6 +229,16 @@ impl<'a> SegmentLayout<'a> {
     /// The offset up to which the last segment is known to have been durable.
     pub fn durable(&self, head: &SegmentHead, scanned: &Scanned) -> Offset {
         self.known.durable_of(head.lineage).max(scanned.durable).max(head.base)
+    }
+
+    /// If the scan of a replica's last segment has stopped at damage, the highest offset at which it may resume. The
+    /// offsets in between were durable, so they are no torn tail, and the other replicas can supply them.
+    pub fn resumes_by(&self, head: &SegmentHead, scanned: &Scanned) -> Option<Offset> {
+        self.known.mark?.replica?;
+        match self.judge(head, scanned).err()?.why {
+            Refusal::Damaged { durable, .. } => Some(durable),
+            _ => None,
+        }
     }
 
     /// Checks that the last segment holds everything that is known to have been durable.

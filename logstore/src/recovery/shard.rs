@@ -27,7 +27,7 @@ use crate::log::{LogState, SealedState};
 use crate::names;
 use crate::script::DiskQueue;
 use crate::segment::format::{SegmentEnd, SegmentHead};
-use crate::segment::walk::{Evidence, Step, Walk, search};
+use crate::segment::walk::{Evidence, Resync, Search, Step, Walk, search};
 use crate::sidecar::Sidecars;
 
 /// Segment headers of one log that are read concurrently.
@@ -199,13 +199,20 @@ impl Shard<'_> {
             None => (None, 0),
         };
         let (byte, due, checksum) = from.unwrap_or((BLOCK, head.base, 0));
-        let walk = Walk { epoch: head.epoch, byte, due, limit: u64::MAX };
+        let mut walk = Walk { epoch: head.epoch, byte, due, limit: u64::MAX };
         let mut scanned = self.scan(head.seq, walk, newest_ms).await?;
+        while let Some(durable) = self.layout.resumes_by(&head, &scanned)
+            && let Some(next) = scanned.next_whole.filter(|next| next.due <= durable)
+        {
+            walk = next;
+            scanned = self.scan(head.seq, walk, scanned.end.newest_ms).await?;
+            scanned.durable = scanned.durable.max(durable);
+        }
         if scanned.end.byte == byte {
             scanned.end.checksum = checksum;
         }
         self.layout.judge(&head, &scanned)?;
-        let start = Walk { epoch: head.epoch, byte, due, limit: scanned.end.byte };
+        let start = Walk { limit: scanned.end.byte, ..walk };
         self.make_sure(&head, start, &scanned).await.map_err(self.disk(head.seq))?;
         if let Some(last) = chain.last_mut() {
             last.end = Some(scanned.end);
@@ -392,9 +399,7 @@ async fn scan_file(
         break;
     }
     if scanned.stopped_at < len {
-        let mut evidence = Evidence::default();
-        look_behind(disk_queue, file, (scanned.end.byte, len.min(walk.limit)), walk, &mut evidence).await?;
-        scanned.durable = scanned.durable.max(Offset(evidence.durable_end));
+        look_behind(disk_queue, file, walk, scanned).await?;
     }
     Ok(())
 }
@@ -403,12 +408,22 @@ async fn scan_file(
 async fn look_behind(
     disk_queue: &DiskQueue,
     file: FileId,
-    (end, len): (u64, u64),
     walk: &Walk,
-    evidence: &mut Evidence,
+    scanned: &mut Scanned,
 ) -> Result<(), DiskError> {
-    let at = end - end % BLOCK;
-    let want = len.saturating_sub(at).min(EVIDENCE_SEARCH_BYTES).next_multiple_of(BLOCK);
-    search(&read(disk_queue, file, at, want as usize).await?, walk.epoch, evidence);
+    let SegmentEnd { byte, offset, .. } = scanned.end;
+    let at = byte - byte % BLOCK;
+    let want = walk.limit.saturating_sub(at).min(EVIDENCE_SEARCH_BYTES).next_multiple_of(BLOCK);
+    let window = read(disk_queue, file, at, want as usize).await?;
+    let mut evidence = Evidence::default();
+    search(&window, walk.epoch, &mut evidence);
+    scanned.durable = scanned.durable.max(Offset(evidence.durable_end));
+    let (due, limit) = (Offset(offset.0.saturating_add(1)), at + window.len() as u64);
+    let mut resync = Resync { epoch: walk.epoch, byte, due, end: Offset(u64::MAX), limit };
+    if evidence.end > offset.0
+        && let Search::Batch(found) = resync.step(&window, at)
+    {
+        scanned.next_whole = Some(Walk { byte: resync.byte, due: found.head.base, ..*walk });
+    }
     Ok(())
 }

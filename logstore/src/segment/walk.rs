@@ -151,6 +151,8 @@ impl Resync {
 pub struct Evidence {
     /// The largest durable end recorded in those batches.
     pub durable_end: u64,
+    /// One past their highest offset.
+    pub end: u64,
 }
 
 /// Adds every intact batch of `epoch` in `window` to `evidence`. `window` must start at a multiple of [`BATCH_ALIGN`].
@@ -165,6 +167,7 @@ pub fn search(window: &[u8], epoch: Epoch, evidence: &mut Evidence) {
         let found = begins.then(|| decode(bytes, epoch)).and_then(Result::ok);
         if let Some(found) = found {
             evidence.durable_end = evidence.durable_end.max(found.head.durable_end.0);
+            evidence.end = evidence.end.max(found.head.end().0);
         }
         at += found.map_or(BATCH_ALIGN, |found| found.len);
     }
