@@ -3,8 +3,8 @@
 use felix_wire::peer_layout;
 
 use crate::{
-    Ack, Ballot, Batch, Body, Content, LOGS, LogAck, LogStatus, Message, Position, ReplicaId, Session,
-    Status, Vote,
+    Ack, Ballot, Batch, Body, Content, LOGS, LogAck, LogStatus, Message, Position, Repair, ReplicaId,
+    Session, Span, Status, Vote,
 };
 
 peer_layout!(struct Message { session, body } if names_a_valid_log);
@@ -25,7 +25,16 @@ peer_layout!(enum Body {
     11 => Lagging { log },
     12 => Detached,
     13 => Cleaned(end),
+    14 => Repair { log, repair },
 });
+peer_layout!(enum Repair {
+    0 => Borrow { offsets, cleaned },
+    1 => Lent { cleaned, batches },
+    2 => Lacks { until },
+    3 => GetTerms { from },
+    4 => Terms { committed, spans },
+});
+peer_layout!(struct Span { term, offsets });
 peer_layout!(struct Vote { replica, intact, starts, ends, ceilings, time_ms });
 peer_layout!(struct ReplicaId { 0 });
 peer_layout!(struct Position { term, end });

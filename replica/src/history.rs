@@ -1,13 +1,24 @@
 //! Which term wrote which offsets of a log. Scope: one per log.
 //! Invariants: terms and ends rise together; two logs that share a position are equal up to it.
 
+use std::ops::Range;
+
 use felix_wire::id::{Generation, Offset};
+
+use crate::Batch;
 
 /// A point between two batches, and the term of the batch before it. The greater of two ends is the more recent log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub term: Generation,
     pub end: Offset,
+}
+
+/// Offsets that one term wrote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub term: Generation,
+    pub offsets: Range<Offset>,
 }
 
 /// The offsets that each term wrote in one log.
@@ -47,6 +58,19 @@ impl History {
     /// The position of an offset that is not past the end.
     pub fn at(&self, end: Offset) -> Position {
         Position { term: self.since(end)[0].term, end }
+    }
+
+    /// The offsets of each term, lowest first. The first span may be empty.
+    pub fn spans(&self) -> impl Iterator<Item = Span> {
+        self.terms.iter().scan(self.start, |start, &Position { term, end }| {
+            Some(Span { term, offsets: std::mem::replace(start, end)..end })
+        })
+    }
+
+    /// Whether another log's batch overlaps this log, and holds the same records where it does.
+    pub fn shares(&self, batch: &Batch) -> bool {
+        let (from, end) = (batch.offsets.start.max(self.start), batch.offsets.end.min(self.last().end));
+        from < end && [Offset(from.0 + 1), end].iter().all(|end| self.at(*end).term == batch.term)
     }
 
     /// The ends of the term before `offset` and of all later terms.

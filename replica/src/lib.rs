@@ -18,13 +18,15 @@ mod model;
 mod peer;
 mod planted;
 mod promotion;
+mod repair;
 mod replica;
 mod storage;
 
 pub use assignment::{Assignment, Member, Takeover, Voter};
-pub use history::{History, Position};
+pub use history::{History, Position, Span};
 pub use host::{DiskOp, FollowerReport, Halt, Output, Phase, Read, ReplicaId, State};
 pub use message::{Ack, Ballot, Batch, Body, Content, LogAck, LogStatus, Message, Session, Status, Vote};
+pub use repair::{Repair, Search, SearchStep};
 pub use replica::Replica;
 
 /// Logs per shard: records and groups, or values and counters. They share a leader, but commit separately.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use felix_wire::id::{Generation, Offset};
 
-use crate::{LOGS, Position, ReplicaId};
+use crate::{LOGS, Position, Repair, ReplicaId};
 
 /// One leadership: its term, and the random id of the leader's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +99,11 @@ pub enum Body {
     /// From a follower, the offset up to which its first log is compacted; from the leader, the lowest of any member.
     /// Only replicas of compacted streams send it, and older brokers hold none of those.
     Cleaned(Offset),
+    /// Between any two members. The host handles it, because a replica that is not open yet takes part too.
+    Repair {
+        log: usize,
+        repair: Repair,
+    },
 }
 
 /// The reply to a fence. Everything in it is durable.
@@ -160,6 +165,7 @@ impl Body {
             | Body::Reset { log, .. }
             | Body::Page { log, .. }
             | Body::Lagging { log }
+            | Body::Repair { log, .. }
             | Body::Append { log, .. } => Some(*log),
             _ => None,
         }

@@ -103,7 +103,7 @@ impl Replica {
 
     /// Takes a message from an authenticated peer.
     pub fn receive(&mut self, from: &NodeId, Message { session, body }: Message) {
-        if body.log().is_some_and(|log| log >= LOGS) {
+        if body.log().is_some_and(|log| log >= LOGS) || matches!(body, Body::Repair { .. }) {
             return;
         }
         let result = match &mut self.role {
