@@ -3,8 +3,8 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
-    RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE,
+    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -32,6 +32,8 @@ pub enum Feature {
     Queues,
     /// A new cluster enables it when its first broker registers.
     Compaction,
+    /// A new cluster enables it when its first broker registers.
+    BatchRepair,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -51,7 +53,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 9] = [
+    pub const ALL: [Feature; 10] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -61,6 +63,7 @@ impl Feature {
         Feature::ShardScaling,
         Feature::Queues,
         Feature::Compaction,
+        Feature::BatchRepair,
     ];
 
     pub fn name(self) -> &'static str {
@@ -73,6 +76,7 @@ impl Feature {
             Feature::ShardScaling => SHARD_SCALING_FEATURE,
             Feature::Queues => QUEUES_FEATURE,
             Feature::Compaction => COMPACTION_FEATURE,
+            Feature::BatchRepair => BATCH_REPAIR_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -127,6 +131,7 @@ impl Feature {
             | Feature::ShardScaling
             | Feature::Queues
             | Feature::Compaction => row::automatic_storage_features(),
+            Feature::BatchRepair => row::automatic_repair_features(),
             _ => row::automatic_features(),
         }
     }

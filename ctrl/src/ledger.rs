@@ -76,6 +76,7 @@ impl Ledger {
         if tx.counter(Counter::Incarnation)? == 0 {
             tx.put(row::automatic_features(), &true);
             tx.put(row::automatic_storage_features(), &true);
+            tx.put(row::automatic_repair_features(), &true);
         }
         for key in Feed::ALL.map(feed::seq_key) {
             if tx.get::<u64>(&key)?.is_none() {

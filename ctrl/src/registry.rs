@@ -115,8 +115,13 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 4] =
-    [Feature::RecordMetadata, Feature::CounterDelete, Feature::Queues, Feature::Compaction];
+const FIRST_FEATURES: [Feature; 5] = [
+    Feature::RecordMetadata,
+    Feature::CounterDelete,
+    Feature::Queues,
+    Feature::Compaction,
+    Feature::BatchRepair,
+];
 
 /// Marks a serving node as draining.
 pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {

@@ -377,6 +377,11 @@ pub fn automatic_storage_features() -> Key {
     key(&["cluster", "automatic-storage-features"])
 }
 
+/// The same for a store that 0.1.1 did not create either.
+pub fn automatic_repair_features() -> Key {
+    key(&["cluster", "automatic-repair-features"])
+}
+
 /// Whether an operator has paused drains and balancing.
 pub fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])

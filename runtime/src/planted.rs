@@ -90,6 +90,8 @@ pub enum Defect {
     UncommittedCompacted,
     /// A replica removes tombstones without regard to the others.
     TombstonesPurgedAlone,
+    /// A repair puts a gap in place of damaged records that another replica has.
+    RepairDropsRecords,
 }
 
 impl Defect {

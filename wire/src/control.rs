@@ -97,8 +97,8 @@ pub use recovery::{
 };
 pub use region::RegionBridges;
 pub use replication::{
-    BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX, RandomId,
-    ReplicaPhase, ReplicaStatus, ReportAck, ShardRef, Suspect,
+    BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX,
+    RandomId, ReplicaPhase, ReplicaStatus, ReportAck, ShardRef, Suspect,
 };
 pub use retention::StreamView;
 pub use snapshot::{

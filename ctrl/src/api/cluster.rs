@@ -14,6 +14,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
+use crate::ledger::WriteError;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
 use crate::{clock, health, row};
@@ -50,13 +51,26 @@ async fn report(
         || report.leaving
         || !(report.suspects.is_empty() && report.replicas.is_empty() && report.memberships.is_empty());
     let leaving = report.leaving;
+    let mut losses = Vec::new();
     let taken = plane.supervise(|supervisor, now| {
+        losses = supervisor.new_losses(&node_id, &report.replicas);
         supervisor.report(&node_id, report, now).then(|| leaving && supervisor.is_handing_over(&node_id, now))
     })?;
     let handing_over = taken
         .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))?;
     if has_news {
         plane.reported.notify_one();
+    }
+    if !losses.is_empty() {
+        let recorded = plane.ledger.write(move |tx| {
+            for message in &losses {
+                crate::events::record(tx, clock::wall_millis(), "records_lost", &node_id, message.clone())?;
+            }
+            Ok::<_, WriteError>(())
+        });
+        if let Err(error) = recorded.await {
+            tracing::warn!(%error, "cannot store the event for lost records; see `felix cluster health`");
+        }
     }
     Ok(Json(ReportAck { epoch: plane.epoch, handing_over }))
 }

@@ -99,6 +99,24 @@ const REPLICA_DAMAGED: Kind = Kind {
     problem: "the replica on {nodes} has damaged records",
     action: "it is rebuilt once the others have a majority and a sound leader; check the drive of {nodes}",
 };
+const REPLICA_REPAIRING: Kind = Kind {
+    action: "they are being repaired from the other replicas; check the drive of {nodes}, and its log if this lasts",
+    ..REPLICA_DAMAGED
+};
+const REPAIR_BLOCKED: Kind = Kind {
+    severity: WARNING,
+    code: "repair_blocked",
+    problem: "the only sound copy of some damaged records may be on {nodes}; their readers wait",
+    action: "start {nodes}, after `felix-broker repair log` if it refuses the log; if its disk is lost, start it empty or \
+             run `felix node deregister`, which turns those records into a gap",
+};
+const RECORDS_LOST: Kind = Kind {
+    severity: WARNING,
+    code: "records_lost",
+    problem: "some records were damaged on every replica, and are now a gap",
+    action: "`felix cluster events` has their number, and the log of {nodes} their offsets; restore a backup if you need \
+             them, and restart {nodes} to clear this finding",
+};
 const REPLICA_FAILED: Kind = Kind {
     severity: WARNING,
     code: "replica_failed",
@@ -248,7 +266,7 @@ impl<'a> Found<'a> {
     fn note_sole_damage(&mut self, replica: ReplicaCondition<'a>, volumes: &'a [VolumeSample]) {
         let affected = self.note(match replica.state {
             ReplicaState::Damaged => SOLE_REPLICA_DAMAGED,
-            ReplicaState::Degraded => SOLE_REPLICA_DEGRADED,
+            ReplicaState::Degraded | ReplicaState::Repairing => SOLE_REPLICA_DEGRADED,
             _ => return,
         });
         affected.nodes.insert(replica.node_id);
@@ -262,7 +280,14 @@ impl<'a> Found<'a> {
         let unsound = |replica: &ReplicaCondition<'_>| {
             matches!(replica.state, ReplicaState::Degraded | ReplicaState::Damaged | ReplicaState::Rebuilding)
         };
-        for &ReplicaCondition { node_id, state, fault, .. } in replicas {
+        let is_repairing = replicas.iter().any(|replica| replica.state == ReplicaState::Repairing);
+        for &ReplicaCondition { node_id, state, fault, lost_records, .. } in replicas {
+            if lost_records > 0 {
+                self.note(RECORDS_LOST).nodes.insert(node_id);
+            }
+            if is_repairing && matches!(state, ReplicaState::Down | ReplicaState::Damaged) {
+                self.note(REPAIR_BLOCKED).nodes.insert(node_id);
+            }
             if let Some(fault) = fault {
                 let affected = self.note(storage::kind_of(fault.kind));
                 affected.nodes.insert(node_id);
@@ -270,7 +295,10 @@ impl<'a> Found<'a> {
                 affected.places.insert(storage::place(node_id, fault.volume));
             }
             let kind = match state {
-                ReplicaState::Lost | ReplicaState::Degraded | ReplicaState::Damaged
+                ReplicaState::Lost
+                | ReplicaState::Repairing
+                | ReplicaState::Degraded
+                | ReplicaState::Damaged
                     if replicas.len() == 1 =>
                 {
                     continue;
@@ -278,6 +306,7 @@ impl<'a> Found<'a> {
                 ReplicaState::Lost => REPLICA_LOST,
                 ReplicaState::Degraded if serves && replicas.iter().all(unsound) => NO_SOUND_REPLICA,
                 ReplicaState::Degraded | ReplicaState::Damaged => REPLICA_DAMAGED,
+                ReplicaState::Repairing => REPLICA_REPAIRING,
                 ReplicaState::Failed => REPLICA_FAILED,
                 ReplicaState::Diverged => REPLICA_DIVERGED,
                 _ if !serves => continue,

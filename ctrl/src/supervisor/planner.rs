@@ -195,6 +195,9 @@ impl<'a, 'h> Planner<'a, 'h> {
             () if row.quorum.is_some() && serving.is_none() => {
                 "the shard has no serving leader; see `felix cluster health`"
             }
+            () if step.change.add.is_empty() && evicted.is_none() && self.is_repairing(shard) => {
+                "a replica is repairing damaged records; see `felix cluster health`"
+            }
             () if step.change == Change::default() && self.wanted(shard) > self.spec.replicas => {
                 "the catalog was restored and is not confirmed; see `felix cluster health`"
             }
@@ -234,8 +237,15 @@ impl<'a, 'h> Planner<'a, 'h> {
                 && eviction(shard, &report.node_id, self.spec, self.hosts).is_none()
                 && !(again && self.now < report.since + REBUILD_PAUSE)
                 && is_spare(&report.node_id)
+                && (lost || !self.is_repairing(shard))
         })?;
         Some(Change { rebuild: Some(report.node_id.clone()), ..Change::default() })
+    }
+
+    /// Whether a replica is repairing itself. Any other member may hold the only sound copy of its damaged batches.
+    fn is_repairing(&self, shard: &Shard) -> bool {
+        let mut working = shard.row.members().filter_map(|id| self.supervisor.working(shard, id, self.now));
+        working.any(|status| status.repairing && !status.damaged)
     }
 
     /// Replaces an evicted member, or adds or removes members to reach the replication factor.

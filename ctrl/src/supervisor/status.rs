@@ -39,7 +39,9 @@ pub enum ReplicaState {
     Impaired(StorageFault),
     /// It is being copied, and does not vote yet.
     Rebuilding,
-    /// It has damaged records, but still votes.
+    /// It votes, and reads some damaged batches from the others until it has replaced them.
+    Repairing,
+    /// It has damaged records and waits for a rebuild, but still votes.
     Degraded,
     Damaged,
     Failed,
@@ -62,9 +64,23 @@ pub struct ReplicaCondition<'a> {
     pub lag: Option<u64>,
     /// Absent while its broker is down.
     pub fault: Option<Fault<'a>>,
+    /// The records that it has found damaged on every replica.
+    pub lost_records: u64,
 }
 
 impl Supervisor {
+    /// Describes the lost records in a broker's report that its earlier reports did not count.
+    pub fn new_losses(&self, node_id: &str, replicas: &[ReplicaStatus]) -> Vec<String> {
+        let describe = |status: &ReplicaStatus| {
+            let shard = self.shards.get(&status.shard).filter(|shard| shard.row.has_member(node_id))?;
+            let known = self.replica(shard, node_id).map_or(0, |earlier| earlier.lost_records);
+            let count = status.lost_records.saturating_sub(known);
+            (count > 0)
+                .then(|| format!("{count} record(s) of {} were damaged on every replica", shard.row.key))
+        };
+        replicas.iter().filter(|status| status.lost_records > 0).filter_map(describe).collect()
+    }
+
     /// The load of every broker that has a shard.
     pub fn loads(&self) -> BTreeMap<&str, NodeLoad> {
         let mut loads = BTreeMap::<&str, NodeLoad>::new();
@@ -141,7 +157,10 @@ impl Supervisor {
             Some(fault) => (ShardState::Serving, ReplicaState::Impaired(fault.kind)),
             None => (ShardState::Serving, ReplicaState::InSync),
         };
-        Condition { state, replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault }] }
+        Condition {
+            state,
+            replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault, lost_records: 0 }],
+        }
     }
 
     /// Whether the only log of an unreplicated shard was on a volume that its broker lacks.
@@ -177,12 +196,14 @@ impl Supervisor {
                 () if shard.is_lost(node_id, status) && leader.is_none() => ReplicaState::Lost,
                 () if shard.is_lost(node_id, status) || !shard.may_vote(node_id) => ReplicaState::Rebuilding,
                 () if status.damaged => ReplicaState::Degraded,
+                () if status.repairing => impaired.unwrap_or(ReplicaState::Repairing),
                 () if leads || current => impaired.unwrap_or(ReplicaState::InSync),
                 () => impaired.unwrap_or(ReplicaState::CatchingUp),
             }),
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };
-        ReplicaCondition { node_id, state, lag, fault: storage }
+        let lost_records = self.replica(shard, node_id).map_or(0, |status| status.lost_records);
+        ReplicaCondition { node_id, state, lag, fault: storage, lost_records }
     }
 }
 
@@ -195,6 +216,7 @@ impl ReplicaState {
                 | ReplicaState::CatchingUp
                 | ReplicaState::Starting
                 | ReplicaState::Degraded
+                | ReplicaState::Repairing
                 | ReplicaState::Impaired(_)
         )
     }
@@ -229,7 +251,8 @@ impl From<ReplicaCondition<'_>> for ReplicaView {
             ReplicaState::Impaired(StorageFault::Full) => "disk_full",
             ReplicaState::Impaired(StorageFault::Stalled) => "disk_stalled",
             ReplicaState::Rebuilding => "rebuilding",
-            ReplicaState::Degraded
+            ReplicaState::Repairing
+            | ReplicaState::Degraded
             | ReplicaState::Damaged
             | ReplicaState::Impaired(StorageFault::Refused | StorageFault::Damaged) => "damaged",
             ReplicaState::Failed | ReplicaState::Impaired(_) => "failed",

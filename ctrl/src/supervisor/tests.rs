@@ -33,6 +33,7 @@ struct Model {
     /// The salts of its replicas that are damaged, and that have diverged.
     damaged: Option<u64>,
     diverged: Option<u64>,
+    repairing: bool,
     /// Running brokers that it cannot reach.
     cut_from: Vec<usize>,
     /// What it reports when it is appointed.
@@ -56,6 +57,7 @@ impl Model {
             reaches_ctrl: true,
             stopping: false,
             halted: false,
+            repairing: false,
             in_sync: true,
             end: 0,
             tails: None,
@@ -138,6 +140,8 @@ impl World {
             salt: quorum.salt_of(&name),
             bytes: 0,
             damaged: broker.damaged == Some(quorum.salt_of(&name)),
+            repairing: broker.repairing,
+            lost_records: 0,
             loading: false,
             reconfigured: Some(quorum.voters_generation),
         }

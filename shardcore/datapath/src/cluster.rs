@@ -47,6 +47,8 @@ pub struct Cluster {
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
     /// Every broker can hold compacted streams, and the catalog can store Kafka configs.
     pub compaction: bool,
+    /// Every broker can lend batches to a damaged replica.
+    pub batch_repair: bool,
     /// The streams that have a cleanup policy or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// Streams record the subject of each publisher's token.
@@ -130,6 +132,8 @@ pub struct Broker {
     /// Random for each start.
     pub process: u64,
     pub live: bool,
+    /// An operator has taken it out of the cluster.
+    pub has_left: bool,
 }
 
 /// One local replica of a shard.
@@ -246,6 +250,8 @@ pub struct ReplicaReport {
     /// The size of its logs.
     pub bytes: u64,
     pub damaged: bool,
+    pub repairing: bool,
+    pub lost_records: u64,
     /// Its standbys are reading the logs.
     pub loading: bool,
     /// See [`felix_replica::Replica::reconfigured`].
@@ -285,6 +291,8 @@ impl ReplicaReport {
             salt: self.salt,
             bytes: self.bytes,
             damaged: self.damaged,
+            repairing: self.repairing,
+            lost_records: self.lost_records,
             loading: self.loading,
             reconfigured: self.reconfigured,
         }

@@ -5,6 +5,7 @@
 //! Not here: what a shard does with settled records (`shard::log`), running the operations (`turn::run`).
 
 pub mod history;
+mod parked;
 pub mod replica_disk;
 mod replica_reads;
 
@@ -28,6 +29,7 @@ use slab::Slab;
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
 use history::{Filter, Remote};
+pub use parked::ParkedRead;
 use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
 
 /// Ends every message about a damaged or refused log.
@@ -137,6 +139,10 @@ pub enum PageReader {
     Standby(LogAt),
     /// The search for damage.
     Scrub,
+    /// A member that cannot read these offsets from its own log.
+    Loan { slot: usize },
+    /// The copy that replaces a damaged segment of this log.
+    Rewrite(LogAt),
     /// The pass over a compacted stream's log on this volume.
     Cleaner { volume: u16 },
     /// An upload or a backup.
@@ -209,6 +215,11 @@ enum Wanted {
     Snapshot(Kind),
 }
 
+struct WaitingRewrite {
+    at: LogAt,
+    step: RewriteStep,
+}
+
 /// A core's log engines and the reads in flight on them.
 pub struct Store {
     settings: StoreSettings,
@@ -222,6 +233,8 @@ pub struct Store {
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
     replica_reads: ReplicaReads,
+    /// Steps that wait for their engine, which compaction and repair share.
+    rewrites: Vec<WaitingRewrite>,
     remote: Remote,
     /// The size of the latest batch.
     batch_bytes: usize,
@@ -272,6 +285,7 @@ impl Store {
             reads: Slab::new(),
             waiting: VecDeque::new(),
             replica_reads: ReplicaReads::default(),
+            rewrites: Vec::new(),
             remote: Remote::default(),
             batch_bytes: 0,
             poll_due: false,
@@ -521,9 +535,19 @@ impl Store {
         self.engines[usize::from(volume)].transfer(key, step);
     }
 
-    /// Starts a step of writing a compacted segment.
+    /// Starts a step of writing a compacted or repaired segment.
     pub fn rewrite(&mut self, at: LogAt, step: RewriteStep) {
-        self.engine_for_work(at).rewrite(at.log, step);
+        self.rewrites.push(WaitingRewrite { at, step });
+        self.start_rewrite(at.volume);
+    }
+
+    fn start_rewrite(&mut self, volume: u16) {
+        if !self.engines[usize::from(volume)].is_rewriting()
+            && let Some(index) = self.rewrites.iter().position(|waiting| waiting.at.volume == volume)
+        {
+            let WaitingRewrite { at, step } = self.rewrites.remove(index);
+            self.engine_for_work(at).rewrite(at.log, step);
+        }
     }
 
     /// Whether a page is being read for the shard.
@@ -649,6 +673,7 @@ impl Store {
         match next_event {
             Some((_, Event::Closed)) => self.closed += 1,
             Some((_, Event::Page { read, .. } | Event::ReadFailed { read, .. })) => self.read_ended(read),
+            Some((volume, Event::Rewritten { .. })) => self.start_rewrite(volume),
             _ => {}
         }
         next_event

@@ -263,6 +263,7 @@ impl View {
             brokers: self.brokers.clone(),
             record_metadata: true,
             counter_delete: true,
+            batch_repair: true,
             queues: true,
             ..Cluster::default()
         };

@@ -34,6 +34,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::control::SHARD_SCALING_FEATURE,
             felix_wire::control::QUEUES_FEATURE,
             felix_wire::control::COMPACTION_FEATURE,
+            felix_wire::control::BATCH_REPAIR_FEATURE,
         ]
         .map(str::to_owned)
         .to_vec(),

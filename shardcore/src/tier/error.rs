@@ -62,6 +62,9 @@ impl From<PageLoss> for Error {
                 why: "the shard's offloaded history is damaged; see `felix cluster health`".into(),
             },
             PageLoss::Unreadable => Error::Unavailable("the broker cannot read the shard's log".into()),
+            PageLoss::Repairing => {
+                Error::Unavailable("the shard's log is damaged, and waits for a repair".into())
+            }
             PageLoss::Offline => {
                 Error::Unavailable("the store with the stream's history is unavailable".into())
             }

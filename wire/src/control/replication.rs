@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{Quorum, is_default};
 use crate::storage::LogTail;
 
+/// The fleet feature of brokers that repair damaged batches from each other's replicas.
+pub const BATCH_REPAIR_FEATURE: &str = "batch_repair";
 /// The fleet feature of brokers that understand [`Quorum`].
 pub const REPLICATION_FEATURE: &str = "replication";
 /// Most replicas, and most memberships, in one [`BrokerReport`].
@@ -122,6 +124,12 @@ pub struct ReplicaStatus {
     /// Its files have lost records, so it should be rebuilt.
     #[serde(default, skip_serializing_if = "is_default")]
     pub damaged: bool,
+    /// It has damaged batches, and reads them from other replicas until it has replaced them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub repairing: bool,
+    /// The records that it has found damaged on every replica, since its broker started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lost_records: u64,
     /// It is still replaying its logs, so it would be slow to take over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub loading: bool,

@@ -150,6 +150,15 @@ fn a_damaged_replica_stays_while_it_is_needed_or_has_no_sound_source() {
 }
 
 #[test]
+fn no_replica_is_set_aside_while_another_may_need_it_for_a_repair() {
+    let mut world = World::serving(3, 1);
+    (world.plans, world.brokers[0].repairing, world.brokers[1].damaged) = (true, true, Some(0));
+    assert_eq!(world.run(20), []);
+    world.brokers[0].repairing = false;
+    assert!(world.settle().contains(&Cause::Damaged) && world.health().healthy);
+}
+
+#[test]
 fn a_conflicting_replica_is_kept_and_reported_until_an_operator_discards_it() {
     let mut world = World::with_conflict();
     let discard = |supervisor: &Supervisor, now| supervisor.discard(FIRST, now);

@@ -118,6 +118,8 @@ counters! {
     RingBytes Gauge "ring_bytes" "Bytes held in replay rings.";
     Shards Gauge "shards" "Shards served.";
     LogReadErrors Counter "log_read_errors" "Log reads that failed or found damage.";
+    LogRepairedSegments Counter "log_repaired_segments" "Damaged segments that were replaced with sound copies.";
+    LogLostRecords Counter "log_lost_records" "Records that became a gap, because they were damaged on every replica.";
     LogRounds Counter "log_rounds" "Rounds of the commit file: each is one write and sync for all shards of the core.";
     LogRoundBytes Counter "log_round_bytes" "Bytes written in commit rounds.";
     LogRoundPieces Counter "log_round_pieces" "Pieces written in commit rounds.";

@@ -11,6 +11,7 @@ use felix_logstore::engine::{RewriteError, RewriteStep};
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
+use felix_wire::id::Offset;
 
 use super::commit::{committed_by, committed_in};
 use super::compaction::time_for;
@@ -86,6 +87,20 @@ impl Cleaner {
 
     pub fn is_idle(&self) -> bool {
         self.passes.is_empty()
+    }
+
+    pub fn is_compacting(&self, at: LogAt) -> bool {
+        self.passes.get(&at.volume).is_some_and(|running| running.at == at)
+    }
+
+    /// Has a shard's log compacted up to `end` soon, so that a member which is that far can be repaired from it.
+    pub fn require(&mut self, shard: ShardId, end: Offset) {
+        self.logs.entry(shard).and_modify(|log| log.schedule.require(end));
+    }
+
+    /// Withdraws the plan for a shard's next pass.
+    pub fn postpone(&mut self, shard: ShardId) {
+        self.logs.entry(shard).and_modify(|log| log.plan = None);
     }
 
     /// The logs whose passes keep failing.
@@ -176,7 +191,9 @@ impl Hosts {
             Some(route) => {
                 let slot = *self.replicas.by_key.get(&route.logs[0])?;
                 let replica = &self.replicas.all[slot];
-                let is_sound = !replica.damaged && !matches!(replica.phase()?, Phase::Halted(_));
+                let is_sound = !replica.damaged
+                    && !replica.tracked.repairing[0]
+                    && !matches!(replica.phase()?, Phase::Halted(_));
                 (replica.files.as_ref().filter(|_| is_sound)?.logs[0], Some(slot))
             }
             None => match &self.all.get(&shard).filter(|host| !host.replicated)?.machine {
@@ -291,7 +308,7 @@ impl Hosts {
     fn end_pass(&mut self, volume: u16, env: &Env) {
         if let Some(running) = self.cleaner.passes.remove(&volume) {
             // The next look plans it again.
-            self.cleaner.logs.entry(running.shard).and_modify(|log| log.plan = None);
+            self.cleaner.postpone(running.shard);
         }
         self.start_pass(env);
     }

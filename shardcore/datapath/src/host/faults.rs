@@ -29,6 +29,13 @@ pub(super) struct DiskFaults {
     pub failed_volumes: BTreeSet<u16>,
 }
 
+impl DiskFaults {
+    /// Forgets the damage in a log.
+    pub fn repaired(&mut self, key: ShardKey) {
+        self.damaged.remove(&key);
+    }
+}
+
 /// What one measurement knows about storage.
 pub(super) struct Faults<'a> {
     shared: &'a Shared,

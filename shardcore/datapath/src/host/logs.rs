@@ -71,9 +71,19 @@ impl Hosts {
         let Some(store) = self.store_mut() else { return };
         store.poll(env.now);
         while let Some((volume, event)) = self.store_mut().and_then(Store::poll_event) {
-            self.replicas.handle_event(volume, &event, env.now);
-            self.handle_event(volume, event, env);
+            if let Event::ReadFailed { log, read, ref error } = event
+                && self.start_repair(LogAt { volume, log }, read, error, env).is_some()
+            {
+                continue;
+            }
+            self.dispatch_event(volume, event, env);
         }
+    }
+
+    #[inline]
+    pub(super) fn dispatch_event(&mut self, volume: u16, event: Event, env: &Env) {
+        self.replicas.handle_event(volume, &event, env.now);
+        self.handle_event(volume, event, env);
     }
 
     /// Calls `call` with the machine that uses a log, if any does.
@@ -132,6 +142,9 @@ impl Hosts {
                     job.transfer.complete(result, env.now);
                 }
             }
+            Event::Rewritten { log, result } if self.repairs.is_rewriting(at(log)) => {
+                self.rewrite_wrote(at(log), result, env);
+            }
             Event::Rewritten { result, .. } => self.cleaner_wrote(volume, result, env),
             Event::Space { writes } => {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
@@ -156,7 +169,9 @@ impl Hosts {
         let loss = self.report_read_error(at, error, env);
         self.read_failed(at, loss, env.now);
         if let PageLoss::Damaged { next, .. } = loss {
-            self.replica_damaged(at, env);
+            if !env.routes.cluster.batch_repair {
+                self.replica_damaged(at, env);
+            }
             if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
                 return;
             }
@@ -213,16 +228,20 @@ impl Hosts {
     }
 
     pub(super) fn deliver_page(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
-        if let PageReader::Tier { token } = page.reader {
-            let page = Some(self.page_for_tier(page.shard, read));
-            return self.shared.to_tier.push_back(ToTier::Page { token, page });
+        match page.reader {
+            PageReader::Tier { token } => {
+                let page = Some(self.page_for_tier(page.shard, read));
+                self.shared.to_tier.push_back(ToTier::Page { token, page });
+            }
+            PageReader::Cleaner { volume } => self.cleaner_page(volume, read, env),
+            PageReader::Scrub => self.replicas.scrub.page_read(read.unwrap_or_default()),
+            PageReader::Loan { slot } => _ = self.loan_read(slot, read, env),
+            PageReader::Rewrite(at) => _ = self.rewrite_read(at, read.unwrap_or_default(), env),
+            _ => self.deliver_to_projection(page, read, env),
         }
-        if let PageReader::Cleaner { volume } = page.reader {
-            return self.cleaner_page(volume, read, env);
-        }
-        if matches!(page.reader, PageReader::Scrub) {
-            return self.replicas.scrub.page_read(read.unwrap_or_default());
-        }
+    }
+
+    fn deliver_to_projection(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
         if let Some(standby) = self.replicas.standby(&page) {
             return standby.page_read(read);
         }
@@ -253,7 +272,7 @@ impl Hosts {
         }
     }
 
-    fn report_read_error(&mut self, log: LogAt, error: &ReadError, env: &Env) -> PageLoss {
+    pub(super) fn report_read_error(&mut self, log: LogAt, error: &ReadError, env: &Env) -> PageLoss {
         let loss = match error {
             ReadError::TooOld { start } => return PageLoss::TooOld(*start),
             ReadError::Damaged { from, next, .. } => PageLoss::Damaged { from: *from, next: *next },
@@ -285,7 +304,7 @@ impl Hosts {
         }
     }
 
-    fn key_of(&self, at: LogAt) -> String {
+    pub(super) fn key_of(&self, at: LogAt) -> String {
         let log = self.store().and_then(|store| store.log(at));
         log.map_or_else(String::new, |log| log.key().to_string())
     }

@@ -17,6 +17,7 @@ mod lifecycle;
 mod load;
 mod logs;
 mod memory;
+mod repair;
 mod replica;
 mod replicas;
 mod replicate;
@@ -102,6 +103,7 @@ pub struct Hosts {
     members: Leases,
     compaction: Compaction,
     cleaner: cleaner::Cleaner,
+    repairs: repair::Repairs,
     next_retention: Tick,
     /// The bytes written to segments when retention last ran.
     retained_at_bytes: u64,
@@ -163,6 +165,7 @@ impl Hosts {
     pub fn run(&mut self, env: &Env) -> bool {
         let mut opened = self.run_replicas(env);
         self.run_logs(env);
+        self.run_repairs(env);
         self.run_transfers(env);
         opened |= self.open_waiting(env);
         self.run_timers(env);
@@ -227,6 +230,7 @@ impl Hosts {
             self.members.next_deadline(),
             self.compaction.due(),
             self.cleaner.due(),
+            self.repairs.due(),
             self.replicas.next_timeout(),
             self.next_transfer_timeout(),
         ]

@@ -38,8 +38,10 @@ pub(super) struct LocalReplica {
     pub protocol: Option<Replica>,
     /// Its files cannot be used until the broker restarts.
     pub failed: bool,
-    /// Its logs have lost records.
+    /// Its logs have lost records, and only a rebuild can restore them.
     pub damaged: bool,
+    /// The records that it has found damaged on every member.
+    pub lost_records: u64,
     /// A fence that arrived before the files were open.
     pub early: Option<(NodeId, Message)>,
     /// The shard's machine is open.
@@ -73,6 +75,8 @@ pub(super) struct Tracked {
     /// The volume that those bytes wait for.
     pub volume: u16,
     pub reads: usize,
+    /// The log has damaged segments that are not replaced yet.
+    pub repairing: [bool; LOGS],
     /// Appended since a learner was last sent a page.
     pub live_bytes: usize,
     pub log_bytes: u64,
@@ -97,6 +101,7 @@ impl LocalReplica {
             protocol: None,
             failed: false,
             damaged: false,
+            lost_records: 0,
             early: None,
             serving: false,
             leaving: false,
@@ -261,6 +266,8 @@ impl LocalReplica {
             salt: self.route.salt,
             bytes: self.tracked.log_bytes,
             damaged: self.damaged,
+            repairing: self.tracked.repairing.contains(&true),
+            lost_records: self.lost_records,
             loading: self.standbys.iter().flatten().any(Standby::is_reading),
             reconfigured: protocol.and_then(Replica::reconfigured),
         })

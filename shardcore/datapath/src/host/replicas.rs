@@ -137,6 +137,11 @@ impl Replicas {
         }
     }
 
+    /// The replica that has this log open.
+    pub fn owner(&self, at: LogAt) -> Option<&LocalReplica> {
+        Some(&self.all[self.by_log.get(&at)?.slot])
+    }
+
     /// Wakes the replica that has this log, if any does.
     pub fn wake_owner(&mut self, key: ShardKey) {
         if let Some(&slot) = self.by_key.get(&key) {
@@ -274,7 +279,7 @@ impl Replicas {
         &mut self.queues[volume]
     }
 
-    /// Sets the timer of a replica that has run, and reports a new term or phase.
+    /// Sets the timer of a replica that has run, and reports a new term, phase or loss.
     pub fn finish(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
         if replica.files.is_none() && !replica.failed && replica.converts() {
@@ -297,7 +302,8 @@ impl Replicas {
         if !std::mem::replace(&mut tracked.changed, true) {
             self.changed.push(slot);
         }
-        if tracked.reported.as_ref().map(|report| (report.term, report.phase, report.reconfigured)) != state {
+        let reported = tracked.reported.as_ref().filter(|report| report.lost_records == replica.lost_records);
+        if reported.map(|report| (report.term, report.phase, report.reconfigured)) != state {
             self.report(slot, env);
         }
     }

@@ -10,6 +10,7 @@ use felix_replica::{Body, DiskOp, Halt, LOGS, Output, Replica};
 
 use super::Hosts;
 use super::commit::visible_at;
+use super::repair::Exchange;
 use super::replica::{Files, LocalReplica, Trim};
 use super::replicas::ReplicaLog;
 use crate::cluster::{Envelope, LinkEvent};
@@ -31,6 +32,14 @@ impl Hosts {
         match event {
             LinkEvent::Message(Envelope { peer, shard, message }) => {
                 let Some(&slot) = self.replicas.by_key.get(&shard) else { return };
+                if let Body::Repair { log, repair } = message.body {
+                    let replica = &self.replicas.all[slot];
+                    let is_heard = replica.route.assignment.member(&peer.node).is_some() && !replica.leaving;
+                    let Some(files) = replica.files.as_ref().filter(|_| is_heard) else { return };
+                    let exchange =
+                        Exchange { at: files.logs[log], member: peer.node, session: message.session };
+                    return self.handle_repair(exchange, repair, env);
+                }
                 self.update_replica(slot, env, |replica| match &mut replica.protocol {
                     _ if replica.route.assignment.member(&peer.node).is_none() || replica.leaving => {}
                     // The two brokers disagree about a pin. Both relink when they learn of a change.
@@ -142,6 +151,9 @@ impl Hosts {
         self.collect_writes(env);
         while let Some(slot) = self.replicas.poll_due(env.now) {
             self.run_replica(slot, env);
+            if self.replicas.all[slot].protocol.is_none() {
+                self.borrow_terms(slot, env);
+            }
             opened |= self.try_serving(slot, env).is_some();
             self.replicas.finish(slot, env);
             self.collect_writes(env);

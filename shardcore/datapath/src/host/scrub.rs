@@ -1,6 +1,6 @@
 //! Finds damage in replicas, by reading their logs slowly in the background. Scope: part of [`Hosts`].
-//! Invariants: one read is in flight per core; a damaged replica keeps working unless it leads and others can take over.
-//! Not here: rebuilding the replica, which the control plane orders.
+//! Invariants: one read is in flight per core.
+//! Not here: repairing the damage (`repair`), rebuilding a replica (the control plane).
 
 use std::time::Duration;
 
@@ -31,6 +31,11 @@ pub(super) struct Scrub {
 impl Scrub {
     pub fn due(&self) -> Option<Tick> {
         self.due.filter(|_| !self.reading)
+    }
+
+    /// Continues after damage that ends at `end`.
+    pub fn pass_over(&mut self, end: Offset) {
+        (self.reading, self.from) = (false, end);
     }
 
     /// `batches` is empty if the read failed.
@@ -70,8 +75,8 @@ impl Hosts {
         (scrub.log, scrub.due) = (0, Some(env.now + PASS_PAUSE));
     }
 
-    /// Notes that a read found damage. A leader stops at once if it can, so that its readers resume on a sound replica
-    /// instead of seeing a gap.
+    /// Requests a rebuild, for damage that cannot be repaired. A leader stops at once if it can, so that its readers resume
+    /// on a sound replica.
     pub(super) fn replica_damaged(&mut self, at: LogAt, env: &Env) {
         let Some(slot) = self.replicas.by_log.get(&at).map(|log| log.slot) else { return };
         self.update_replica(slot, env, |replica| {

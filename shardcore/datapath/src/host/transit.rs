@@ -70,7 +70,10 @@ impl Hosts {
                 return Packing::Impossible;
             }
             let busy = |log: &PackedLog| {
-                store.at_rest(log.at).is_none() || self.shared.creating.contains_key(&log.at)
+                store.at_rest(log.at).is_none()
+                    || self.shared.creating.contains_key(&log.at)
+                    || self.repairs.is_borrowing(log.at)
+                    || self.repairs.is_rewriting(log.at)
             };
             let replica_busy = replica.is_some_and(|own| {
                 own.tracked.due

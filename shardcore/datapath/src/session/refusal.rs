@@ -132,6 +132,7 @@ impl Refusal {
             RequestRefused::Unknown(why) => Refusal::outcome_unknown(*why),
             RequestRefused::Unreadable => Refusal::unreadable(),
             RequestRefused::Offline => Refusal::offline(),
+            RequestRefused::Repairing => Refusal::repairing(),
             RequestRefused::Damaged { from, next } => Refusal::damaged(*from, *next),
             RequestRefused::Broken(why) => Refusal::no_log(why),
             RequestRefused::Group(why) => Refusal::of_group(*why),
@@ -317,6 +318,13 @@ impl Refusal {
             retry_after_ms: Some(1_000),
             ..refusal
         }
+    }
+
+    /// The records are damaged on this broker, and the replicas that may have them have not responded.
+    pub fn repairing() -> Refusal {
+        let message = "the records are damaged on this broker, and no replica with a sound copy is reachable; retry later, \
+                       or see `felix cluster health`";
+        Refusal { message: message.into(), reason: Some("repair_pending"), ..Refusal::offline() }
     }
 
     /// The broker has no log for the shard. `why` is meant for the operator, and retrying does not help.

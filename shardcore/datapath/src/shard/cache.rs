@@ -575,6 +575,9 @@ impl CacheShard {
         let found = match read {
             Ok(batches) => batches.iter().flat_map(Batch::records).find(|record| record.offset == at),
             Err(PageLoss::TooOld(_)) => None,
+            Err(PageLoss::Repairing) => {
+                return self.instance.refuse(requester, RequestRefused::Repairing, cx.out);
+            }
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable | PageLoss::Offline) => {
                 return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
             }

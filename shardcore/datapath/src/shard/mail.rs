@@ -171,6 +171,8 @@ pub enum PageLoss {
     Unreadable,
     /// The offsets are in an object store that cannot be read now.
     Offline,
+    /// The offsets are damaged here, and no other replica has supplied them yet.
+    Repairing,
 }
 
 impl From<PageLoss> for RequestRefused {
@@ -179,6 +181,7 @@ impl From<PageLoss> for RequestRefused {
             PageLoss::Damaged { from, next } => RequestRefused::Damaged { from, next },
             PageLoss::TooOld(_) | PageLoss::Unreadable => RequestRefused::Unreadable,
             PageLoss::Offline => RequestRefused::Offline,
+            PageLoss::Repairing => RequestRefused::Repairing,
         }
     }
 }

@@ -524,6 +524,8 @@ pub enum RequestRefused {
     Unreadable,
     /// The response needs an object store that cannot be read now.
     Offline,
+    /// The reply needs damaged records, which no other replica has supplied yet.
+    Repairing,
     /// The reply needs data from the damaged offsets `from..next`.
     Damaged {
         from: Offset,

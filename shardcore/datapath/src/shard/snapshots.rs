@@ -125,7 +125,7 @@ impl Shard {
             }
             Err(PageLoss::TooOld(start)) => self.numbers.lost_until(start),
             Err(PageLoss::Damaged { next, .. }) => self.numbers.damaged_until(next),
-            Err(PageLoss::Unreadable | PageLoss::Offline) => {
+            Err(PageLoss::Unreadable | PageLoss::Offline | PageLoss::Repairing) => {
                 self.numbers.reading_failed(cx.now);
                 None
             }

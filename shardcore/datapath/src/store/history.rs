@@ -209,7 +209,10 @@ impl Store {
 
     /// Ends a page before the first gap that the store can fill. A repair leaves such gaps, also at the end of the log.
     pub fn check_page<'a>(&mut self, read: ReadId, batches: &'a [Batch]) -> Checked<'a> {
-        let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return Checked::Local(batches) };
+        // The copy of a segment keeps its gaps, because the log remembers them as holes.
+        let wanted =
+            self.divertible(read).filter(|wanted| !matches!(wanted.page.reader, PageReader::Rewrite(_)));
+        let Some(PageWanted { at, page, .. }) = wanted else { return Checked::Local(batches) };
         let unknown = self.awaits_manifest(read);
         let may_be_filled = |batch: &Batch| {
             let head = batch.head();

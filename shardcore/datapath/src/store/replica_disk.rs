@@ -14,7 +14,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use felix_logstore::engine::{Event, ReadError};
+use felix_logstore::engine::{Event, ReadError, ReadId};
 use felix_logstore::log::{ClaimError, CutError, Log, StopReason};
 use felix_logstore::record::{self, BatchFault};
 use felix_replica::{Batch, DiskOp, History, LOGS, Position, Read, State};
@@ -23,9 +23,9 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset};
 
 use super::{LogAt, Store};
-pub use batches::size;
+pub use batches::{size, to_replica, to_stored};
 use pages::Pages;
-use terms::TermSearch;
+pub use terms::TermSearch;
 
 /// Entries that an empty queue keeps allocated.
 const IDLE_CAPACITY: usize = 4;
@@ -161,7 +161,7 @@ impl ReplicaDisk {
         };
         match state::load(logs, identity, store) {
             Ok(state) => {
-                let searches = logs.map(|at| TermSearch::new(at, identity.first_term, store));
+                let searches = logs.map(|at| TermSearch::new(at, identity, state.ballot.term, store));
                 disk.phase = Phase::Opening(Box::new(Opening { state, searches }));
                 disk.push(DiskOp::Sync(state));
             }
@@ -201,6 +201,16 @@ impl ReplicaDisk {
         }
     }
 
+    /// The offset at which an engine read continues a page, if it still belongs to one.
+    pub fn reads_from(&self, log: usize, read: ReadId) -> Option<Offset> {
+        self.pages[log].reads_from(read)
+    }
+
+    /// The search for a log's terms, while the replica opens.
+    pub fn term_search(&mut self, log: usize) -> Option<&mut TermSearch> {
+        if let Phase::Opening(opening) = &mut self.phase { Some(&mut opening.searches[log]) } else { None }
+    }
+
     /// Closes and returns the batches that the leader's machines have appended since the last call.
     pub fn take_appended(&mut self, log: usize, store: &mut Store) -> Vec<Batch> {
         let at = self.logs[log];
@@ -230,7 +240,7 @@ impl ReplicaDisk {
             },
             Event::ReadFailed { read, error, .. } => {
                 let fatal = match &mut self.phase {
-                    Phase::Opening(opening) => opening.searches[log].attempt.failed(read),
+                    Phase::Opening(opening) => opening.searches[log].read_failed(read, error),
                     _ => self.pages[log].read_failed(read),
                 };
                 if fatal {
@@ -303,7 +313,7 @@ impl ReplicaDisk {
         let Phase::Opening(opening) = &mut self.phase else { return Ok(None) };
         let state = opening.state;
         for search in &mut opening.searches {
-            ready &= search.advance(state.ballot.term, store)?;
+            ready &= search.advance(store)?;
         }
         if !ready {
             return Ok(None);

@@ -303,6 +303,7 @@ impl Outlet {
         let refusal = match loss {
             PageLoss::Damaged { from, next } => Refusal::damaged(from, next),
             PageLoss::Offline => Refusal::offline(),
+            PageLoss::Repairing => Refusal::repairing(),
             PageLoss::TooOld(_) | PageLoss::Unreadable => Refusal::unreadable(),
         };
         encode(&refusal.to_message(self.reads_codes))

@@ -68,6 +68,11 @@ impl Schedule {
         self.has_ids = true;
     }
 
+    /// Makes the committed records below `end` overdue.
+    pub fn require(&mut self, end: Offset) {
+        self.overdue_end = self.overdue_end.max(end);
+    }
+
     pub fn due(&mut self, log: &Log, rules: &Rules, standing: Standing) -> Due {
         let Standing { committed, cleaned_everywhere, now_ms } = standing;
         let cleaned = log.cleaned();

@@ -74,6 +74,7 @@ impl Broker {
             cores: self.plan.cores,
             process: self.process(),
             live: true,
+            has_left: false,
         };
         control.view.brokers.insert(self.machine.node_id(), registration);
         self.member.exchanged = true;

@@ -499,6 +499,7 @@ fn broker(node: &Node) -> Broker {
         cores: process.cores.max(1),
         process: process.id.0,
         live: node.is_serving(),
+        has_left: node.status.lifecycle == felix_wire::control::Lifecycle::Left,
     }
 }
 

@@ -70,7 +70,8 @@ impl Reporter {
     pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
         let in_sync = |report: &ReplicaReport| report.followers.iter().filter(|f| f.in_sync).count();
         let role = |report: &ReplicaReport| {
-            (report.replica, report.term, report.phase, report.reconfigured, report.damaged, report.loading)
+            let damage = (report.damaged, report.repairing, report.lost_records);
+            (report.replica, report.term, report.phase, report.reconfigured, damage, report.loading)
         };
         for report in
             reports.into_iter().filter(|report| self.routes.cluster.replicas.contains_key(&report.shard))

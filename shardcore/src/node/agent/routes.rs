@@ -203,6 +203,7 @@ impl RouteMaker {
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
+            batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),

@@ -1,6 +1,6 @@
 //! Brokers under checked load, while disks are replaced or damaged, brokers come and go, and shards move.
 
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -48,12 +48,12 @@ async fn a_disk_that_was_rolled_back_loses_its_votes_and_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_flipped_bits_is_rebuilt_and_survives_its_leaders() {
+async fn a_replica_with_damaged_headers_is_rebuilt_and_the_scrub_repairs_damaged_batches() {
     let cluster = Cluster::start().await;
     let load = Load::start(&cluster).await;
     let node = cluster.leader(STREAMS[0]);
     until("sealed segments", async || !sealed_segments(&cluster.node(node).data_dir).is_empty()).await;
-    cluster.while_killed(node, flip).await;
+    cluster.while_killed(node, |data_dir| flip(data_dir, SEGMENT_CHECKSUM_AT)).await;
     cluster.event("rebuild_started", node).await;
     cluster.heal().await;
     kill_all_but(&cluster, &load, node).await;
@@ -61,8 +61,12 @@ async fn a_replica_with_flipped_bits_is_rebuilt_and_survives_its_leaders() {
 
     // Nothing reads the old segments of an idle broker but the scrub.
     let other = (node + 1) % NODES;
-    flip(&cluster.node(other).data_dir);
-    cluster.event("rebuild_started", other).await;
+    let data_dir = cluster.node(other).data_dir;
+    let inode = |path: &PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
+    let before: Vec<_> = sealed_segments(&data_dir).into_iter().map(|path| (inode(&path), path)).collect();
+    flip(&data_dir, FIRST_BATCH_CHECKSUM_AT);
+    let is_replaced = |(old, path): &(Option<u64>, PathBuf)| inode(path).is_some_and(|new| Some(new) != *old);
+    until("a repair", async || before.iter().any(is_replaced)).await;
     cluster.heal().await;
 }
 
@@ -162,13 +166,17 @@ async fn kill_all_but(cluster: &Cluster, load: &Load, node: usize) {
     }
 }
 
-/// Flips a bit in every sealed segment.
-pub fn flip(data_dir: &Path) {
+const SEGMENT_CHECKSUM_AT: u64 = 12;
+pub const FIRST_BATCH_CHECKSUM_AT: u64 = 4_096 + 20;
+
+/// Flips a bit of the byte `at` in every sealed segment that is long enough.
+pub fn flip(data_dir: &Path, at: u64) {
     for path in sealed_segments(data_dir) {
         let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-        let (mut byte, at) = ([0], file.metadata().unwrap().len() / 4);
-        file.read_exact_at(&mut byte, at).unwrap();
-        file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+        let mut byte = [0];
+        if file.read_at(&mut byte, at).unwrap() == 1 {
+            file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+        }
     }
 }
 

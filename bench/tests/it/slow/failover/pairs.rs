@@ -8,16 +8,16 @@ use felix_wire::control::ClusterHealth;
 use rustix::process::Signal;
 
 use super::cluster::{CACHE, Cluster, NODES, until};
-use super::healing::{copy, flip};
+use super::healing::{FIRST_BATCH_CHECKSUM_AT, copy, flip};
 use super::network;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_damaged_replicas_are_rebuilt_when_the_sound_one_restarts() {
+async fn two_damaged_replicas_are_repaired_when_the_sound_one_restarts() {
     let cluster = Cluster::start().await;
     let [sound, first, second] = around(cluster.leader("orders"));
     let records = publish(&cluster, sound, "record", 300, 4_000).await;
     let down = cluster.keep_down(sound).await;
-    [first, second].into_iter().for_each(|node| flip(&cluster.node(node).data_dir));
+    [first, second].into_iter().for_each(|node| flip(&cluster.node(node).data_dir, FIRST_BATCH_CHECKSUM_AT));
     let both_damaged = async || {
         let replicas = cluster.shard("orders")["status"]["replicas"].to_string();
         replicas.matches("damaged").count() == 2
@@ -28,9 +28,13 @@ async fn two_damaged_replicas_are_rebuilt_when_the_sound_one_restarts() {
     cluster.while_killed(first, |_| {}).await;
     drop(down);
     cluster.heal().await;
-    assert_eq!(cluster.shard("orders")["quorum"]["salts"].as_array().map(Vec::len), Some(2));
+    assert_eq!(
+        cluster.shard("orders")["quorum"]["salts"].as_array().map_or(0, Vec::len),
+        0,
+        "a log was recopied"
+    );
     let _down = cluster.keep_down(sound).await;
-    assert!(read(&cluster) == records, "the rebuilt replicas lack records");
+    assert!(read(&cluster) == records, "the repaired replicas lack records");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

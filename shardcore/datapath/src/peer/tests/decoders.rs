@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use felix_replica::{Ack, Position, ReplicaId, Status, Vote};
+use felix_replica::{Ack, Position, Repair, ReplicaId, Span, Status, Vote};
 use felix_runtime::sim::SimRng;
 use felix_wire::peer::{FRAME_BYTES_MAX, Reader, Writer, decode};
 
@@ -83,6 +83,17 @@ fn replication_frames_survive_fuzzing() {
         Body::Truncate { log, end },
         Body::Reset { log, start },
         Body::Append { log, batch: batches[1].clone() },
+        Body::Repair { log, repair: Repair::Borrow { offsets: Offset(1)..end, cleaned: end } },
+        Body::Repair { log, repair: Repair::Lent { batches: batches.clone(), cleaned: end } },
+        Body::Repair { log, repair: Repair::Lacks { until: end } },
+        Body::Repair { log, repair: Repair::GetTerms { from: end } },
+        Body::Repair {
+            log,
+            repair: Repair::Terms {
+                spans: vec![Span { term: start.term, offsets: Offset(1)..end }],
+                committed: end,
+            },
+        },
         Body::Page { log, batches, last: true },
         Body::Lagging { log },
     ];

@@ -75,6 +75,7 @@ impl CacheShard {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(start)) => return self.cache.copies_put_off(*start),
+            Err(PageLoss::Repairing) => return self.cache.copies_put_off(from),
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable | PageLoss::Offline) => {
                 log!(ERROR, %from, "cannot read a cache log; its compaction has stopped");
                 return self.cache.compaction_failed();

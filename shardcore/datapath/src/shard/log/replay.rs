@@ -83,7 +83,7 @@ impl ShardLog {
                 return self
                     .break_down(format!("offsets {from} to {next} of {log} are damaged; {REPAIR_HINT}"));
             }
-            Err(PageLoss::Unreadable | PageLoss::Offline) => {
+            Err(PageLoss::Unreadable | PageLoss::Offline | PageLoss::Repairing) => {
                 let pause = PAUSE.saturating_mul(1 << replay.failures.min(16)).min(PAUSE_MAX);
                 replay.failures += 1;
                 replay.retry_at = Some(now + pause);

@@ -25,7 +25,8 @@ pub(super) fn term_of(head: &BatchHead, first_term: Generation) -> Generation {
     if head.generation < first_term { Generation(0) } else { head.generation }
 }
 
-pub(super) fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
+/// A stored batch as the protocol sends it.
+pub fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
     let head = batch.head();
     let content = match head.kind {
         BatchKind::Data | BatchKind::Commit => Content::Records(batch.bytes().clone()),
@@ -36,7 +37,7 @@ pub(super) fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch
 }
 
 /// Verifies a batch of records, or encodes a start record or a skip.
-pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch, BatchFault> {
+pub fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch, BatchFault> {
     let mismatch = BatchFault::Malformed("its kind, term or offsets differ from the message's");
     let (term, base) = (batch.term, batch.offsets.start);
     let count = u32::try_from(offset_count(batch)).map_err(|_| mismatch)?;

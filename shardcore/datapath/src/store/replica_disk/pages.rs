@@ -170,6 +170,10 @@ impl Pages {
         }
     }
 
+    pub fn reads_from(&self, id: ReadId) -> Option<Offset> {
+        self.reading.iter().find(|page| page.attempt.id == Some(id)).map(Page::end)
+    }
+
     /// Returns whether a page cannot be read even after retries.
     pub fn read_failed(&mut self, id: ReadId) -> bool {
         self.reading.iter_mut().any(|page| page.attempt.failed(id))

@@ -119,6 +119,8 @@ fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restar
             salt: 0,
             bytes: 0,
             damaged: false,
+            repairing: false,
+            lost_records: 0,
             loading: false,
             reconfigured: None,
         };

@@ -139,6 +139,7 @@ impl Rig {
             cores: 2,
             process: 1,
             live: true,
+            has_left: false,
         };
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
         routes.cluster.record_metadata = true;

@@ -1,6 +1,7 @@
 //! The disk contract of a replica, on real engines and a simulated disk.
 
 mod crash;
+mod damage;
 mod world;
 
 use std::ops::Range;

@@ -1,0 +1,213 @@
+"""Damaged batches on three brokers. The scrub is off, so readers and copies are the first to meet the damage."""
+
+import base64
+import itertools
+import pathlib
+import shutil
+
+import pytest
+
+from bridged import Bridge, Region
+from instances import WAIT_S
+from processes import program
+from production import NAMES, Production
+from waiting import until
+
+pytestmark = pytest.mark.slow
+# No batch holds two of these records.
+APART = [10, 50, 90]
+
+
+class Site(Production):
+    options = Region.options
+
+    def shard(self, name):
+        return next(row for row in self.get("/v1/shard-assignments")["items"] if row["stream"] == name)
+
+    def roles(self, name):
+        """The leader, and then the other brokers."""
+        leader = self.shard(name)["leader"]
+        return sorted(NAMES, key=lambda node: node != leader)
+
+    def data_dir(self, node):
+        return self.files / ("broker-data" if node == NAMES[0] else node)
+
+    def find(self, node, text):
+        """The segments of a broker that hold the text, with its position in each."""
+        found = {}
+        for path in self.data_dir(node).glob("log/shards/*/*.seg"):
+            try:
+                found[path] = path.read_bytes().find(text.encode())
+            except FileNotFoundError:
+                continue
+        return {path: position for path, position in found.items() if position >= 0}
+
+    def damage(self, node, text):
+        ((path, position),) = self.find(node, text).items()
+        with path.open("r+b") as file:
+            file.seek(position + len(text) // 2)
+            file.write(b"?")
+
+    def restart(self, while_stopped=lambda: None):
+        """Restarts every broker, so that records are in their segments and not in memory."""
+        self.until_findings()
+        for node in self.nodes.values():
+            node.process.terminate()
+        for node in self.nodes.values():
+            node.process.wait(WAIT_S)
+        while_stopped()
+        for node in [node.spawn() for node in self.nodes.values()]:
+            node.wait()
+        self.until_findings()
+
+    def fill(self, stream, lines, *flags):
+        self.run("stream", "create", stream, "--durable", *flags)
+        self.run("pub", stream, stdin="\n".join(lines) + "\n")
+
+    def events(self, kind):
+        return [event["message"] for event in self.get("/v1/cluster/events")["items"] if event["kind"] == kind]
+
+    def until_repaired(self, node, text):
+        until(f"{node} has replaced its damaged segment", lambda: self.find(node, text), WAIT_S)
+
+
+@pytest.fixture
+def site(tmp_path, request):
+    with Site(tmp_path) as site:
+        site.offloads = getattr(request, "param", None) == "tiered"
+        site.start(1)
+        site.start_nodes("--scrub-bytes-per-sec=0").run("placement", "pause")
+        yield site
+
+
+@pytest.fixture(scope="module")
+def original():
+    """The first 4 MB of an executable."""
+    with pathlib.Path(program("felix-broker")).open("rb") as file:
+        return file.read(4_000_000)
+
+
+@pytest.fixture(scope="module")
+def lines(original):
+    parts = [original[start : start + 40_000] for start in range(0, len(original), 40_000)]
+    return [f"{index}:{base64.b64encode(part).decode()}" for index, part in enumerate(parts)]
+
+
+def assert_whole(received, original):
+    is_same = b"".join(base64.b64decode(line.partition(":")[2]) for line in received) == original
+    assert is_same, [line.partition(":")[0] for line in received]
+
+
+def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migration(site, lines, original, tmp_path):
+    def damage_every_replica(shift):
+        # Each round damages other records, because the earlier damage may not have been found.
+        for node, index in zip(NAMES, APART, strict=True):
+            site.damage(node, lines[index + shift])
+
+    site.fill("file", lines, "--replication-factor=3")
+    site.restart()
+    damage_every_replica(0)
+    leader = site.nodes[site.roles("file")[0]]
+    leader.kill()
+    assert_whole(site.replay("file").splitlines(), original)
+    leader.start()
+    site.until_findings()
+
+    damage_every_replica(1)
+    wiped = next(node for node in site.roles("file")[1:] if node != NAMES[0])
+    site.nodes[wiped].kill()
+    shutil.rmtree(site.data_dir(wiped))
+    (site.files / f"{wiped}.token").write_text(site.run("node", "invite", wiped).stdout)
+    site.nodes[wiped].start()
+    until("the wiped broker votes again", lambda: site.events("voters_changed"), WAIT_S)
+    site.until_findings()
+    assert_whole(site.replay("file").splitlines(), original)
+
+    site.restart(lambda: damage_every_replica(2))
+    with Region(tmp_path, site.get("/v1/nodes")["items"][0]["spec"]["region"]) as destination:
+        bridge = Bridge(site, destination, ["file"])
+        with bridge.agent():
+            bridge.until_copied()
+        bridge("verify")
+        bridge("promote")
+        assert_whole(destination.replay("file"), original)
+    assert site.events("rebuild_started") == site.events("records_lost") == []
+
+
+def test_readers_wait_for_the_last_sound_copy_and_only_a_batch_without_one_becomes_a_gap(site, lines):
+    site.fill("file", lines[:3], "--replication-factor=3")
+    for line in lines[3:7]:
+        site.run("pub", "file", stdin=line + "\n")
+    site.restart()
+    leader, follower, sound = site.roles("file")
+    site.nodes[sound].kill()
+    for node, index in [*itertools.product([leader, follower], [3, 4]), (sound, 4)]:
+        site.damage(node, lines[index])
+    reader = site.spawn("sub", "file", "--from=3", "--until-end")
+    blocked = until("health names the broker", lambda: site.findings().get("repair_blocked"), WAIT_S)
+    assert f"start {sound}" in blocked["action"]
+    assert "repair_pending" in reader.stderr.readline()
+    site.run("pub", "file", stdin="still writable\n")
+    assert site.events("records_lost") == []
+    site.nodes[sound].start()
+    assert reader.communicate(timeout=WAIT_S)[0].splitlines()[:3] == [lines[3], *lines[5:7]]
+    site.until_findings("records_lost")
+    assert site.events("records_lost")[0].startswith("1 record(s) of ")
+    site.until_repaired(follower, lines[3])
+
+
+def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes(site, lines):
+    site.fill("file", lines[:1], "--replication-factor=1")
+    for line in lines[1:3]:
+        site.run("pub", "file", stdin=line + "\n")
+    site.restart()
+    first = site.roles("file")[0]
+    site.damage(first, lines[1])
+    site.run("placement", "resume")
+    site.run("stream", "set", "file", "--replication-factor=3")
+    site.until_findings("records_lost")
+    site.run("pub", "file", stdin="after\n")
+    site.nodes[first].kill()
+    assert site.replay("file").splitlines() == [lines[0], lines[2], "after"]
+
+
+def test_caches_and_compacted_streams_are_repaired(site):
+    values = [f"value-{index}-" + "v" * 20_000 for index in range(3)]
+    site.run("cache", "create", "settings", "--replication-factor=3")
+    site.run("stream", "create", "prices", "--durable", "--compact", "--compact-max-lag=200ms")
+    for index, value in enumerate(values):
+        site.run("cache", "put", "settings", f"key-{index}", f"cached-{value}")
+        site.run("pub", "prices", f"--key={index}", stdin=f"superseded\nlatest-{value}\n")
+    latest = [f"latest-{value}" for value in values]
+    until("the stream is compacted", lambda: site.replay("prices").splitlines() == latest, WAIT_S)
+
+    def damage_every_replica():
+        for (node, value), kind in itertools.product(zip(NAMES, values, strict=True), ["cached", "latest"]):
+            site.damage(node, f"{kind}-{value}")
+
+    site.restart(damage_every_replica)
+    for index, (node, value) in enumerate(zip(NAMES, values, strict=True)):
+        assert site.run("cache", "get", "settings", f"key-{index}").stdout.strip() == f"cached-{value}"
+        site.until_repaired(node, f"cached-{value}")
+    assert [line for line in site.replay("prices").splitlines() if line != "superseded"] == latest
+    leader = site.roles("prices")[0]
+    site.until_repaired(leader, latest[NAMES.index(leader)])
+    assert site.events("rebuild_started") == []
+
+
+@pytest.mark.parametrize("site", ["tiered"], indirect=True)
+def test_a_batch_that_only_the_tier_has_is_repaired_from_there(site, lines):
+    streams = {"one": lines[:20], "three": lines[20:40]}
+    site.fill("one", streams["one"], "--replication-factor=1")
+    site.fill("three", streams["three"], "--replication-factor=3")
+    for stream in streams:
+        site.until_uploaded(stream)
+    site.restart()
+    damaged = [(site.roles("one")[0], lines[15]), *((node, lines[35]) for node in NAMES)]
+    for node, line in damaged:
+        site.damage(node, line)
+    for stream, published in streams.items():
+        assert site.replay(stream).splitlines() == published
+    for node, line in damaged:
+        site.until_repaired(node, line)
+    site.until_findings()
