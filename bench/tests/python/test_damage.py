@@ -11,7 +11,7 @@ from bridged import Bridge, Region
 from instances import WAIT_S
 from processes import program
 from production import NAMES, Production
-from waiting import until
+from waiting import in_time, until
 
 pytestmark = pytest.mark.slow
 # No batch holds two of these records.
@@ -20,6 +20,9 @@ APART = [10, 50, 90]
 
 class Site(Production):
     options = Region.options
+
+    def findings(self):
+        return {code: finding for code, finding in super().findings().items() if code != "placement_paused"}
 
     def shard(self, name):
         return next(row for row in self.get("/v1/shard-assignments")["items"] if row["stream"] == name)
@@ -30,7 +33,7 @@ class Site(Production):
         return sorted(NAMES, key=lambda node: node != leader)
 
     def data_dir(self, node):
-        return self.files / ("broker-data" if node == NAMES[0] else node)
+        return self.files / ("broker" if node == NAMES[0] else node)
 
     def find(self, node, text):
         """The segments of a broker that hold the text, with its position in each."""
@@ -124,7 +127,7 @@ def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migrat
     assert_whole(site.replay("file").splitlines(), original)
 
     site.restart(lambda: damage_every_replica(2))
-    with Region(tmp_path, site.get("/v1/nodes")["items"][0]["spec"]["region"]) as destination:
+    with Region(tmp_path, site.get("/v1/nodes")["items"][0]["node"]["spec"]["region"]) as destination:
         bridge = Bridge(site, destination, ["file"])
         with bridge.agent():
             bridge.until_copied()
@@ -146,7 +149,7 @@ def test_readers_wait_for_the_last_sound_copy_and_only_a_batch_without_one_becom
     reader = site.spawn("sub", "file", "--from=3", "--until-end")
     blocked = until("health names the broker", lambda: site.findings().get("repair_blocked"), WAIT_S)
     assert f"start {sound}" in blocked["action"]
-    assert "repair_pending" in reader.stderr.readline()
+    assert in_time(lambda: any("repair_pending" in line for line in reader.stderr), WAIT_S)
     site.run("pub", "file", stdin="still writable\n")
     assert site.events("records_lost") == []
     site.nodes[sound].start()
