@@ -8,6 +8,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::tcp::TcpKey;
 use slab::Slab;
 
+use super::fences::BatchId;
 use super::{Action, Cx, Name, Outcome};
 use crate::id::{RequestToken, ShardId};
 use crate::route::Place;
@@ -49,8 +50,10 @@ pub(super) enum Caller {
     },
 }
 
-struct Call {
-    caller: Caller,
+pub(super) struct Call {
+    pub caller: Caller,
+    /// Set for a batch that only the fences keep in order.
+    pub batch: Option<BatchId>,
     bytes: usize,
     /// Where, and until when, a returned request is resent.
     resend: Option<(Place, Tick)>,
@@ -85,6 +88,10 @@ impl Budget {
         self.held < self.max / 4
     }
 
+    pub fn is_half_free(&self) -> bool {
+        self.held < self.max / 2
+    }
+
     /// Whether there is room. If not, the connection runs again when there is.
     pub fn admits(&mut self, connection: TcpKey) -> bool {
         if !self.has_room() {
@@ -116,6 +123,10 @@ impl Calls {
         self.open.len()
     }
 
+    pub fn get(&self, token: CallToken) -> Option<&Call> {
+        self.open.get(token.0 as usize)
+    }
+
     pub fn complete(&mut self, token: CallToken) -> Option<Caller> {
         let call = self.open.try_remove(token.0 as usize)?;
         self.budget.held -= call.bytes;
@@ -139,8 +150,13 @@ impl Calls {
 impl Cx<'_> {
     /// Begins a call of the current request, which holds `bytes` until it completes.
     pub(super) fn call(&mut self, part: usize, bytes: usize) -> CallToken {
+        self.call_with_batch(part, bytes, None)
+    }
+
+    /// Like `call`; see [`Call::batch`].
+    pub(super) fn call_with_batch(&mut self, part: usize, bytes: usize, batch: Option<BatchId>) -> CallToken {
         let caller = self.caller(part);
-        self.shared.calls.begin(Call { caller, bytes, resend: None })
+        self.shared.calls.begin(Call { caller, batch, bytes, resend: None })
     }
 
     /// Sends a request to a shard for the current request.
@@ -157,7 +173,7 @@ impl Cx<'_> {
             }
             _ => (0, Some((*place, self.core.env.now + RESEND_FOR))),
         };
-        let call = self.shared.calls.begin(Call { caller, bytes, resend });
+        let call = self.shared.calls.begin(Call { caller, batch: None, bytes, resend });
         self.shared
             .actions
             .push(Action::Send(*place, ShardInput::Ask { token: call.request(), ask: request }));

@@ -187,6 +187,11 @@ impl Connection {
         self.pending.back().is_some_and(|last| matches!(&last.step, Step::Work(work) if work.is_converting()))
     }
 
+    /// Whether a request still waits for its calls.
+    pub fn is_running(&self, serial: u64) -> bool {
+        self.pending.iter().any(|pending| pending.current.serial == serial && !pending.step.is_done())
+    }
+
     /// Passes the outcome of a call to its request, unless that has timed out.
     pub fn take(&mut self, serial: u64, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
         if let Outcome::Login(outcome) = outcome {
@@ -217,7 +222,7 @@ impl Connection {
             while let Some(done) = self.pending.pop_front_if(|pending| pending.step.is_done()) {
                 self.respond(done, cx)?;
             }
-            if self.closing.is_some() || cx.shared.draining || !self.start_next(cx)? {
+            if self.closing.is_some() || cx.shared.draining || self.is_fenced(cx) || !self.start_next(cx)? {
                 break;
             }
         }
@@ -228,7 +233,7 @@ impl Connection {
         self.account(&mut cx.shared.buffers);
         cx.current = Current::new(self.key, self.requests, now);
         self.wake_at = self.wake_at.min(self.login.renew(cx));
-        let (why, deadline) = self.deadline(cx.core.env);
+        let (why, deadline) = self.deadline(cx);
         // A producer with `acks=0` may close right after sending, so its requests still run.
         let produces = self.pending.iter().all(|pending| pending.header.api == ApiKey::Produce);
         let has_frame = self.frame_len().is_some_and(|len| len <= self.input.len());
@@ -265,6 +270,7 @@ impl Connection {
         self.login.end(cx);
         cx.shared.buffers.held -= self.accounted_bytes;
         cx.shared.buffers.forget(self.key);
+        cx.shared.fences.forget(self.key);
         cx.shared.calls.budget.forget(self.key);
         let why = match why {
             Close::Normal => return,
@@ -310,7 +316,18 @@ impl Connection {
         closes
     }
 
-    fn deadline(&self, env: &Env) -> (Close, Tick) {
+    /// Whether it starts no more requests, because of a fence. A large request is finished first.
+    fn is_fenced(&self, cx: &Cx<'_>) -> bool {
+        self.large.is_none() && cx.shared.fences.must_close(self.key)
+    }
+
+    fn deadline(&self, cx: &Cx<'_>) -> (Close, Tick) {
+        if self.pending.is_empty() && self.is_fenced(cx) {
+            // Closing with unread input resets the connection, so the client first gets time to read its responses.
+            let why = "a batch failed, so its producer must resend the later batches in order";
+            return (Close::Refused(why), self.progress_at + LINGER);
+        }
+        let env = cx.core.env;
         let idle_at =
             if self.pending.is_empty() || self.is_blocked { self.progress_at + IDLE_MAX } else { Tick::MAX };
         match self.login.expires_at(env) {
@@ -388,7 +405,10 @@ impl Connection {
         }
         let expires_at = self.login.expires_at(env);
         let Some(len) = self.next_len(expires_at.is_some())? else { return Ok(false) };
-        let is_full = self.pending.len() >= PRODUCES_MAX || self.is_converting();
+        // The producers of a stalled shard must leave memory for other clients.
+        let has_spare = cx.shared.buffers.is_half_free() && cx.shared.calls.budget.is_half_free();
+        let pending_max = if has_spare || self.admitted_bytes > 0 { PRODUCES_MAX } else { 1 };
+        let is_full = self.pending.len() >= pending_max || self.is_converting();
         if is_full || expires_at.is_some_and(|at| at <= env.now) {
             return Ok(false);
         }
@@ -404,7 +424,8 @@ impl Connection {
             return Ok(false);
         }
         (self.admitted_bytes, self.progress_at, self.requests) = (0, env.now, self.requests + 1);
-        let pending = self.take_request(len, Current::new(self.key, self.requests, env.now))?;
+        let current = Current::new(self.key, self.requests, env.now);
+        let pending = self.take_request(len, Current { overlaps: !self.pending.is_empty(), ..current })?;
         self.pending.push_back(pending);
         self.run(self.pending.len() - 1, cx);
         Ok(true)

@@ -8,16 +8,18 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::{Flow, Streams, TcpEvent, TcpKey};
 
-use super::calls::{Budget, CallToken, Caller, Calls};
+use super::calls::{Budget, Call, CallToken, Caller, Calls};
 use super::connection::Connection;
+use super::fences::Fences;
 use super::groups::{Coordinators, GroupMail};
-use super::{Action, Current, Cx, Outcome, Services, Shared};
+use super::{Action, Current, Cx, Interest, Outcome, Services, Shared, errors};
 use crate::budgets;
 use crate::count::counters::Counter;
 use crate::count::kafka::Refused;
 use crate::env::Env;
 use crate::logging::log;
 use crate::projection::hash::Map;
+use crate::session::acks;
 use crate::shard::request::Request;
 use crate::snapshot::Keys;
 
@@ -62,7 +64,14 @@ impl Listener {
         Listener {
             connections: Map::default(),
             coordinators: Coordinators::default(),
-            shared: Shared { calls, buffers, actions: Vec::new(), convert_bytes: 0, draining: false },
+            shared: Shared {
+                calls,
+                buffers,
+                fences: Fences::default(),
+                actions: Vec::new(),
+                convert_bytes: 0,
+                draining: false,
+            },
             events: Vec::new(),
             outcomes: VecDeque::new(),
             mail: VecDeque::new(),
@@ -201,6 +210,28 @@ impl Listener {
         self.outcomes.push_back((call, outcome));
     }
 
+    /// Takes the outcome of a publish. A failure raises its fence at once, before the lane sends the next batch.
+    pub fn published(&mut self, call: CallToken, outcome: acks::Outcome, now: Tick) {
+        if let acks::Outcome::Refused(refusal) = &outcome
+            && let Some(open @ &Call { batch: Some(batch), .. }) = self.shared.calls.get(call)
+            && self.is_awaited(open)
+        {
+            self.shared.fences.raise(batch, errors::of_refusal(refusal), now);
+        }
+        self.complete(call, Outcome::Published(outcome));
+    }
+
+    /// Whether the batch of a publish should still be stored.
+    pub fn interest(&self, call: CallToken) -> Interest {
+        let Some(call) = self.shared.calls.get(call) else { return Interest::Optional };
+        let is_awaited = self.is_awaited(call);
+        match call.batch {
+            Some(batch) if !is_awaited || self.shared.fences.blocks(batch) => Interest::Withdrawn,
+            _ if is_awaited && !self.shared.draining => Interest::Awaited,
+            _ => Interest::Optional,
+        }
+    }
+
     /// Takes back a request that had no effect.
     pub fn returned(&mut self, call: CallToken, request: Request, now: Tick) {
         if !self.shared.calls.keep_returned(call, request, now) {
@@ -253,18 +284,24 @@ impl Listener {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 3] {
-        let Shared { calls, buffers, .. } = &self.shared;
+    pub fn held(&self) -> [(&'static str, usize); 4] {
+        let Shared { calls, buffers, fences, .. } = &self.shared;
         [
             ("kafka calls", calls.len()),
             ("kafka call bytes", calls.budget.held),
             ("kafka buffers", buffers.held),
+            ("kafka fences", fences.connections()),
         ]
     }
 
     /// How many connections this core may hold, given those of the others.
     pub fn limit(&self, env: &Env) -> usize {
         env.claim(budgets::Budget::KafkaConnections, self.connections.len())
+    }
+
+    fn is_awaited(&self, call: &Call) -> bool {
+        let Caller::Request { connection, serial, .. } = call.caller else { return false };
+        self.connections.get(&connection).is_some_and(|connection| connection.is_running(serial))
     }
 
     fn accept(&mut self, key: TcpKey, remote: SocketAddr, env: &Env) {

@@ -11,6 +11,7 @@ mod calls;
 mod configs;
 mod connection;
 mod errors;
+mod fences;
 mod fetch;
 mod groups;
 mod listener;
@@ -44,6 +45,7 @@ use crate::shard::request::Reply;
 use crate::snapshot::{FromCore, Keys, TopicError};
 pub use calls::CallToken;
 use calls::{Budget, Calls};
+use fences::Fences;
 pub use groups::GroupMail;
 pub use listener::Listener;
 
@@ -52,7 +54,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Work that the listener hands to its core.
 pub enum Action {
-    /// Completed with [`Outcome::Published`].
+    /// Completed with [`Listener::published`].
     Publish(Publish),
     /// A request is completed with [`Outcome::Reply`] or [`Outcome::Returned`].
     Send(Place, ShardInput),
@@ -70,6 +72,17 @@ pub struct Publish {
     pub producer: Option<(ProducerId, Sequence)>,
     /// A record may have an id or a delay.
     pub has_directives: bool,
+}
+
+/// What a lane should do with a batch that it has not sent yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interest {
+    /// Its request still waits, so the lane's own deadline does not apply.
+    Awaited,
+    /// It may be stored until the lane's own deadline.
+    Optional,
+    /// Storing it could reorder its producer's records.
+    Withdrawn,
 }
 
 /// The result of a call.
@@ -100,6 +113,7 @@ struct Shared {
     calls: Calls,
     /// Requests and responses. Only their clients can free this memory.
     buffers: Budget,
+    fences: Fences,
     actions: Vec<Action>,
     /// Bytes that may still be converted in this turn.
     convert_bytes: usize,
@@ -121,6 +135,8 @@ struct Current {
     serial: u64,
     arrived: Tick,
     is_first_run: bool,
+    /// Earlier requests were in progress when it started.
+    overlaps: bool,
     open_calls: usize,
     /// When it runs again if no call completes.
     wake_at: Tick,
@@ -128,7 +144,15 @@ struct Current {
 
 impl Current {
     fn new(connection: TcpKey, serial: u64, arrived: Tick) -> Current {
-        Current { connection, serial, arrived, is_first_run: true, open_calls: 0, wake_at: Tick::MAX }
+        Current {
+            connection,
+            serial,
+            arrived,
+            is_first_run: true,
+            overlaps: false,
+            open_calls: 0,
+            wake_at: Tick::MAX,
+        }
     }
 }
 

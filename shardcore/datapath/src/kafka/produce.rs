@@ -1,6 +1,8 @@
 //! Produce and InitProducerId. Scope: one [`Produce`] per request.
 //! Invariants: a batch is decompressed only after authorization and its CRC check; batches enter their lanes in request
-//! order and are never split; a failed partition reports offset -1.
+//! order and are never split; a failed partition reports offset -1; a batch waits for a busy shard until its
+//! request times out.
+//! Not here: the order after a failure (`fences`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use felix_wire::kafka::messages::{
 use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, Response, ResponseError, StrBytes};
 use felix_wire::limits::PUBLISHER_LEN_MAX;
 
+use super::fences::{BEHIND_FAILURE, BatchId};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
 use super::{Action, Cx, Outcome, Publish, errors, millis, text};
@@ -32,6 +35,9 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// What a batch in progress is charged: the converted records, their input, and a zstd window.
 const CONVERSION_BYTES: usize = 2 * BATCH_BYTES_MAX + (8 << 20);
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// Also the timeout under `acks=0`, where nothing is retried.
+const TIMEOUT_MAX: Duration = Duration::from_secs(300);
+const TIMED_OUT: &str = "the shard is busy, still opening or without a majority; see `felix cluster health`";
 const NO_TRANSACTIONS: BatchError = BatchError {
     code: ResponseError::TransactionalIdAuthorizationFailed,
     message: "Felix does not support transactions",
@@ -47,13 +53,24 @@ struct Batch {
     bytes: Bytes,
 }
 
+/// One partition of a request.
+#[derive(Clone, Copy)]
+struct Part {
+    /// Its position in the response.
+    topic: usize,
+    partition: usize,
+    id: BatchId,
+    /// The client may retry it, and the shard cannot check its order.
+    needs_fence: bool,
+    is_done: bool,
+}
+
 struct Produce {
     client: Client,
     acks: i16,
     timeout: Duration,
     response: ProduceResponse,
-    /// The topic and partition in `response` of each part.
-    parts: Vec<(usize, usize)>,
+    parts: Vec<Part>,
     unconverted: VecDeque<Batch>,
     /// The first of those, if it needs more than one turn.
     reader: Option<BatchReader>,
@@ -71,7 +88,10 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
     let mut produce = Produce {
         client: client.clone(),
         acks: request.acks,
-        timeout: millis(request.timeout_ms).max(TIMEOUT_MIN),
+        timeout: match request.acks {
+            0 => TIMEOUT_MAX,
+            _ => millis(request.timeout_ms).clamp(TIMEOUT_MIN, TIMEOUT_MAX),
+        },
         response: ProduceResponse::default(),
         parts: Vec::new(),
         unconverted: VecDeque::new(),
@@ -80,21 +100,17 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
     };
     for (t, topic) in request.topic_data.into_iter().enumerate() {
         let route = client.topic(&topic.name, Some(Right::StreamPublish), cx);
-        produce.response.responses.push(TopicProduceResponse::default().with_name(topic.name));
+        produce.response.responses.push(TopicProduceResponse::default().with_name(topic.name.clone()));
         for (p, data) in topic.partition_data.into_iter().enumerate() {
-            let timed_out = ResponseError::RequestTimedOut.code();
             let response = PartitionProduceResponse::default().with_index(data.index).with_base_offset(-1);
-            produce.response.responses[t].partition_responses.push(response.with_error_code(timed_out));
-            let part = produce.parts.len();
-            produce.parts.push((t, p));
+            produce.response.responses[t].partition_responses.push(response);
+            let (part, bytes) = (produce.parts.len(), data.records.unwrap_or_default());
+            let id = cx.shared.fences.identify(&cx.current, &topic.name, data.index, &bytes);
+            produce.parts.push(Part { topic: t, partition: p, id, needs_fence: false, is_done: false });
             match (partition(&route, data.index), refusal) {
-                (Err(error), _) => produce.fail(part, error, None),
-                (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into())),
-                (Ok(place), None) => produce.unconverted.push_back(Batch {
-                    part,
-                    place,
-                    bytes: data.records.unwrap_or_default(),
-                }),
+                (Err(error), _) => produce.fail(part, error, None, cx),
+                (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into()), cx),
+                (Ok(place), None) => produce.unconverted.push_back(Batch { part, place, bytes }),
             }
         }
     }
@@ -154,13 +170,16 @@ impl Joined {
 }
 
 impl Produce {
-    fn partition(&mut self, part: usize) -> &mut PartitionProduceResponse {
-        let (topic, partition) = self.parts[part];
+    /// Marks a part as done, and returns its response.
+    fn finish(&mut self, part: usize) -> &mut PartitionProduceResponse {
+        self.parts[part].is_done = true;
+        let Part { topic, partition, .. } = self.parts[part];
         &mut self.response.responses[topic].partition_responses[partition]
     }
 
-    fn fail(&mut self, part: usize, error: ResponseError, message: Option<StrBytes>) {
-        let response = self.partition(part);
+    fn fail(&mut self, part: usize, error: ResponseError, message: Option<StrBytes>, cx: &mut Cx<'_>) {
+        cx.shared.fences.raise(self.parts[part].id, error, cx.core.env.now);
+        let response = self.finish(part);
         (response.error_code, response.error_message) = (error.code(), message);
     }
 
@@ -179,7 +198,7 @@ impl Produce {
                     (self.reader, cx.shared.convert_bytes) = (Some(reader), 0);
                     self.unconverted.push_front(batch);
                 }
-                Err(error) => self.fail(batch.part, error.code, Some(error.message.into())),
+                Err(error) => self.fail(batch.part, error.code, Some(error.message.into()), cx),
             }
         }
     }
@@ -206,11 +225,17 @@ impl Produce {
 
     fn publish(&mut self, batch: &Batch, records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
         if cx.core.env.routes.cluster.is_compacted(batch.place.get().shard.stream) && lacks_keys(&records) {
-            return self.fail(batch.part, ResponseError::InvalidRecord, Some(NEEDS_KEYS.into()));
+            return self.fail(batch.part, ResponseError::InvalidRecord, Some(NEEDS_KEYS.into()), cx);
         }
         let producer = reader.producer().map(|producer| {
             (ProducerId(producer.id.cast_unsigned()), kafka_sequence(producer.epoch, producer.sequence))
         });
+        let (id, needs_fence) = (self.parts[batch.part].id, producer.is_none() && self.acks != 0);
+        self.parts[batch.part].needs_fence = needs_fence;
+        if needs_fence && let Err(error) = cx.shared.fences.admit(id, cx.current.overlaps, cx.core.env.now) {
+            self.converted_bytes += records.payload_bytes();
+            return self.fail(batch.part, error.code, Some(error.message.into()), cx);
+        }
         let (counters, bytes) = (&cx.core.env.counters, records.payload_bytes());
         counters.add(Counter::PublishRequests, 1);
         counters.add(Counter::PublishRecords, records.count().into());
@@ -219,7 +244,7 @@ impl Produce {
         counters.add(Counter::KafkaProduceBytes, bytes as u64);
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
         self.converted_bytes += bytes;
-        let call = cx.call(batch.part, records.encoded_len());
+        let call = cx.call_with_batch(batch.part, records.encoded_len(), needs_fence.then_some(id));
         let publish = Publish {
             call,
             tenant: self.client.tenant,
@@ -233,17 +258,23 @@ impl Produce {
 }
 
 impl Work for Produce {
-    fn take(&mut self, part: usize, outcome: Outcome, _: &mut Cx<'_>) {
+    fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
+        let Part { id, needs_fence, .. } = self.parts[part];
         match outcome {
+            // If only the earlier batch were resent, its older values would end up last.
+            Outcome::Published(acks::Outcome::Written { .. })
+                if needs_fence && cx.shared.fences.blocks(id) =>
+            {
+                self.fail(part, ResponseError::RequestTimedOut, Some(BEHIND_FAILURE.into()), cx);
+            }
             Outcome::Published(acks::Outcome::Written { base, .. }) => {
-                let response = self.partition(part);
-                (response.error_code, response.base_offset) = (0, base.0.cast_signed());
+                self.finish(part).base_offset = base.0.cast_signed();
             }
             Outcome::Published(acks::Outcome::Refused(refusal)) => {
                 let is_invalid = refusal.code == ErrorCode::InvalidRequest && refusal.number.is_none();
                 let error =
                     if is_invalid { ResponseError::InvalidRecord } else { errors::of_refusal(&refusal) };
-                self.fail(part, error, Some(text(&refusal.message)));
+                self.fail(part, error, Some(text(&refusal.message)), cx);
             }
             _ => {}
         }
@@ -253,6 +284,11 @@ impl Work for Produce {
         self.convert(cx);
         if (cx.current.open_calls > 0 || self.is_converting()) && !cx.is_past(self.timeout) {
             return None;
+        }
+        for part in 0..self.parts.len() {
+            if !self.parts[part].is_done {
+                self.fail(part, ResponseError::RequestTimedOut, Some(TIMED_OUT.into()), cx);
+            }
         }
         let debt = cx.core.tenants.quotas.debt(&self.client.principal.tenant);
         let throttle_ms = debt.as_millis().try_into().unwrap_or(i32::MAX);

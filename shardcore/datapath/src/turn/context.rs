@@ -17,7 +17,7 @@ use crate::access::Principal;
 use crate::env::Env;
 use crate::host::{Hosts, Parcel};
 use crate::id::{Resource, ShardId};
-use crate::kafka::{CallToken, GroupMail, Listener};
+use crate::kafka::{CallToken, GroupMail, Interest, Listener};
 use crate::peer::Peers;
 use crate::route::{ELSEWHERE, Place, can_forward};
 use crate::session::refusal::Refusal;
@@ -131,6 +131,15 @@ impl Context {
     pub fn kafka(&mut self, call: impl FnOnce(&mut Listener)) {
         if let Some(kafka) = &mut self.kafka {
             call(kafka);
+        }
+    }
+
+    /// Whether a publish that waits in its lane should still be stored.
+    #[inline]
+    pub fn interest(&self, origin: Origin) -> Interest {
+        match (origin, &self.kafka) {
+            (Origin::Kafka(call), Some(listener)) => listener.interest(call),
+            _ => Interest::Optional,
         }
     }
 

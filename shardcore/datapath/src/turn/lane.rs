@@ -101,6 +101,11 @@ impl Lane {
         self.queue.front().filter(|_| self.state == State::Open)
     }
 
+    /// Removes the next publish if it is `unwanted`, without using up a position.
+    pub fn take_next_if(&mut self, unwanted: impl FnOnce(&Job) -> bool) -> Option<Job> {
+        self.queue.pop_front_if(|job| unwanted(job))
+    }
+
     /// Whether the last bounce was because the shard is not served, rather than full.
     pub fn is_unserved(&self) -> bool {
         matches!(

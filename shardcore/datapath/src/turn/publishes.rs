@@ -1,7 +1,7 @@
 //! Publishes in flight between sessions and shards. Scope: one per core. Owns: the lanes and the credit at other cores.
 //! Invariants: a lane keeps submit order; a publish to another core holds credit until it is answered; every publish is
 //! completed once, even after its connection closes; unacked publishes wait without a deadline, unless `shed` is on or
-//! their owner is unreachable.
+//! their owner is unreachable; the Kafka listener decides how long its batches wait.
 
 mod forwarding;
 
@@ -25,7 +25,7 @@ use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
 use crate::growth::ANY_COUNT;
 use crate::id::{JobToken, Resource, ShardId};
-use crate::kafka;
+use crate::kafka::{self, Interest};
 use crate::projection::hash::Map;
 use crate::projection::producer::native_sequence;
 use crate::route::{ELSEWHERE, Place};
@@ -357,6 +357,13 @@ impl Publishes {
         if cx.has_moved && cx.holds.contains_key(&shard) {
             return Sent::Nothing;
         }
+        let origin = |job: &Job| self.in_flight[job.token.0 as usize].receipt.origin;
+        if cx.kafka.is_some()
+            && let Some(job) = lane.take_next_if(|job| cx.interest(origin(job)) == Interest::Withdrawn)
+        {
+            self.refuse(job.token, Refusal::unavailable("not_ready"), cx);
+            return Sent::One;
+        }
         let remote = lane.owner != cx.env.core;
         if remote && !self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
             self.wait_for_credit(shard);
@@ -446,7 +453,14 @@ impl Publishes {
         let cut_off = cx.outbound.is_cut_off(shard, &cx.env) || lane.owner == ELSEWHERE && lane.is_unserved();
         let expired = lane.expire(|token| {
             let InFlight { receipt, acks, deadline, .. } = &self.in_flight[token.0 as usize];
-            *deadline <= cx.env.now && (cut_off || !matches!(acks, Acks::None) || !cx.is_open(receipt.origin))
+            match cx.interest(receipt.origin) {
+                Interest::Withdrawn => true,
+                Interest::Awaited => false,
+                Interest::Optional => {
+                    *deadline <= cx.env.now
+                        && (cut_off || !matches!(acks, Acks::None) || !cx.is_open(receipt.origin))
+                }
+            }
         });
         let cluster = &cx.env.routes.cluster;
         let refusal = if cut_off {
@@ -505,7 +519,8 @@ impl Publishes {
             Acks::One(slot) => receipt.complete(std::iter::once((slot, outcome)), cx),
             Acks::Run(parts) => receipt.complete(forwarding::split(&outcome, &parts), cx),
             Acks::Remote if let Origin::Kafka(call) = receipt.origin => {
-                cx.kafka(|listener| listener.complete(call, kafka::Outcome::Published(outcome)));
+                let now = cx.env.now;
+                cx.kafka(|listener| listener.published(call, outcome, now));
             }
             Acks::None | Acks::Remote => receipt.complete(std::iter::empty(), cx),
         }

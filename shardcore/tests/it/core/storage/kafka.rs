@@ -1,6 +1,7 @@
 //! Kafka clients of core 1, over in-memory sockets. Partition 0 and the groups are on core 0, partition 1 on core 1.
 
 mod groups;
+mod order;
 mod records;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -75,6 +76,8 @@ struct Rig {
     /// The topic's incarnation.
     incarnation: u64,
     version: u64,
+    /// The latest routes of `route`.
+    routes: Arc<Routes>,
 }
 
 impl Rig {
@@ -92,7 +95,8 @@ impl Rig {
             core.enable_kafka();
             core.handle_admin(world.now, ToCore::Keys(Credentials::get().keys(1, world.now, true)));
         }
-        let mut rig = Rig { world, pipes: Pipes::default(), incarnation: 1, version: 0 };
+        let mut rig =
+            Rig { world, pipes: Pipes::default(), incarnation: 1, version: 0, routes: Arc::default() };
         rig.route(found);
         rig
     }
@@ -129,7 +133,6 @@ impl Rig {
                 ToCore::Logs([LogOrder::Open { key, volume: 0, source }].into()),
             );
         }
-        self.version += 1;
         let mut routes = Routes::new(self.version, [topic, groups].map(Arc::new), [Arc::from(TENANT)]);
         let node = NodeId::try_from("b1".to_owned()).unwrap();
         let broker = Broker {
@@ -143,6 +146,22 @@ impl Rig {
         };
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
         routes.cluster.record_metadata = true;
+        self.routes = Arc::new(routes);
+        self.reroute(|_| {});
+    }
+
+    /// Gives the cores a changed route for the topic. Earlier changes are undone.
+    fn reroute(&mut self, change: impl Fn(&mut StreamRoute)) {
+        let changed = self.routes.iter().map(|route| {
+            let mut route = StreamRoute::clone(route);
+            if route.resource == Resource::Stream {
+                change(&mut route);
+            }
+            Arc::new(route)
+        });
+        self.version += 1;
+        let mut routes = Routes::new(self.version, changed, [Arc::from(TENANT)]);
+        routes.cluster = self.routes.cluster.clone();
         let routes = Arc::new(routes);
         for core in &mut self.world.cores {
             core.handle_admin(self.world.now, ToCore::Routes(Arc::clone(&routes)));

@@ -55,7 +55,7 @@ pub fn list_offsets(partition: i32, timestamp: i64) -> ListOffsetsRequest {
     ListOffsetsRequest::default().with_topics(vec![topic])
 }
 
-fn outcome(response: &ProduceResponse) -> Result<i64, ResponseError> {
+pub fn outcome(response: &ProduceResponse) -> Result<i64, ResponseError> {
     let partition = &response.responses[0].partition_responses[0];
     assert_eq!(partition.base_offset == -1, partition.error_code != 0);
     ResponseError::try_from_code(partition.error_code).map_or(Ok(partition.base_offset), Err)
