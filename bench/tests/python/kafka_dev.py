@@ -81,10 +81,10 @@ class Clients:
 class KafkaDev(Dev, Clients):
     user = "demo/default"
 
-    def __init__(self, folder):
+    def __init__(self, folder, *options):
         self.output = pathlib.Path(folder) / "dev.out"
         with open(self.output, "wb") as output:
-            super().__init__(folder, "--kafka", "--token-ttl=1h", stdout=output)
+            super().__init__(folder, "--kafka", "--token-ttl=1h", *options, stdout=output)
         self.servers, self.ca_file = self.ready["kafka_addr"], self.ready["ca_file"]
 
     @property

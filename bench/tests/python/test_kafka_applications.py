@@ -31,7 +31,7 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
     harmless |= {"max.message.bytes": 1048588, "compression.type": "producer", "retention.ms": 0}
     result(admin.create_topics([NewTopic("tuned", 1, config=harmless)]))
     configs = result(admin.describe_configs([ConfigResource("topic", "tuned")]))
-    assert (configs["message.timestamp.type"].value, configs["retention.ms"].value) == ("CreateTime", "1000")
+    assert (configs["message.timestamp.type"].value, configs["retention.ms"].value) == ("CreateTime", "0")
     assert (configs["segment.bytes"].value, configs["segment.bytes"].is_default) == (str(1 << 30), False)
     (broker,) = admin.list_topics(timeout=DEADLINE_S).brokers
     assert result(admin.describe_configs([ConfigResource("broker", str(broker))]))["num.partitions"].value == "1"

@@ -82,6 +82,11 @@ pub fn patch_stream(
         kafka_configs: patch.kafka_configs.as_ref().unwrap_or(&found.kafka_configs).clone(),
         ..found.clone()
     };
+    if patch.kafka_configs.is_none() {
+        patched
+            .kafka_configs
+            .retain(|name, value| patched.cleanup.agrees_with(patched.retention, name, value));
+    }
     if let Some(shards) = patch.shards
         && growth::check_growth(tx, &found, patch)?
     {

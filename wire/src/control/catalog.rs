@@ -105,7 +105,7 @@ pub struct Stream {
     pub tier: Option<Tier>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub cleanup: Cleanup,
-    /// The configs that Kafka clients have set, other than those of retention and cleanup.
+    /// The configs that Kafka clients have set, as they wrote them. `retention` and `cleanup` take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kafka_configs: BTreeMap<String, String>,
     /// Each time that shards were added, oldest first. `shards` includes those that are still being added.
@@ -160,7 +160,7 @@ pub struct StreamCreate {
     pub tier: Option<Tier>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub cleanup: Cleanup,
-    /// The configs that Kafka clients have set, other than those of retention and cleanup.
+    /// The configs that Kafka clients have set, as they wrote them. `retention` and `cleanup` take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kafka_configs: BTreeMap<String, String>,
     /// The `growth` of the stream that `tier.restore` copies.

@@ -77,6 +77,22 @@ impl Cleanup {
     /// The default of `tombstone_retention_ms` and `max_lag_ms`.
     pub const DAY_MS: u64 = 86_400_000;
 
+    /// Whether a stored Kafka config still describes a stream with this cleanup and `retention`. The stream's own fields
+    /// decide, because the REST API changes them without the text that a Kafka client gave.
+    #[must_use]
+    pub fn agrees_with(&self, retention: Retention, name: &str, value: &str) -> bool {
+        let is = |field: Option<u64>, parsed| field.is_some() && field == parsed;
+        match name {
+            "cleanup.policy" => CleanupPolicy::from_kafka(value) == Some(self.policy),
+            "delete.retention.ms" => is(self.tombstone_retention_ms, time_from_kafka(value)),
+            "min.compaction.lag.ms" => is(self.min_lag_ms, time_from_kafka(value)),
+            "max.compaction.lag.ms" => is(self.max_lag_ms, time_from_kafka(value)),
+            "retention.ms" => is(retention.max_age_seconds, Retention::limit_from_kafka(value, 1_000)),
+            "retention.bytes" => is(retention.max_size_bytes, Retention::limit_from_kafka(value, 1)),
+            _ => true,
+        }
+    }
+
     /// The limits that apply under this policy.
     #[must_use]
     pub fn active(&self, retention: Retention) -> Retention {
@@ -89,12 +105,14 @@ impl Cleanup {
 }
 
 impl TopicRequest {
-    /// Applies the configs that are about cleanup to `cleanup`, and the rest to `others`. Returns false for a bad value.
-    pub fn apply_configs(&self, cleanup: &mut Cleanup, others: &mut BTreeMap<String, String>) -> bool {
+    /// Stores every config in `texts`, and applies those about cleanup to `cleanup`. Returns false for a bad value.
+    pub fn apply_configs(&self, cleanup: &mut Cleanup, texts: &mut BTreeMap<String, String>) -> bool {
         if self.replaces_configs {
-            (*cleanup, *others) = Default::default();
+            (*cleanup, *texts) = Default::default();
         }
         self.configs.iter().all(|(name, value)| {
+            texts.remove(name);
+            texts.extend(value.clone().map(|value| (name.clone(), value)));
             let time = match (name.as_str(), value) {
                 ("delete.retention.ms", _) => &mut cleanup.tombstone_retention_ms,
                 ("min.compaction.lag.ms", _) => &mut cleanup.min_lag_ms,
@@ -103,13 +121,9 @@ impl TopicRequest {
                     let policy = CleanupPolicy::from_kafka(value.as_deref().unwrap_or("delete"));
                     return policy.map(|policy| cleanup.policy = policy).is_some();
                 }
-                _ => {
-                    others.remove(name);
-                    others.extend(value.clone().map(|value| (name.clone(), value)));
-                    return true;
-                }
+                _ => return true,
             };
-            *time = value.as_ref().and_then(|ms| ms.parse().ok()).map(|ms| Retention::UNLIMITED.min(ms));
+            *time = value.as_deref().and_then(time_from_kafka);
             time.is_some() == value.is_some()
         })
     }
@@ -121,4 +135,8 @@ impl Stream {
     pub fn active_retention(&self) -> Retention {
         self.cleanup.active(self.retention)
     }
+}
+
+fn time_from_kafka(ms: &str) -> Option<u64> {
+    ms.parse().ok().map(|ms| Retention::UNLIMITED.min(ms))
 }

@@ -43,7 +43,7 @@ pub struct TopicRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<u64>,
     pub change: TopicChange,
-    /// For a creation or an alteration: the configs other than retention limits.
+    /// For a creation or an alteration: the configs as the client wrote them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub configs: ConfigChanges,
     /// The configs that are not named return to their defaults.

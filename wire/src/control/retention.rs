@@ -9,6 +9,15 @@ impl Retention {
     /// parser keeps exact, and older servers treat it as an ordinary limit.
     pub const UNLIMITED: u64 = (1 << 53) - 1;
 
+    /// Reads Kafka's `retention.ms` or `retention.bytes` as a number of `unit`s, rounded up. `None` for a bad value.
+    #[must_use]
+    pub fn limit_from_kafka(value: &str, unit: u64) -> Option<u64> {
+        match value.parse::<i64>().ok()? {
+            -1 => Some(Self::UNLIMITED),
+            limit => Some(u64::try_from(limit).ok()?.div_ceil(unit).clamp(1, Self::UNLIMITED)),
+        }
+    }
+
     /// The limits that a broker with these defaults enforces. In the result, `None` means no limit.
     #[must_use]
     pub fn effective(self, defaults: Retention) -> Retention {

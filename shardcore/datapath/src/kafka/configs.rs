@@ -27,8 +27,6 @@ const STRING: i8 = 2;
 const LONG: i8 = 5;
 const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
-/// A retention limit that overrides the broker's default and is never reached.
-const UNLIMITED: u64 = i64::MAX as u64 / 1_000;
 const NEVER: &str = "9223372036854775807";
 
 /// The longest value that is stored.
@@ -86,16 +84,14 @@ pub(super) fn apply(
     replicas: u32,
     cx: &Cx<'_>,
 ) -> Result<(), Failure> {
-    let (default, value) = (cx.core.env.limits.kafka.retention, value.map(str::trim));
+    let value = value.map(str::trim);
     let refusal = |why: &str| {
         let config = excerpt(&format!("{name}={}", value.unwrap_or_default()));
         (ResponseError::InvalidConfig, format!("{config}: {why}").into())
     };
-    let limit = |unit: u64, default: Option<u64>| match value.map(str::parse::<i64>) {
-        None => Ok(None),
-        Some(Ok(-1)) => Ok(default.map(|_| UNLIMITED)),
-        Some(Ok(limit @ 0..)) => Ok(Some(limit.cast_unsigned().div_ceil(unit).clamp(1, UNLIMITED))),
-        Some(_) => Err(refusal("expected a number, or -1 for no limit")),
+    let limit = |unit: u64| match value.map(|value| Retention::limit_from_kafka(value, unit)) {
+        Some(None) => Err(refusal("expected a number, or -1 for no limit")),
+        limit => Ok(limit.flatten()),
     };
     let at_most = |max: f64| match value.map_or(Ok(0.0), str::parse::<f64>) {
         Ok(number) if number <= max => Ok(()),
@@ -111,8 +107,8 @@ pub(super) fn apply(
         _ if value.is_some_and(|value| value.len() > VALUE_BYTES_MAX) => {
             return Err(refusal("the value is too long"));
         }
-        "retention.ms" => return limit(1_000, default.age_ms).map(|own| retention.max_age_seconds = own),
-        "retention.bytes" => return limit(1, default.bytes).map(|own| retention.max_size_bytes = own),
+        "retention.ms" => retention.max_age_seconds = limit(1_000)?,
+        "retention.bytes" => retention.max_size_bytes = limit(1)?,
         "cleanup.policy" => match CleanupPolicy::from_kafka(value.unwrap_or("delete")) {
             None => return Err(refusal("expected delete, compact or both")),
             Some(policy) if policy.compacts() && !can_store => {
@@ -156,6 +152,14 @@ pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
     })
 }
 
+/// A topic's `cleanup.policy`, in the order in which it was set.
+pub(super) fn policy_list(TopicSettings { cleanup, kafka_configs, .. }: &TopicSettings) -> &str {
+    let stored = kafka_configs.get("cleanup.policy").map(String::as_str);
+    stored
+        .filter(|list| CleanupPolicy::from_kafka(list) == Some(cleanup.policy))
+        .unwrap_or(cleanup.policy.as_kafka())
+}
+
 pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     dedup_by_key(&mut request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
     let mut response = DescribeConfigsResponse::default();
@@ -195,7 +199,10 @@ pub(super) fn of_topic(
         let ms = Some(own.unwrap_or(default)).filter(|ms| *ms < Retention::UNLIMITED);
         config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(own.is_some()))
     };
-    let mut all = vec![
+    let stored = kafka_configs.iter().filter(|(name, value)| cleanup.agrees_with(*retention, name, value));
+    let mut all =
+        Vec::from_iter(stored.map(|(name, value)| config(name, value).with_config_source(FROM_TOPIC)));
+    all.extend([
         config("cleanup.policy", cleanup.policy.as_kafka())
             .with_config_source(source(cleanup.policy.compacts())),
         time("delete.retention.ms", cleanup.tombstone_retention_ms, Cleanup::DAY_MS),
@@ -203,8 +210,7 @@ pub(super) fn of_topic(
         time("min.compaction.lag.ms", cleanup.min_lag_ms, 0),
         limit("retention.bytes", retention.max_size_bytes, default.bytes),
         limit("retention.ms", retention.max_age_seconds.map(|own| own.saturating_mul(1_000)), default.age_ms),
-    ];
-    all.extend(kafka_configs.iter().map(|(name, value)| config(name, value).with_config_source(FROM_TOPIC)));
+    ]);
     all.extend(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
     all.extend([
         config("max.message.bytes", BATCH_BYTES_MAX),

@@ -269,18 +269,25 @@ fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<Change, Failure> {
 fn alteration(resource: &AlterConfigsResource, client: &Client, cx: &mut Cx<'_>) -> Result<Change, Failure> {
     let replicas = replicas_of(&resource.resource_name, client, cx);
     let route = client.topic(&resource.resource_name, None, cx).ok();
-    let policy = route.map(|route| configs::settings_of(route.get(), cx).cleanup.policy).unwrap_or_default();
+    let settings = route.map(|route| configs::settings_of(route.get(), cx)).unwrap_or_default();
+    let policy = || configs::policy_list(&settings).split(',').map(str::trim);
     let mut wanted = Wanted::default();
     for config in &resource.configs {
         let (given, is_list) = (config.value.as_deref(), config.name.as_str() == "cleanup.policy");
-        let others = policy.as_kafka().split(',');
-        let others =
-            others.filter(|word| !given.unwrap_or_default().split(',').any(|own| own.trim() == *word));
+        let words = || given.unwrap_or_default().split(',').map(str::trim);
+        let added = words().filter(|word| policy().all(|present| present != *word));
+        let kept = policy().filter(|present| words().all(|word| word != *present));
         let value = match config.config_operation {
-            SET => given.map(str::to_owned),
             RESET => None,
-            APPEND if is_list => Some(Vec::from_iter(others.chain(given)).join(",")),
-            SUBTRACT if is_list => Some(Vec::from_iter(others).join(",")),
+            _ if given.is_none() => {
+                return Err((
+                    ResponseError::InvalidRequest,
+                    "a config needs a value unless it is deleted".into(),
+                ));
+            }
+            SET => given.map(str::to_owned),
+            APPEND if is_list => Some(Vec::from_iter(policy().chain(added)).join(",")),
+            SUBTRACT if is_list => Some(Vec::from_iter(kept).join(",")),
             _ => return Err((ResponseError::InvalidConfig, "this config can only be set or deleted".into())),
         };
         configs::apply(&mut wanted, &config.name, value.as_deref(), replicas, cx)?;
@@ -423,7 +430,17 @@ impl Changes {
         client: &Client,
         respond: impl FnOnce(Vec<Topic>, &mut Cx<'_>) -> Step + 'static,
     ) -> Step {
-        dedup_by_key(&mut topics, |topic| (topic.resource_type, topic.name.clone(), topic.id));
+        let key = |topic: &Topic| (topic.resource_type, topic.name.clone(), topic.id);
+        let mut firsts = BTreeMap::new();
+        for index in 0..topics.len() {
+            let first = *firsts.entry(key(&topics[index])).or_insert(index);
+            if topics[first].request != topics[index].request {
+                let failure: Failure =
+                    (ResponseError::InvalidRequest, "the request changes this topic twice".into());
+                (topics[first].request, topics[first].outcome) = (Err(failure.clone()), Err(failure));
+            }
+        }
+        dedup_by_key(&mut topics, key);
         Step::work(Changes {
             topics,
             token: Arc::clone(&client.principal.token),

@@ -365,6 +365,25 @@ fn a_group_of_another_protocol_type_needs_a_permission_on_all_streams() {
     assert_eq!(described.groups[0].protocol_type.as_str(), "connect");
 }
 
+#[test]
+fn an_ambiguous_change_of_configs_is_refused() {
+    use incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    let set = |value: Option<&str>| {
+        let config = AlterableConfig::default().with_name(name("retention.ms")).with_value(value.map(name));
+        AlterConfigsResource::default()
+            .with_resource_type(2)
+            .with_resource_name(name("t"))
+            .with_configs(vec![config])
+    };
+    for resources in [vec![set(None)], vec![set(Some("1")), set(Some("-1"))]] {
+        let response =
+            rig.call(client, 1, &IncrementalAlterConfigsRequest::default().with_resources(resources));
+        assert_eq!(response.responses[0].error_code, ResponseError::InvalidRequest.code());
+    }
+}
+
 /// One valid frame for each supported version of the APIs that a logged-in client can use without the control plane.
 fn samples() -> Vec<BytesMut> {
     fn add<R: Request>(frames: &mut Vec<BytesMut>, request: impl Fn(i16) -> R) {
