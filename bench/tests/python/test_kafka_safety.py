@@ -1,11 +1,21 @@
 """Felix keeps, and keeps in order, the records that Kafka would."""
 
+import contextlib
+import itertools
 import json
+import os
+import time
 
+import pytest
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from kafka_dev import KafkaDev, kafka_dev, result, values  # noqa: F401
-from waiting import until
+from instances import WAIT_S
+from kafka_dev import KafkaDev, fails_with, kafka_dev, result, values  # noqa: F401
+from processes import end
+from production import Production
+from test_volumes import VOLUMES, Drives
+from waiting import DEADLINE_S, until
 
 
 def explicit_configs(admin, topic):
@@ -28,7 +38,7 @@ def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
         for topic in [*kept, dev.topic(name="plain")]:
             dev.produce(topic, [b"v"])
     finally:
-        assert dev.stop() == 0
+        assert end(dev.process, within=30) == 0
     dev = KafkaDev(tmp_path, "--set=retention_seconds=1", "--set=retention_check_ms=300")
     try:
         until("the default applies", lambda: dev.felix("sub plain --from earliest --until-end") == "")
@@ -52,3 +62,78 @@ def test_configs_are_described_as_they_were_set_until_they_change(dev):
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
     until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)
+
+
+def test_records_are_deleted_only_if_the_cleanup_policy_includes_delete(dev):
+    admin = AdminClient(dev.config())
+    result(admin.create_topics([NewTopic("changelog", 1, config={"cleanup.policy": "compact"})]))
+    (offset,) = dev.produce("changelog", [{"key": b"k", "value": b"v"}])
+    with fails_with(KafkaError.POLICY_VIOLATION):
+        result(admin.delete_records([TopicPartition("changelog", 0, -1)]))
+    assert values(dev.read("changelog", 1)) == [b"v"]
+    alter(admin, "changelog", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
+    assert result(admin.delete_records([TopicPartition("changelog", 0, -1)])).low_watermark == offset + 1
+
+
+def test_felix_dev_serves_a_topic_that_requests_three_replicas(dev):
+    admin = AdminClient(dev.config())
+    result(admin.create_topics([NewTopic("production", 1, 3, config={"min.insync.replicas": 2})]))
+    dev.produce("production", [b"v"])
+    assert values(dev.read("production", 1)) == [b"v"]
+
+
+@pytest.mark.slow
+def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
+    def error_of(acks):
+        try:
+            cluster.produce("safe", [b"v"], {"acks": acks, "retries": 0})
+        except KafkaException as error:
+            return error.args[0].code()
+        return None
+
+    with Production(tmp_path) as cluster:
+        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
+        cluster.start(1).offloads = False
+        admin = AdminClient(cluster.start_nodes().config())
+        until("all brokers are known", lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) == 3)
+        result(admin.create_topics([NewTopic("safe", 1, 3, config={"min.insync.replicas": 2})]))
+        for change, error in [
+            ("--consistency=leader", KafkaError.NOT_ENOUGH_REPLICAS),
+            ("--consistency=quorum", None),
+            ("--replication-factor=1", KafkaError.NOT_ENOUGH_REPLICAS),
+        ]:
+            cluster.run("stream", "set", "safe", change)
+            until(f"{change} takes effect", lambda error=error: error_of("all") == error)
+        until("acks=1 still works", lambda: error_of(1) is None)
+        for topic, error in [("new", KafkaError.INVALID_REPLICATION_FACTOR), ("safe", KafkaError.TOPIC_ALREADY_EXISTS)]:
+            with fails_with(error):
+                result(admin.create_topics([NewTopic(topic, 1, 4)]))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="this user may not mount a loop device")
+def test_a_stalled_disk_does_not_reorder_a_producer(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("ext4")
+        # One producer outlasts the stall, and the requests of the other time out.
+        timeouts, reports = {"patient": 30_000, "hasty": 5_000}, []
+        producers = {topic: Producer(cluster.config({"request.timeout.ms": ms})) for topic, ms in timeouts.items()}
+        for topic, producer in producers.items():
+            cluster.run("stream", "create", topic, "--durable", "--replication-factor=1")
+            producer.produce(topic, b"0")
+            assert producer.flush(DEADLINE_S) == 0
+        with contextlib.ExitStack() as stalls:
+            for node, volume in itertools.product(cluster.nodes, VOLUMES):
+                stalls.enter_context(cluster.stalled(node, volume))
+            for number, (topic, producer) in itertools.product(range(1, 40_000), producers.items()):
+                producer.produce(topic, b"%-1000d" % number, on_delivery=lambda error, _: reports.append(error))
+            time.sleep(7)
+        assert [producer.flush(WAIT_S) for producer in producers.values()] == [0, 0] and not any(reports)
+        patient, hasty = (list(map(int, cluster.replay(topic).split())) for topic in producers)
+        assert (patient[0], jumps(patient), patient[-1]) == (0, [], 39_999)
+        # A retry repeats records, but never skips ahead.
+        assert (hasty[0], [jump for jump in jumps(hasty) if jump > 0], hasty[-1]) == (0, [], 39_999)
+
+
+def jumps(numbers):
+    return [after - before for before, after in itertools.pairwise(numbers) if after != before + 1]

@@ -383,6 +383,8 @@ pub struct KafkaLimits {
     pub default_namespace: Option<Arc<str>>,
     /// Metadata requests may create topics.
     pub auto_create_topics: bool,
+    /// Topics work with fewer replicas than they request.
+    pub allow_fewer_replicas: bool,
     /// Requests and responses of all connections together.
     pub buffer_bytes_max: usize,
     /// The broker's default for streams without their own.
@@ -398,6 +400,7 @@ impl Default for KafkaLimits {
             anonymous_tenant: None,
             default_namespace: None,
             auto_create_topics: false,
+            allow_fewer_replicas: false,
             buffer_bytes_max: 256 << 20,
             retention: Retention::default(),
         }

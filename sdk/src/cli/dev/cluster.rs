@@ -407,7 +407,9 @@ impl Cluster {
         set("node_id", node.id().into());
         set("node_token_file", self.tokens.node_files[index].clone().into());
         if self.plan.has_kafka() {
-            settings.entry("kafka_auto_create_topics".to_owned()).or_insert("true".into());
+            for switch in ["kafka_auto_create_topics", "kafka_allow_fewer_replicas"] {
+                settings.entry(switch.to_owned()).or_insert("true".into());
+            }
         }
         let arguments = settings.into_iter().map(|(key, value)| {
             let mut argument = OsString::from(format!("--{}=", key.replace('_', "-")));

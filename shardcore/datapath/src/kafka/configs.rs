@@ -125,7 +125,7 @@ pub(super) fn apply(
             }
         }
         "max.message.bytes" => at_most(BATCH_BYTES_MAX as f64)?,
-        "min.insync.replicas" => at_most(majority(replicas).into())?,
+        "min.insync.replicas" => at_least(1).and_then(|()| at_most(majority(replicas).into()))?,
         "message.format.version"
         | "leader.replication.throttled.replicas"
         | "follower.replication.throttled.replicas" => {}

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use felix_wire::control::Action as Right;
+use felix_wire::control::{Action as Right, CleanupPolicy};
 use felix_wire::id::Offset;
 use felix_wire::kafka::ResponseError;
 use felix_wire::kafka::messages::delete_records_response::{
@@ -61,6 +61,7 @@ pub(super) fn delete_records(request: DeleteRecordsRequest, client: &Client, cx:
             let error = match partition(&route, own.partition_index).map(|place| *place.get()) {
                 Err(error) => error,
                 Ok(place) if !seen.insert(place.shard) => ResponseError::InvalidRequest,
+                Ok(place) if only_compacts(&place, cx) => ResponseError::PolicyViolation,
                 Ok(place) => {
                     cx.ask(trims.len(), &place, Request::Stream(Box::new(StreamRequest::Ends)));
                     trims.push(Trim {
@@ -78,6 +79,11 @@ pub(super) fn delete_records(request: DeleteRecordsRequest, client: &Client, cx:
         response.topics.push(topic);
     }
     Step::work(Deletion { response, trims })
+}
+
+fn only_compacts(place: &Place, cx: &Cx<'_>) -> bool {
+    let settings = cx.core.env.routes.cluster.topics.get(&place.shard.stream);
+    settings.is_some_and(|settings| settings.cleanup.policy == CleanupPolicy::Compact)
 }
 
 /// Like Kafka, it leaves out the partitions that it cannot describe.

@@ -20,6 +20,7 @@ mod logs;
 mod metadata;
 mod offsets;
 mod produce;
+mod replicas;
 mod request;
 mod service_key;
 mod topics;

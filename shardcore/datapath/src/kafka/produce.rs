@@ -22,7 +22,7 @@ use felix_wire::limits::PUBLISHER_LEN_MAX;
 use super::fences::{BEHIND_FAILURE, BatchId};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
-use super::{Action, Cx, Outcome, Publish, errors, millis, text};
+use super::{Action, Cx, Outcome, Publish, errors, millis, replicas, text};
 use crate::access::Granted;
 use crate::count::counters::Counter;
 use crate::projection::producer::kafka_sequence;
@@ -110,6 +110,13 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
             match (partition(&route, data.index), refusal) {
                 (Err(error), _) => produce.fail(part, error, None, cx),
                 (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into()), cx),
+                (Ok(place), None)
+                    if request.acks == -1
+                        && let Err((error, message)) =
+                            replicas::check_write(place.get().shard, cx.core.env) =>
+                {
+                    produce.fail(part, error, Some(message), cx);
+                }
                 (Ok(place), None) => produce.unconverted.push_back(Batch { part, place, bytes }),
             }
         }

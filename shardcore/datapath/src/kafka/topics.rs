@@ -28,7 +28,7 @@ use felix_wire::kafka::{Response, ResponseError, StrBytes, Uuid};
 use super::configs::{self, TOPIC, Wanted};
 use super::login::Client;
 use super::request::{Step, Work};
-use super::{Action, Cx, Outcome, dedup_by_key, metadata, text};
+use super::{Action, Cx, Outcome, dedup_by_key, metadata, replicas, text};
 use crate::cluster::TopicSettings;
 use crate::snapshot::{FromCore, TopicError};
 
@@ -82,7 +82,7 @@ struct Changes {
 
 pub(super) fn create(request: CreateTopicsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |topic: CreatableTopic| {
-        let change = creation(&topic, cx);
+        let change = creation(&topic, client, cx);
         Topic::new(topic.name.0, change, request.validate_only, client, cx)
     };
     Changes::then(request.topics.into_iter().map(topic).collect(), client, |topics, cx| {
@@ -241,7 +241,7 @@ pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx
     })
 }
 
-fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<Change, Failure> {
+fn creation(topic: &CreatableTopic, client: &Client, cx: &mut Cx<'_>) -> Result<Change, Failure> {
     if !topic.assignments.is_empty() {
         return Err((ResponseError::InvalidReplicaAssignment, "Felix places replicas itself".into()));
     }
@@ -257,6 +257,12 @@ fn creation(topic: &CreatableTopic, cx: &Cx<'_>) -> Result<Change, Failure> {
         ResponseError::InvalidReplicationFactor,
         "replication factor",
     )?;
+    // Applications that create their topics at every start expect TOPIC_ALREADY_EXISTS.
+    if let Some(factor) = replication_factor
+        && client.topic(&topic.name, None, cx).is_err()
+    {
+        replicas::check_factor(factor, cx.core.env)?;
+    }
     let mut wanted = Wanted::default();
     let replicas = replication_factor.unwrap_or(metadata::replicas(None, cx));
     for config in &topic.configs {

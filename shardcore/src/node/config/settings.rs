@@ -168,6 +168,8 @@ settings! {
     kafka_default_namespace: Option<String> = None, "FELIX_KAFKA_DEFAULT_NAMESPACE";
     /// Create a topic when a Kafka client with `stream.manage` first uses it. Needs `kafka_admin` on felix-ctrl.
     kafka_auto_create_topics: bool = false, "FELIX_KAFKA_AUTO_CREATE_TOPICS";
+    /// Let topics work with fewer replicas than their replication factor and `min.insync.replicas`. For development.
+    kafka_allow_fewer_replicas: bool = false, "FELIX_KAFKA_ALLOW_FEWER_REPLICAS";
     /// Maximum Kafka connections to the broker.
     kafka_max_connections: u64 = 1_024, "FELIX_KAFKA_MAX_CONNECTIONS";
     /// Maximum Kafka connections per client address on each core.

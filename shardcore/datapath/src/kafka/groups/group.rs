@@ -188,6 +188,9 @@ impl Group {
             Request::OffsetDelete(_) | Request::DeleteGroups(_) if !exists => {
                 return Err(ResponseError::GroupIdNotFound);
             }
+            Request::OffsetDelete(_) if self.has_members() && !self.membership.has_subscriptions() => {
+                return Err(ResponseError::NonEmptyGroup);
+            }
             Request::OffsetDelete(request) => {
                 let subscribed: Vec<_> = group_access.streams(self.membership.topics()).collect();
                 self.commits.delete(request, &group_access, &subscribed).into()

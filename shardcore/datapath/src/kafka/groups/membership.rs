@@ -326,6 +326,11 @@ impl Membership {
             .with_members(self.members.iter().map(|(id, member)| member.describe(id, protocol)).collect())
     }
 
+    /// Whether it is a consumer group, so that `topics` knows what its members read.
+    pub fn has_subscriptions(&self) -> bool {
+        self.kind.is_none()
+    }
+
     fn protocol_type(&self) -> felix_wire::kafka::StrBytes {
         text(self.kind.as_deref().unwrap_or(CONSUMER))
     }

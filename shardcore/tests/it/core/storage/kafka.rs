@@ -363,6 +363,8 @@ fn a_group_of_another_protocol_type_needs_a_permission_on_all_streams() {
     );
     let described = rig.call(all, 5, &DescribeGroupsRequest::default().with_groups(vec![name("g")]));
     assert_eq!(described.groups[0].protocol_type.as_str(), "connect");
+    let deletion = rig.call(all, 0, &OffsetDeleteRequest::default().with_group_id(name("g")));
+    assert_eq!(deletion.error_code, ResponseError::NonEmptyGroup.code());
 }
 
 #[test]

@@ -1,0 +1,41 @@
+//! Kafka's guards on the number of replicas. Scope: functions.
+//! Invariants: an `acks=all` write is accepted only if its ack will need `min.insync.replicas` replicas, unless
+//! `kafka_allow_fewer_replicas` is on.
+
+use felix_wire::kafka::ResponseError;
+
+use super::topics::Failure;
+use crate::env::Env;
+use crate::id::ShardId;
+
+/// Checks the replication factor of a new topic. As in Kafka, brokers that are down count.
+pub(super) fn check_factor(factor: u32, env: &Env) -> Result<(), Failure> {
+    let brokers =
+        env.routes.cluster.brokers.values().filter(|broker| broker.peer_addr.is_some()).count().max(1);
+    if factor as usize <= brokers || env.limits.kafka.allow_fewer_replicas {
+        return Ok(());
+    }
+    let message =
+        format!("the replication factor is {factor}, but only {brokers} broker(s) can hold a replica");
+    Err((ResponseError::InvalidReplicationFactor, message.into()))
+}
+
+/// Checks an `acks=all` write to a shard that this broker leads.
+pub(super) fn check_write(shard: ShardId, env: &Env) -> Result<(), Failure> {
+    let cluster = &env.routes.cluster;
+    let config =
+        cluster.topics.get(&shard.stream).and_then(|topic| topic.kafka_configs.get("min.insync.replicas"));
+    let Some(required) = config.and_then(|value| value.parse::<usize>().ok()) else { return Ok(()) };
+    let assignment = cluster.replicas.get(&shard).map(|replica| &replica.assignment);
+    let acking = assignment
+        .filter(|assignment| !assignment.leased)
+        .map_or(1, |assignment| assignment.voters.len().max(assignment.next_voters.len()) / 2 + 1);
+    if required <= acking || env.limits.kafka.allow_fewer_replicas {
+        return Ok(());
+    }
+    let message = format!(
+        "min.insync.replicas is {required}, but only {acking} replica(s) would acknowledge this write; \
+         check the stream's replicas and consistency with `felix stream info`"
+    );
+    Err((ResponseError::NotEnoughReplicas, message.into()))
+}
