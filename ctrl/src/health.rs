@@ -1,6 +1,7 @@
 //! Turns the state of brokers and shards into findings for an operator. Pure.
 //! Invariants: there is at most one finding per code and subject, however many shards it affects.
 
+mod kafka;
 mod pools;
 mod recovery;
 mod risks;
@@ -171,6 +172,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     };
     for resource in &facts.resources {
         shards::check(supervisor, resource, now, &mut health);
+        health.findings.extend(kafka::check(resource));
     }
     conclude(&mut health);
     health

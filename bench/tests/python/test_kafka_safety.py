@@ -104,6 +104,8 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
         ]:
             cluster.run("stream", "set", "safe", change)
             until(f"{change} takes effect", lambda error=error: error_of("all") == error)
+            codes = [finding["code"] for finding in cluster.get("/v1/cluster/health")["findings"]]
+            assert ("min_insync_unmet" in codes) == (error is not None)
         until("acks=1 still works", lambda: error_of(1) is None)
         for topic, error in [("new", KafkaError.INVALID_REPLICATION_FACTOR), ("safe", KafkaError.TOPIC_ALREADY_EXISTS)]:
             with fails_with(error):
