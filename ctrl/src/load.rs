@@ -99,7 +99,12 @@ impl Loads {
         };
         let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
         let moves = moves.iter().map(|own| (own.shard, own.clone())).collect();
-        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs, moves })
+        // A leader that cannot open its log counts nothing.
+        let counted = shards.values().map(|measured| &measured.sample).filter(|sample| {
+            sample.leader && !sample.opening && (sample.items > 0 || sample.fault.is_none())
+        });
+        let items = counted.map(|sample| (sample.shard, sample.items)).collect();
+        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs, moves, items })
     }
 
     /// The cores of a broker, unless it has stopped reporting.

@@ -8,6 +8,7 @@ mod change;
 mod decision;
 mod deletions;
 mod hosts;
+mod loss;
 mod operator;
 mod planner;
 mod progress;
@@ -146,6 +147,7 @@ struct Shard {
     row: Assignment,
     written_at: Duration,
     reports: Vec<Reported>,
+    contents: loss::Contents,
     /// The membership that each broker has stored, and the deletion orders that were carried out.
     stored: BTreeMap<String, Quorum>,
     deleted: Vec<Salted>,
@@ -408,6 +410,7 @@ impl Shard {
             row,
             written_at: now,
             reports: Vec::new(),
+            contents: loss::Contents::default(),
             stored: BTreeMap::new(),
             deleted: Vec::new(),
             since: now,
@@ -502,6 +505,7 @@ impl Shard {
         {
             report.since = old.since;
         }
+        self.note_tails(&report.node_id, &report.status);
         self.reports.push(report);
         progress
     }

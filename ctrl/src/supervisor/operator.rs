@@ -53,6 +53,11 @@ fn refusal_code(obstacle: Obstacle, joins: bool) -> Option<&'static str> {
     }
 }
 
+/// What the move of an in-memory shard loses. `felix node drain` looks for "restarts empty".
+fn memory_loss(shard: &Shard) -> String {
+    format!("the records in memory, because the shard restarts empty ({})", shard.describe_contents())
+}
+
 impl Order {
     fn losing(mut self, loss: String) -> Order {
         self.answer.loss = Some(loss);
@@ -156,11 +161,7 @@ impl Supervisor {
             order.answer.zones_before = Some(hosts.count_zones(before.iter().copied()));
             order.answer.zones_after = Some(hosts.count_zones(without(from.unwrap_or(to))));
         }
-        Ok(if spec.has_log {
-            order
-        } else {
-            order.losing("the records in memory, because the shard restarts empty".into())
-        })
+        Ok(if spec.has_log { order } else { order.losing(memory_loss(shard)) })
     }
 
     /// Undoes a move that has not handed the leadership over.
@@ -220,6 +221,8 @@ impl Supervisor {
             true => format!("every record, because the replica on {} is empty", chosen[0].node_id),
             false => format!("any records that only {} stored", lost.join(" and ")),
         };
+        let statuses: Vec<_> = chosen.iter().map(|survivor| survivor.status).collect();
+        let loss = format!("{loss} ({})", shard.describe_shortfall(&statuses, &lost));
         let voter = |own: &Survivor<'_>| Voter { node_id: own.node_id.clone(), replica: own.status.replica };
         let decision = self.force(Edit::new(row), chosen.iter().map(voter).collect(), row);
         Ok(self.order("promote", row, decision).losing(loss))
@@ -237,7 +240,8 @@ impl Supervisor {
 
     /// Deletes the replicas that were kept because they conflict with the shard's leader.
     pub fn discard(&self, shard: ShardRef, _: Duration) -> Result<Order, Refusal> {
-        let row = &self.known(shard)?.0.row;
+        let (shard, _) = self.known(shard)?;
+        let row = &shard.row;
         let mut edit = Edit::new(row);
         let conflicts = std::mem::take(&mut edit.quorum.conflicts);
         let Some(first) = conflicts.first().map(|replica| replica.node_id.clone()) else {
@@ -250,8 +254,11 @@ impl Supervisor {
             );
         }
         let holders: Vec<&str> = conflicts.iter().map(|replica| replica.node_id.as_str()).collect();
-        let loss =
-            format!("the acknowledged records that only the old files on {} hold", holders.join(" and "));
+        let loss = format!(
+            "the acknowledged records that only the old files on {} hold ({})",
+            holders.join(" and "),
+            shard.describe_conflicts(&conflicts)
+        );
         for replica in conflicts {
             // A replica that is not replaced yet is deleted when its rebuild ends.
             if row.has_member(&replica.node_id) && edit.quorum.current(&replica.node_id) == replica {
@@ -307,9 +314,10 @@ impl Supervisor {
         } else {
             restart_on(row, &to, Cause::Abandoned)
         };
-        Ok(self
-            .order("discard", row, decision)
-            .losing(format!("every record; the shard restarts empty on {to}")))
+        Ok(self.order("discard", row, decision).losing(format!(
+            "every record ({}); the shard restarts empty on {to}",
+            shard.describe_contents()
+        )))
     }
 
     /// Whether a shard's replicas can change cores together: all are in sync, none is still loading or short of disk
@@ -355,6 +363,8 @@ impl Supervisor {
                 item.reason = view
                     .lag_records
                     .map_or(view.step.clone(), |lag| format!("{}, {lag} records behind", view.step));
+            } else if !item.is_stuck() && self.spec(shard).is_some_and(|spec| !spec.has_log) {
+                item.reason = format!("{}; loses {}", item.reason, memory_loss(shard));
             }
             items.push(item);
         }
@@ -426,10 +436,17 @@ impl Supervisor {
         let comparable = all.iter().all(|own| own.status.tails.is_some());
         let tails = |own: &Survivor<'_>| own.status.tails.filter(|_| comparable);
         let rank = |own: &Survivor<'a>| {
-            (tails(own), own.status.end, self.usable(shard, own.node_id, now).is_some(), own.node_id)
+            // Damage costs a few batches, and a shorter log everything after its end.
+            (
+                tails(own),
+                own.status.end,
+                !own.status.damaged,
+                self.usable(shard, own.node_id, now).is_some(),
+                own.node_id,
+            )
         };
         let candidates = all.iter().filter(|own| self.may_lead(shard, own.node_id));
-        let leader = *candidates.max_by_key(|own| (!own.status.damaged, rank(own)))?;
+        let leader = *candidates.max_by_key(|own| rank(own))?;
         let best_of = |log: usize| {
             let tail = |own: &Survivor<'_>| tails(own).map(|tails| tails[log]);
             let others = all.iter().filter(|own| own.node_id != leader.node_id && own.status.end > 0);
@@ -468,7 +485,10 @@ impl Supervisor {
             shard.newest_membership().map_or(0, |newest| newest.voters_generation);
         let voter = Voter { node_id: survivor.clone(), replica: stored.replica_of(survivor) };
         let decision = self.force(edit, vec![voter], &shard.row);
-        Ok(self.order("promote", &shard.row, decision).losing(format!("any records that {survivor} lacks")))
+        let loss = format!(
+            "any records that {survivor} lacks (number unknown: the logs of a frozen shard are closed)"
+        );
+        Ok(self.order("promote", &shard.row, decision).losing(loss))
     }
 
     fn describe_move(&self, shard: &Shard, now: Duration) -> Option<MoveView> {

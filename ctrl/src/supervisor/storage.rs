@@ -27,6 +27,8 @@ pub struct Storage {
     /// The shards that have logs.
     pub logs: BTreeMap<ShardRef, Logs>,
     pub moves: BTreeMap<ShardRef, MoveProgress>,
+    /// The records or keys of each shard that it serves.
+    pub items: BTreeMap<ShardRef, u64>,
 }
 
 /// One broker's logs of a shard.
@@ -75,6 +77,9 @@ impl Supervisor {
                 .iter_mut()
                 .zip(&storage.volumes)
                 .for_each(|(trend, own)| trend.add(own, storage.at));
+            for (shard, items) in &storage.items {
+                self.shards.entry(*shard).and_modify(|shard| shard.note_items(node_id, *items));
+            }
             broker.storage = Some(storage);
         }
     }

@@ -1,4 +1,5 @@
 mod balance;
+mod losses;
 mod moves;
 mod repairs;
 mod volumes;

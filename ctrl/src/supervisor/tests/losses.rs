@@ -1,0 +1,71 @@
+//! What an operator's orders say about the records that they give up.
+
+use super::moves::FIRST;
+use super::*;
+
+impl World {
+    /// Three serving replicas whose logs end at these offsets.
+    fn with_ends(ends: [u64; 3]) -> World {
+        let mut world = World::serving(3, 1);
+        ends.into_iter().enumerate().for_each(|(node, end)| world.set_end(node, end));
+        world.step();
+        world
+    }
+
+    fn set_end(&mut self, node: usize, end: u64) {
+        self.brokers[node].end = 2 * end;
+        self.brokers[node].tails = Some([LogTail { term: 1, end }; 2]);
+    }
+
+    #[track_caller]
+    fn assert_promotion_says(&mut self, expected: &str) {
+        self.run(20);
+        let loss = self.supervisor.promote(FIRST, self.now).unwrap().answer.loss.unwrap();
+        assert!(loss.contains(expected), "{loss}");
+    }
+}
+
+#[test]
+fn a_promotion_counts_what_lost_replicas_last_reported() {
+    let mut world = World::with_ends([200, 180, 150]);
+    world.brokers[..2].iter_mut().for_each(|broker| broker.running = false);
+    world.assert_promotion_says("only 0 and 1 stored (up to 50 record(s)");
+    world.brokers[0] = Model::new(9);
+    world.set_end(0, 0);
+    world.assert_promotion_says("up to 50 record(s)");
+    world.restart_ctrl();
+    world.assert_promotion_says("number unknown: felix-ctrl has no comparable report from 0 or 1");
+}
+
+#[test]
+fn a_promotion_names_a_halted_replica_that_holds_more() {
+    let mut world = World::with_ends([200, 150, 150]);
+    world.brokers[..2].iter_mut().for_each(|broker| broker.halted = true);
+    world.assert_promotion_says(
+        "since; the halted replica on 0 holds up to 50 of them, so try to recover it first)",
+    );
+}
+
+#[test]
+fn a_count_never_exceeds_what_the_leader_held() {
+    let mut world = World::with_ends([1 << 32, 1 << 32, 0]);
+    world.supervisor.shards.get_mut(&FIRST).unwrap().note_items("0", 70);
+    world.set_end(0, (1 << 32) + 5);
+    world.step();
+    world.brokers[..2].iter_mut().for_each(|broker| broker.running = false);
+    world.assert_promotion_says("is empty (up to 75 record(s)");
+}
+
+#[test]
+fn a_conflict_is_counted_after_its_replica_was_rebuilt() {
+    let mut world = World::with_ends([100, 120, 100]);
+    (world.plans, world.brokers[1].diverged) = (true, Some(0));
+    world.run(20);
+    world.set_end(1, 500);
+    world.step();
+    let loss = |world: &World| world.supervisor.discard(FIRST, world.now).unwrap().answer.loss.unwrap();
+    assert!(loss(&world).contains("up to 120 record(s)"), "{}", loss(&world));
+    world.restart_ctrl();
+    world.step();
+    assert!(loss(&world).contains("number unknown"), "{}", loss(&world));
+}
