@@ -75,6 +75,18 @@ pub struct Repaired {
 /// # Errors
 /// The directory is in use or cannot be read or written, or a newer version wrote one of the logs.
 pub fn repair(root: &Path, options: &Options) -> Result<Report, RepairError> {
+    repair_with(root, options, |_| {})
+}
+
+/// Like [`repair`], but passes each log's planned outcome to `announce` before any file changes.
+///
+/// # Errors
+/// As [`repair`].
+pub fn repair_with(
+    root: &Path,
+    options: &Options,
+    announce: impl FnMut(&Repaired),
+) -> Result<Report, RepairError> {
     let mut tree = Tree::open(root)?;
     if !options.dry_run {
         apply::lock(&mut tree)?;
@@ -90,6 +102,7 @@ pub fn repair(root: &Path, options: &Options) -> Result<Report, RepairError> {
     let keys = damaged.map(|row| &row.key).chain(&survey.missing);
     let logs = keys.filter_map(|key| survey.evidence.logs.get_key_value(key));
     let plans = logs.map(|(key, known)| Plan::new(&reader, *key, known)).collect::<Result<Vec<_>, _>>()?;
+    plans.iter().map(|plan| &plan.outcome).for_each(announce);
     let mut set_aside = None;
     if !options.dry_run && !plans.is_empty() {
         let applied = Volume::new(&reader, options.entropy).apply(&survey, &plans);

@@ -2,10 +2,11 @@
 //! Owns: the arguments and the printed report.
 //! Not here: the repair itself (`felix_logstore::repair`).
 
+use std::io::{Write, stderr};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use felix_logstore::repair::{Options, RepairError, Repaired, Report, repair};
+use felix_logstore::repair::{Options, RepairError, Repaired, Report, repair_with};
 use serde_json::json;
 
 use super::inspect::{Names, Shown, log_role_name};
@@ -55,9 +56,9 @@ impl RepairLog {
     /// Repairs the directory. Reads all of it and blocks until done.
     ///
     /// # Errors
-    /// See [`repair`].
+    /// See [`repair_with`].
     pub fn run(&self) -> Result<Shown, RepairError> {
-        let report = repair(&self.dir, &self.options)?;
+        let report = repair_with(&self.dir, &self.options, warn_of_loss)?;
         let keys: Vec<_> = report.logs.iter().map(|log| log.key).collect();
         let names = log_names::of_logs(&self.dir, &keys);
         let text =
@@ -123,6 +124,14 @@ impl RepairLog {
         };
         lines.push(format!("{}: {outcome}", self.dir.display()));
         lines.join("\n")
+    }
+}
+
+fn warn_of_loss(log: &Repaired) {
+    let records: u64 = log.lost.iter().map(|lost| lost.end.0 - lost.start.0).sum();
+    if records > 0 {
+        // A closed terminal must not stop the repair.
+        let _ = writeln!(stderr(), "warning: repairing log {} gives up at most {records} record(s)", log.key);
     }
 }
 
