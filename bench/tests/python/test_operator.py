@@ -139,6 +139,7 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
 def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluster, watch_health):
     cluster.felix("cache create solo --replication-factor 1")
     cluster.felix("cache put solo key value")
+    until("the key is reported", lambda: "(1 key" in cluster.felix("cache rm solo", False).stderr)
     watch_health(cluster, "solo")
     node_id = cluster.table("shard ls --name solo")[0]["LEADER"]
     data = next(node["data_dir"] for node in cluster.ready["nodes"] if node["node_id"] == node_id)
@@ -160,7 +161,7 @@ def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluste
     assert cluster.felix("cache get solo key").stdout == "value"
     restart(("", ".lost"))
     cluster.wait_for("/solo", "log_lost")
-    cluster.felix("placement abandon solo 0 --cache --yes")
+    assert "lose every record (1 key" in cluster.felix("placement abandon solo 0 --cache --yes").stderr
     cluster.wait_for("")
     until("the shard is served, empty", lambda: cluster.felix("cache get solo key", check=False).returncode == 5)
 

@@ -52,7 +52,9 @@ def abandon_as_advised(stream, code):
     """Runs the command that health names. The stream must keep its local records, and offload again."""
     command = re.search(r"`felix (stream abandon-history [^`]+)`", until_problem(stream, code))[1]
     assert stream.broker.run(command, check=False).returncode == USAGE
-    abandoned = stream.broker.json(f"{command} --yes")["abandoned"]
+    done = stream.broker.run(f"{command} --yes -o json")
+    assert re.search(r"about \d+ of \d+ record|number unknown: ", done.stderr)
+    abandoned = json.loads(done.stdout)["abandoned"]
     until_no_problem(stream)
     stream.until_uploaded()
     (records,) = stream.read()
@@ -179,6 +181,7 @@ def test_a_damaged_backup_is_verified_restored_around_its_gap_and_repaired(broke
     flip(broker.store, [path for path in stream.objects("backups", ".json") if "/manifest/" in path][-1])
     assert [damage["repaired"] for damage in broker.json(f"{backup} --repair")["damage"]] == [True, True]
     assert broker.json(f"{backup} --verify")["damage"] == []
+    until("it counts", lambda: f"up to {len(records)} record" in broker.run(f"{backup} --delete", check=False).stderr)
     partial = next(iter(stream.objects("backups"))) + "#1"
     broker.store.put(partial, b"left by a killed writer")
     broker.run(backup)
@@ -251,7 +254,10 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
     assert f"{segment.parent.name}/{segment.name}" in finding and "felix-broker repair log" in finding
 
     broker.stop()
-    subprocess.run([program("felix-broker"), "repair", "log", broker.folder / "data/log"], check=True)
+    repair = [program("felix-broker"), "repair", "log", broker.folder / "data/log", "--json"]
+    repaired = subprocess.run(repair, check=True, capture_output=True, text=True)
+    (lost,) = json.loads(repaired.stdout)["logs"][0]["lost"]
+    assert f"at most {lost['end'] - lost['start']} record(s)" in repaired.stderr
     broker.start()
     stream.until_uploaded()
     stream.until_evicted()

@@ -77,6 +77,14 @@ impl Api {
         Api::new(url, Credential::Bootstrap(secret))
     }
 
+    /// The bearer token that requests carry.
+    pub fn token(&self) -> Option<&Secret> {
+        match &self.credential {
+            Credential::Bearer(token) => Some(token),
+            Credential::None | Credential::Bootstrap(_) => None,
+        }
+    }
+
     fn new(url: &str, credential: Credential) -> Outcome<Api> {
         Ok(Api { http: Http::new(url, None).map_err(Failure::usage)?, credential })
     }

@@ -13,6 +13,7 @@ pub mod group;
 pub mod idp;
 pub mod key;
 pub mod live;
+mod loss;
 pub mod namespace;
 pub mod node;
 pub mod placement;

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use felix_wire::control::{CacheCreate, CachePatch, CacheView};
+use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use serde::Serialize;
 
+use super::loss::{self, confirm_loss};
 use super::redundancy::Requested;
 use super::served::wait_until_known;
 use super::stream::{ConsistencyArg, copies, warn_if_unsupported};
-use super::{
-    Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm, remark, show_created,
-};
+use super::{Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark, show_created};
 use crate::cache::{Cache, Condition, Conditional};
 use crate::cli::argument;
 use crate::cli::connect::connect;
@@ -243,7 +242,12 @@ impl Verb {
                 context.format.one(&api.patch::<CacheView>(&path, &patch).map_err(no_cache(&cache))?)
             }
             Verb::Rm { cache, yes } => {
-                confirm(&format!("delete the cache `{cache}` with its values and counters"), yes)?;
+                let path = [context.settings.tenant()?, context.settings.namespace(), &cache];
+                let count = loss::reported(&api, &path, Some(ResourceKind::Cache));
+                confirm_loss(
+                    &format!("delete the cache `{cache}` with its values and counters ({count})"),
+                    yes,
+                )?;
                 api.delete(&[&all[..], &[&cache]].concat()).map_err(no_cache(&cache))?;
                 remark("deleted");
                 Ok(())

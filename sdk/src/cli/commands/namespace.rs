@@ -3,7 +3,8 @@
 use clap::Subcommand;
 use felix_wire::control::{Namespace, NamespaceCreate};
 
-use super::{Api, Context, Outcome, OutputArgs, confirm, remark, show_created};
+use super::loss::{self, confirm_loss};
+use super::{Api, Context, Outcome, OutputArgs, remark, show_created};
 use crate::cli::named::absent;
 
 #[derive(Clone, Debug, Subcommand)]
@@ -65,7 +66,8 @@ impl Verb {
                 show_created(context.format, &api.post::<Namespace>(&all, &body)?)
             }
             Verb::Rm { name, yes } => {
-                confirm(&format!("delete the namespace `{name}` and everything in it"), yes)?;
+                let count = loss::reported(&api, &[tenant, &name], None);
+                confirm_loss(&format!("delete the namespace `{name}` and everything in it ({count})"), yes)?;
                 let gone = api.delete(&["v1", "tenants", tenant, "namespaces", &name]);
                 gone.map_err(|failure| failure.if_not_found(absent("namespace", &name)))?;
                 remark("deleted");

@@ -107,11 +107,13 @@ impl Verb {
                 .format
                 .one(&api.patch::<Node>(&["v1", "nodes", &node_id], &json!({"lifecycle": "live"}))?),
             Verb::Deregister { node_id, yes, .. } => {
+                drain::warn_of_memory_loss(&api, &node_id);
                 confirm(&format!("take the broker `{node_id}` out of the cluster"), yes)?;
                 context.format.one(&api.post_empty::<Node>(&["v1", "nodes", &node_id, "deregister"])?)
             }
             Verb::Invite { node_id, args } => args.run(&api, Some(node_id)),
             Verb::Evict { node_id, yes } => {
+                drain::warn_of_memory_loss(&api, &node_id);
                 confirm(&format!("evict `{node_id}`; its unreplicated shards become unavailable"), yes)?;
                 api.change(&ureq::http::Method::POST, &["v1", "nodes", &node_id, "evict"], &json!({}))
                     .map(|()| remark("evicted"))

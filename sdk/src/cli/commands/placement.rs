@@ -7,6 +7,7 @@ use felix_wire::control::{
 use serde_json::Value;
 use ureq::http::Method;
 
+use super::loss::confirm_loss;
 use super::{Api, Context, Format, Outcome, OutputArgs, confirm, joined, remark};
 use crate::cli::failure::{Failure, Kind};
 
@@ -272,7 +273,7 @@ fn confirmed(
         return Ok(preview);
     }
     if let Some(loss) = &preview.loss {
-        confirm(&format!("{verb} {} and lose {loss}", preview.assignment.key), yes)?;
+        confirm_loss(&format!("{verb} {} and lose {loss}", preview.assignment.key), yes)?;
     }
     request(false)
 }
@@ -281,7 +282,7 @@ fn show(format: Format, answer: &MoveAnswer) -> Outcome {
     if format == Format::Json {
         return format.one(answer);
     }
-    if let Some(loss) = &answer.loss {
+    if let Some(loss) = answer.loss.as_ref().filter(|_| answer.dry_run) {
         remark(&format!("warning: this loses {loss}"));
     }
     if answer.dry_run {

@@ -25,9 +25,10 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 
 use self::compaction::CompactionArgs;
+use super::loss::{self, confirm_loss};
 use super::redundancy::Requested;
 use super::served::wait_until_served;
-use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
+use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark, show_created};
 use crate::cli::api::{Answer, encode};
 use crate::cli::connect::connect;
 use crate::cli::named::{Named, absent, absent_in};
@@ -411,7 +412,8 @@ impl Verb {
             Verb::MoveHistory(args) => args.run(context, &api),
             Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
             Verb::Rm { stream, yes } => {
-                confirm(&format!("delete the stream `{stream}` and its records"), yes)?;
+                let count = loss::in_stream(&context.settings, &api, &stream);
+                confirm_loss(&format!("delete the stream `{stream}` and its records ({count})"), yes)?;
                 api.delete(&[&all[..], &[&stream]].concat()).map_err(no_stream(&stream))?;
                 remark("deleted");
                 Ok(())
@@ -425,7 +427,7 @@ impl SetArgs {
         self.mutable.check_retention(held.stream.durable)?;
         self.mutable.warn_of_bare_ages();
         let patch = self.body(&held.stream)?;
-        retention::review(context, held, &patch, self.yes)?;
+        retention::review(context, api, held, &patch, self.yes)?;
         let mut view: StreamView = api.patch(path, &patch)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
         if let Some(shards) = self.shards {
@@ -452,7 +454,7 @@ fn with_log<T>(
 }
 
 /// Runs `request` for several shards concurrently, and returns the results in shard order.
-async fn each_shard<T>(shards: Range<u32>, request: impl AsyncFn(u32) -> T) -> Vec<T> {
+pub(super) async fn each_shard<T>(shards: Range<u32>, request: impl AsyncFn(u32) -> T) -> Vec<T> {
     let requests = futures::stream::iter(shards).map(async |shard| (shard, request(shard).await));
     let mut results: Vec<_> = requests.buffer_unordered(SHARDS_AT_ONCE).collect().await;
     results.sort_by_key(|(shard, _)| *shard);

@@ -3,7 +3,8 @@
 use clap::Subcommand;
 use felix_wire::control::{Tenant, TenantCreate};
 
-use super::{Api, Context, Outcome, OutputArgs, confirm, remark, show_created};
+use super::loss::{self, confirm_loss};
+use super::{Api, Context, Outcome, OutputArgs, remark, show_created};
 use crate::cli::named::absent;
 
 const BACKUPS_REMAIN: &str = "any backups of its streams remain in the object stores; only a cluster administrator can \
@@ -72,8 +73,9 @@ impl Verb {
             }
             Verb::Quota(args) => args.run(context, &api),
             Verb::Rm { tenant_id, yes } => {
-                confirm(
-                    &format!("delete the tenant `{tenant_id}` and everything in it except backups"),
+                let count = loss::reported(&api, &[&tenant_id], None);
+                confirm_loss(
+                    &format!("delete the tenant `{tenant_id}` and everything in it except backups ({count})"),
                     yes,
                 )?;
                 let gone = api.delete(&["v1", "tenants", &tenant_id]);

@@ -192,7 +192,7 @@ fn streams_newer_than_a_restored_backup_can_be_adopted_or_discarded() {
         restart(&dev, "ctrl");
         let junk = orphans(&place, 3).remove(0);
         let before = logs(&place);
-        place.run(&["cluster", "discard", &junk]).fails(2, "--yes");
+        place.run(&["cluster", "discard", &junk]).fails(2, "shows their offsets): pass --yes");
         place.run(&["cluster", "discard", &junk, "--yes"]).ok();
         wait_for("the removal", || before.iter().find(|log| !log.exists()));
         let conflict = place.run(&["cluster", "adopt"]).stderr;

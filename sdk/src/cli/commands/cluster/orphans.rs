@@ -1,13 +1,15 @@
 //! `felix cluster orphans`, `adopt` and `discard`: logs whose stream or cache is not in the catalog.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use felix_wire::control::{OrphanRequest, OrphanView, Page};
 use felix_wire::input::escape;
 
 use crate::cli::api::Api;
+use crate::cli::commands::loss::{self, confirm_loss};
 use crate::cli::failure::{Failure, Kind, Outcome};
-use crate::cli::output::{Format, confirm, remark};
+use crate::cli::output::{Format, remark};
 
 pub(super) fn list(api: &Api) -> Outcome<Vec<OrphanView>> {
     let too_old =
@@ -38,6 +40,9 @@ pub fn adopt(api: &Api, mut ids: Vec<String>, accept_loss: bool) -> Outcome<Vec<
     if ids.is_empty() {
         remark("no running broker reports orphaned logs");
     }
+    if accept_loss {
+        warn_of_missing_shards(api, &ids);
+    }
     let (mut adopted, mut conflicts) = (Vec::new(), Vec::new());
     for id in ids {
         match resolve(api, "adopt", &id, accept_loss) {
@@ -62,13 +67,47 @@ pub fn adopt(api: &Api, mut ids: Vec<String>, accept_loss: bool) -> Outcome<Vec<
 }
 
 pub(super) fn discard(api: &Api, ids: Vec<String>, yes: bool) -> Outcome<Vec<OrphanView>> {
-    confirm(&format!("delete all data of {}", ids.join(", ")), yes)?;
+    let orphans = loss::read_briefly(api, list).unwrap_or_default();
+    for OrphanView { id, node_id, orphan } in
+        orphans.iter().filter(|view| ids.contains(&view.id) && !view.orphan.shards.is_empty())
+    {
+        remark(&format!("{node_id} holds {} shard(s) of {id}", orphan.shards.len()));
+    }
+    let count = loss::unknown(
+        "brokers do not count orphaned records; `felix-broker inspect log` shows their offsets",
+    );
+    confirm_loss(&format!("delete all data of {} ({count})", ids.join(", ")), yes)?;
     let mut discarded = Vec::new();
     for id in ids {
         discarded.extend(resolve(api, "discard", &id, false)?);
         remark(&format!("discarded {}", escape(&id)));
     }
     Ok(discarded)
+}
+
+fn warn_of_missing_shards(api: &Api, ids: &[String]) {
+    let orphans = match loss::read_briefly(api, list) {
+        Ok(orphans) => orphans,
+        Err(failure) => {
+            return remark(&format!(
+                "warning: missing shards lose their records ({})",
+                loss::unknown(&failure.message)
+            ));
+        }
+    };
+    for id in ids {
+        let holders = || orphans.iter().filter(|view| view.id == *id).map(|view| &view.orphan);
+        let shards =
+            holders().filter_map(|orphan| Some(orphan.definition.as_ref()?.shards())).max().unwrap_or(0);
+        let held: BTreeSet<_> =
+            holders().flat_map(|orphan| &orphan.shards).filter(|shard| **shard < shards).collect();
+        let missing = shards as usize - held.len();
+        // A replicated shard waits for its brokers instead.
+        if missing > 0 && !holders().any(|orphan| orphan.replicated) {
+            let count = loss::unknown("no running broker has their logs");
+            remark(&format!("warning: {missing} of the {shards} shards of {id} lose every record ({count})"));
+        }
+    }
 }
 
 fn resolve(api: &Api, verb: &str, id: &str, accept_loss: bool) -> Outcome<Vec<OrphanView>> {

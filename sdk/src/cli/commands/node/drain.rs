@@ -7,6 +7,7 @@ use felix_wire::control::{DrainStatus, Node};
 use ureq::http::Method;
 
 use crate::cli::api::Api;
+use crate::cli::commands::loss;
 use crate::cli::commands::placement::show_items;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::output::{Format, OutputArgs, remark};
@@ -33,9 +34,36 @@ pub struct DrainArgs {
     pub output: OutputArgs,
 }
 
+/// Lists the in-memory shards that lose their records when they leave a broker.
+pub fn warn_of_memory_loss(api: &Api, node_id: &str) {
+    let node_id = node_id.to_owned();
+    match loss::read_briefly(api, move |api| api.get::<DrainStatus>(&["v1", "nodes", &node_id, "drain"])) {
+        Ok(status) => {
+            for item in status.items.iter().filter(|item| item.reason.contains("restarts empty")) {
+                remark(&format!("warning: {}: {}", item.key, item.reason));
+            }
+            if status.remaining > status.items.len() && !status.draining {
+                remark(&format!(
+                    "only {} of {} shards were checked for records in memory",
+                    status.items.len(),
+                    status.remaining
+                ));
+            }
+        }
+        Err(failure) if failure.kind == Kind::NotFound => {}
+        Err(failure) => {
+            remark(&format!(
+                "warning: any in-memory shards lose their records ({})",
+                loss::unknown(&failure.message)
+            ));
+        }
+    }
+}
+
 impl DrainArgs {
     pub fn run(&self, format: Format, api: &Api) -> Outcome {
         let route = ["v1", "nodes", &self.node_id, "drain"];
+        warn_of_memory_loss(api, &self.node_id);
         let node: Node =
             api.write(&Method::POST, &route, &format!("strict={}&force={}", self.wait, self.force))?;
         if self.wait {

@@ -10,7 +10,8 @@ use ureq::http::Method;
 
 use super::backup::{Patience, find};
 use crate::cli::api::{Api, encode};
-use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
+use crate::cli::commands::loss::{self, confirm_loss};
+use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
 use crate::cli::output::print_line;
@@ -46,11 +47,12 @@ impl AbandonArgs {
         let old = held
             .filter(|tier| !tier.stopped)
             .ok_or_else(|| Failure::new(Kind::Conflict, format!("`{name}` has no tier")))?;
-        let loss = format!(
-            "remove from every shard of `{name}` the records that only the store `{}` has",
-            old.store
+        let action = format!(
+            "remove from every shard of `{name}` the records that only the store `{}` has ({})",
+            old.store,
+            self.count(context)
         );
-        confirm(&loss, self.yes)?;
+        confirm_loss(&action, self.yes)?;
         let store = self.tier.as_ref().unwrap_or(&old.store);
         let abandon = [&path[..], &["history", "abandon"]].concat();
         // An older control plane rejects the empty store, whereas it would ignore `stop`.
@@ -76,6 +78,21 @@ impl AbandonArgs {
             return print_line(&format!("`{name}` keeps its local records, and is not tiered any more"));
         }
         print_line(&format!("`{name}` keeps its local records, and has a new history in the store `{store}`"))
+    }
+
+    /// Estimates the records that only the store has. Brokers report the size of the local log, but not its start.
+    fn count(&self, context: &Context) -> String {
+        match loss::shard_stats(&context.settings, &self.stream) {
+            Err(failure) => loss::unknown(&failure.message),
+            Ok(shards) if shards.iter().any(|stats| stats.remote_bytes.is_none()) => {
+                loss::unknown("a leader has not been able to read the history")
+            }
+            Ok(shards) => {
+                let remote: u64 = shards.iter().map(|stats| loss::records_beyond(stats, stats.bytes)).sum();
+                let total: u64 = shards.iter().map(|stats| stats.records).sum();
+                format!("about {remote} of {total} record(s), estimated from their size")
+            }
+        }
     }
 
     /// Returns the id of the new directory.

@@ -18,7 +18,8 @@ use ureq::http::Method;
 
 use super::{positions, verify};
 use crate::cli::api::{Api, encode};
-use crate::cli::commands::{Context, Format, OutputArgs, confirm, remark};
+use crate::cli::commands::loss::{self, confirm_loss};
+use crate::cli::commands::{Context, Format, OutputArgs, remark};
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent_in;
@@ -151,6 +152,17 @@ impl<'a> Backups<'a> {
         readable(found.ok_or_else(|| Failure::new(Kind::NotFound, absent))?)
     }
 
+    /// How many records a backup has, if the store responds promptly.
+    fn count(&self, name: &str) -> String {
+        let (path, store, name) = (self.path.map(str::to_owned), self.store.clone(), name.to_owned());
+        let read =
+            move |api: &Api| Backups { api, path: path.each_ref().map(String::as_str), store }.named(&name);
+        match loss::read_briefly(self.api, read) {
+            Ok(backup) => format!("up to {} record(s)", total_offsets(&backup)),
+            Err(failure) => loss::unknown(&failure.message),
+        }
+    }
+
     /// What `-o json` prints about a backup.
     pub fn summary(&self, backup: &Backup) -> Value {
         let mut groups: Vec<&str> = backup.groups.iter().map(|position| position.group.as_str()).collect();
@@ -208,6 +220,11 @@ pub fn kind_of(problem: StoreFailureKind) -> Kind {
 
 pub fn total_bytes(backup: &Backup) -> u64 {
     backup.shards.iter().map(|shard| shard.bytes).fold(0, u64::saturating_add)
+}
+
+/// An upper bound on the records of a backup.
+pub fn total_offsets(backup: &Backup) -> u64 {
+    backup.shards.iter().map(|shard| shard.end.saturating_sub(shard.start)).fold(0, u64::saturating_add)
 }
 
 /// A bar that only a terminal shows, and that disappears when it is dropped.
@@ -286,7 +303,11 @@ impl BackupArgs {
             return verify::report(context.format, &backups, &backup, &found, self.repair);
         }
         if self.delete {
-            confirm(&format!("delete the backup `{name}` of `{stream}` in the store `{store}`"), self.yes)?;
+            let count = backups.count(name);
+            confirm_loss(
+                &format!("delete the backup `{name}` of `{stream}` in the store `{store}` ({count})"),
+                self.yes,
+            )?;
             let made_by =
                 self.made_by.as_ref().map(|id| format!("&made_by={}", encode(id))).unwrap_or_default();
             let delete = || api.delete_with(&path, &(backups.query() + &made_by));

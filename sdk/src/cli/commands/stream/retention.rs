@@ -8,7 +8,9 @@ use felix_wire::input::show_seconds;
 
 use super::each_shard;
 use super::stats::COUNTED_BYTES_MAX;
-use crate::cli::commands::{Context, confirm, remark};
+use crate::cli::api::Api;
+use crate::cli::commands::Context;
+use crate::cli::commands::loss::{self, confirm_loss};
 use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::on_runtime;
@@ -23,14 +25,18 @@ const MEASURE_WAIT: Duration = Duration::from_secs(2);
 struct Excess {
     records: u64,
     bytes: u64,
+    /// An estimate of the records in `bytes`.
+    records_by_size: u64,
 }
 
 /// Warns if `patch` turns compaction on, or lowers a limit that deletes records. On a terminal it also asks, unless `yes`.
-pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bool) -> Outcome {
+pub fn review(context: &Context, api: &Api, held: &StreamView, patch: &StreamPatch, yes: bool) -> Outcome {
     let (name, lower) = (held.stream.stream.as_str(), lowered(held, patch));
     if patch.cleanup.is_some_and(|new| new.policy.compacts()) && !held.stream.cleanup.policy.compacts() {
         let summary = "permanently remove every record that a later one with the same key supersedes";
-        warn(&format!("{summary} from `{name}`, even if it is delayed or unread"), yes)?;
+        let total = loss::in_stream(&context.settings, api, name);
+        let count = format!("only compaction can count those; in the whole stream, {total}");
+        warn(&format!("{summary} from `{name}`, even if it is delayed or unread ({count})"), yes)?;
     }
     if lower == Retention::default() {
         return Ok(());
@@ -48,11 +54,7 @@ pub fn review(context: &Context, held: &StreamView, patch: &StreamPatch, yes: bo
 }
 
 fn warn(summary: &str, yes: bool) -> Outcome {
-    if !yes && stdin().is_terminal() && stderr().is_terminal() {
-        return confirm(summary, false);
-    }
-    remark(&format!("warning: this will {summary}"));
-    Ok(())
+    confirm_loss(summary, yes || !stdin().is_terminal() || !stderr().is_terminal())
 }
 
 /// The limits that fall. With a tier, local limits only move records to the store.
@@ -80,10 +82,13 @@ fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
 async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
     let all = each_shard(0..shards, async |shard| {
         let stats = log.stats(shard).await?;
-        let size =
-            stats.remote_bytes.map_or(stats.bytes, |remote| remote + stats.upload_lag_bytes.unwrap_or(0));
-        let mut excess =
-            Excess { records: 0, bytes: limits.max_size_bytes.map_or(0, |limit| size.saturating_sub(limit)) };
+        let size = loss::stream_bytes(&stats);
+        let limit = limits.max_size_bytes.unwrap_or(u64::MAX);
+        let mut excess = Excess {
+            records: 0,
+            bytes: size.saturating_sub(limit),
+            records_by_size: loss::records_beyond(&stats, limit),
+        };
         let age = limits.max_age_seconds.map(Duration::from_secs);
         if let Some(since) =
             age.and_then(|age| SystemTime::now().checked_sub(age)).filter(|at| *at > UNIX_EPOCH)
@@ -91,13 +96,17 @@ async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
             let old = stats.start..log.offset_since(shard, since).await?.max(stats.start);
             excess.records = match size <= COUNTED_BYTES_MAX {
                 true => log.count(shard, old).await?,
-                false => old.end.get() - old.start.get(),
+                false => (old.end.get() - old.start.get()).min(stats.records),
             };
         }
         Ok::<_, Failure>(excess)
     });
     all.await.into_iter().try_fold(Excess::default(), |sum, own| {
-        own.map(|own| Excess { records: sum.records + own.records, bytes: sum.bytes + own.bytes })
+        own.map(|own| Excess {
+            records: sum.records + own.records,
+            bytes: sum.bytes + own.bytes,
+            records_by_size: sum.records_by_size + own.records_by_size,
+        })
     })
 }
 
@@ -112,7 +121,9 @@ fn summary(stream: &str, limits: Retention, excess: Option<Excess>) -> String {
         format!("older than {} ({})", show_seconds(age), now(|own| format!("{} record(s)", own.records)))
     });
     let size = limits.max_size_bytes.map(|size| {
-        format!("beyond a shard size of {} ({})", show_bytes(size), now(|own| show_bytes(own.bytes)))
+        let records =
+            excess.map(|excess| format!(", about {} record(s)", excess.records_by_size)).unwrap_or_default();
+        format!("beyond a shard size of {} ({}{records})", show_bytes(size), now(|own| show_bytes(own.bytes)))
     });
     let rules: Vec<String> = age.into_iter().chain(size).collect();
     format!("permanently remove the records of `{stream}` that are {}", rules.join(" or "))

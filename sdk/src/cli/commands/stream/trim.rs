@@ -8,7 +8,8 @@ use felix_wire::input;
 use serde::Serialize;
 
 use super::{each_shard, with_log};
-use crate::cli::commands::{Context, OutputArgs, confirm, remark, selected_shards};
+use crate::cli::commands::loss::confirm_loss;
+use crate::cli::commands::{Context, OutputArgs, remark, selected_shards};
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::moment::{self, Point};
 use crate::log::{Log, ShardStats};
@@ -89,7 +90,7 @@ impl PurgeArgs {
             if self.dry_run {
                 remark(&format!("dry run: would {summary}"));
             } else {
-                confirm(&summary, self.yes)?;
+                confirm_loss(&summary, self.yes)?;
             }
             let starts = each_shard(shards.clone(), async |shard| {
                 let (_, start) = plans[(shard - shards.start) as usize];
@@ -116,13 +117,18 @@ impl PurgeArgs {
     }
 
     fn summary(&self, keep: Keep, plans: &[(ShardStats, Offset)]) -> String {
-        let offsets: u64 = plans.iter().map(|(stats, start)| start.get() - stats.start.get()).sum();
+        let kept = if let Keep::Last(records) = keep { records } else { 0 };
+        // A range of offsets can include billions that were skipped.
+        let removed = plans
+            .iter()
+            .map(|(stats, start)| (start.get() - stats.start.get()).min(stats.records.saturating_sub(kept)));
+        let records: u64 = removed.sum();
         let shard = self.shard.map(|shard| format!("shard {shard} of ")).unwrap_or_default();
         let age = match keep {
             Keep::From(Point::Time(at)) => format!(" older than {},", moment::show(at)),
             _ => String::new(),
         };
-        format!("permanently remove up to {offsets} record(s){age} from {shard}`{}`", self.stream)
+        format!("permanently remove up to {records} record(s){age} from {shard}`{}`", self.stream)
     }
 }
 

@@ -10,7 +10,7 @@ use super::format::{Contents, Snapshot, stream_path};
 use super::repository::{Repository, is_damage};
 use super::workers::Tenants;
 use crate::cli::api::Api;
-use crate::cli::commands::stream::backup::Backups;
+use crate::cli::commands::stream::backup::{Backups, total_offsets};
 use crate::cli::failure::{Kind, Outcome};
 use crate::cli::output::remark;
 use crate::cli::settings::Settings;
@@ -37,8 +37,16 @@ pub fn prune(settings: &Settings, repository: &Repository<'_>, keep: usize) -> O
         }
         dropped.push(name);
     }
+    unused.retain(|key, _| !needed.contains(key));
+    if !dropped.is_empty() {
+        let records = unused.values().map(total_offsets).fold(0, u64::saturating_add);
+        remark(&format!(
+            "deleting {} older backup(s), with copies of up to {records} stream record(s)",
+            dropped.len()
+        ));
+    }
     let tenants = Tenants::new(settings, repository);
-    for (_, Backup { stream, name, .. }) in unused.iter().filter(|(key, _)| !needed.contains(*key)) {
+    for Backup { stream, name, .. } in unused.values() {
         let Stream { tenant_id, namespace, stream: stream_name, .. } = stream;
         match tenants.enter(tenant_id, namespace) {
             Err(failure) if failure.kind == Kind::NotFound => {
