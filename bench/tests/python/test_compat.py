@@ -5,6 +5,7 @@ To record again, run this file with FELIX_BIN_DIR pointing at the release's bina
 """
 
 import contextlib
+import functools
 import hashlib
 import json
 import os
@@ -83,6 +84,7 @@ def metrics(url):
     return found | {name: dict.fromkeys(re.findall(r'(\w+)="', labels), True) for name, labels in samples}
 
 
+@functools.cache
 def flags(*words):
     """The flags, variables, aliases and defaults in the help of a command and of its subcommands."""
     text = run(*words, "-h").stdout
@@ -120,6 +122,10 @@ def kind(value):
     return "<number>" if type(value) in (int, float) else f"<{type(value).__name__}>"
 
 
+def codes(findings):
+    return {found["code"] for found in findings}
+
+
 def differences(released, current, path=""):
     if isinstance(released, dict) and isinstance(current, dict):
         for key, value in released.items():
@@ -128,10 +134,11 @@ def differences(released, current, path=""):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
     elif path.endswith(": cluster upgrade -o json") and len(current) > len(released):
         # A new fleet feature adds a row.
-        yield from differences(released, current[: len(released)], path)
-    elif path.endswith("/findings") and any(found["code"] in RISKS for found in current):
+        known = {row["feature"] for row in released}
+        yield from differences(released, [row for row in current if row["feature"] in known], path)
+    elif path.endswith("/findings") and (added := (codes(current) - codes(released)) & set(RISKS)):
         # A new kind of finding adds a row.
-        yield from differences(released, [found for found in current if found["code"] not in RISKS], path)
+        yield from differences(released, [found for found in current if found["code"] not in added], path)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
             yield from differences(old, new, f"{path}/{index}")
@@ -159,7 +166,9 @@ def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finish
         assert command(dev, "cluster upgrade finish")[0] == 0
         added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling"]
         added += ["queues", "compaction"]
-        assert request(dev, "GET /v1/fleet/features")[1]["enabled"][3:] == added
+        fleet = request(dev, "GET /v1/fleet/features")[1]
+        assert set(added) <= set(fleet["enabled"])
+        assert [row["feature"] for row in fleet["features"] if row["state"] != "enabled"] == ["publisher_principal"]
         assert request(dev, register)[0] == 409
 
 

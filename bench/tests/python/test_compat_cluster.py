@@ -1,89 +1,168 @@
-"""Compatibility with the release at commit cb1a8af: a cluster's stored data, commands, REST API, settings and metrics.
+"""Compatibility with the releases from cb1a8af on: a cluster's stored data, commands, HTTP APIs, settings and metrics.
 
-`compat/cb1a8af/` holds the scripts and what that release did with them. Results may only gain fields.
-To record again, run this file with FELIX_BIN_DIR pointing at the release's binaries.
+`compat/COMMIT/` holds the scripts and what that release did with them. Results may only gain fields.
+To record a release, run this file with its commit as the argument and FELIX_BIN_DIR pointing at its binaries. A bridge
+stores the host's name, so do that under `unshare -ru`, after `hostname felix`.
 """
 
+import contextlib
+import functools
 import hashlib
+import itertools
 import json
 import lzma
 import pathlib
 import re
 import shutil
 import ssl
+import string
 import subprocess
+import sys
 import tarfile
 import tempfile
 
 import pytest
 
+from gateways import Gateway
 from instances import WAIT_S
 from kafka_dev import take
-from processes import ROOT, program
+from ports import free_block
+from processes import ROOT, end, program
 from production import Production
-from test_compat import LINES, differences, kind, metrics, observe, stable
-from waiting import until
+from test_compat import LINES, differences, flags, kind, metrics, observe, stable
+from waiting import in_time, until
 
-COMPAT = pathlib.Path(__file__).parent / "compat/cb1a8af"
-# A Raft member keeps its address, so the stored cluster has one that no other test uses.
-HOST, PORT = "127.0.18.1", 9443
-# These depend on elections, timing or the directory, even where several runs happen to agree.
+COMPAT = pathlib.Path(__file__).parent / "compat"
+# A Raft member keeps its address, so each stored cluster has one that no other test uses.
+HOSTS, PORT = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2"}, 9443
+# These are prose, or depend on elections, timing or the directory, even where several runs happen to agree.
 OPAQUE = re.compile(
     r"leader|replicas|node_id|owner|term|tail|end|offset|version|lag|(?!max_).*bytes|commit|rows|location|start"
     r"|previous_start|leaders|.*_addr|replica|leader_process|previous_leader|connections"
+    r"|max_lag|lag_seconds|missing_from|abandoned_transfers|warnings|problem"
 )
 
 
 class Stored(Production):
+    def __init__(self, directory, release):
+        self.release = release
+        super().__init__(directory, "raft")
+
     def run(self, *arguments, **more):
         if arguments[0] == "init":
             arguments = [each for each in arguments if not str(each).startswith("--port")]
-            arguments += [f"--host={HOST}", f"--port={PORT}"]
-            self.url = f"https://{HOST}:{PORT}"
+            arguments += [f"--host={HOSTS[self.release]}", f"--port={PORT}"]
+            self.url = f"https://{HOSTS[self.release]}:{PORT}"
         return super().run(*arguments, **more)
 
     def pack(self):
-        with tarfile.open(COMPAT / "cluster.tar.xz", "w:xz", preset=6) as archive:
+        with tarfile.open(COMPAT / self.release / "cluster.tar.xz", "w:xz", preset=6) as archive:
             for path in sorted(self.files.iterdir()):
                 if path.suffix != ".toml" and not path.name.startswith("admin.key."):
                     archive.add(path, path.name)
             archive.add(self.directory / "catalog.json", "catalog.json")
 
 
-def unpack(cluster, *parts):
+def extract(cluster, release, *parts):
+    archive = COMPAT / release / "cluster.tar.xz"
+    subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", cluster.files, *parts], check=True)
+
+
+def unpack(cluster, release, *parts):
     """Replaces a new cluster's files with the stored ones. Its configuration has the right paths already."""
     shutil.rmtree(cluster.files / "ctrl")
-    archive = COMPAT / "cluster.tar.xz"
-    subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", cluster.files, *parts], check=True)
+    extract(cluster, release, *parts)
     cluster._tls = ssl.create_default_context(cafile=cluster.files / "controlplane-ca.pem")
 
 
 def start(cluster):
-    return cluster.start(1).start_nodes("--fsync=on_commit")
+    cluster.start(1).start_nodes("--fsync=on_commit")
+    until("the store is known", lambda: cluster.get("/v1/stores")["items"], WAIT_S)
+    return cluster
 
 
-def step(cluster, line):
-    words = line.split()
-    if line == "HEALTHY":
-        return bool(until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S))
-    if words[0] == "KAFKA":
-        with cluster.consumer(words[1], {"enable.auto.commit": False}) as consumer:
-            consumer.subscribe([words[2]])
-            found = take(consumer, int(words[3]))
-            consumer.commit(found[-1], asynchronous=False)
-        return [repr([each.key(), each.value(), each.headers()]) for each in found]
-    done = cluster.run(*words, stdin=LINES)
-    if not line.endswith("-o json"):
-        return hashlib.sha256(done.stdout.encode()).hexdigest()
-    try:
-        return json.loads(done.stdout)
-    except json.JSONDecodeError:
-        return [json.loads(each) for each in done.stdout.splitlines()]
+def consume(cluster, group, topic, count):
+    with cluster.consumer(group, {"enable.auto.commit": False}) as consumer:
+        consumer.subscribe([topic])
+        found = take(consumer, int(count))
+        consumer.commit(found[-1], asynchronous=False)
+    return [repr([each.key(), each.value(), each.headers()]) for each in found]
 
 
-def play(cluster, script):
-    lines = [line for line in (COMPAT / f"{script}.txt").read_text().splitlines() if not line.startswith("#")]
-    return {f"{n}: {line}": step(cluster, line) for n, line in enumerate(lines)}
+def run_bridge(cluster, source, destination, group):
+    """Runs an agent until it has copied the records and the group's position, and returns its metrics."""
+
+    def is_copied():
+        (status,) = cluster.json("bridge", "status", file)
+        return (status["state"], status["lag_records"]) == ("copying", 0) and lag(source) == lag(destination)
+
+    def lag(stream):
+        return [row["lag"] for row in cluster.json("group", "ls", stream) if row["group"] == group]
+
+    file, address = cluster.directory / "bridge.toml", f"127.0.0.1:{free_block(1)}"
+    settings = {"streams": [[source, destination]], "listen": address}
+    for side in ["source", "destination"]:
+        settings |= {f"{side}.context": "main", f"{side}.brokers": cluster.broker_addresses}
+    file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
+    with cluster.spawn("bridge", "run", file) as agent:
+        try:
+            assert in_time(lambda: any(": copying" in line for line in agent.stderr), WAIT_S)
+            until("everything is copied", is_copied, WAIT_S)
+            return metrics(f"http://{address}")
+        finally:
+            end(agent)
+
+
+class Script:
+    """Runs the lines of a script. `compat/304fdf1e/write.txt` describes them."""
+
+    def __init__(self, cluster):
+        self.cluster, self.variables = cluster, {}
+
+    @functools.cached_property
+    def gateway(self):
+        self.cluster.env = self.cluster.client_env()
+        return Gateway(self.cluster)
+
+    def step(self, line):
+        line, _, data = string.Template(line).substitute(self.variables).partition(" <<< ")
+        cluster = self.cluster
+        match line.split():
+            case ["HEALTHY"]:
+                return until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
+            case ["COMPACTED", stream, count]:
+                return until(line, lambda: len(cluster.replay(stream).splitlines()) == int(count), WAIT_S)
+            case ["KAFKA", *arguments]:
+                return consume(cluster, *arguments)
+            case ["BRIDGE", *arguments]:
+                return run_bridge(cluster, *arguments)
+            case ["GATEWAY-METRICS"]:
+                return metrics(f"http://127.0.0.1:{self.gateway.port + 1}")
+            case ["EVENTS", path, count]:
+                with self.gateway.events(path) as events:
+                    return list(itertools.islice(events, int(count)))
+            case ["GET" | "PUT" | "POST" | "DELETE" as method, path, *headers]:
+                return self.request(f"{method} {path}", data, dict(header.split("=") for header in headers))
+        printed = cluster.run(*line.split(), stdin=data.replace(" ", "\n") or LINES).stdout
+        if not line.endswith("-o json"):
+            return hashlib.sha256(printed.encode()).hexdigest()
+        try:
+            return json.loads(printed)
+        except json.JSONDecodeError:
+            return [json.loads(each) for each in printed.splitlines()]
+
+    def request(self, route, body, headers):
+        reply = self.gateway.call(route, json.loads(body) if body.startswith("{") else body or None, **headers)
+        self.variables |= re.findall(r'"(claim|cursor)":"(.*?)"', reply.body.decode())
+        self.variables |= [("etag", etag) for etag in reply.headers.get_all("etag", [])]
+        is_json = reply.headers["content-type"] == "application/json"
+        return [reply.status, reply.headers["etag"], reply.json if is_json else reply.body.decode()]
+
+
+def play(cluster, release, name):
+    lines = [line for line in (COMPAT / release / f"{name}.txt").read_text().splitlines() if not line.startswith("#")]
+    script = Script(cluster)
+    return {f"{n}: {line}": script.step(line) for n, line in enumerate(lines)}
 
 
 def promises(value, path=""):
@@ -98,35 +177,51 @@ def promises(value, path=""):
     return set() if path.startswith("/info") else {f"{path}={value}"}
 
 
-def observe_cluster(case, directory):
+def observe_cluster(release, case, directory, expected=()):
     if case == "flags":
         return observe(case, directory)
-    with (Stored if case == "read" else Production)(directory, "raft") as cluster:
+    with Stored(directory, release) if case == "read" else Production(directory, "raft") as cluster:
         if case == "read":
-            unpack(cluster)
-        found = play(start(cluster), case)
-        if case == "write":
+            unpack(cluster, release)
+        if case == "restore":
+            extract(cluster, release, "history")
+        found = play(start(cluster), release, case)
+
+        def has_every_metric():
             for server in [*cluster.instances, *cluster.nodes.values()]:
-                found |= metrics(server.ready["metrics_url"])
+                found.update(metrics(server.ready["metrics_url"]))
+            return set(expected) <= set(found)
+
+        if case == "write":
+            # Some metrics wait for a heartbeat. The comparison names those that never appear.
+            with contextlib.suppress(AssertionError):
+                until("every metric is exported", has_every_metric, WAIT_S)
         return found
 
 
-@pytest.mark.parametrize("case", ["read", "write", "flags"])
-def test_a_released_cluster_and_its_interfaces_still_work(case, tmp_path):
-    released = json.loads((COMPAT / f"{case}.json").read_text())
-    broken = list(differences(released, observe_cluster(case, tmp_path)))
+def recorded(pattern):
+    """The release and the name of each recording that matches."""
+    return sorted((path.parent.name, path.name.partition(".")[0]) for path in COMPAT.glob(f"*/{pattern}"))
+
+
+@pytest.mark.parametrize(("release", "case"), recorded("*.json"))
+def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
+    released = json.loads((COMPAT / release / f"{case}.json").read_text())
+    broken = list(differences(released, observe_cluster(release, case, tmp_path, released)))
     assert not broken, "\n".join(broken)
 
 
-def test_the_released_rest_api_is_still_described():
-    released = lzma.decompress((COMPAT / "openapi.txt.xz").read_bytes()).decode().splitlines()
-    assert sorted(set(released) - promises(json.loads((ROOT / "docs/openapi.json").read_text()))) == []
+@pytest.mark.parametrize(("release", "api"), recorded("*openapi.txt.xz"))
+def test_the_released_rest_api_is_still_described(release, api):
+    released = lzma.decompress((COMPAT / release / f"{api}.txt.xz").read_bytes()).decode().splitlines()
+    assert sorted(set(released) - promises(json.loads((ROOT / f"docs/{api}.json").read_text()))) == []
 
 
-def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(tmp_path):
+@pytest.mark.parametrize("release", HOSTS)
+def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(release, tmp_path):
     with Production(tmp_path) as cluster:
         (cluster.files / "broker.toml").unlink()
-        unpack(cluster, "catalog.json", "history", "store.key", "admin.key", "ca.pem", "controlplane-ca.pem")
+        unpack(cluster, release, "catalog.json", "history", "store.key", "admin.key", "ca.pem", "controlplane-ca.pem")
         config = f"--config={cluster.files / 'ctrl.toml'}"
         assert cluster.offline(config, "restore", "--drill", cluster.files / "catalog.json").returncode == 0
         cluster.start(1).node("drill").start()
@@ -147,16 +242,22 @@ def opaque(value, name=""):
     if OPAQUE.fullmatch(name) and not isinstance(value, dict):
         return value if str(value).startswith("<") else kind(value)
     if isinstance(value, dict):
+        # A finding's action is prose, but a policy's is not.
+        value = value | {"action": "<str>"} if "problem" in value else value
         return {key: opaque(item, key) for key, item in value.items()}
     return [opaque(item) for item in value] if isinstance(value, list) else value
 
 
-def record(scratch):
+def record(release, scratch):
+    def is_result(key):
+        """Whether it is a line of a script that returns something other than metrics."""
+        return re.match(r"\d+: (?!BRIDGE|GATEWAY-METRICS)", key)
+
     def directory():
         return pathlib.Path(tempfile.mkdtemp(dir=scratch))
 
-    with Stored(directory(), "raft") as cluster:
-        play(start(cluster), "write")
+    with Stored(directory(), release) as cluster:
+        play(start(cluster), release, "write")
         for stream in ["events", "ledger", "solo"]:
             cluster.until_uploaded(stream)
         cluster.run("cluster", "backup", "catalog.json")
@@ -166,16 +267,20 @@ def record(scratch):
         for node in cluster.nodes.values():
             node.stop()
         cluster.pack()
-    for case in ["read", "write", "flags"]:
-        runs = [observe_cluster(case, directory()) for _ in range(3)]
-        results = {key: opaque(value) if key[0].isdigit() else value for key, value in stable(runs).items()}
+    for case in ["flags", *(script.stem for script in (COMPAT / release).glob("*.txt"))]:
+        runs = [observe_cluster(release, case, directory()) for _ in range(3)]
+        results = {key: opaque(value) if is_result(key) else value for key, value in stable(runs).items()}
         lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
-        (COMPAT / f"{case}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        (COMPAT / release / f"{case}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     with Production(directory()) as cluster:
-        text = "\n".join(sorted(promises(cluster.start(1).get("/v1/openapi.json")))) + "\n"
-    (COMPAT / "openapi.txt.xz").write_bytes(lzma.compress(text.encode()))
+        documents = {"openapi": start(cluster).get("/v1/openapi.json")}
+        if "felix gateway" in flags("felix"):
+            documents["gateway-openapi"] = Script(cluster).gateway.ok("GET /v1/openapi.json")
+    for api, document in documents.items():
+        text = "\n".join(sorted(promises(document))) + "\n"
+        (COMPAT / release / f"{api}.txt.xz").write_bytes(lzma.compress(text.encode()))
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        record(temporary)
+        record(sys.argv[1], temporary)
