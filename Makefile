@@ -94,16 +94,20 @@ long-compat: long-tools test-upgrade
 long-install:
 	.ci/install-test
 
-# Upgrades a running cluster from the last release, which it builds from the repository's history.
-RELEASED_COMMIT := cb1a8af
-RELEASED_BIN ?= target/released/target/ci
-target/released/target/ci/felix:
-	mkdir -p target/released && git archive $(RELEASED_COMMIT) | tar -x -C target/released
-	cd target/released && $(CARGO) build -q --locked --profile ci --target-dir target --features cli --bins -p felix-sdk -p felix-ctrl -p felix-shardcore
-test-upgrade: $(RELEASED_BIN)/felix
+# Upgrades a running cluster from each of these releases, which it builds from the repository's history.
+RELEASED_COMMITS ?= 304fdf1e cb1a8af
+RELEASED_BIN ?= $(RELEASED_COMMITS:%=target/releases/%)
+# The releases share their compiled dependencies. `tar -m` dates the sources now, so that Cargo rebuilds our crates.
+.NOTPARALLEL:
+target/releases/%/felix:
+	rm -rf target/releases/source && mkdir -p target/releases/source $(@D)
+	git archive $* | tar -xm -C target/releases/source
+	cd target/releases/source && $(CARGO) build -q --locked --profile ci --target-dir ../build --features cli --bins -p felix-sdk -p felix-ctrl -p felix-shardcore
+	install $(addprefix target/releases/build/ci/,felix-broker felix-ctrl felix) $(@D)
+test-upgrade: $(RELEASED_BIN:%=%/felix)
 	.ci/tools
 	$(CARGO) test -q --no-run --profile ci $(ALL)
-	FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) $(PYTEST) -m upgrade
+	for bin in $(abspath $(RELEASED_BIN)); do FELIX_RELEASED_BIN_DIR=$$bin $(PYTEST) -m upgrade || exit; done
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
 SOAK ?= --seconds 5 --restarts 5

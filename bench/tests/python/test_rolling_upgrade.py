@@ -1,4 +1,4 @@
-"""A cluster under load is upgraded from the last release, one process at a time, following docs/operate/upgrading.md.
+"""A cluster under load is upgraded from a release, one process at a time, following docs/operate/upgrading.md.
 
 It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` builds them.
 """
@@ -61,6 +61,19 @@ class Load:
             job.result(2 * WAIT_S)
 
 
+def features(cluster, *states):
+    """The fleet features that the control plane knows, or those in one of these states."""
+    rows = cluster.get("/v1/fleet/features")["features"]
+    return {row["feature"] for row in rows if not states or row["state"] in states}
+
+
+def use_queue(cluster, number):
+    """Repeats the earlier jobs and adds one. Only that job is stored and delivered."""
+    jobs = [f'{{"job": {job}}}\n' for job in range(number + 1)]
+    assert cluster.json("pub", "jobs", "--id-field=job", stdin="".join(jobs))["duplicates"] == number
+    assert cluster.run("group", "poll", "jobs", "workers", "--ack", "--count=1").stdout == jobs[-1]
+
+
 def by_key(lines):
     return sorted(lines, key=lambda line: line.split("\t")[0])
 
@@ -74,6 +87,15 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         cluster.start_nodes()
         cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--tier=default", "--retention-bytes=1MiB")
         cluster.run("cache", "create", "totals")
+        released_features = features(cluster)
+        if has_queues := "queues" in released_features:
+            cluster.run("stream", "create", "jobs", "--durable", "--dedup-window=1h")
+            cluster.run("stream", "set", "jobs", "--shards=2")
+            cluster.run("group", "create", "jobs", "workers", "--ordered")
+            cluster.run("pub", "jobs", "--key=tomorrow", "--delay=24h", stdin="too early\n")
+            use_queue(cluster, 0)
+        if has_compaction := "compaction" in released_features:
+            cluster.run("stream", "create", "prices", "--compact", "--compact-max-lag=200ms")
         load = Load(cluster)
         try:
             load.until_progress()
@@ -88,10 +110,14 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
                 # Old and new instances take turns at changing settings that old and new brokers have stored.
                 cluster.retry("PATCH", f"{STREAMS}/orders", {"retention": {"max_size_bytes": (1 << 20) + number}})
                 load.until_progress()
-            added = {"storage_moves", "counter_delete", "shard_scaling", "queues", "compaction"}
-            assert not added & set(cluster.get("/v1/fleet/features")["enabled"]), "the release can still come back"
+                if has_queues:
+                    use_queue(cluster, number + 1)
+                if has_compaction:
+                    cluster.run("pub", "prices", "--key=tea", stdin=f"superseded\n{number}\n")
+            added = features(cluster) - released_features
+            assert not added & features(cluster, "enabled", "automatic"), "the release can still come back"
             cluster.run("cluster", "upgrade", "finish")
-            assert added <= set(cluster.get("/v1/fleet/features")["enabled"])
+            assert added <= features(cluster, "enabled", "optional")
             load.until_progress()
         finally:
             load.stop()
@@ -99,6 +125,8 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         monkeypatch.undo()
         cluster.until_findings()
         assert by_key(cluster.replay("orders").splitlines()) == by_key(load.sent)
+        if has_compaction:
+            until("only the last price remains", lambda: cluster.replay("prices") == f"{number}\n", WAIT_S)
         assert set(load.consumed) == set(load.sent)
         assert int(cluster.run("counter", "get", "totals", "orders").stdout) == load.added
         cluster.run("stream", "backup", "orders")
@@ -114,7 +142,11 @@ def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
         monkeypatch.undo()
         cluster.run("stream", "create", "orders", "--durable", "--shards=3")
         cluster.run("pub", "orders", "--key-column=1", stdin="".join(f"{number}\n" for number in range(30)))
-        assert "not enabled" in cluster.run("pub", "orders", "--id=1", stdin="x\n", check=False).stderr
+        cluster.run("stream", "create", "payments", "--durable")
+        if any(row["feature"] == "queues" for row in cluster.json("cluster", "upgrade")):
+            assert [cluster.json("pub", "payments", "--id=1", stdin="x\n")["duplicates"] for _ in range(2)] == [0, 1]
+        else:
+            assert "not enabled" in cluster.run("pub", "payments", "--id=1", stdin="x\n", check=False).stderr
         cluster.run("cache", "create", "values")
         cluster.run("cache", "put", "values", "key", "value")
         assert cluster.run("cache", "get", "values", "key").stdout.strip() == "value"
