@@ -61,7 +61,9 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
         return
     polled = client.group_poll("demo", "default", name, 0, "old", wait=1)
     assert [record.payload for record in polled] == values
-    assert records(dev, f"group poll {name} new --ack --count 3") == [{**one, "attempts": 1} for one in shown]
+    jobs = records(dev, f"group poll {name} new --ack --count 3")
+    assert len({job.pop("id") for job in jobs}) == 3
+    assert jobs == [{**one, "attempts": 1} for one in shown]
 
     killed = {node["pid"] for node in dev.ready["nodes"]}
     for pid in killed:

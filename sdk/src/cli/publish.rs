@@ -229,8 +229,12 @@ impl PubArgs {
             };
             let Some(chunk) = chunk else { break };
             let mut chunk = chunk?;
-            if self.metadata.id.is_some() && summary.sent + chunk.len() as u64 > 1 {
-                return Err(Failure::usage("--id is for one record; use --id-field, or --framing whole"));
+            if let Some(flag) = self.metadata.fixed_id_flag()
+                && summary.sent + chunk.len() as u64 > 1
+            {
+                return Err(Failure::usage(format!(
+                    "{flag} is for one record; use --id-field, or --framing whole"
+                )));
             }
             let mut rest = &mut chunk[..];
             while let Some(run) = rest.split_off_mut(..if joins { source::joinable(rest) } else { 1 }) {

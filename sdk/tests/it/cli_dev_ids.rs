@@ -50,6 +50,7 @@ fn invalid_ids_and_delays_are_refused_with_the_limit() {
     publish("--id-field n").fails(2, "record 1: a deduplication id must have 1 to 128 bytes");
     publish("--id-field m").fails(2, "check --id-field");
     run(&place, "pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
+    run(&place, "pub jobs --header felix-id=a", "one\ntwo\n").fails(2, "felix-id is for one record");
     run(&place, "pub events --id a", "x").fails(4, "durable");
     run(&place, "pub events --id a --ack none", "x").fails(2, "durable");
     dev.stop();

@@ -136,7 +136,7 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
     assert_eq!(listed, json!([{ "shard": 0, "offset": 2 }]));
     assert_eq!(place.run(&["group", "dead", "ls", "orders", "g", "--values"]).ok(), "0/2\tc\n");
     let got = objects(&json(&poll).ok());
-    assert_eq!(got, [json!({ "shard": 0, "offset": 1, "attempts": 2, "payload": "b" })]);
+    assert_eq!(got, [json!({ "shard": 0, "offset": 1, "attempts": 2, "id": got[0]["id"], "payload": "b" })]);
     place.run(&["group", "nack", "orders", "g", "0/1/1"]).fails(4, "0/1: refused");
     let held = place.run(&["group", "extend", "orders", "g", "0/1/2", "--by", "5m"]);
     assert!(held.status == 0 && held.stderr.contains("held for 300000 ms"), "{held:?}");

@@ -29,7 +29,10 @@ async fn records_are_polled_acked_given_back_and_extended_by_what_poll_shows() {
     let json = rig.run(&[&poll[..], &["--output", "json"]].concat()).await.ok();
     let records: Vec<serde_json::Value> =
         json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(records[0], serde_json::json!({ "shard": 0, "offset": 2, "attempts": 2, "payload": "2" }));
+    assert_eq!(
+        records[0],
+        serde_json::json!({ "shard": 0, "offset": 2, "attempts": 2, "id": records[0]["id"], "payload": "2" })
+    );
     let held = rig.run(&["group", "extend", "s", "g", "0/2/2", "--by", "5m"]).await;
     assert!(held.stderr.contains("held for 300000 ms") && held.status == 0, "{held:?}");
     rig.run(&["group", "extend", "s", "g", "0/2", "--by", "5m"]).await.fails(2, "attempts");

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
+use felix_wire::client::directive::ID_HEADER;
 use felix_wire::features::Features;
 use felix_wire::input;
 
@@ -26,7 +27,7 @@ pub struct MetadataArgs {
     pub null: bool,
     /// Deduplication id of a single record. A repeat within the stream's window is not stored
     #[arg(long, value_parser = argument::id, conflicts_with_all = ["id_field", "shard", "spread"])]
-    pub id: Option<Bytes>,
+    id: Option<Bytes>,
     /// Take each deduplication id from this JSON field. Without a key, the id selects the shard
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["shard", "spread"])]
     pub id_field: Option<String>,
@@ -45,6 +46,15 @@ impl MetadataArgs {
 
     pub fn has_ids(&self) -> bool {
         self.id.is_some() || self.id_field.is_some()
+    }
+
+    /// The flag that would give every record the same id, if there is one.
+    pub fn fixed_id_flag(&self) -> Option<&'static str> {
+        if self.id.is_some() {
+            return Some("--id");
+        }
+        let has_header = self.headers.iter().any(|(name, _)| name == ID_HEADER);
+        (has_header && self.id_field.is_none()).then_some("--header felix-id")
     }
 
     fn has_directives(&self) -> bool {

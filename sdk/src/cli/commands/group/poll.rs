@@ -45,7 +45,7 @@ enum Rendering {
     /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
     #[default]
     Text,
-    /// One JSON object per line: shard, offset, attempts, payload or payload_base64, and any metadata
+    /// One JSON object per line: shard, offset, attempts, the job's id, payload or payload_base64, and any metadata
     Json,
 }
 
@@ -91,6 +91,7 @@ struct Document<'a> {
     shard: u32,
     offset: u64,
     attempts: u32,
+    id: String,
     #[serde(flatten)]
     record: Fields<'a>,
 }
@@ -116,7 +117,7 @@ impl Rendering {
                 let (shard, offset, attempts) = (claim.shard, claim.offset.get(), claim.attempts);
                 serde_json::to_writer(
                     &mut *out,
-                    &Document { shard, offset, attempts, record: Fields(record) },
+                    &Document { shard, offset, attempts, id: delivery.id(group), record: Fields(record) },
                 )?;
             }
         }
