@@ -1,7 +1,7 @@
 """Fails if felix-sdk, or a felix-wire type it exposes, lost or changed anything that was released.
 
 Reads the output of `cargo doc`, which has every signature and trait implementation, auto traits included.
-Usage: public_api.py DOC_DIRECTORY [--record]. Record only from the documentation of a release.
+Usage: public_api.py DOC_DIRECTORY [--record]. Record only from the documentation of a release; earlier entries stay.
 """
 
 import html
@@ -57,9 +57,10 @@ def main() -> None:
     doc = pathlib.Path(sys.argv[1])
     api = items(doc / "felix_sdk") | items(doc / "felix_wire")
     current = {f"{name}: {line}" for name, lines in api.items() if EXPOSED.match(name) for line in lines}
-    if sys.argv[2:] == ["--record"]:
-        RELEASED.write_text("\n".join(sorted(current)) + "\n")
     released = set(RELEASED.read_text().splitlines())
+    if sys.argv[2:] == ["--record"]:
+        released |= current
+        RELEASED.write_text("\n".join(sorted(released)) + "\n")
     if broken := released - current:
         sys.exit("removed or changed since the release:\n" + "\n".join(sorted(broken)))
     print(f"all {len(released)} released signatures are unchanged")

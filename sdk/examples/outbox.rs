@@ -1,11 +1,11 @@
 //! An outbox publisher and an ordered worker whose effects happen exactly once, although both repeat their work.
 //!
-//! With `felix dev` running: `felix stream create payments --durable`, `felix cache create balances`, then
-//! `cargo run -p felix-sdk --example outbox`
+//! With `felix dev` running: `felix stream create payments --durable`, the same for `notices`,
+//! `felix cache create balances`, then `cargo run -p felix-sdk --example outbox`
 
 use std::time::Duration;
 
-use felix_sdk::{Client, Counters, Group, GroupSettings, Job, Record};
+use felix_sdk::{Client, Counters, Group, GroupSettings, Job, Publisher, Record};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -33,13 +33,20 @@ async fn relay(client: &Client, stream: &str) -> Result<(), Error> {
     Ok(publisher.close().await?)
 }
 
-async fn book(job: Job, balances: Counters) -> Result<(), Error> {
+async fn book(job: Job, balances: Counters, notices: Publisher) -> Result<(), Error> {
     let account = str::from_utf8(job.record.key.as_deref().ok_or("a payment needs an account")?)?;
     let cents = str::from_utf8(&job.delivery.payload)?.parse()?;
-    // Every attempt has the same id, so only the first one adds.
-    let added = balances.add_once(account, cents, job.id()).await?;
+    // Each write has its own id, which is the same on every attempt.
+    let added = balances.add_once(account, cents, job.id_for("balance")).await?;
+    for channel in ["email", "sms"] {
+        let notice = Record::new(format!("{channel}: {account} {cents:+}")).id(job.id_for(channel));
+        notices.send_record(&notice).await?.await?;
+    }
+    // A copy of the payment itself, for tomorrow's statement.
+    let copy = job.forward("statement").delay(Duration::from_secs(24 * 3_600));
+    notices.send_record(&copy).await?.await?;
     if job.delivery.claim.attempts == 1 {
-        return Err("simulated failure between the effect and the ack".into());
+        return Err("simulated failure between the effects and the ack".into());
     }
     println!("{account} {cents:+} = {}", added.sum);
     Ok(())
@@ -59,7 +66,7 @@ async fn main() -> Result<(), Error> {
     let stream = std::env::args().nth(1).unwrap_or_else(|| "payments".to_owned());
     let client = Client::from_env().await?;
     let group = client.group(stream.as_str(), "ledger")?;
-    // All attempts must fall within the cache's deduplication window, which is 10 minutes by default.
+    // All attempts must fall within the deduplication windows, which are 10 minutes by default.
     let settings = GroupSettings::default().backoff(Duration::from_millis(100), Duration::from_secs(30));
     group.configure(settings.ordered(true).max_attempts(10)).await?;
 
@@ -68,8 +75,9 @@ async fn main() -> Result<(), Error> {
     relay(&client, &stream).await?;
 
     let balances = client.counters("balances")?;
+    let notices = client.publisher("notices").open().await?;
     let worker =
         group.worker().handler_timeout(Duration::from_secs(10)).on_event(|event| eprintln!("{event:?}"));
-    worker.run_jobs(move |job| book(job, balances.clone()), drained(&group)).await?;
+    worker.run_jobs(move |job| book(job, balances.clone(), notices.clone()), drained(&group)).await?;
     Ok(client.drain().await?)
 }

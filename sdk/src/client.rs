@@ -126,6 +126,8 @@ pub(crate) struct Shared {
     pub(crate) identity: Arc<Identity>,
     namespace: Option<Arc<str>>,
     server_name: Option<Arc<str>>,
+    /// The first configured broker, which tells the clients of different clusters apart.
+    pub(crate) first_seed: String,
     brokers: Mutex<Brokers>,
     pub(crate) monitor: monitor::Monitor,
     pub(crate) work: drain::Work,
@@ -155,6 +157,7 @@ impl Shared {
         on_event: Option<status::OnEvent>,
     ) -> Arc<Self> {
         let identity = Arc::new(identity);
+        let first_seed = seeds.first().map(HostPort::to_string).unwrap_or_default();
         let known = seeds
             .into_iter()
             .map(|seed| Known {
@@ -167,6 +170,7 @@ impl Shared {
             identity,
             namespace,
             server_name,
+            first_seed,
             brokers,
             monitor: monitor::Monitor::default(),
             work: drain::Work::default(),

@@ -8,6 +8,7 @@ mod ack;
 mod buffer;
 pub(crate) mod deliveries;
 mod holdings;
+pub(crate) mod ids;
 mod keeper;
 pub(crate) mod lease;
 pub(crate) mod listing;
@@ -33,12 +34,12 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
 use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
-use felix_wire::routing::key_hash;
 
 use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::group::deliveries::DeliveriesBuilder;
+use crate::group::ids::{InheritedId, Source, effect_id};
 use crate::group::status::Pinned;
 use crate::group::unsettled::Unsettled;
 use crate::group::worker::{Worker, WorkerBuilder};
@@ -93,10 +94,16 @@ impl Delivery {
     }
 
     /// An id of at most 64 bytes that is the same for every attempt at this record in this group, and differs for other records,
-    /// groups and streams. Use it as the deduplication id of the job's effects. `group` is the handle that polled the record.
+    /// groups and streams. `group` is the handle that polled the record.
+    ///
+    /// Of several writes with this deduplication id, a shard keeps only the first. Use [`Delivery::id_for`] for writes.
     pub fn id(&self, group: &Group) -> String {
-        let scope = format!("{}/{}/{}", group.place.name().namespace(), group.claimed_stream(), group.name);
-        format!("{:016x}-{}-{}", key_hash(scope.as_bytes()), self.claim.shard, self.claim.offset)
+        Source::new(group, &group.claimed_stream()).job(self.claim).to_string()
+    }
+
+    /// The deduplication id of one of the job's writes; see [`Job::id_for`](crate::Job::id_for).
+    pub fn id_for(&self, group: &Group, effect: &str) -> String {
+        effect_id(self.id(group), effect)
     }
 }
 
@@ -105,11 +112,13 @@ pub(crate) struct Polled {
     pub(crate) delivery: Delivery,
     /// Set if the record has metadata.
     pub(crate) entry: Option<Bytes>,
+    pub(crate) source: Source,
 }
 
 impl Polled {
     pub(crate) fn decode(self) -> (Delivery, Record) {
-        let record = Record::received(&self.delivery.payload, self.entry.as_ref());
+        let mut record = Record::received(&self.delivery.payload, self.entry.as_ref());
+        record.inherited_id = InheritedId::new(&record, self.source.job(self.delivery.claim));
         (self.delivery, record)
     }
 }
@@ -339,8 +348,9 @@ impl Group {
                 pinned.outdated |= error.is_stream_recreated();
             }
         })?;
-        for Polled { delivery: Delivery { claim, .. }, .. } in &mut records {
-            (claim.shard, claim.lease) = (shard, lease);
+        let polled_from = Source::new(self, &stream);
+        for Polled { delivery: Delivery { claim, .. }, source, .. } in &mut records {
+            (claim.shard, claim.lease, *source) = (shard, lease, polled_from);
             self.unsettled.claimed(*claim);
         }
         Ok(records)
@@ -708,7 +718,7 @@ fn done(answer: &Message<'_>) -> Option<(Option<RequestId>, ())> {
     }
 }
 
-/// The caller fills in the shard.
+/// The caller fills in the shard and the source.
 fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
     let Message::GroupRecords(page) = answer else { return None };
     let delivery = |record: &felix_wire::client::GroupRecord<'_>| {
@@ -719,7 +729,7 @@ fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
             skipped: record.skipped_before.unwrap_or(0),
             appended_at: record.timestamp_micros.and_then(time),
         };
-        Polled { delivery, entry }
+        Polled { delivery, entry, source: Source::default() }
     };
     Some((Some(page.request_id), page.records.iter().map(delivery).collect()))
 }

@@ -15,6 +15,7 @@ mod spread;
 mod table;
 mod unreported;
 
+use std::borrow::Cow;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -283,6 +284,8 @@ impl Publisher {
     /// # Cancellation
     /// As [`Publisher::send`].
     pub async fn send_record(&self, record: &Record) -> Result<Receipt, PublishError> {
+        let requeued = self.requeued(record);
+        let record = requeued.as_ref().unwrap_or(record);
         let payloads = match record.is_plain() {
             true => Payloads::One(record.encode(false)),
             false => Payloads::Entry(record.encode(true)),
@@ -300,8 +303,14 @@ impl Publisher {
     /// # Cancellation
     /// As [`Publisher::send`].
     pub async fn send_records(&self, records: &[Record]) -> Result<Receipt, PublishError> {
+        let mut records = Cow::Borrowed(records);
+        for index in 0..records.len() {
+            if let Some(requeued) = self.requeued(&records[index]) {
+                records.to_mut()[index] = requeued;
+            }
+        }
         let key = records.first().map_or(Ok(None), |first| self.routing_key(first))?.cloned();
-        for record in records {
+        for record in records.iter() {
             if record.key != records[0].key {
                 return Err(Error::config("the records of one batch must have the same key").into());
             }
@@ -382,6 +391,10 @@ impl Publisher {
     #[cfg(feature = "cli")]
     pub(crate) fn hurry(&self) -> Option<table::Hurry> {
         self.core.hurry()
+    }
+
+    fn requeued(&self, record: &Record) -> Option<Record> {
+        record.requeued(self.core.shared(), self.core.name())
     }
 
     fn routing_key<'r>(&self, record: &'r Record) -> Result<Option<&'r Bytes>, Error> {

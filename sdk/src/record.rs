@@ -4,8 +4,12 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER, INVALID_ID, is_valid_id};
+use felix_wire::client::directive::{
+    DELAY_HEADER, DELIVER_AT_HEADER, HEADER_PREFIX, ID_HEADER, INVALID_ID, is_valid_id,
+};
 use felix_wire::client::{Entry, Headers};
+
+use crate::group::ids::InheritedId;
 
 /// What a broker lacks if it cannot read annotated publishes.
 pub(crate) const METADATA: &str = "record keys, headers, event times and null values";
@@ -41,6 +45,7 @@ pub struct Record {
     pub event_time: Option<SystemTime>,
     /// The subject of the publisher's token, if the cluster records publishers. Publishing ignores this field.
     pub publisher: Option<String>,
+    pub(crate) inherited_id: InheritedId,
 }
 
 impl Record {
@@ -51,7 +56,14 @@ impl Record {
 
     /// A record with a null value, such as a tombstone for its key.
     pub fn null() -> Self {
-        Self { value: None, key: None, headers: Vec::new(), event_time: None, publisher: None }
+        Self {
+            value: None,
+            key: None,
+            headers: Vec::new(),
+            event_time: None,
+            publisher: None,
+            inherited_id: InheritedId::default(),
+        }
     }
 
     /// Sets the key.
@@ -79,8 +91,12 @@ impl Record {
     ///
     /// A durable stream leaves out a record whose id its shard has stored within the deduplication window, which is 10
     /// minutes by default. [`Receipt::stored`](crate::Receipt::stored) reports that. Without a key, the id selects the shard.
+    ///
+    /// A received record keeps its id when it is published again; see [`Record::forwarded`]. The exception is a record that
+    /// a group delivered and that returns to the same stream. It would be a duplicate of itself, so it gets a new id.
     #[must_use]
-    pub fn id(self, id: impl Into<Bytes>) -> Self {
+    pub fn id(mut self, id: impl Into<Bytes>) -> Self {
+        self.inherited_id = InheritedId::default();
         self.replace_header(ID_HEADER, id.into())
     }
 
@@ -99,6 +115,20 @@ impl Record {
         )
     }
 
+    /// Prepares a received record to be published as a new one. It removes the `felix-*` headers, which belong to the
+    /// original publish: the id could make the copy a duplicate, and the delay would start again.
+    ///
+    /// [`Job::forward`](crate::Job::forward) also sets a new id.
+    #[must_use]
+    pub fn forwarded(mut self) -> Self {
+        self.headers.retain(|(name, _)| !name.starts_with(HEADER_PREFIX));
+        Self { inherited_id: InheritedId::default(), ..self }
+    }
+
+    pub(crate) fn id_header(&self) -> Option<&[u8]> {
+        self.headers.iter().rfind(|(name, _)| name == ID_HEADER)?.1.as_deref()
+    }
+
     fn replace_header(mut self, name: &'static str, value: Bytes) -> Self {
         self.headers.retain(|(other, _)| other != name);
         self.header(name, value)
@@ -114,6 +144,7 @@ impl Record {
             headers: entry.headers.iter().map(|(name, value)| (share(name), value.map(share))).collect(),
             event_time: entry.event_time_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms))),
             publisher: entry.publisher.map(|name| String::from_utf8_lossy(name).into_owned()),
+            inherited_id: InheritedId::default(),
         }
     }
 

@@ -76,9 +76,11 @@ fn what_the_publish_example_sends_the_subscribe_example_prints() {
 async fn the_outbox_example_books_each_payment_once_and_in_order() {
     let queue = Queue::start(2, &[]).await;
     queue.run("cache create balances");
+    queue.run("stream create notices --durable");
     let output = example("outbox", &queue.dev, "q").output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let mut lines = Vec::from_iter(str::from_utf8(&output.stdout).unwrap().lines());
     lines.sort_by_key(|line| line.split(' ').next());
     assert_eq!(lines, ["checking +70 = 70", "savings +500 = 500", "savings -200 = 300"]);
+    assert_eq!(queue.run("sub notices --from earliest --until-end").0.lines().count(), 3 * 3);
 }

@@ -59,7 +59,7 @@ impl Queue {
         self.dev.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| *value as u64).sum()
     }
 
-    async fn recreate(&self, shards: u32) {
+    pub async fn recreate(&self, shards: u32) {
         self.run("stream rm q --yes");
         self.dev.broker.create_durable_stream("q", shards).unwrap();
         let width = async || self.client.log("q").unwrap().shard_count().await.ok().filter(|n| *n == shards);

@@ -286,3 +286,61 @@ fn key_of_second_shard() -> String {
     };
     (0..100).map(|number| number.to_string()).find(moves).unwrap()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_effect_of_a_repeated_job_is_stored_once() {
+    let queue = Queue::start(1, &[]).await;
+    queue.run("stream create out --durable");
+    let out = queue.client.publisher("out").open().await.unwrap();
+    let plain = Record::new("job").key("k").header("trace", "4bf9");
+    queue.send(plain.clone().id("first").delay(Duration::from_millis(1))).await;
+    let mut worker = Worker::start(queue.group.worker());
+    for duplicates in [0, 1] {
+        let Started { job, settle } = worker.next().await;
+        assert_eq!(job.forward("email"), plain.clone().id(format!("{}:email", job.id())));
+        for effect in ["email", "sms", "", &"x".repeat(64), &"x".repeat(200), &"x".repeat(201)] {
+            assert_eq!(job.id_for(effect), job.delivery.id_for(&queue.group, effect));
+            let receipt = out.send_record(&job.forward(effect)).await.unwrap();
+            assert_eq!(receipt.stored().await.unwrap().duplicates, duplicates, "{effect}");
+        }
+        settle.send(Settle::Nack { delay: Some(Duration::from_millis(1)) }).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_is_requeued_with_its_id_is_not_a_duplicate_of_itself() {
+    let queue = Queue::start(1, &[]).await;
+    queue.run("stream create out --durable");
+    let (client, original) = (queue.dev.client().await, Record::new("job").key("k").id("first"));
+    queue.send(original.clone()).await;
+    let mut worker = Worker::start(queue.group.worker());
+    let Started { job, settle: _running } = worker.next().await;
+    assert_eq!(job.record, original);
+    queue.send(job.record.clone().delay(Duration::from_millis(1))).await;
+    assert_eq!(queue.run("sub q --from earliest --until-end").0, "job\njob\n");
+    let requeued = worker.next().await;
+
+    let duplicates = async |stream: &str, records: &[Record]| {
+        let publisher = client.publisher(stream).open().await.unwrap();
+        publisher.send_records(records).await.unwrap().stored().await.unwrap().duplicates
+    };
+    let copies = [job.record.clone(), job.record.clone().header("part", "2"), requeued.job.record];
+    assert_eq!([duplicates("q", &copies).await, duplicates("q", &copies).await], [0, 3]);
+    // An id that the application chose stays, and so does that of a record that is relayed to another stream.
+    assert_eq!(duplicates("q", &[job.record.clone().header("part", "3").id("first")]).await, 1);
+    assert_eq!(duplicates("out", &[original, job.record]).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_keeps_its_id_when_its_stream_is_recreated() {
+    let queue = Queue::start(1, &[]).await;
+    queue.fill(0, 1, 0).await;
+    let mut worker = Worker::start(queue.group.worker());
+    let Started { job, settle } = worker.next().await;
+    let id = job.id();
+    settle.send(Settle::Ack).unwrap();
+    queue.recreate(2).await;
+    queue.fill(0, 1, 0).await;
+    assert_ne!(worker.next().await.job.id(), id);
+    assert_eq!(job.id(), id);
+}

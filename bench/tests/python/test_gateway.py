@@ -169,6 +169,32 @@ def test_any_gateway_settles_a_claim(cluster, one, two):
     assert one.ok(f"GET {group}")["shards"][first["shard"]]["dead_letter_offsets"] == [first["offset"]]
 
 
+def test_a_forwarded_job_has_an_id_for_each_effect_and_loses_its_delay(cluster, one):
+    name, memory = new_stream(cluster, "--durable"), new_stream(cluster)
+    path, trace = f"streams/{name}/records", {"name": "trace", "value": "4bf9"}
+    one.ok(f"POST {path}", batch("a", id="original", delay_ms=1, deliver_at_ms=1, headers=[trace]))
+    (job,) = one.ok(f"POST streams/{name}/groups/g/poll?wait_ms=20000")["records"]
+    copies = [job | {"forward": "now"}, job | {"forward": "later", "delay_ms": 3_600_000}]
+    for is_repeat in False, True:
+        results = one.ok(f"POST {path}", {"records": copies})["results"]
+        assert [result["duplicate"] for result in results] == [is_repeat] * 2
+    original, *stored = one.ok(f"GET {path}")["records"]
+    assert [{header["name"]: header["value"] for header in record["headers"]} for record in stored] == [
+        {"trace": "4bf9", "felix-id": f"{job['id']}:now"},
+        {"trace": "4bf9", "felix-id": f"{job['id']}:later", "felix-delay": "3600000"},
+    ]
+
+    copies = [job | {"forward": "live", "id": None}, original | {"forward": "live"}]
+    one.ok(f"POST streams/{memory}/records", {"records": copies})
+    stored = one.ok(f"GET streams/{memory}/records")["records"]
+    assert [(record["key"], record["payload"], record["headers"]) for record in stored] == [("a", "a", [trace])] * 2
+    for received in job, original:
+        refused = one.call(f"POST {path}", {"records": [received]})
+        assert refused.status == 400 and '"forward"' in refused.json["message"]
+    one.ok(f"POST streams/{name}/groups/g/nack", {"claims": [job["claim"]]})
+    assert cluster.json("group", "poll", name, "g", "--max=1")["id"] == job["id"]
+
+
 def test_a_poll_that_was_abandoned_takes_no_attempt(cluster, one, two):
     name = new_stream(cluster, "--durable", "--shards=2")
     poll = f"POST streams/{name}/groups/g/poll?wait_ms=20000&visibility_ms=3600000"

@@ -22,6 +22,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
         cluster.offloads = False
         cluster.start(1).start_nodes()
         cluster.run("stream", "create", "jobs", "--durable", "--shards=3")
+        cluster.run("stream", "create", "done", "--durable")
         cluster.run("cache", "create", "totals")
         cluster.run("group", "create", "jobs", "workers", "--visibility=2s", "--max-attempts=100")
         gateway, sent = Gateway(cluster), []
@@ -51,7 +52,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
             until("the batch is stored", is_stored, 2 * WAIT_S)
             sent.extend(own["payload"] for own in records)
 
-        worked, read = node("worker", "jobs", "workers", "totals"), node("follow", "jobs")
+        worked, read = node("worker", "jobs", "workers", "totals", "done"), node("follow", "jobs")
         for turn in range(30 if "FELIX_TEST_LONG" in os.environ else 3):
             done = len(worked())
             publish()
@@ -65,7 +66,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
             publish()
             if leader in victims:
                 leader.start()
-                cluster.healthy(4)
+                cluster.healthy(5)
 
         def lag():
             return sum(own["lag"] for own in gateway.ok("GET streams/jobs/groups/workers")["shards"])
@@ -74,6 +75,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
         for count in range(BATCH, len(sent), BATCH):
             until(f"{count} jobs have run", lambda count=count: len(set(worked())) >= count, 2 * WAIT_S)
         until("every job is done", lambda: lag() == 0 and len(read()) >= len(sent), 2 * WAIT_S)
+        assert sorted(cluster.replay("done").split()) == sorted(sent)
         assert set(worked()) == set(sent)
         assert gateway.ok("GET caches/totals/counters/jobs")["value"] == str(len(sent))
         assert sorted(read(), key=lambda own: int(own) % 7) == sorted(sent, key=lambda own: int(own) % 7)

@@ -193,8 +193,8 @@ impl Poller {
 
 /// Gives each record one permit. Records beyond the requested number get an empty permit.
 fn hold(records: Vec<Polled>, places: &mut OwnedSemaphorePermit) -> Vec<Held> {
-    let held = |Polled { delivery, entry }| {
-        Some(Held { delivery, entry, place: places.split(places.num_permits().min(1))? })
+    let held = |Polled { delivery, entry, source }| {
+        Some(Held { delivery, entry, source, place: places.split(places.num_permits().min(1))? })
     };
     records.into_iter().filter_map(held).collect()
 }

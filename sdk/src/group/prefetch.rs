@@ -12,6 +12,7 @@ use felix_wire::id::{LeaseId, Offset};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use crate::group::ids::Source;
 use crate::group::{Claim, Delivery, Polled};
 use crate::record::Record;
 
@@ -32,13 +33,14 @@ pub(crate) struct Held {
     pub(crate) delivery: Delivery,
     /// Set if the record has metadata.
     pub(crate) entry: Option<Bytes>,
+    pub(crate) source: Source,
     pub(crate) place: OwnedSemaphorePermit,
 }
 
 impl Held {
     /// Decodes the record and frees its permit.
     pub(crate) fn decode(self) -> (Delivery, Record) {
-        Polled { delivery: self.delivery, entry: self.entry }.decode()
+        Polled { delivery: self.delivery, entry: self.entry, source: self.source }.decode()
     }
 }
 
@@ -282,7 +284,7 @@ mod tests {
             prefetch.push(
                 Ticket::default(),
                 0,
-                vec![Held { delivery, entry: None, place }],
+                vec![Held { delivery, entry: None, source: Source::default(), place }],
                 None,
                 Instant::now(),
             );

@@ -177,7 +177,7 @@ impl WorkerBuilder {
         H: Fn(Delivery) -> F + Send + Sync + 'static,
         F: Future<Output = Settle> + Send + 'static,
     {
-        self.run_handler(move |start, _| infallible(handler(start.polled.delivery)), stop).await
+        self.run_handler(move |start| infallible(handler(start.polled.delivery)), stop).await
     }
 
     /// Like [`WorkerBuilder::run`], but the handler also gets each record's key, headers and other metadata.
@@ -193,7 +193,7 @@ impl WorkerBuilder {
         H: Fn(Delivery, Record) -> F + Send + Sync + 'static,
         F: Future<Output = Settle> + Send + 'static,
     {
-        let handler = move |start: Start, _: &Group| {
+        let handler = move |start: Start| {
             let (delivery, record) = start.polled.decode();
             infallible(handler(delivery, record))
         };
@@ -228,10 +228,11 @@ impl WorkerBuilder {
         E: Display,
     {
         self.leased.get_or_insert(self.term.is_some());
-        let handler = move |Start { polled, lost, .. }, group: &Group| {
+        let handler = move |Start { polled, lost, .. }| {
+            let id = polled.source.job(polled.delivery.claim);
             let (delivery, record) = polled.decode();
             let claim = delivery.claim;
-            let handled = handler(Job { delivery, record, group: group.clone(), lost });
+            let handled = handler(Job { delivery, record, id, lost });
             async move {
                 handled
                     .await
@@ -248,7 +249,7 @@ impl WorkerBuilder {
         stop: impl Future<Output = ()>,
     ) -> Result<WorkerReport, RequestError>
     where
-        H: Fn(Start, &Group) -> F + Send + Sync + 'static,
+        H: Fn(Start) -> F + Send + Sync + 'static,
         F: Future<Output = Handled> + Send + 'static,
     {
         let features = self.group.place.features().await?;

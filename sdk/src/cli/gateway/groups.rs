@@ -50,7 +50,7 @@ struct Job {
     claim: String,
     /// Counted from 1.
     attempt: u32,
-    /// The same for every attempt. Use it as the `Idempotency-Key` of the job's effects.
+    /// The same for every attempt. Give each of the job's writes its own `Idempotency-Key`: this id, a colon and a name.
     id: String,
     #[serde(flatten)]
     stored: StoredRecord,

@@ -16,6 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::call::{Call, Reply};
 use super::limits::{HEADERS_MAX, PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
+use crate::group::ids::effect_id;
 use crate::limits::BATCH_RECORDS_MAX;
 use crate::{BatchLimits, Publisher, Record};
 
@@ -60,6 +61,21 @@ struct NewRecord<'a> {
     /// Milliseconds since 1970.
     deliver_at_ms: Option<u64>,
     event_time_ms: Option<u64>,
+    /// Marks a polled job or a read record that is published again, and names that effect. The copy loses its `felix-*`
+    /// headers. If it has an `id`, a colon and this name are appended.
+    forward: Option<String>,
+    /// Allowed only with `forward`, and ignored.
+    claim: Option<Text<'a>>,
+    /// Allowed only with `forward`, and ignored.
+    attempt: Option<u32>,
+    /// Allowed only with `forward`, and ignored.
+    shard: Option<u32>,
+    /// Allowed only with `forward`, and ignored.
+    offset: Option<u64>,
+    /// Allowed only with `forward`, and ignored.
+    appended_at_ms: Option<u64>,
+    /// Allowed only with `forward`, and ignored.
+    publisher: Option<Text<'a>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -171,7 +187,27 @@ fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
 }
 
 impl NewRecord<'_> {
-    fn into_record(self, body: &Bytes) -> Result<Record, String> {
+    /// The name of a field that only polled and read records have.
+    fn received_field(&self) -> Option<&'static str> {
+        let fields = [
+            ("claim", self.claim.is_some()),
+            ("attempt", self.attempt.is_some()),
+            ("shard", self.shard.is_some()),
+            ("offset", self.offset.is_some()),
+            ("appended_at_ms", self.appended_at_ms.is_some()),
+            ("publisher", self.publisher.is_some()),
+        ];
+        fields.into_iter().find_map(|(name, is_set)| is_set.then_some(name))
+    }
+
+    fn into_record(mut self, body: &Bytes) -> Result<Record, String> {
+        if self.forward.is_none()
+            && let Some(field) = self.received_field()
+        {
+            return Err(format!(
+                "`{field}` cannot be set; to publish a received record again, add `\"forward\": \"NAME\"`"
+            ));
+        }
         let time = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)).ok_or("a time is out of range");
         let header = |own: NewHeader| {
             let name = bytes(body, "name", own.name, own.name_base64)?.ok_or("a header needs a `name`")?;
@@ -182,8 +218,12 @@ impl NewRecord<'_> {
             key: bytes(body, "key", self.key, self.key_base64)?,
             headers: self.headers.into_iter().map(header).collect::<Result<_, String>>()?,
             event_time: self.event_time_ms.map(time).transpose()?,
-            publisher: None,
+            ..Record::null()
         };
+        if let Some(effect) = &self.forward {
+            record = record.forwarded();
+            self.id = self.id.map(|job| effect_id(job, effect));
+        }
         // A null value is read with an empty payload, and can be published again in that form.
         record.value.take_if(|value| self.null && value.is_empty());
         if record.value.is_some() == self.null {

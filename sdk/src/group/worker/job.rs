@@ -3,7 +3,8 @@
 use tokio::sync::watch;
 
 use crate::debug::debug_fields;
-use crate::group::{Claim, Delivery, Group};
+use crate::group::ids::{JobId, effect_id};
+use crate::group::{Claim, Delivery};
 use crate::record::Record;
 use crate::request::RequestError;
 
@@ -12,18 +13,43 @@ use crate::request::RequestError;
 pub struct Job {
     /// The payload and the claim.
     pub delivery: Delivery,
-    /// The record with its key and headers.
+    /// The record with its key and headers. To publish it again, use [`Job::forward`].
     pub record: Record,
-    pub(super) group: Group,
+    pub(super) id: JobId,
     pub(super) lost: watch::Receiver<bool>,
 }
 
 debug_fields!(Job { delivery });
 
 impl Job {
-    /// A deduplication id for the job's effects; see [`Delivery::id`].
+    /// Identifies the job on every attempt; see [`Delivery::id`]. For the job's writes, use [`Job::id_for`].
     pub fn id(&self) -> String {
-        self.delivery.id(&self.group)
+        self.id.to_string()
+    }
+
+    /// The deduplication id of one of the job's writes, which then happens once however often the job runs.
+    ///
+    /// Give each write its own name, such as `"email"` or `"line-3"`, and use the same name on every attempt. The id is
+    /// [`Job::id`], a colon and the name. A name of more than 64 bytes is hashed, so the id always has a valid length.
+    pub fn id_for(&self, effect: &str) -> String {
+        effect_id(self.id, effect)
+    }
+
+    /// A copy of the record to publish to any durable stream, including its own. It has the id [`Job::id_for`] `effect`,
+    /// and no delay. For an in-memory stream, use [`Record::forwarded`].
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn postpone(job: felix_sdk::Job, queue: felix_sdk::Publisher) -> Result<(), felix_sdk::PublishError> {
+    /// let later = job.forward("postpone").delay(Duration::from_secs(3_600));
+    /// // The copy must be stored before the job is acknowledged.
+    /// queue.send_record(&later).await?.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn forward(&self, effect: &str) -> Record {
+        self.record.clone().forwarded().id(self.id_for(effect))
     }
 
     /// Whether another worker may be running this record: the broker has ended the claim, or could not be reached for the

@@ -124,7 +124,7 @@ impl Roster {
 
     /// Adds a record that a poll has just claimed for `visibility`.
     pub fn claimed(&mut self, held: Held, visibility: Duration, now: Instant) {
-        let Held { delivery, entry, place } = held;
+        let Held { delivery, entry, source, place } = held;
         let claim = delivery.claim;
         if let Some(&earlier) = self.running.get(&(claim.shard, claim.offset)) {
             self.end(earlier, Some(ClaimOutcome::Lost));
@@ -147,7 +147,7 @@ impl Roster {
         let entry = Entry {
             update: Update { claim, action: ClaimAction::Hold },
             check: if needs_check { Check::Pending } else { Check::Clear },
-            polled: Some(Polled { delivery, entry }),
+            polled: Some(Polled { delivery, entry, source }),
             place: Some(place),
             confirmed: now,
             lost: watch::Sender::new(false),
@@ -354,7 +354,7 @@ mod tests {
         let claim = Claim { shard: 0, offset: Offset(offset), attempts, lease: None };
         let delivery = Delivery { claim, payload: "job".into(), skipped: 0, appended_at: None };
         let place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        roster.claimed(Held { delivery, entry: None, place }, VISIBILITY, now);
+        roster.claimed(Held { delivery, entry: None, source: Default::default(), place }, VISIBILITY, now);
     }
 
     fn ack(roster: &mut Roster, started: &Start) {

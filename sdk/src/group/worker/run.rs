@@ -47,11 +47,11 @@ pub(super) async fn run<H, F>(
     report: &mut WorkerReport,
 ) -> Result<(), RequestError>
 where
-    H: Fn(Start, &Group) -> F + Send + Sync + 'static,
+    H: Fn(Start) -> F + Send + Sync + 'static,
     F: Future<Output = Handled> + Send + 'static,
 {
     let mut guard = Guard(Work::new(options.group.clone(), *report), Handle::current());
-    let (work, group) = (&mut guard.0, Arc::new(options.group.clone()));
+    let (work, group) = (&mut guard.0, &options.group);
     let is_shared = group.worker.iter().any(|worker| worker.capacity.is_some());
     let (mut failed, mut polling, mut forced) = (None, true, false);
     // Set when stopping begins. No handler starts after that.
@@ -65,9 +65,9 @@ where
             && work.handlers.len() < options.concurrency
             && let Some(start) = work.roster.start()
         {
-            let (handler, group, limit) = (handler.clone(), group.clone(), options.handler_timeout);
+            let (handler, limit) = (handler.clone(), options.handler_timeout);
             let (key, claim) = (start.key, start.polled.delivery.claim);
-            let task = work.handlers.spawn(async move { within(limit, claim, handler(start, &group)).await });
+            let task = work.handlers.spawn(async move { within(limit, claim, handler(start)).await });
             work.jobs.insert(task.id(), (key, claim));
         }
         // With a fixed share for each shard, surplus records stay in the buffer, where a rebalance can release them.
