@@ -135,6 +135,11 @@ fn catalog_routes(routes: &mut Routes) {
         "Get a stream that you may read",
         streams::layout,
     );
+    routes.add(
+        &format!("GET {namespace}/streams/{{stream}}/settings"),
+        "Get the settings of a stream that you may read",
+        streams::settings,
+    );
     routes.add(&format!("PATCH {namespace}/streams/{{stream}}"), "Change a stream", streams::patch);
     routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
     routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);

@@ -20,6 +20,7 @@ use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::plane::Plane;
+use crate::recovery::Hold;
 use crate::row;
 
 type StreamPath = Path<(String, String, String)>;
@@ -96,15 +97,7 @@ pub async fn layout(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<Json<Stream>, ApiError> {
-    let object = Object::Stream { tenant: &tenant, namespace: &namespace, stream: &name };
-    may_manage(&caller, &tenant, &namespace, &name)
-        .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
-    let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
-    let mut stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
-    // The catalog shows the default tier only once a broker has prepared the stream's directory.
-    if stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts() {
-        stream.tier = Stores::read(&plane, &[]).await?.require(DEFAULT_STORE).is_ok().then(Tier::default);
-    }
+    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name).await?;
     if let Some(tier) = stream.tier.take().filter(|tier| !tier.stopped) {
         let limits = tier.retention.effective(Retention::default());
         stream.retention = Retention {
@@ -113,6 +106,46 @@ pub async fn layout(
         };
     }
     Ok(Json(stream))
+}
+
+/// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
+pub async fn settings(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, name)): StreamPath,
+) -> Result<Json<StreamView>, ApiError> {
+    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name).await?;
+    stream.revision.unconfirmed = plane.ledger.view(Hold::read)?.is_some_and(|hold| hold.covers(&stream));
+    stream.tier = stream.tier.map(|Tier { store, retention, stopped, .. }| Tier {
+        store,
+        retention,
+        stopped,
+        ..Tier::default()
+    });
+    let mut view = view(&plane, stream)?;
+    view.tier_problem = None;
+    Ok(view)
+}
+
+/// Finds a stream that the caller may manage or subscribe to.
+async fn readable(
+    plane: &Plane,
+    caller: &Caller,
+    tenant: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<Stream, ApiError> {
+    let object = Object::Stream { tenant, namespace, stream: name };
+    may_manage(caller, tenant, namespace, name)
+        .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
+    let found: Option<Stream> = plane.ledger.get(row::stream(tenant, namespace, name))?;
+    let mut stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+    // The catalog shows the default tier only once a broker has prepared the stream's directory.
+    if stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts() {
+        let has_store = Stores::read(plane, &[]).await?.require(DEFAULT_STORE).is_ok();
+        stream.tier = has_store.then(|| Tier { store: DEFAULT_STORE.to_owned(), ..Tier::default() });
+    }
+    Ok(stream)
 }
 
 pub async fn patch(

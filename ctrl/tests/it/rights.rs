@@ -105,6 +105,7 @@ fn tenant_routes() -> Vec<Route> {
         route("POST", "/v1/tenants/t/namespaces/n/streams", Some(stream("s")), STREAM, NO_STREAM),
         route("GET", s, None, STREAM, NO_STREAM),
         route("GET", "/v1/tenants/t/namespaces/n/streams/s/layout", None, READER, NO_STREAM),
+        route("GET", "/v1/tenants/t/namespaces/n/streams/s/settings", None, READER, NO_STREAM),
         route("PATCH", s, Some(json!({})), STREAM, NO_STREAM),
         route("DELETE", s, None, STREAM, NO_STREAM),
         route("GET", "/v1/tenants/t/namespaces/n/caches", None, ANY_CACHE, no_caches),
