@@ -306,12 +306,15 @@ impl RestoreArgs {
             let tier = Some(Tier { store: tier.store, retention, ..Tier::default() });
             api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
         }
-        let notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
+        let mut notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
             format!(
                 "no record of `{name}` expires, not even a new one, because the restore has lifted the retention limit; to \
                  apply it again, run `felix stream set {name}{flags}`"
             )
         }));
+        if origin.backup.stream.cleanup.policy.compacts() {
+            notes.push(format!("`{name}` will not be compacted, because a restored stream is tiered"));
+        }
         let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();
         let mut losses = Vec::from_iter(gaps.iter().map(|RestoreGap { shard, start, end }| {
             format!("shard {shard} lacks the damaged records from offset {start} up to {end}")
@@ -401,10 +404,7 @@ impl RestoreArgs {
     /// The new stream, apart from its redundancy.
     fn body(&self, from: &str, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<StreamCreate> {
         let (Origin { backups, backup }, name) = (origin, self.new_name());
-        let Stream { kind, cleanup, consistency, delivery, routing, ref region, .. } = backup.stream;
-        if cleanup.policy.compacts() {
-            remark(&format!("warning: `{name}` will not be compacted, because a restored stream is tiered"));
-        }
+        let Stream { kind, consistency, delivery, routing, ref region, .. } = backup.stream;
         let newest = history.unwrap_or(origin).backup;
         let Stream { shards, ref growth, .. } = newest.stream;
         let restore = RestoreSource {

@@ -170,6 +170,10 @@ impl Restorer<'_> {
         history: Option<Origin<'_>>,
         bar: &ProgressBar,
     ) -> Outcome<Vec<String>> {
+        // The records may come from an earlier backup than the settings.
+        let Stream { shards, growth, .. } = origin.backup.stream.clone();
+        let backup = &Backup { stream: Stream { shards, growth, ..stream.clone() }, ..origin.backup.clone() };
+        let origin = Origin { backup, ..origin };
         let wanted = stream.tier.as_ref().filter(|tier| !tier.stopped).map(|tier| &tier.store);
         let missing = wanted.filter(|store| !self.stores.contains(store));
         let tier = wanted.filter(|_| missing.is_none()).unwrap_or(&origin.backups.store);
