@@ -387,6 +387,12 @@ impl Publisher {
         self.core.has_producer()
     }
 
+    /// Like [`Publisher::send_record`], but routes the record as if it had no key.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn send_as_unkeyed(&self, record: &Record) -> Result<Receipt, PublishError> {
+        self.send_payloads(Payloads::Entry(record.encode(true)), None).await
+    }
+
     /// See [`Core::hurry`].
     #[cfg(feature = "cli")]
     pub(crate) fn hurry(&self) -> Option<table::Hurry> {

@@ -171,6 +171,7 @@ impl Queue<'_> {
             target: group_of(&self.plan.target),
             set: Some(GroupOptions { ordered, ..GroupOptions::default() }),
             inherit: false,
+            progress: None,
         });
         let request = body.named(details::NAME, RequestId(1));
         self.dialog

@@ -83,3 +83,10 @@ class Bridge:
 
     def trail(self, kind: str) -> list[dict[str, Any]]:
         return [entry for entry in map(json.loads, self.home.replay(self.audit)) if entry["type"] == kind]
+
+    def migrate(self) -> list[dict[str, Any]]:
+        """Copies, promotes and verifies every pair. Returns what `promote` reports."""
+        with self.agent():
+            promoted: list[dict[str, Any]] = self("promote", f"--wait={WAIT_S}s")
+        self("verify")
+        return promoted

@@ -107,7 +107,8 @@ def test_each_fault_stops_only_its_pair_until_an_operator_accepts_it(eu, us):
     eu.run("pub", trimmed, stdin="lost\n")
     eu.run("stream", "purge", trimmed, "--yes")
     # The saved checkpoint stands in for an expired last record.
-    us.run("stream", "purge", healthy, "--yes")
+    for region in eu, us:
+        region.run("stream", "purge", healthy, "--yes")
     with bridge.agent():
         bridge.until_copied(f"--stream={foreign}")
         recreate(eu, recreated, ["new"])
@@ -228,6 +229,8 @@ def test_a_promotion_names_the_missing_records_of_shards_that_no_agent_has_seen(
         shard, offset = position.split("/")
         saved += eu.out("sub", stream, f"--shard={shard}", f"--from={offset}", "--until-end").split()
     assert (promoted["missing_records"], sorted(map(int, saved))) == (30, list(range(30)))
+    assert bridge("recover")[0]["recovered_records"] == 30
+    assert sorted(us.replay(stream)) == sorted(eu.replay(stream))
 
 
 def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+import jobs
 from deployment import Deployment
 from processes import ROOT
 from waiting import until
@@ -173,6 +174,7 @@ def test_a_stream_that_cannot_be_read_keeps_its_earlier_copy(site):
         old.felix(f"pub {name}", stdin="1\n")
     complete = old.json("cluster", "backup")
     other.stop()
+    old.felix("stream set away --retention-age 30d")
     old.felix("pub here", stdin="2\n")
     partial = old.felix("cluster backup --keep 1 --retry-for 1s", check=False)
     assert partial.returncode == 1 and "stream main/default/away has only an earlier backup's data" in partial.stderr
@@ -180,6 +182,7 @@ def test_a_stream_that_cannot_be_read_keeps_its_earlier_copy(site):
     new = site("new")
     assert "away has only an earlier" in new.felix("cluster restore").stderr
     assert (new.replay("here"), new.replay("away")) == (["1", "2"], ["1"])
+    assert new.json("stream", "show", "away")["retention"]["max_age_seconds"] == 30 * 86_400
 
 
 def test_schedules_take_turns_and_health_notices_when_they_stop(site):
@@ -203,6 +206,15 @@ def test_schedules_take_turns_and_health_notices_when_they_stop(site):
     until("health notices", lambda: codes() == ["backup_overdue"], 60)
     old.felix("cluster backup --unschedule")
     until("health has recovered", lambda: codes() == [])
+
+
+def test_every_unfinished_job_is_restored(site):
+    old = site("old")
+    jobs.leave_unfinished(old, "jobs")
+    old.felix("cluster backup")
+    new = site("new")
+    new.felix("cluster restore")
+    jobs.check_unfinished(new, "jobs")
 
 
 def test_the_sample_of_format_1_is_restored(site, tmp_path):

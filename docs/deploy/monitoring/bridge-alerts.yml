@@ -37,3 +37,17 @@ groups:
         annotations:
           summary: "Group positions of {{ $labels.source }} are not being copied"
           description: Run `felix bridge status` for the reason.
+      - alert: FelixBridgeSettingsNotCopied
+        expr: max by (source, destination) (felix_bridge_settings_warnings) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The settings of {{ $labels.source }} are not being copied"
+          description: The destination may remove records too early, or fill its disks. Run `felix bridge status`.
+      - alert: FelixBridgeCopyIncomplete
+        expr: max by (source, destination) (felix_bridge_lost_records) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.destination }} has lost {{ $value }} records that its source still holds"
+          description: A failover would lose them. Delete the destination and run `felix bridge resume`.

@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use felix_wire::client::Message;
 use felix_wire::client::group::details::{self, BlockingKey, Details, DetailsRequest, GroupOptions};
+#[cfg(feature = "cli")]
+use felix_wire::client::group::progress::{Progress, ProgressRequest};
 use felix_wire::client::group::status::{Body, read_response};
 use felix_wire::features::Features;
 
@@ -142,19 +144,35 @@ impl Group {
         }
     }
 
-    async fn request_details(
+    /// Returns `None` if the broker is too old for the request.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn progress(
+        &self,
+        shard: u32,
+        request: ProgressRequest,
+    ) -> Result<Option<Progress>, RequestError> {
+        let repeat = if matches!(request, ProgressRequest::Import(_)) { Repeat::Same } else { Repeat::Read };
+        let request =
+            DetailsRequest { target: self.target(shard), set: None, inherit: false, progress: Some(request) };
+        match self.send_details(&request, repeat).await {
+            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(None),
+            details => Ok(details?.progress),
+        }
+    }
+
+    pub(crate) async fn request_details(
         &self,
         shard: u32,
         set: Option<GroupOptions>,
         inherit: bool,
     ) -> Result<Details, RequestError> {
-        let body = Body::new(&DetailsRequest { target: self.target(shard), set, inherit });
-        let call = Call::new(
-            "group settings",
-            Features::QUEUES,
-            shard,
-            if set.is_some() { Repeat::Same } else { Repeat::Read },
-        );
+        let request = DetailsRequest { target: self.target(shard), set, inherit, progress: None };
+        self.send_details(&request, if set.is_some() { Repeat::Same } else { Repeat::Read }).await
+    }
+
+    async fn send_details(&self, request: &DetailsRequest, repeat: Repeat) -> Result<Details, RequestError> {
+        let body = Body::new(request);
+        let call = Call::new("group settings", Features::QUEUES, request.target.shard.0, repeat);
         let read = |answer: &Message<'_>| read_response(details::NAME, answer);
         self.place.answer(call, |id| body.named(details::NAME, id), read).await
     }

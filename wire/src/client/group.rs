@@ -2,6 +2,7 @@
 
 pub mod claims;
 pub mod details;
+pub mod progress;
 pub mod status;
 
 use std::borrow::Cow;

@@ -162,7 +162,7 @@ pub struct BackupShard {
 }
 
 /// A consumer group's position in one shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BackupGroup {
     pub group: String,
@@ -173,6 +173,11 @@ pub struct BackupGroup {
     pub dead_letters: Vec<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<crate::client::group::details::GroupOptions>,
+    /// The acknowledged records and dead letters after the position. A reader that ignores this only repeats records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settled: Vec<std::ops::Range<u64>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retries: Vec<crate::client::group::progress::GroupRetry>,
 }
 
 /// A Kafka consumer group's committed offsets in the stream.

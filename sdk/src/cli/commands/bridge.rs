@@ -9,12 +9,17 @@ mod copy;
 mod file;
 mod groups;
 mod link;
+mod locate;
+mod losses;
 mod monitor;
 mod promote;
+mod recover;
+mod settings;
 mod side;
 mod state;
 mod status;
 mod tombstones;
+mod upkeep;
 mod verify;
 
 use std::net::SocketAddr;
@@ -49,9 +54,9 @@ pub enum Verb {
         #[arg(long, value_name = "ADDRESS", value_parser = input::socket_addr)]
         listen: Option<SocketAddr>,
     },
-    /// Show each pair's lag, and why it has stopped
+    /// Show each pair's lag, and why it has stopped (exit status 1 if a destination has lost records)
     Status(Selection),
-    /// Check the audit trail against the destination (exit status 1 if they differ)
+    /// Check the destination against the audit trail and the source (exit status 1 if they differ)
     Verify {
         #[command(flatten)]
         selection: Selection,
@@ -67,6 +72,8 @@ pub enum Verb {
         #[arg(long, value_name = "DURATION", value_parser = input::duration)]
         wait: Option<Duration>,
     },
+    /// After a failover, publish to the destination the records that the source could not send in time
+    Recover(Selection),
     /// Let stopped pairs continue, accepting lost or foreign records and recreated streams
     Resume {
         #[command(flatten)]
@@ -95,6 +102,7 @@ struct Bridge {
     pairs: Vec<Pair>,
     trail: Trail,
     copies_groups: bool,
+    copies_settings: bool,
     listen: Option<SocketAddr>,
 }
 
@@ -103,6 +111,7 @@ impl Verb {
         match self {
             Verb::Run { .. } => OutputArgs::default(),
             Verb::Status(selection)
+            | Verb::Recover(selection)
             | Verb::Verify { selection, .. }
             | Verb::Promote { selection, .. }
             | Verb::Resume { selection, .. } => selection.output,
@@ -122,6 +131,7 @@ impl Verb {
                 Verb::Status(selection) => status::run(&selection.load()?, format).await,
                 Verb::Verify { selection, since } => verify::run(&selection.load()?, since, format).await,
                 Verb::Promote { selection, wait } => promote::promote(&selection.load()?, wait, format).await,
+                Verb::Recover(selection) => recover::run(&selection.load()?, format).await,
                 Verb::Resume { selection, yes } => promote::resume(&selection.load()?, yes, format).await,
             }
         })

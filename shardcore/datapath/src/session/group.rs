@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use felix_wire::client::group::claims::{self, ClaimsRequest};
 use felix_wire::client::group::details::{self, DetailsRequest};
+use felix_wire::client::group::progress::ProgressRequest;
 use felix_wire::client::group::status::{self, Body, StatusRequest, StatusResponse, decode_named};
 use felix_wire::client::{
     Extension, Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupOffset,
@@ -91,6 +92,7 @@ pub(super) fn extension_request(
             };
             let manages = match what {
                 GroupWhat::Report(_) => false,
+                GroupWhat::Export { .. } | GroupWhat::Import(_) => true,
                 GroupWhat::Configure { if_unset, .. }
                     if !(if_unset
                         && cx.routes.stream(name, cx.scratch).is_some_and(|route| is_added(route))) =>
@@ -135,10 +137,18 @@ fn read_extension(
         }));
         return Ok(ExtensionRequest { request_id, target, what });
     }
-    if let Some((request_id, DetailsRequest { target, set, inherit })) = decode_named(details::NAME, message)
+    if let Some((request_id, DetailsRequest { target, set, inherit, progress })) =
+        decode_named(details::NAME, message)
     {
-        let what =
-            set.map_or(GroupWhat::Details, |options| GroupWhat::Configure { options, if_unset: inherit });
+        let what = match (set, progress) {
+            (None, None) => GroupWhat::Details,
+            (Some(options), None) => GroupWhat::Configure { options, if_unset: inherit },
+            (None, Some(ProgressRequest::Export { from })) => GroupWhat::Export { from },
+            (None, Some(ProgressRequest::Import(progress))) => GroupWhat::Import(Box::new(progress)),
+            (Some(_), Some(_)) => {
+                return Err(Refusal::invalid("a request cannot have both `set` and `progress`"));
+            }
+        };
         return Ok(ExtensionRequest { request_id, target, what });
     }
     let malformed =
@@ -315,9 +325,12 @@ fn answering(
     };
     match what {
         GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
-        GroupWhat::Status | GroupWhat::Details | GroupWhat::Configure { .. } | GroupWhat::Report(_) => {
-            Answering::GroupStatus { request_id, incarnation }
-        }
+        GroupWhat::Status
+        | GroupWhat::Details
+        | GroupWhat::Export { .. }
+        | GroupWhat::Import(_)
+        | GroupWhat::Configure { .. }
+        | GroupWhat::Report(_) => Answering::GroupStatus { request_id, incarnation },
         GroupWhat::Extend { .. }
         | GroupWhat::DeadLetters
         | GroupWhat::Seek { .. }

@@ -257,6 +257,12 @@ impl GroupShard {
                 let configured = self.groups.configure(&group, options, if_unset, now, out);
                 configured.and_then(|()| self.groups.details(&group)).map(Box::new).map(Reply::Configured)
             }
+            GroupWhat::Export { from } => {
+                self.groups.export(&group, from).map(Box::new).map(Reply::GroupDetails)
+            }
+            GroupWhat::Import(progress) => {
+                self.groups.import(&group, &progress, now, out).map(Box::new).map(Reply::Configured)
+            }
             GroupWhat::Delete => self.groups.delete(&group, now, out).map(Reply::Existed),
             GroupWhat::List(managed) => {
                 Ok(Reply::Groups(self.groups.list(&group, GROUP_LIST_MAX, |name| managed.has(name))))

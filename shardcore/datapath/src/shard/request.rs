@@ -13,6 +13,7 @@ use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::claims::ClaimsResponse;
 use felix_wire::client::group::details::{Details, GroupOptions};
+use felix_wire::client::group::progress::Progress;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::client::{Records, WriteTag};
 use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
@@ -250,6 +251,10 @@ pub enum GroupWhat {
     /// Extends and settles a worker's claims.
     Report(Box<Report>),
     Details,
+    Export {
+        from: u64,
+    },
+    Import(Box<Progress>),
     Configure {
         options: GroupOptions,
         if_unset: bool,
@@ -347,6 +352,7 @@ impl Request {
                     | GroupWhat::Describe
                     | GroupWhat::Status
                     | GroupWhat::Details
+                    | GroupWhat::Export { .. }
                     | GroupWhat::List(_)
             ),
         }
@@ -367,6 +373,7 @@ impl Request {
                 let member = match &request.what {
                     GroupWhat::Poll { member, .. } => member.as_ref().map_or(0, |member| member.len()),
                     GroupWhat::Report(from) => size_of_val(&from.report.claims[..]),
+                    GroupWhat::Import(progress) => progress.bytes(),
                     _ => 0,
                 };
                 request.group.len() + member

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_wire::client::group::details::GroupOptions;
+use felix_wire::client::group::progress::{ENTRIES_MAX, GroupRetry, Progress};
 use felix_wire::id::HolderId;
 
 use super::ranges::Ranges;
@@ -279,6 +280,37 @@ impl Durable {
             let position = self.unfinished_from(position);
             self.done.remove(0, position);
             self.position = Some(position);
+        }
+    }
+
+    /// One page of the records' states. Due times are in steady time.
+    pub fn progress(&self, from: u64) -> Progress {
+        let page_end =
+            |ranges: &Ranges| ranges.within(from, u64::MAX).nth(ENTRIES_MAX).map(|(start, _)| start);
+        let page_ends = [
+            page_end(&self.done),
+            page_end(&self.dead),
+            self.redriven.range(from..).nth(ENTRIES_MAX).copied(),
+            self.attempts.range(from..).nth(ENTRIES_MAX).map(|(at, _)| *at),
+        ];
+        let next = page_ends.into_iter().flatten().min();
+        let end = next.unwrap_or(u64::MAX);
+        let mut passed = Ranges::default();
+        passed.insert(from, self.position.unwrap_or(0).min(end));
+        self.dead.within(from, end).for_each(|(start, stop)| passed.remove(start, stop));
+        self.redriven.range(from..end).for_each(|at| passed.remove(*at, at + 1));
+        let retries = self.attempts.range(from..end).map(|(&offset, &Retry { attempts, due_ms })| {
+            GroupRetry { offset, attempts, due_ms: (due_ms > 0).then_some(due_ms) }
+        });
+        Progress {
+            acked: passed
+                .iter()
+                .chain(self.done.within(from, end))
+                .map(|(start, stop)| start..stop)
+                .collect(),
+            dead: self.dead.within(from, end).map(|(start, stop)| start..stop).collect(),
+            retries: retries.collect(),
+            next,
         }
     }
 

@@ -12,6 +12,7 @@ mod compact;
 pub mod durable;
 mod keys;
 mod one;
+mod progress;
 mod queues;
 pub mod ranges;
 pub mod record;

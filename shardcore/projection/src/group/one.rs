@@ -429,6 +429,14 @@ impl Group {
         (to, true)
     }
 
+    /// Applies changes that come from a copy of the group, and voids all claims.
+    pub fn import(&mut self, changes: Vec<Change>, now: Tick, extent: Extent) {
+        self.used = now;
+        self.void_claims();
+        changes.into_iter().for_each(|change| self.change(change, extent));
+        self.rescan(extent);
+    }
+
     fn void_claims(&mut self) {
         self.claims = Claims::default();
         self.holders.void();

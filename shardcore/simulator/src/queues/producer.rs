@@ -91,7 +91,7 @@ impl Producer {
             visibility_ms: Some(self.plan.visibility.as_millis() as u64),
             ..GroupOptions::default()
         };
-        let request = DetailsRequest { target: target(), set: Some(options), inherit: false };
+        let request = DetailsRequest { target: target(), set: Some(options), inherit: false, progress: None };
         encode(&Body::new(&request).named(details::NAME, RequestId(1)))
     }
 

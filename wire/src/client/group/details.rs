@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::progress::{Progress, ProgressRequest};
 use super::status::StatusRequest;
 use crate::id::Offset;
 
@@ -21,6 +22,9 @@ pub struct DetailsRequest {
     /// Apply `set` only if the shard has no settings. A consumer may do this on a shard that was added to the stream.
     #[serde(default)]
     pub inherit: bool,
+    /// Exports or imports the state of the group's records instead. Only `progress` is then set in the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressRequest>,
 }
 
 /// The settings that are stored with a group. Absent values use the broker's defaults.
@@ -95,6 +99,9 @@ pub struct Details {
     pub stalled: bool,
     /// The group is ordered, but no record that it has read on this shard has a key.
     pub lacks_keys: bool,
+    /// The response to [`DetailsRequest::progress`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
 }
 
 /// A key whose unsettled record holds back others.

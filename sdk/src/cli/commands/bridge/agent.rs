@@ -19,7 +19,7 @@ use super::file::Pair;
 use super::link::{End, Link, REGION_SETTING};
 use super::monitor::{self, Live, Phase};
 use super::state::{Problem, State, Store};
-use super::{Bridge, Failure, Kind, Outcome, each, groups};
+use super::{Bridge, Failure, Kind, Outcome, each, groups, upkeep};
 use crate::cli::interrupt;
 
 /// The interval at which an agent saves its state, measures the lag and checks the streams.
@@ -147,7 +147,11 @@ impl PairAgent<'_> {
         let link = Arc::new(Link::checked(bridge, self.pair, stored.as_ref(), true).await?);
         self.agent.announce().await?;
         let mut state = match stored {
-            Some(state) => state,
+            Some(state) => {
+                // Even a stopped pair must keep what its source keeps.
+                self.update_settings(&link, &store).await;
+                state
+            }
             None => store.create().await.and(State::new(&link).await)?,
         };
         state.find_checkpoints(&link).await?;
@@ -158,6 +162,7 @@ impl PairAgent<'_> {
         // A promotion reports the lag, even if the source is lost before the first heartbeat.
         state.lag = state.measure(&link.source).await?;
         if self.take_over(&link, &store, state).await? {
+            self.update_settings(&link, &store).await;
             let copied = self.copy(&link, &store, shards).await;
             self.active_seen = Some(Instant::now());
             if self.live.lock().phase == Phase::Copying {
@@ -166,6 +171,13 @@ impl PairAgent<'_> {
             copied?;
         }
         Ok(())
+    }
+
+    /// `upkeep::follow` repeats this, and reports failures.
+    async fn update_settings(&self, link: &Link, store: &Store) {
+        if self.agent.bridge.copies_settings {
+            drop(upkeep::prepare(link, store).await);
+        }
     }
 
     /// Takes in the stored state. Returns whether another agent is copying.
@@ -229,6 +241,7 @@ impl PairAgent<'_> {
             Some(ended) = copiers.join_next() => Err(ended.unwrap_or_else(|error| Failure::other(error.to_string()))),
             ended = self.heartbeat(link, store) => ended,
             ended = self.watch(link, shards) => ended,
+            never = upkeep::follow(bridge, link, store, self.live) => match never {},
             never = groups::follow(link, store, self.live), if bridge.copies_groups => match never {},
         };
         copiers.shutdown().await;

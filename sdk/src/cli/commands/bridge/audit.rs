@@ -75,6 +75,14 @@ pub enum Event {
         checkpoints: Vec<Checkpoint>,
         principals: [String; 2],
     },
+    /// Announces records that `felix bridge recover` sends, by their source offsets.
+    Recovery {
+        shard: u32,
+        offsets: std::ops::Range<u64>,
+        records: u32,
+        sha256: String,
+        principals: [String; 2],
+    },
     /// The entry at this offset is not the one that was written.
     Broken {
         offset: u64,
@@ -260,7 +268,7 @@ impl Writer {
     async fn open(&self) -> Outcome<End> {
         let cluster = self.side.open().await?;
         if cluster.find(&self.name).await?.is_none() {
-            cluster.create(&self.name, None).await?;
+            cluster.create(&self.name, cluster.new_stream(&self.name, None).await?).await?;
         }
         let end = End::open(&self.side, &self.name).await?;
         require_quorum(&end.stream, "audit")?;

@@ -148,7 +148,7 @@ impl Checkpoint {
 impl State {
     /// Brings the checkpoints up to date; see [`Checkpoint::find`].
     pub async fn find_checkpoints(&mut self, link: &Link) -> Outcome {
-        let shards = link.destination.stream.open_shards().min(link.source.stream.open_shards());
+        let shards = link.shared_shards();
         let found =
             each(0..shards, async |shard| Checkpoint::find(link, shard, self.checkpoint(shard)).await)
                 .await?;
@@ -168,7 +168,7 @@ impl State {
     pub async fn measure(&self, source: &End) -> Outcome<Lag> {
         let mut total = Lag { seen_ms: now_ms(), ..Lag::default() };
         let shards = each(0..source.stream.open_shards(), async |shard| {
-            let next = self.checkpoint(shard).source;
+            let next = self.missing_from(shard);
             let stats = source.stats(shard, next).await?;
             let from = next.max(stats.start.0);
             let oldest = if from < stats.tail.0 { source.first(shard, from).await? } else { None };

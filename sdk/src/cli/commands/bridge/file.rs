@@ -25,6 +25,7 @@ pub struct BridgeFile {
     #[serde(alias = "audit-stream")]
     audit_stream: Option<String>,
     groups: Option<bool>,
+    settings: Option<bool>,
     #[serde(alias = "congestion-control")]
     congestion_control: Option<String>,
     listen: Option<String>,
@@ -101,6 +102,7 @@ impl BridgeFile {
             listen: listen.map_err(|why| format!("`listen`: {why}"))?,
             trail: Trail::start(source.clone(), audit),
             copies_groups: self.groups.unwrap_or(true),
+            copies_settings: self.settings.unwrap_or(true),
             source,
             destination,
             pairs,

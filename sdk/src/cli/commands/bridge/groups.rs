@@ -1,6 +1,6 @@
 //! Carries the positions of native and Kafka groups to the destination. Scope: per pair.
 //! Invariants: a translated position is never past the copied records, nor past a copy of a record that the group has not
-//! finished. Dead letters and settings are only saved, until a promotion applies them.
+//! finished. Everything but the position is only saved, until a promotion applies it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -11,19 +11,20 @@ use felix_wire::control::{BackupGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, Kafk
 use felix_wire::id::Offset;
 use serde_json::Value;
 
-use super::checkpoint::{Checkpoint, origin};
 use super::link::{End, Link};
+use super::locate::{Located, Precision, locate};
 use super::monitor::Live;
 use super::side::{DESTINATION, SOURCE};
 use super::state::{State, Store};
 use super::{Outcome, each, step};
+use crate::cli::commands::stream::positions::jobs::{self, Room};
 use crate::cli::commands::stream::positions::{self, Captured};
 use crate::group::SeekTo;
 
 /// The least pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After this many guesses, a search bisects.
-const GUESSES_MAX: u32 = 4;
+/// Every round may rewrite the saved groups, so they are kept small.
+const ROUND_ROOM: Room = Room { entries: 2_000, ..Room::FULL };
 
 /// What was last carried over, so that only changes are sent.
 #[derive(Default)]
@@ -42,7 +43,7 @@ struct Position {
 }
 
 /// Destination offsets by source position.
-type Translations = BTreeMap<Position, u64>;
+type Translations = BTreeMap<Position, Located>;
 
 /// Keeps the destination's groups in step. A failure is a warning, and does not stop the records.
 pub async fn follow(link: &Link, store: &Store, live: &Live) -> Infallible {
@@ -62,9 +63,9 @@ pub async fn follow(link: &Link, store: &Store, live: &Live) -> Infallible {
 }
 
 /// Reads the source's groups. `before` is the previous result.
-pub async fn capture(source: &End, before: &Captured) -> Outcome<Captured> {
+pub async fn capture(source: &End, before: &Captured, room: Room) -> Outcome<Captured> {
     let End { cluster, stream, .. } = source;
-    let mut now = positions::capture_with(&cluster.client, stream, "the copy")
+    let mut now = positions::capture_with(&cluster.client, stream, "the copy", room)
         .await
         .map_err(|failure| failure.while_doing(SOURCE))?;
     let open = |own: &BackupGroup| cluster.client.group((&stream.namespace, &stream.stream), &own.group);
@@ -83,7 +84,7 @@ pub async fn capture(source: &End, before: &Captured) -> Outcome<Captured> {
     // A deleted group starts again at the oldest record. One that is only hidden from this token causes an error.
     for own in earlier.into_values() {
         let position = step(SOURCE, open(own)?.describe(own.shard)).await?.committed.map_or(0, Offset::get);
-        now.groups.push(BackupGroup { position, dead_letters: Vec::new(), settings: None, ..own.clone() });
+        now.groups.push(BackupGroup { position, ..position_only(own) });
     }
     for mut own in before.kafka_groups.iter().cloned() {
         if !now.kafka_groups.iter().any(|other| other.namespace == own.namespace && other.group == own.group)
@@ -110,7 +111,7 @@ impl Carried {
             Some(applied) => applied,
             None => store.load_groups(&link.source.id).await?,
         };
-        let mut captured = capture(&link.source, &before).await?;
+        let mut captured = capture(&link.source, &before, ROUND_ROOM).await?;
         if self.saved.as_ref() != Some(&captured) {
             // Groups are read by the stream's name, which may have been reused.
             let now = link.source.cluster.find(&link.pair.source).await?;
@@ -121,10 +122,7 @@ impl Carried {
             self.saved = Some(captured.clone());
         }
         before.clone_from(&captured);
-        captured
-            .groups
-            .iter_mut()
-            .for_each(|group| (group.dead_letters, group.settings) = (Vec::new(), None));
+        captured.groups.iter_mut().for_each(|group| *group = position_only(group));
         let state = live.state();
         let translated = translate(&link.destination, &state, captured, &mut self.offsets).await?;
         if translated != self.translated
@@ -140,6 +138,15 @@ impl Carried {
     }
 }
 
+fn position_only(saved: &BackupGroup) -> BackupGroup {
+    BackupGroup {
+        group: saved.group.clone(),
+        shard: saved.shard,
+        position: saved.position,
+        ..BackupGroup::default()
+    }
+}
+
 /// Replaces the source's offsets with the destination's. `known` keeps the results for the next call.
 async fn translate(
     destination: &End,
@@ -149,85 +156,59 @@ async fn translate(
 ) -> Outcome<Captured> {
     let shards = destination.stream.open_shards();
     captured.groups.retain(|group| group.shard < shards);
-    for BackupGroup { shard, dead_letters, .. } in &mut captured.groups {
-        dead_letters.retain(|offset| *offset < state.checkpoint(*shard).source);
-    }
     for group in &mut captured.kafka_groups {
         group.offsets.offsets.retain(|shard, offset| *shard < shards && *offset >= 0);
         group.offsets.incarnation = destination.stream.incarnation;
     }
     let mut wanted = BTreeSet::new();
     map_offsets(&mut captured, |position| {
-        wanted.extend((position.offset < state.checkpoint(position.shard).source).then_some(position));
-        position.offset
+        wanted.insert(position);
+        Located { offset: position.offset, precision: Precision::Exact }
     });
-    let found = each(&wanted, async |position @ &Position { shard, offset }| {
-        if let Some(known) = known.get(position) {
-            return Ok(*known);
-        }
-        let origin_at = async |at| {
-            let found = destination.first(shard, at).await?;
-            Ok(found.map(|found| Probe {
-                offset: found.stored.offset.0,
-                origin: origin(&found.record, &state.source_id),
-            }))
-        };
-        search(offset, destination.stats(shard, 0).await?.start.0, state.checkpoint(shard), origin_at).await
+    let found = each(&wanted, async |position: &Position| match known.get(position) {
+        Some(known) => Ok(*known),
+        None => locate(destination, state, position.shard, position.offset).await,
     })
     .await?;
     *known = wanted.into_iter().zip(found).collect();
-    map_offsets(&mut captured, |own| {
-        known.get(&own).copied().unwrap_or(state.checkpoint(own.shard).destination)
-    });
+    map_offsets(&mut captured, |position| known[&position]);
+    // The others change as more records are copied.
+    known.retain(|position, _| position.offset < state.checkpoint(position.shard).source);
     Ok(captured)
 }
 
-fn map_offsets(captured: &mut Captured, mut map: impl FnMut(Position) -> u64) {
-    for BackupGroup { shard, position, dead_letters, .. } in &mut captured.groups {
-        for offset in dead_letters.iter_mut().chain([position]) {
-            *offset = map(Position { shard: *shard, offset: *offset });
-        }
+fn map_offsets(captured: &mut Captured, mut map: impl FnMut(Position) -> Located) {
+    for group in &mut captured.groups {
+        let shard = group.shard;
+        map_group(group, |offset| map(Position { shard, offset }));
     }
     for (shard, offset) in captured.kafka_groups.iter_mut().flat_map(|group| &mut group.offsets.offsets) {
-        *offset = map(Position { shard: *shard, offset: offset.cast_unsigned() }).cast_signed();
+        *offset = map(Position { shard: *shard, offset: offset.cast_unsigned() }).offset.cast_signed();
     }
 }
 
-/// A destination record. It has no origin if it is not a copy from the current source.
-#[derive(Clone, Copy)]
-struct Probe {
-    offset: u64,
-    origin: Option<u64>,
-}
-
-/// Finds the first copy at or after the source offset `wanted`, or an earlier offset if foreign records are in the way.
-/// Offsets differ only by the few that changes of leader use, so a guess is usually right.
-async fn search(
-    wanted: u64,
-    start: u64,
-    end: Checkpoint,
-    first: impl AsyncFn(u64) -> Outcome<Option<Probe>>,
-) -> Outcome<u64> {
-    let (mut low, mut high, mut near) = (start, end.destination, end);
-    let mut guesses = 0;
-    while low < high {
-        guesses += 1;
-        let guess = near.destination.saturating_add(wanted).saturating_sub(near.source).clamp(low, high - 1);
-        let at = if guesses <= GUESSES_MAX { guess } else { low.midpoint(high) };
-        let Some(Probe { offset, origin: Some(origin) }) =
-            first(at).await?.filter(|probe| probe.offset < high)
-        else {
-            high = at;
-            continue;
-        };
-        match origin.cmp(&wanted) {
-            std::cmp::Ordering::Equal => return Ok(offset),
-            std::cmp::Ordering::Less => low = offset + 1,
-            std::cmp::Ordering::Greater => high = at,
+fn map_group(group: &mut BackupGroup, mut map: impl FnMut(u64) -> Located) {
+    let BackupGroup { position, dead_letters, settled, retries, .. } = group;
+    let mut translate = |offset: &mut u64| {
+        let located = map(*offset);
+        *offset = located.offset;
+        located.precision
+    };
+    translate(position);
+    settled.retain_mut(|range| {
+        translate(&mut range.end);
+        translate(&mut range.start) != Precision::Earlier
+    });
+    retries.retain_mut(|retry| translate(&mut retry.offset) == Precision::Exact);
+    dead_letters.retain_mut(|offset| {
+        let precision = translate(offset);
+        // Its copy may be anywhere from here on, so the group repeats all of that.
+        if precision == Precision::Earlier {
+            *position = (*position).min(*offset);
+            settled.retain(|range| range.end <= *offset);
         }
-        near = Checkpoint { source: origin, destination: offset };
-    }
-    Ok(low)
+        precision == Precision::Exact
+    });
 }
 
 /// Writes the groups that differ from `before`.
@@ -238,13 +219,13 @@ async fn apply(destination: &End, state: &State, now: &Captured, before: &Captur
         let (group, shard) =
             (cluster.client.group((&stream.namespace, &stream.stream), &saved.group)?, saved.shard);
         let start = destination.stats(shard, 0).await?.start.0;
-        let first = saved.dead_letters.first().map_or(saved.position, |first| saved.position.min(*first));
-        step(DESTINATION, group.seek(shard, SeekTo::Offset(Offset(first.max(start))))).await?;
-        if !saved.dead_letters.is_empty() {
-            positions::restore_group(&group, saved, start..state.checkpoint(shard).destination.max(start))
-                .await?;
+        let held = start..state.checkpoint(shard).destination.max(start);
+        step(DESTINATION, group.seek(shard, SeekTo::Offset(jobs::start(saved, &held)))).await?;
+        jobs::write(&group, saved, &held).await?;
+        if saved.settings.is_some() {
+            step(DESTINATION, group.request_details(shard, saved.settings, false)).await?;
         }
-        step(DESTINATION, group.inherit(shard, saved.settings.unwrap_or_default())).await
+        Ok(())
     })
     .await?;
     if now.kafka_groups == before.kafka_groups {
@@ -271,36 +252,25 @@ async fn apply(destination: &End, state: &State, now: &Captured, before: &Captur
 
 #[cfg(test)]
 mod tests {
-    use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
-
     use super::*;
 
-    #[tokio::test]
-    async fn a_translated_position_skips_no_copy_and_repeats_only_around_foreign_records() {
-        for seed in 0..300 {
-            let (mut random, mut end, mut log) =
-                (StdRng::seed_from_u64(seed), Checkpoint::default(), Vec::new());
-            let has_foreign = seed % 3 == 0;
-            for _ in 0..40 {
-                for offset in [&mut end.source, &mut end.destination] {
-                    *offset += if random.random_bool(0.2) { random.random_range(2..9) } else { 1 };
-                }
-                let origin = (!has_foreign || random.random_bool(0.8)).then_some(end.source - 1);
-                log.push(Probe { offset: end.destination - 1, origin });
-            }
-            let first = async |at| Ok(log.iter().copied().find(|own| own.offset >= at));
-            for wanted in 0..end.source {
-                let found = search(wanted, 0, end, first).await.unwrap();
-                assert!(found <= end.destination);
-                for copy in log.iter().filter(|own| own.origin >= Some(wanted) || !has_foreign) {
-                    assert_eq!(
-                        copy.offset >= found,
-                        copy.origin >= Some(wanted),
-                        "seed {seed}, offset {wanted}"
-                    );
-                }
-            }
-        }
+    #[test]
+    fn an_inexact_translation_settles_no_other_record() {
+        let translated = |inexact: u64, precision| {
+            let mut group = BackupGroup {
+                position: 5,
+                dead_letters: vec![3],
+                settled: vec![6..7, 8..9],
+                ..BackupGroup::default()
+            };
+            map_group(&mut group, |offset| Located {
+                offset: offset + 10,
+                precision: if offset == inexact { precision } else { Precision::Exact },
+            });
+            (group.position, group.dead_letters, Vec::from_iter(group.settled.into_iter().flatten()))
+        };
+        assert_eq!(translated(3, Precision::Next), (15, vec![], vec![16, 18]));
+        assert_eq!(translated(3, Precision::Earlier), (13, vec![], vec![]));
+        assert_eq!(translated(6, Precision::Earlier), (15, vec![13], vec![18]));
     }
 }

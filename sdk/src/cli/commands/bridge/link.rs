@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_wire::control::{Consistency, KeyRouting, RegionBridges, Stream, SystemInfo};
+use felix_wire::control::{Consistency, KeyRouting, RegionBridges, Stream, StreamView, SystemInfo};
 use felix_wire::id::Offset;
 
 use super::file::{Name, Pair};
+use super::settings::{Limits, Settings};
 use super::side::{Cluster, Side};
 use super::state::State;
-use super::{Bridge, Failure, Kind, Outcome, step, stopped, tombstones};
+use super::{Bridge, Failure, Kind, Outcome, step, stopped, tombstones, upkeep};
 use crate::log::{Log, LogRecord, PageLimits, RecordPage, ShardStats};
 use crate::record::Record;
 
@@ -58,6 +59,27 @@ impl End {
         let (info, stream) = tokio::try_join!(cluster.info(), cluster.find(name))?;
         let stream = stream.ok_or_else(|| absent(&cluster, name))?;
         End::new(cluster, &info, stream)
+    }
+
+    /// Its current settings. An older control plane reports neither the tier nor the brokers' defaults.
+    pub async fn settings(&self) -> Outcome<StreamView> {
+        let get = async |part| {
+            let route = ["namespaces", &self.stream.namespace, "streams", &self.stream.stream, part];
+            self.cluster.call(&route, |api, path| api.get::<StreamView>(path)).await
+        };
+        let view = match get("settings").await {
+            Err(failure) if failure.kind == Kind::NotFound => get("layout").await?,
+            view => view?,
+        };
+        match view.stream.incarnation == self.stream.incarnation {
+            true => Ok(view),
+            false => Err(Failure::other(format!("the {} stream was replaced", self.cluster.role))),
+        }
+    }
+
+    /// The limits that its brokers enforce now.
+    pub async fn limits(&self) -> Outcome<Limits> {
+        Ok(Settings::of_source(&self.settings().await?, None).limits)
     }
 
     /// Statistics whose count of records starts at `from`.
@@ -117,7 +139,7 @@ impl Link {
         }
         let stream = match found {
             Some(found) => found,
-            None if create => to.create(&pair.destination, Some(&source.stream)).await?,
+            None if create => upkeep::create(bridge, pair, &source, &regions(&info, None)).await?,
             None => return Err(absent(&to, &pair.destination)),
         };
         Ok(Link { pair: pair.clone(), source, destination: End::new(to, &info, stream)? })
@@ -144,6 +166,11 @@ impl Link {
             }
         }
         link.check_layout().map(|()| link)
+    }
+
+    /// The shards that both streams have.
+    pub fn shared_shards(&self) -> u32 {
+        self.source.stream.open_shards().min(self.destination.stream.open_shards())
     }
 
     /// Fails if the destination is the copy of some other stream.

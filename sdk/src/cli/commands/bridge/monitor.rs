@@ -59,7 +59,7 @@ struct Metric {
     value: fn(&Facts) -> f64,
 }
 
-const METRICS: [Metric; 6] = [
+const METRICS: [Metric; 8] = [
     Metric {
         name: "records",
         help: "Records copied.",
@@ -74,6 +74,12 @@ const METRICS: [Metric; 6] = [
     }),
     gauge("group_warnings", "Reasons why group positions are not copied.", |own| {
         own.state.warnings.len() as f64
+    }),
+    gauge("settings_warnings", "1 if the source's settings are not copied.", |facts| {
+        facts.state.settings_warning.is_some().into()
+    }),
+    gauge("lost_records", "Copied records that only the source still holds.", |facts| {
+        facts.state.lost_records as f64
     }),
 ];
 

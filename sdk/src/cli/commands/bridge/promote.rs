@@ -13,7 +13,10 @@ use super::link::{End, Link};
 use super::side::DESTINATION;
 use super::state::{Promotion, State, Store, never_copied};
 use super::tombstones::{CaughtUp, MAY_HAVE_MISSED};
-use super::{Bridge, Failure, Kind, Outcome, each, groups, now_ms, show_ms, status, step, stopped};
+use super::{
+    Bridge, Failure, Kind, Outcome, each, groups, losses, now_ms, show_ms, status, step, stopped, upkeep,
+};
+use crate::cli::commands::stream::positions::jobs::Room;
 use crate::cli::output::{Format, confirm, remark};
 
 const WAIT_POLL: Duration = Duration::from_millis(200);
@@ -24,10 +27,12 @@ struct Promoted {
     pair: Pair,
     /// Records that the source had when it was last seen, and the destination lacks.
     missing_records: u64,
+    /// Those of them that the destination has lost after they were copied.
+    lost_records: u64,
     /// If false, whatever was published after `source_seen_ms` may be missing too.
     source_reachable: bool,
     source_seen_ms: u64,
-    /// Where the missing records begin at the source, as `SHARD/OFFSET` for each of its shards.
+    /// Where the others begin at the source, as `SHARD/OFFSET` for each of its shards.
     missing_from: String,
     groups: usize,
     warnings: Vec<String>,
@@ -83,15 +88,21 @@ pub async fn promote(bridge: &Bridge, wait: Option<Duration>, format: Format) ->
 }
 
 async fn require_copied(bridge: &Bridge, pair: &Pair) -> Outcome {
-    let mut state =
-        Store::open(bridge, pair).await?.find().await?.ok_or_else(|| never_copied(&pair.destination))?;
+    let store = Store::open(bridge, pair).await?;
+    let mut state = store.find().await?.ok_or_else(|| never_copied(&pair.destination))?;
     if state.promotion.is_some() {
         return Ok(());
     }
     let link = Link::checked(bridge, pair, Some(&state), false).await?;
     state.find_checkpoints(&link).await?;
+    if bridge.copies_settings {
+        upkeep::require_limits(&link, &store).await?;
+    }
+    if let records @ 1.. = losses::count(&link, &state, None).await? {
+        return Err(stopped(losses::describe(records)));
+    }
     match state.measure(&link.source).await?.records {
-        0 if bridge.copies_groups => groups::capture(&link.source, &Default::default())
+        0 if bridge.copies_groups => groups::capture(&link.source, &Default::default(), Room::FULL)
             .await
             .map(drop)
             .map_err(|failure| failure.while_doing("cannot read the groups")),
@@ -126,50 +137,94 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         warnings.push(format!("the source was recreated, and {records} new records were not copied"));
     }
     let link = link.filter(|_| warnings.is_empty());
-    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none())
-        && stored.clone().check_tombstones(&link.source).await.is_err_and(|own| own.kind == Kind::Conflict)
-    {
-        warnings.push(MAY_HAVE_MISSED.to_owned());
+    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none()) {
+        if stored
+            .clone()
+            .check_tombstones(&link.source)
+            .await
+            .is_err_and(|failure| failure.kind == Kind::Conflict)
+        {
+            warnings.push(MAY_HAVE_MISSED.to_owned());
+        }
+        if bridge.copies_settings
+            && let Err(failure) = upkeep::update(link, &store).await
+        {
+            warnings.push(format!("the source's latest settings are not copied: {failure}"));
+        }
     }
     let (destination, mut state) = fence(bridge, pair, &store).await?;
-    let lag = match &link {
-        Some(link) => state.measure(&link.source).await.ok(),
-        None => None,
+    let link = match link {
+        Some(link) => compare(&link, &mut state).await.map(|()| link),
+        None => Err(Failure::new(Kind::Unreachable, "the source is gone")),
     };
-    let link = link.filter(|_| lag.is_some());
-    let behind = (0..)
-        .zip(&state.lag.source_ends)
-        .map(|(shard, end)| end.saturating_sub(state.checkpoint(shard).source));
-    let missing_records = lag.as_ref().map_or(behind.sum(), |lag| lag.records);
-    state.lag = lag.unwrap_or(state.lag);
+    let is_finished = state.promotion.as_ref().is_some_and(|promotion| promotion.finished);
+    if !is_finished {
+        if lossless && let Err(failure) = link {
+            return Err(failure.while_doing(
+                "the agents are fenced, but the streams are not compared (run the command again, or leave out --wait)",
+            ));
+        }
+        finish(bridge, link.as_ref().ok(), &destination, &store, &mut state, lossless).await?;
+    }
+    if bridge.copies_settings {
+        let doing = "promoted, but the source's settings are not applied (run the command again)";
+        match upkeep::hand_over(&destination, &store, &state)
+            .await
+            .map_err(|failure| failure.while_doing(doing))
+        {
+            // A failover must not depend on the permission to manage the stream.
+            Err(failure) if failure.kind == Kind::Conflict => warnings.push(failure.message),
+            differences => warnings.extend(differences?),
+        }
+    }
+    match Promoted::new(pair, state, link.is_ok(), warnings) {
+        Promoted { missing_records: records @ 1.., .. } if lossless => {
+            Err(stopped(format!("promoted, but {records} records of the source are missing")))
+        }
+        promoted => Ok(promoted),
+    }
+}
 
-    if state.promotion.as_ref().is_some_and(|promotion| !promotion.finished) {
-        finish(bridge, link.as_ref(), &destination, &store, &mut state).await?;
+/// Brings the lag and the count of lost records up to date.
+async fn compare(link: &Link, state: &mut State) -> Outcome {
+    state.lag = state.measure(&link.source).await?;
+    let lost_records = losses::count(link, state, None).await?;
+    // Gaps are counted only until the promotion has finished.
+    let is_finished = state.promotion.as_ref().is_some_and(|promotion| promotion.finished);
+    state.lost_records = if is_finished { state.lost_records.max(lost_records) } else { lost_records };
+    Ok(())
+}
+
+impl Promoted {
+    fn new(pair: &Pair, mut state: State, source_reachable: bool, mut warnings: Vec<String>) -> Promoted {
+        let behind = (0..)
+            .zip(&state.lag.source_ends)
+            .map(|(shard, end)| end.saturating_sub(state.missing_from(shard)));
+        let uncopied_records = if source_reachable { state.lag.records } else { behind.sum() };
+        // Shards that the source gained after the last copy have no checkpoint.
+        let shards = state.checkpoints.len().max(state.lag.source_ends.len());
+        let positions = (0..).take(shards).map(|shard| format!("{shard}/{}", state.missing_from(shard)));
+        let (missing_from, lost_records) = (Vec::from_iter(positions).join(","), state.lost_records);
+        if uncopied_records > 0 {
+            warnings.push(format!(
+                "the missing records begin at the source's positions {missing_from}; `felix bridge recover` publishes them"
+            ));
+        }
+        if lost_records > 0 {
+            warnings.push(losses::describe_promoted(lost_records));
+        }
+        warnings.append(&mut state.warnings);
+        Promoted {
+            pair: pair.clone(),
+            missing_records: uncopied_records + lost_records,
+            lost_records,
+            source_reachable,
+            source_seen_ms: state.lag.seen_ms,
+            missing_from,
+            groups: state.promotion.map_or(0, |promotion| promotion.groups),
+            warnings,
+        }
     }
-    if lossless && missing_records > 0 {
-        return Err(stopped(format!(
-            "promoted, but {missing_records} records of the source were not copied"
-        )));
-    }
-    // Shards that the source gained after the last copy have no checkpoint.
-    let shards = state.checkpoints.len().max(state.lag.source_ends.len());
-    let positions = (0..).take(shards).map(|shard| format!("{shard}/{}", state.checkpoint(shard).source));
-    let missing_from = Vec::from_iter(positions).join(",");
-    if missing_records > 0 {
-        warnings.push(format!("the missing records begin at the source's positions {missing_from}"));
-    }
-    warnings.append(&mut state.warnings);
-    let groups = state.promotion.map_or(0, |promotion| promotion.groups);
-    let (source_reachable, source_seen_ms) = (link.is_some(), state.lag.seen_ms);
-    Ok(Promoted {
-        pair: pair.clone(),
-        missing_records,
-        source_reachable,
-        source_seen_ms,
-        missing_from,
-        groups,
-        warnings,
-    })
 }
 
 /// Stores the promotion and fences the agents. Returns the destination, and the state with its final checkpoints.
@@ -185,25 +240,31 @@ async fn fence(bridge: &Bridge, pair: &Pair, store: &Store) -> Outcome<(End, Sta
         let claim = async |shard| Ok(step(DESTINATION, destination.log.claim(shard, new_writer())).await?.0);
         promotion.ends = each(0..destination.stream.open_shards(), claim).await?;
         state.scan_checkpoints(&destination).await?;
+        // The oldest records may be in a store that is down, which must not hold up a failover.
+        let oldest_copies = losses::oldest_copies(&destination, &state).await.unwrap_or_default();
+        state.promotion.get_or_insert_default().oldest_copies = oldest_copies;
         save(store, &mut state).await?;
     }
     Ok((destination, state))
 }
 
-/// Sets the groups, from the source if it responds.
+/// Sets the groups, from the source if it responds. With `lossless`, it must.
 async fn finish(
     bridge: &Bridge,
     link: Option<&Link>,
     destination: &End,
     store: &Store,
     state: &mut State,
+    lossless: bool,
 ) -> Outcome {
     let mut count = 0;
     if bridge.copies_groups {
+        let doing = "the agents are fenced, but the groups are not set (run the command again, or set `groups = false`)";
         let mut captured = store.load_groups(&state.source_id).await?;
         if let Some(link) = link {
-            match groups::capture(&link.source, &captured).await {
+            match groups::capture(&link.source, &captured, Room::FULL).await {
                 Ok(fresh) => (state.warnings, captured) = (fresh.warnings.clone(), fresh),
+                Err(failure) if lossless => return Err(failure.while_doing(doing)),
                 Err(failure) => {
                     state.warnings = vec![format!(
                         "cannot read the source's groups, so only positions that an agent has copied are set: {failure}"
@@ -211,7 +272,6 @@ async fn finish(
                 }
             }
         }
-        let doing = "the agents are fenced, but the groups are not set (run the command again, or set `groups = false`)";
         count = groups::hand_over(destination, state, captured)
             .await
             .map_err(|failure| failure.while_doing(doing))?;
@@ -302,7 +362,7 @@ async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed
     Ok(Resumed { pair: pair.clone(), accepted: Some(reason), skipped_records })
 }
 
-async fn save(store: &Store, state: &mut State) -> Outcome {
+pub async fn save(store: &Store, state: &mut State) -> Outcome {
     match store.save(state).await? {
         true => Ok(()),
         false => Err(stopped("the bridge's state changed meanwhile; run the command again")),
@@ -310,7 +370,7 @@ async fn save(store: &Store, state: &mut State) -> Outcome {
 }
 
 /// Joins the failures of all pairs into one.
-fn failures<T>(bridge: &Bridge, outcomes: Vec<Outcome<T>>) -> Outcome {
+pub fn failures<T>(bridge: &Bridge, outcomes: Vec<Outcome<T>>) -> Outcome {
     let failed = bridge
         .pairs
         .iter()

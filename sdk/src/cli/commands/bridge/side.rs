@@ -156,11 +156,11 @@ impl Cluster {
         }
     }
 
-    /// Creates a quorum stream that can hold a copy of `model`, or else has one shard.
-    pub async fn create(&self, name: &Name, model: Option<&Stream>) -> Outcome<Stream> {
-        let body = StreamCreate {
+    /// A quorum stream that can hold a copy of `model`, or else has one shard.
+    pub async fn new_stream(&self, name: &Name, model: Option<&Stream>) -> Outcome<StreamCreate> {
+        Ok(StreamCreate {
             stream: name.stream().to_owned(),
-            kind: StreamKind::Stream,
+            kind: model.map_or(StreamKind::Stream, |model| model.kind),
             shards: model.map_or(1, |model| model.growth.first().map_or(model.shards, |first| first.from)),
             replication_factor: self.info().await?.suggested_replication_factor.unwrap_or(1),
             retention: model.map_or(Retention::default(), Stream::active_retention),
@@ -175,7 +175,10 @@ impl Cluster {
             routing: model.map(super::link::routing),
             tier: None,
             growth: Vec::new(),
-        };
+        })
+    }
+
+    pub async fn create(&self, name: &Name, body: StreamCreate) -> Outcome<Stream> {
         let route = ["namespaces", name.namespace(), "streams"];
         let created = self.call(&route, move |api, path| api.post(path, &body)).await;
         created
@@ -188,7 +191,13 @@ impl Cluster {
         let grown = self.call(&route, move |api, path| {
             api.patch::<Value>(path, &serde_json::json!({ "shards": shards }))
         });
-        grown.await.map(drop).map_err(|failure| cannot(&format!("grow `{name}` to {shards} shards"), failure))
+        match grown.await {
+            // A new copy cannot grow until a broker has created its history.
+            Err(failure) if failure.message.contains("retry when") => Err(Failure::other(failure.message)),
+            grown => grown
+                .map(drop)
+                .map_err(|failure| cannot(&format!("grow `{name}` to {shards} shards"), failure)),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! What a bridge keeps at the destination, where it survives the source: one JSON document per pair in a quorum cache.
-//! Invariants: every change is conditional on the version that was read, so no agent can undo a promotion.
+//! What a bridge keeps at the destination, where it survives the source: JSON documents in a quorum cache.
+//! Invariants: every change of a [`State`] is conditional on the version that was read, so no agent can undo a promotion.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use super::audit::Anchor;
 use super::checkpoint::Checkpoint;
 use super::file::{Name, Pair};
 use super::link::Link;
+use super::settings::Saved;
 use super::side::{Cluster, DESTINATION, cannot};
 use super::tombstones::CaughtUp;
 use super::{Bridge, Failure, Kind, Outcome, each, now_ms, step, stopped};
@@ -42,7 +43,18 @@ pub struct State {
     pub anchor: Option<Anchor>,
     pub problem: Option<Problem>,
     pub warnings: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settings_warning: Option<String>,
+    /// Copied records that only the source held when it was last seen.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lost_records: u64,
     pub promotion: Option<Promotion>,
+    /// By shard, the source offset up to which `felix bridge recover` has published the missing records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recovered: Vec<u64>,
+    /// By shard, where the destination ended before the page that this command has in flight.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recovering_from: Vec<u64>,
     /// The version of the cache entry; `None` until it is stored.
     #[serde(skip)]
     pub version: Option<u64>,
@@ -71,6 +83,9 @@ pub struct Promotion {
     pub at_ms: u64,
     /// Where the applications' own records begin in each shard. Empty until the agents are fenced.
     pub ends: Vec<u64>,
+    /// By shard, the source offset below which the destination had removed its copies by then.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub oldest_copies: Vec<u64>,
     /// The groups are set, and belong to the consumers from now on.
     pub finished: bool,
     pub groups: usize,
@@ -107,6 +122,11 @@ impl State {
         self.checkpoints.get(shard as usize).copied().unwrap_or_default()
     }
 
+    /// The source offset from which no record has reached the destination.
+    pub fn missing_from(&self, shard: u32) -> u64 {
+        self.recovered.get(shard as usize).copied().unwrap_or(self.checkpoint(shard).source)
+    }
+
     pub fn set_checkpoint(&mut self, shard: u32, checkpoint: Checkpoint) {
         self.checkpoints.resize(self.checkpoints.len().max(shard as usize + 1), Checkpoint::default());
         self.checkpoints[shard as usize] = checkpoint;
@@ -127,7 +147,11 @@ impl From<&Failure> for Problem {
 
 impl Store {
     pub async fn open(bridge: &Bridge, pair: &Pair) -> Outcome<Store> {
-        let (cluster, name) = (bridge.destination.open().await?, pair.destination.clone());
+        Store::at(bridge.destination.open().await?, pair.destination.clone())
+    }
+
+    /// The entries of the pair whose destination is `name`.
+    pub fn at(cluster: Arc<Cluster>, name: Name) -> Outcome<Store> {
         Ok(Store { cache: cluster.client.cache((name.namespace(), CACHE))?, cluster, name })
     }
 
@@ -211,9 +235,23 @@ impl Store {
         step(DESTINATION, self.cache.put(&self.key("groups"), saved.to_string(), None)).await
     }
 
-    async fn exists(&self) -> Outcome<bool> {
-        step(DESTINATION, self.cluster.client.knows((self.name.namespace(), CACHE).into(), ShardKind::Cache))
-            .await
+    pub async fn load_settings(&self, destination_id: &str) -> Outcome<Option<Saved>> {
+        let key = self.key("settings");
+        let entry = step(self.cluster.role, self.cache.get(&key)).await?;
+        let saved: Option<Saved> = entry.map(|entry| decode(&key, &entry.value)).transpose()?;
+        Ok(saved.filter(|saved| saved.destination_id == destination_id))
+    }
+
+    pub async fn save_settings(&self, saved: &Saved) -> Outcome {
+        step(DESTINATION, self.cache.put(&self.key("settings"), json!(saved).to_string(), None)).await
+    }
+
+    pub async fn exists(&self) -> Outcome<bool> {
+        step(
+            self.cluster.role,
+            self.cluster.client.knows((self.name.namespace(), CACHE).into(), ShardKind::Cache),
+        )
+        .await
     }
 
     fn key(&self, part: &str) -> String {
@@ -232,6 +270,10 @@ pub fn never_copied(destination: &Name) -> Failure {
         Kind::NotFound,
         format!("no agent has copied to `{destination}` yet; see `felix bridge status`"),
     )
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Outcome<T> {
@@ -259,6 +301,7 @@ mod tests {
     fn the_golden_state_and_trail_are_read_whole_and_keep_their_hashes() {
         let state: State = read(&golden("state.json"));
         assert_eq!(read::<SavedGroups>(&golden("groups.json")).captured.groups[0].position, 1);
+        assert_eq!(read::<Saved>(&golden("settings.json")).limits().age_seconds, 365 * 86_400);
         let entries: Vec<Entry> = golden("audit.jsonl").lines().map(read).collect();
         for (line, next) in golden("audit.jsonl").lines().zip(&entries[1..]) {
             assert_eq!(sha256(line.as_bytes()), next.previous);

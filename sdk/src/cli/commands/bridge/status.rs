@@ -8,7 +8,8 @@ use super::file::Pair;
 use super::link::{End, Link};
 use super::monitor::Phase;
 use super::state::{Problem, State, Store};
-use super::{Bridge, Failure, Kind, Outcome, each, now_ms, show_ms};
+use super::upkeep::Plan;
+use super::{Bridge, Failure, Kind, Outcome, each, losses, now_ms, show_ms};
 use crate::cli::output::{Format, remark};
 
 #[derive(Serialize)]
@@ -20,6 +21,8 @@ struct Status {
     /// `None` if it cannot be measured now.
     lag_records: Option<u64>,
     lag_seconds: Option<f64>,
+    /// Copied records that only the source still holds; `None` if they cannot be counted now.
+    lost_records: Option<u64>,
     agent: Option<String>,
     warnings: Vec<String>,
 }
@@ -43,7 +46,10 @@ pub async fn run(bridge: &Bridge, format: Format) -> Outcome {
     for own in all.iter().filter(|_| format == Format::Table) {
         own.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", own.pair)));
     }
-    Ok(())
+    match all.iter().filter_map(|status| status.lost_records).sum() {
+        0 => Ok(()),
+        records => Err(Failure::other(losses::describe(records))),
+    }
 }
 
 async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
@@ -71,18 +77,22 @@ async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
         .clone()
         .filter(|_| now_ms().saturating_sub(state.updated_ms) < silence.as_millis() as u64);
     let failure = check(bridge, pair, stored.as_ref(), &mut state).await.err();
-    let mut lag = None;
+    let (mut lag, mut link) = (None, None);
     if failure.as_ref().is_none_or(|failure| failure.kind != Kind::Unreachable)
         && let Ok(source) = End::open(&bridge.source, &pair.source).await
-        && (stored.is_none()
-            || source.id == state.source_id
-                && End::open(&bridge.destination, &pair.destination)
-                    .await
-                    .is_ok_and(|own| own.id == state.destination_id))
     {
-        lag = state.measure(&source).await.ok();
+        let destination = End::open(&bridge.destination, &pair.destination).await.ok();
+        let copy = destination.filter(|copy| source.id == state.source_id && copy.id == state.destination_id);
+        if stored.is_none() || copy.is_some() {
+            lag = state.measure(&source).await.ok();
+        }
+        link = copy.filter(|_| stored.is_some()).map(|destination| Link {
+            pair: pair.clone(),
+            source,
+            destination,
+        });
     }
-    let problem = failure.as_ref().map(Problem::from).or(state.problem.filter(|_| agent.is_some()));
+    let problem = failure.as_ref().map(Problem::from).or(state.problem.clone().filter(|_| agent.is_some()));
     let mut status = Status::new(pair, problem.as_ref());
     if agent.is_none() && problem.is_none_or(|problem| !problem.stopped) {
         status.state = "inactive".to_owned();
@@ -94,8 +104,12 @@ async fn status(bridge: &Bridge, pair: &Pair) -> Outcome<Status> {
             None => "no agent has started to copy; if one is running, see its log".to_owned(),
         });
     }
-    let (lag_records, lag_seconds) = lag.map(|lag| (lag.records, lag.seconds())).unzip();
-    Ok(Status { lag_records, lag_seconds, agent, warnings: state.warnings, ..status })
+    (status.lag_records, status.lag_seconds) = lag.map(|lag| (lag.records, lag.seconds())).unzip();
+    (status.agent, status.warnings) = (agent, state.warnings.clone());
+    if let Some(link) = link {
+        status.compare(bridge, &link, &store, &state).await;
+    }
+    Ok(status)
 }
 
 /// Fails as an agent would, and brings the checkpoints in `state` up to date.
@@ -116,6 +130,30 @@ pub async fn check(bridge: &Bridge, pair: &Pair, stored: Option<&State>, state: 
 }
 
 impl Status {
+    /// Compares the records and settings that the two streams have now.
+    async fn compare(&mut self, bridge: &Bridge, link: &Link, store: &Store, state: &State) {
+        match losses::count(link, state, None).await {
+            Ok(records) => self.lost_records = Some(records),
+            Err(failure) => self.warnings.push(format!("cannot compare the streams: {failure}")),
+        }
+        if let Some(records @ 1..) = self.lost_records
+            && self.reason.is_none()
+        {
+            (self.state, self.reason) = ("incomplete".to_owned(), Some(losses::describe(records)));
+        }
+        if let Some(warning) = state.settings_warning.clone().filter(|_| self.agent.is_some()) {
+            self.warnings.push(warning);
+        } else if bridge.copies_settings {
+            match Plan::read(link, store).await {
+                Ok(plan) if plan.changes_copy() => {
+                    self.warnings.push("the destination lacks the source's current settings".to_owned())
+                }
+                Ok(_) => {}
+                Err(failure) => self.warnings.push(format!("cannot compare the settings: {failure}")),
+            }
+        }
+    }
+
     fn new(pair: &Pair, problem: Option<&Problem>) -> Status {
         Status {
             pair: pair.clone(),
@@ -123,6 +161,7 @@ impl Status {
             reason: problem.map(|problem| problem.reason.clone()),
             lag_records: None,
             lag_seconds: None,
+            lost_records: None,
             agent: None,
             warnings: Vec::new(),
         }

@@ -1,19 +1,21 @@
 //! `felix bridge verify`. Scope: per command; it reads the trail and each destination once.
 //! Invariants: it passes only if the hash chain is whole up to the anchor at the destination, every destination record
-//! matches an intent, those intents follow each other in the source, and every intent with a result has arrived.
+//! matches an intent, those intents follow each other in the source, every intent with a result has arrived, and the
+//! destination has lost no record that the source still holds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
 use felix_wire::client::RecordsBuilder;
+use felix_wire::id::Offset;
 use serde::Serialize;
 
 use super::audit::{Entry, Event, Intent, sha256};
 use super::file::Pair;
-use super::link::{End, Found};
-use super::side::SOURCE;
+use super::link::{End, Found, Link};
+use super::side::{DESTINATION, SOURCE};
 use super::state::{State, Store, never_copied};
-use super::{Bridge, Failure, Kind, Outcome, each, step};
+use super::{Bridge, Failure, Kind, Outcome, each, losses, step};
 use crate::cli::output::{Format, remark};
 
 /// The most problems that are listed for a pair, and for the trail.
@@ -30,6 +32,8 @@ struct Report {
     expired_transfers: u64,
     /// Intents whose records did not arrive. They may still have crossed the network.
     abandoned_transfers: u64,
+    /// Copied records that only the source still holds.
+    lost_records: u64,
     /// What operators have accepted with `felix bridge resume`.
     accepted: Vec<String>,
     problems: Vec<String>,
@@ -82,6 +86,7 @@ pub async fn run(bridge: &Bridge, since: Option<SystemTime>, format: Format) -> 
     }
     for verifier in &mut verifiers {
         verifier.begin(&trail).await?;
+        verifier.compare(bridge, since).await?;
     }
     let mut previous = (next == 0).then(String::new);
     while next < stats.tail.0 {
@@ -131,7 +136,7 @@ fn show(reports: &[Report], format: Format) -> Outcome {
     }
     match reports.iter().all(|report| report.passed) {
         true => Ok(()),
-        false => Err(Failure::other("the destination does not match the audit trail")),
+        false => Err(Failure::other("the destination does not match the audit trail or the source")),
     }
 }
 
@@ -188,6 +193,24 @@ impl Verifier {
         Ok(())
     }
 
+    /// Counts the lost records, unless one of the streams is gone.
+    async fn compare(&mut self, bridge: &Bridge, since: Option<SystemTime>) -> Outcome {
+        let source = match End::open(&bridge.source, &self.report.pair.source).await {
+            Err(failure) if failure.kind == Kind::NotFound => return Ok(()),
+            source => source?,
+        };
+        if source.id == self.state.source_id && self.destination.id == self.state.destination_id {
+            let link = Link { pair: self.report.pair.clone(), source, destination: self.destination.clone() };
+            self.report.lost_records = losses::count(&link, &self.state, since).await?;
+        }
+        match self.report.lost_records {
+            0 => {}
+            records if self.state.promotion.is_some() => self.fail(losses::describe_promoted(records)),
+            records => self.fail(losses::describe(records)),
+        }
+        Ok(())
+    }
+
     /// With `partial`, the trail is read from the middle.
     async fn take(&mut self, event: Event, partial: bool) -> Outcome {
         match event {
@@ -225,7 +248,15 @@ impl Verifier {
     async fn check(&mut self, intent: &Intent) -> Outcome {
         let Intent { shard: index, from, end, .. } = *intent;
         let shard = &mut self.shards[index as usize];
-        if from.destination < shard.start {
+        let may_be_compacted =
+            self.state.promotion.is_some() && self.destination.stream.cleanup.policy.compacts();
+        let offsets = Offset(from.destination)..Offset(end.destination);
+        if from.destination < shard.start
+            || may_be_compacted
+                && end.destination <= shard.required_end
+                && step(DESTINATION, self.destination.log.count(index, offsets)).await?
+                    < intent.records.into()
+        {
             self.report.expired_transfers += 1;
             (shard.covered, shard.source_next) = (shard.covered.max(end.destination), None);
             return Ok(());

@@ -1,20 +1,22 @@
 //! The positions, settings and dead letters of native and Kafka groups in a stream's backup or bridged copy.
 //! Invariants: a restore sets only positions that do not exist or that it left unfinished, and none past the restored records.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod jobs;
+
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use felix_wire::client::ShardKind;
 use felix_wire::control::{
     Backup, BackupGroup, BackupKafkaGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets,
-    KafkaStreamOffsets, Stream,
+    KafkaStreamOffsets, RestoreGap, Stream,
 };
-use felix_wire::id::Offset;
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use self::jobs::Room;
 use super::{SHARDS_AT_ONCE, each_shard};
 use crate::cache::keys::CacheKey;
 use crate::cache::{Cache, Condition};
@@ -26,16 +28,11 @@ use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::cli::settings::Settings;
 use crate::client::Client;
-use crate::group::{Group, GroupInfo, Poll, SeekTo};
+use crate::group::{Group, GroupInfo, SeekTo};
 use crate::request::RequestError;
 
 /// As long as brokers keep an unused Kafka group.
 const KAFKA_GROUP_TTL: Duration = Duration::from_secs(7 * 86_400);
-/// Keeps a backup's descriptor within the control plane's limit.
-const DEAD_LETTERS_MAX: usize = 200_000;
-/// The most that a broker lists for one group and shard.
-const LISTED_MAX: usize = 65_536;
-const POLL_RECORDS_MAX: usize = 256;
 /// Attempts to change a Kafka group whose members commit at the same time.
 const PUT_ATTEMPTS_MAX: u32 = 20;
 
@@ -59,43 +56,33 @@ pub struct Restored {
 
 /// Reads the positions of the stream's groups.
 pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
-    with_client(settings, async |client| capture_with(client, stream, "the backup").await)
+    with_client(settings, async |client| capture_with(client, stream, "the backup", Room::FULL).await)
 }
 
 /// Like [`capture`]. Its warnings say what `purpose` lacks.
-pub async fn capture_with(client: &Client, stream: &Stream, purpose: &str) -> Outcome<Captured> {
+pub async fn capture_with(
+    client: &Client,
+    stream: &Stream,
+    purpose: &str,
+    mut room: Room,
+) -> Outcome<Captured> {
     let (mut captured, name) = (Captured::default(), format!("{}/{}", stream.namespace, stream.stream));
     let mut listing = client.groups(name.as_str())?;
-    let (mut room, mut left_out) = (DEAD_LETTERS_MAX, 0);
     while let Some(group) = listing.next().await? {
         let handle = client.group(name.as_str(), &group.name)?;
         let settings = Some(handle.details(0).await?.settings).filter(|settings| !settings.is_default());
         let has_state =
             |info: &&GroupInfo| info.committed.is_some() || info.dead_letters > 0 || settings.is_some();
         for info in group.shards.iter().filter(has_state) {
-            let mut dead_letters = Vec::new();
-            if info.dead_letters > 0 {
-                let listed = handle.dead_letters(info.shard).await?;
-                dead_letters.extend(listed.iter().map(|offset| offset.get()).take(room));
-                room -= dead_letters.len();
-                // One that was redriven meanwhile is not missing.
-                if room == 0 || listed.len() >= LISTED_MAX {
-                    left_out += info.dead_letters.saturating_sub(dead_letters.len() as u64);
-                }
-            }
-            let (group, mut position) = (group.name.clone(), info.committed.map_or(0, Offset::get));
-            // A redriven record lies before the position, and is not finished.
-            if info.owed + info.in_flight > 0
-                && let Some(Offset(first)) = handle.details(info.shard).await?.first_dead_holder
-                && !dead_letters.contains(&first)
-            {
-                position = position.min(first);
-            }
-            captured.groups.push(BackupGroup { group, shard: info.shard, position, dead_letters, settings });
+            let saved = jobs::read(&handle, info, &mut room).await?;
+            captured.groups.push(BackupGroup { group: group.name.clone(), settings, ..saved });
         }
     }
-    if left_out > 0 {
-        captured.warnings.push(format!("{purpose} lacks {left_out} dead letters; redrive or discard some"));
+    if room.left_out > 0 {
+        captured.warnings.push(format!(
+            "{purpose} lacks room for {} dead letters, and has them as unfinished jobs; redrive or discard some",
+            room.left_out
+        ));
     }
     match kafka_offsets(client, &name).await {
         Ok(found) => captured.kafka_groups = found,
@@ -204,13 +191,15 @@ async fn restore_native(
             groups.insert(group, client.group(stream.stream.as_str(), group)?);
         }
     }
+    let source = stream.tier.as_ref().and_then(|tier| tier.restore.as_ref());
+    let gaps = source.map_or(&[][..], |source| &source.gaps);
     let seeks = backup.groups.iter().filter_map(|saved| {
         let (stats, end) = stats.get(saved.shard as usize).zip(ends.get(saved.shard as usize))?;
         let held = stats.start.get()..stats.tail.get().min(*end).max(stats.start.get());
         let group = &groups[&saved.group];
         Some(async move {
             // The settings come last, because key order would hold back the records that become dead letters.
-            let restored = restore_group(group, saved, held).await?;
+            let restored = restore_group(group, saved.clone(), held, gaps).await?;
             group.inherit(saved.shard, saved.settings.unwrap_or_default()).await?;
             Outcome::Ok(restored)
         })
@@ -232,40 +221,25 @@ async fn restore_native(
     Ok(())
 }
 
-/// Restores a group on one shard, which has the records in `held`. Only a claimed record can become a dead letter, so
-/// the group visits each run of them first.
-pub async fn restore_group(group: &Group, saved: &BackupGroup, held: Range<u64>) -> Outcome<Restored> {
-    let seek =
-        async |offset, if_new| group.seek_to(saved.shard, SeekTo::Offset(Offset(offset)), if_new).await;
-    let position = saved.position.clamp(held.start, held.end);
-    let mut missing =
-        BTreeSet::from_iter(saved.dead_letters.iter().copied().filter(|offset| held.contains(offset)));
-    let found = seek(missing.first().map_or(position, |first| position.min(*first)), true).await?;
+/// Restores a group on one shard, which has the records in `held` apart from the `gaps`.
+async fn restore_group(
+    group: &Group,
+    mut saved: BackupGroup,
+    held: Range<u64>,
+    gaps: &[RestoreGap],
+) -> Outcome<Restored> {
+    let (shard, saved_dead_letters) = (saved.shard, saved.dead_letters.len());
+    let is_in_gap =
+        |offset: &u64| gaps.iter().any(|gap| gap.shard == shard && (gap.start..gap.end).contains(offset));
+    saved.dead_letters.retain(|offset| held.contains(offset) && !is_in_gap(offset));
+    let found = group.seek_to(shard, SeekTo::Offset(jobs::start(&saved, &held)), true).await?;
     // A position past every dead letter is a consumer's, or that of a finished restore.
-    let Some(last) = missing.last().filter(|last| found.offset.get() <= **last + 1).copied() else {
-        let lost_dead_letters = if found.moved { saved.dead_letters.len() } else { 0 };
-        let (set, kept) = (found.moved.into(), (!found.moved).into());
-        return Ok(Restored { set, kept, lost_dead_letters, ..Restored::default() });
-    };
-    let mut dead_letters = missing.len();
-    group.dead_letters(saved.shard).await?.iter().for_each(|offset| _ = missing.remove(&offset.get()));
-    while let Some(first) = missing.pop_first() {
-        let run = (first + 1..=last)
-            .take_while(|offset| missing.contains(offset))
-            .take(POLL_RECORDS_MAX - 1)
-            .count()
-            + 1;
-        seek(first, false).await?;
-        let poll = Poll { max_records: run as u32, ..Poll::default() };
-        let polled = Vec::from_iter(group.poll(saved.shard, poll).await?.iter().map(|own| own.claim.offset));
-        // The restore has left out a damaged record.
-        dead_letters -= usize::from(!polled.contains(&Offset(first)));
-        let wanted =
-            polled.into_iter().filter(|offset| offset.get() == first || missing.remove(&offset.get()));
-        futures::future::try_join_all(wanted.map(|offset| group.dead_letter(saved.shard, offset))).await?;
+    if !found.moved && saved.dead_letters.last().is_none_or(|last| found.offset.get() > last + 1) {
+        return Ok(Restored { kept: 1, ..Restored::default() });
     }
-    seek(position, false).await?;
-    Ok(Restored { set: 1, kept: 0, dead_letters, lost_dead_letters: saved.dead_letters.len() - dead_letters })
+    jobs::write(group, &saved, &held).await?;
+    let dead_letters = saved.dead_letters.len();
+    Ok(Restored { set: 1, kept: 0, dead_letters, lost_dead_letters: saved_dead_letters - dead_letters })
 }
 
 /// Changes the offsets in `stream` of the group at `key`. Like `change`, it returns how many it has set.

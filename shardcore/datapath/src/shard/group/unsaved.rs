@@ -57,6 +57,7 @@ impl GroupShard {
             | GroupWhat::Describe
             | GroupWhat::Status
             | GroupWhat::Details
+            | GroupWhat::Export { .. }
             | GroupWhat::Report(_)
             | GroupWhat::Release(_)
             | GroupWhat::List(_) => false,
@@ -68,6 +69,7 @@ impl GroupShard {
             | GroupWhat::Redrive { .. }
             | GroupWhat::Seek { .. }
             | GroupWhat::Configure { .. }
+            | GroupWhat::Import(_)
             | GroupWhat::Delete => true,
         };
         (writes && self.has_no_space(cx))

@@ -347,6 +347,7 @@ impl Group {
             blocking_keys: self.backlog.keys.most_blocking(),
             stalled: self.backlog.stalled,
             lacks_keys: self.lacks_keys(),
+            progress: None,
         }
     }
 }

@@ -5,6 +5,7 @@ use ClaimOutcome::{DeadLettered, Held, Lost, Settled, Suspect};
 use felix_wire::client::directive::DELIVER_AT_HEADER;
 use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate};
 use felix_wire::client::group::details::{BlockingKey, GroupOptions};
+use felix_wire::client::group::progress::{ENTRIES_MAX, GroupRetry, Progress};
 use felix_wire::client::{Entry, Headers};
 
 use super::*;
@@ -69,6 +70,14 @@ impl Shard {
         response.outcomes
     }
 
+    fn export(&self, from: u64) -> Progress {
+        self.core.export("g", from).unwrap().progress.unwrap()
+    }
+
+    fn import(&mut self, progress: Progress) -> Result<(), GroupRefused> {
+        self.core.import("g", &progress, self.now, &mut self.out).map(|_| self.append())
+    }
+
     fn bury(&mut self, at: u64) {
         self.core.dead_letter("g", Offset(at), self.now, &mut self.out).unwrap();
         self.append();
@@ -88,6 +97,46 @@ fn nack_delays_survive_a_restart_and_are_not_claims() {
     assert_eq!(shard.poll(9), []);
     shard.pass(MS);
     assert_eq!(shard.poll(9), [(0, 2), (1, 2), (2, 2)]);
+}
+
+#[test]
+fn an_imported_group_owes_exactly_what_the_original_owes() {
+    let [mut original, mut copy] = [(); 2].map(|()| Shard::ordered("abcdefgb", true));
+    original.take();
+    [0, 2, 4, 6].into_iter().for_each(|at| original.ack(at).unwrap());
+    [1, 3].into_iter().for_each(|at| original.bury(at));
+    original.core.redrive("g", Offset(3), original.now, &mut original.out).unwrap();
+    original.nack(5, 1, HOUR).unwrap();
+    copy.import(original.export(0)).unwrap();
+    let mut copy = copy.restarted();
+    assert_eq!(copy.export(0), original.export(0));
+    assert_eq!(copy.poll(9), [(3, 1)]);
+    copy.ack(3).unwrap();
+    copy.pass(HOUR + MS);
+    assert_eq!(copy.poll(9), [(5, 2)]);
+}
+
+#[test]
+fn imports_are_bounded_and_exports_are_paged() {
+    let mut shard = Shard::new(200_000, GroupSettings::default());
+    let scattered = Vec::from_iter((0..=DEAD_RANGES_MAX as u64).map(|n| 2 * n + 1..2 * n + 2));
+    let dead = |ranges: &[std::ops::Range<u64>]| Progress { dead: ranges.to_vec(), ..Progress::default() };
+    assert!(matches!(shard.import(dead(&scattered)), Err(GroupRefused::Setting(_))));
+    let (fitting, excess) = scattered.split_at(DEAD_RANGES_MAX);
+    fitting.chunks(ENTRIES_MAX).for_each(|chunk| shard.import(dead(chunk)).unwrap());
+    assert_eq!(shard.import(dead(excess)), Err(GroupRefused::TooManyDeadLetters));
+    let retry = |offset| GroupRetry { offset, attempts: u32::MAX, due_ms: Some(u64::MAX) };
+    let (acked, retries) = (vec![5..9, 1..u64::MAX], vec![retry(0), retry(u64::MAX)]);
+    shard.import(Progress { acked, retries, ..Progress::default() }).unwrap();
+    let mut shard = shard.restarted();
+    let pages =
+        Vec::from_iter(std::iter::successors(Some(shard.export(0)), |page| Some(shard.export(page.next?))));
+    assert!(pages.iter().flat_map(|page| &page.dead).eq(fitting));
+    assert_eq!(pages[15].acked.last().unwrap().end, 200_000);
+    assert_eq!(pages[0].retries, [GroupRetry { due_ms: Some(12 * 3_600_000), ..retry(0) }]);
+    assert_eq!((pages[15].retries.len(), shard.export(u64::MAX)), (0, Progress::default()));
+    shard.core.set_full(true);
+    assert_eq!(shard.import(Progress::default()), Err(GroupRefused::NoRoomForGroups));
 }
 
 #[test]

@@ -1,0 +1,209 @@
+"""A bridged or restored stream keeps its source's records, settings and unfinished jobs."""
+
+import json
+
+import pytest
+from confluent_kafka import TopicPartition
+
+import jobs
+from bridged import WAIT_S, Bridge, Region
+from kafka_dev import take
+from test_bridge import SMALL, lines
+from waiting import until
+
+FLAGS, DAY_S = [*SMALL, "--retention-check-ms=100"], 86_400
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    with Region(tmp_path_factory.mktemp("plain"), "eu", *FLAGS, f"--retention-seconds={7 * DAY_S}") as region:
+        yield region
+
+
+@pytest.fixture(scope="module")
+def tiered(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("tiered")
+    with Region(directory, "eu", *FLAGS, f"--offload-dir={directory / 'store'}") as region:
+        until("the store is known", lambda: region.json("store", "ls"))
+        region.store = directory / "store"
+        yield region
+
+
+def copy(bridge):
+    with bridge.agent():
+        bridge.until_copied()
+    return bridge
+
+
+def fill(region, stream, count):
+    """Publishes small records, whose origin headers double their size."""
+    for first in range(0, count, 5_000):
+        region.run("pub", stream, stdin=lines(f"{number:040}" for number in range(first, first + 5_000)))
+
+
+def retention(region, stream):
+    shown = region.json("stream", "show", stream)
+    return shown["tier"]["retention"] if "tier" in shown else shown["effective_retention"]
+
+
+def test_a_size_limit_removes_from_the_copy_only_what_the_source_has_removed(plain):
+    plain.run("stream", "create", "sized", "--durable", "--retention-bytes=2MB")
+    bridge = Bridge(plain, plain, [["sized", "sized-copy"]])
+    with bridge.agent():
+        for _ in range(3):
+            fill(plain, "sized", 25_000)
+            bridge.until_copied()
+        until("both hold the same", lambda: len(plain.replay("sized-copy")) == len(plain.replay("sized")) < 75_000)
+    (promoted,) = bridge.migrate()
+    assert "--retention-bytes 2MB" in promoted["warnings"][0]
+    held = plain.json("stream", "stats", "sized-copy")["total"]["bytes"]
+    assert held <= retention(plain, "sized-copy")["max_size_bytes"] < 2 * held
+    plain.run("stream", "purge", "sized-copy", "--yes")
+    assert bridge("verify")[0]["passed"], "what is removed after the promotion is no loss"
+
+
+def test_later_changes_follow_and_a_promotion_needs_no_source_to_apply_them(plain, tiered):
+    stream = plain.stream()
+    bridge = Bridge(plain, tiered, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        assert retention(tiered, stream)["max_age_seconds"] == 7 * DAY_S
+        for age in 30 * DAY_S, DAY_S:
+            plain.run("stream", "set", stream, f"--retention-age={age}s", "--retention-bytes=1GB", "--dedup-window=1h")
+            until("the age follows", lambda age=age: retention(tiered, stream)["max_age_seconds"] == age)
+    plain.run("stream", "set", stream, "--retention-age=2d")
+    assert "current settings" in bridge("status")[0]["warnings"][0]
+    assert Bridge(plain, tiered, [stream], source={"context": "gone"})("promote")[0]["warnings"] == []
+    assert retention(tiered, stream) == {"max_age_seconds": DAY_S, "max_size_bytes": 10**9}
+    assert tiered.json("stream", "show", stream)["dedup_window_seconds"] == 3_600
+    tiered.run("stream", "set", stream, "--tier-retention-age=1h")
+    bridge("promote")
+    assert retention(tiered, stream)["max_age_seconds"] == 3_600
+
+
+@pytest.mark.slow
+def test_a_copy_without_saved_settings_is_raised_with_permission_and_never_lowered(plain):
+    pairs = [["raised", "raised-copy"], ["archived", "archive"]]
+    for stream, _ in pairs:
+        plain.run("stream", "create", stream, "--durable", "--retention-age=1h", "--retention-bytes=1GB")
+    audit = copy(Bridge(plain, plain, pairs, settings=False)).audit
+    for stream in "raised", "archive":
+        plain.run("stream", "set", stream, "--retention-age=30d")
+    actions = ["stream.publish:stream", "stream.subscribe:stream", "cache.read:cache", "cache.write:cache"]
+    key = plain.options(*[f"{action}:main/default/*" for action in actions])
+    limited = Bridge(plain, plain, pairs, audit_stream=audit, destination=key)
+    with limited.agent():
+        until("it warns", lambda: "settings are not copied" in str(limited("status")[0]["warnings"]), WAIT_S)
+        plain.refused("cannot change `raised-copy`", "bridge", "promote", limited.file, "--wait=0s")
+    raised, archived = Bridge(plain, plain, pairs, audit_stream=audit).migrate()
+    assert raised["warnings"] == [] and "its own retention" in archived["warnings"][0]
+    for _, stream in pairs:
+        assert retention(plain, stream) == {"max_age_seconds": 30 * DAY_S, "max_size_bytes": 10**9}
+
+
+def check_loss_is_reported(bridge, records):
+    for command in ["status"], ["verify"], ["promote", "--wait=0s"]:
+        bridge.home.refused(f"has lost {records} records", "bridge", *command, bridge.file)
+
+
+def test_every_check_fails_while_only_the_source_holds_a_copied_record(plain):
+    stream = plain.stream()
+    plain.run("pub", stream, stdin=lines(range(9)))
+    bridge = Bridge(plain, plain, [[stream, "trimmed"]])
+    with bridge.agent():
+        bridge.until_copied()
+        plain.run("stream", "trim", "trimmed", "--before=4", "--yes")
+        check_loss_is_reported(bridge, 4)
+        assert bridge("status", check=False)[0]["state"] == "incomplete"
+        plain.run("stream", "trim", stream, "--before=4", "--yes")
+        assert bridge("verify")[0]["passed"]
+        plain.run("stream", "purge", "trimmed", "--yes")
+        until("it is saved", lambda: '"lost_records":6' in plain.out("cache", "get", "felix-bridge", "trimmed/state"))
+    (promoted,) = Bridge(plain, plain, [[stream, "trimmed"]], source={"context": "gone"})("promote")
+    assert (promoted["missing_records"], bridge("verify", check=False)[0]["lost_records"]) == (6, 6)
+
+
+@pytest.mark.slow
+def test_a_gap_in_the_middle_of_a_copy_is_a_loss(plain, tiered):
+    stream = plain.stream()
+    bridge = Bridge(plain, tiered, [stream])
+    with bridge.agent():
+        for record in "before", "damaged", "after":
+            plain.run("pub", stream, stdin=f"{record}\n")
+            bridge.until_copied()
+            tiered.run("stream", "backup", stream)
+    for path in tiered.store.glob(f"backups/main/default/{stream}/**/*"):
+        if path.is_file():
+            path.write_bytes(path.read_bytes().replace(b"damaged", b"DAMAGED"))
+    tiered.run("stream", "rm", stream, "--yes")
+    tiered.run("stream", "restore", stream, "--name=latest", "--accept-gaps")
+    bridge("resume", "--yes")
+    check_loss_is_reported(bridge, 1)
+
+
+def test_every_unfinished_job_survives_a_migration_a_failover_and_a_restore(plain, tiered):
+    jobs.leave_unfinished(tiered, "jobs")
+    Bridge(tiered, plain, ["jobs"]).migrate()
+    jobs.check_unfinished(plain, "jobs")
+    with Bridge(tiered, plain, [["jobs", "standby"]]).agent():
+        until("the job arrives", lambda: "new" in plain.out("sub", "standby", "--last=1", "--until-end", check=False))
+        until("the group follows", lambda: "workers" in plain.out("group", "ls", "standby"), WAIT_S)
+    Bridge(tiered, plain, [["jobs", "standby"]], source={"context": "gone"})("promote")
+    jobs.check_unfinished(plain, "standby")
+    tiered.run("stream", "backup", "jobs")
+    tiered.run("stream", "restore", "jobs", "--as=restored")
+    jobs.check_unfinished(tiered, "restored")
+
+
+@pytest.mark.slow
+def test_failing_back_restores_the_tier_and_compaction(plain, tiered):
+    def settings(stream):
+        shown = tiered.json("stream", "show", stream)
+        tier = shown.get("tier", {"stopped": True})
+        return shown["retention"], shown.get("cleanup"), tier.get("stopped") or (tier["store"], tier["retention"])
+
+    streams = ["history", "table"]
+    tiered.run("stream", "create", "history", "--durable", "--retention-bytes=1MB", "--tier-retention-age=365d")
+    tiered.run("stream", "create", "table", "--compact")
+    tiered.run("pub", "table", "--key=k", stdin="old\nnew\n")
+    away = copy(Bridge(tiered, plain, streams))
+    tiered.run("stream", "set", "table", "--compact-max-lag=200ms")
+    before = list(map(settings, streams))
+    assert "whole history on disk" in away.migrate()[0]["warnings"][0]
+    until("the copy is compacted", lambda: plain.replay("table") == ["new"], WAIT_S)
+    away("verify")
+    for stream in streams:
+        tiered.run("stream", "rm", stream, "--yes")
+    assert [report["warnings"] for report in Bridge(plain, tiered, streams).migrate()] == [[], []]
+    assert list(map(settings, streams)) == before and tiered.replay("table") == ["new"]
+
+
+def test_recover_publishes_each_missing_record_once_with_its_metadata(plain, tiered):
+    def recover():
+        counts = ["recovered_records", "duplicate_records", "superseded_records"]
+        return [[report[count] for count in counts] for report in bridge("recover")]
+
+    plain.run("stream", "create", "late", "--durable", "--shards=2")
+    plain.run("stream", "create", "prices", "--compact")
+    bridge = copy(Bridge(plain, tiered, ["late", "prices"]))
+    sent = {"key": b"k", "value": b"\xff\n", "headers": [("h", b"1")], "timestamp": 1_000}
+    plain.produce("late", [sent | {"partition": shard} for shard in (0, 1)])
+    plain.run("pub", "prices", "--key-column=1", stdin="tea\t1\ncoffee\t1\n")
+    plain.refused("not promoted", "bridge", "recover", bridge.file)
+    bridge("promote")
+    for region in plain, tiered:
+        region.run("pub", "late", "--id=7", stdin="resent\n")
+    tiered.run("pub", "prices", "--key-column=1", stdin="tea\t2\n")
+    # The state of a command that was killed after it had sent its records.
+    interrupted = json.loads(tiered.out("cache", "get", "felix-bridge", "late/state")) | {"recovering_from": [0, 0]}
+    assert recover() == [[2, 1, 0], [1, 0, 1]]
+    tiered.run("cache", "put", "felix-bridge", "late/state", json.dumps(interrupted))
+    assert recover() == [[0, 3, 0], [0, 0, 0]]
+    assert tiered.replay("prices") == ["tea\t2", "coffee\t1"]
+    with tiered.consumer("readers") as consumer:
+        consumer.assign([TopicPartition("late", shard, 0) for shard in (0, 1)])
+        records = [record for record in take(consumer, 3) if record.key() == b"k"]
+    found = [(record.partition(), record.value(), record.headers()[0], record.timestamp()[1]) for record in records]
+    assert sorted(found) == [(shard, b"\xff\n", ("h", b"1"), 1_000) for shard in (0, 1)]
+    assert [report["missing_records"] for report in bridge("promote", "--wait=0s")] == [0, 0]
+    assert bridge.trail("recovery") and bridge("verify")[0]["passed"]
