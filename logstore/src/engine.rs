@@ -42,7 +42,7 @@ use felix_wire::id::Offset;
 
 use crate::checksum::Epoch;
 use crate::commit::{Mark, MarkKind, ReplicaState};
-use crate::id::ShardKey;
+use crate::id::{Fsync, ShardKey};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::log::{AppendMeta, Claim, ClaimError, CutPoint, Log, LogConfig, StopReason};
 use crate::names;
@@ -698,8 +698,18 @@ impl Engine {
             shard.stop_reported = true;
             let unknown_from = shard.log.settled_end();
             self.events.push_back(Event::Stopped { log, reason, unknown_from });
-            if shard.log.durable_end() < unknown_from {
-                // A failed sync can lose settled writes without a reboot, which recovery would not notice.
+            // A failed sync can lose settled writes, and the kernel does not report it to the next process.
+            let has_unsynced = shard.log.durable_end() < unknown_from;
+            let may_settle_more =
+                shard.log.config().policy != Fsync::OnCommit && shard.log.in_flight() != (0, 0);
+            if has_unsynced || may_settle_more {
+                let disk_queue = self.disk_queue.clone();
+                let path = names::sync_failed(self.config.volume, shard.log.key());
+                self.scripts.start(async move {
+                    // A file system that has shut down refuses this, but recovery notices the remount.
+                    let _ = disk_queue.touch(path).await;
+                    Ended::Tidied
+                });
                 self.demote(log, ReplicaState::not_intact);
             }
         }

@@ -24,6 +24,9 @@ pub const POOL: &str = "pool";
 pub const SHARDS: &str = "shards";
 /// Directory where a repair keeps the files it replaced.
 pub const SET_ASIDE: &str = "set-aside";
+/// An empty file that tells recovery that unsynced writes may be lost: in a log's directory for that log, and among
+/// the slots for all logs. It needs no sync, and so no working drive, because it only has to last as long as the mount.
+pub const SYNC_FAILED: &str = "sync-failed";
 /// The suffix of a log's directory while it is being recreated.
 const NEW: &str = ".new";
 /// The suffix of a log's copy while it arrives from another volume, or after it has left.
@@ -135,9 +138,19 @@ pub fn compacting(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/compacting.tmp"))
 }
 
-/// The files of a log that a crash may leave half written.
-pub(crate) fn unfinished(volume: VolumeId, key: ShardKey) -> [DiskPath; 2] {
-    [partial(volume, key), compacting(volume, key)]
+/// The [`SYNC_FAILED`] file for all logs.
+pub(crate) fn slot_sync_failed(volume: VolumeId) -> DiskPath {
+    path(volume, &format!("{SLOTS}/{SYNC_FAILED}"))
+}
+
+/// A log's [`SYNC_FAILED`] file.
+pub(crate) fn sync_failed(volume: VolumeId, key: ShardKey) -> DiskPath {
+    path(volume, &format!("{SHARDS}/{key}/{SYNC_FAILED}"))
+}
+
+/// The files that unfinished work leaves in a log's directory. Recovery removes them once it has recorded the log's state.
+pub(crate) fn unfinished(volume: VolumeId, key: ShardKey) -> [DiskPath; 3] {
+    [partial(volume, key), compacting(volume, key), sync_failed(volume, key)]
 }
 
 /// The number of a segment, from its file name.

@@ -360,6 +360,13 @@ impl DiskQueue {
         }
     }
 
+    /// Creates an empty file unless it exists. Does not sync.
+    pub async fn touch(&self, path: DiskPath) -> Result<(), DiskError> {
+        let (file, _) = self.open(path, OpenFlags::plain(OpenMode::Create)).await?;
+        self.close(file).await;
+        Ok(())
+    }
+
     /// Lists a directory, sorted by name. A missing directory is empty.
     pub async fn list(&self, dir: DiskPath) -> Result<Vec<Entry>, DiskError> {
         match self.ask(Op::List { dir }).await {

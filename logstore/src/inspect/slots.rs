@@ -33,6 +33,7 @@ pub(super) fn read_all(
         let ours = entry.kind == EntryKind::File && names::run_of_slot(&entry.name).is_some();
         match dir.join(&entry.name) {
             Ok(path) if ours => slots.push(read(tree, path, sink)?),
+            _ if entry.name == names::SYNC_FAILED => {}
             _ => {
                 let file = format!("{}/{}", names::SLOTS, entry.name);
                 sink.note(Finding::of_file(file, What::ForeignFile));

@@ -40,13 +40,13 @@ pub(super) async fn recover(
         read_slots(disk_queue, &config).await?.into_iter().unzip();
     let files = Rc::new(files);
     let mut evidence = Evidence::gather(&slots);
+    let sync_failed = slots.iter().any(|slot| slot.sync_failed);
     let setting = Setting {
         disk_queue: disk_queue.clone(),
         volume: config.volume,
         wait: config.lock_wait,
         boot: config.boot,
-        rebooted: evidence.boot.is_some_and(|boot| boot != config.boot)
-            || slots.iter().any(|slot| slot.sync_failed),
+        lost_unsynced: sync_failed || evidence.boot.is_some_and(|boot| boot != config.boot),
         slots: files.clone(),
     };
     let (keys, mut refused) = find_logs(disk_queue, &config, &evidence).await?;
@@ -72,6 +72,9 @@ pub(super) async fn recover(
         written => written?,
     }
     remove_deleted(disk_queue, &config, &evidence, &keys).await?;
+    if sync_failed {
+        clear_sync_failure(disk_queue, &config, &refused).await;
+    }
     remove_slots(disk_queue, &config, old, &reclaim::slots_to_keep(&slots, &refused)).await?;
     remove_pool(disk_queue, &config).await?;
     remove_leftovers(disk_queue, &mut found).await;
@@ -96,6 +99,16 @@ pub(super) async fn recover(
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
     reclaim::trim_segments(disk_queue, config.volume, &mut logs).await;
     Ok(Recovered { run, lock, logs, refused, torn, moving, moved_away })
+}
+
+/// Moves the volume's record of a failed sync to the refused logs, whose state does not reflect it yet.
+async fn clear_sync_failure(disk_queue: &DiskQueue, config: &RecoveryConfig, refused: &[Refused]) {
+    for log in refused {
+        if disk_queue.touch(names::sync_failed(config.volume, log.key)).await.is_err() {
+            return;
+        }
+    }
+    let _ = disk_queue.unlink(names::slot_sync_failed(config.volume)).await;
 }
 
 /// Returns the logs that can be served, sorted by key, and adds the others to `refused`.
@@ -150,10 +163,14 @@ async fn read_slots(
 ) -> Result<Vec<(FileId, SlotRead)>, RecoveryError> {
     let dir = names::top(config.volume, names::SLOTS);
     let mut slots = Vec::new();
-    for entry in disk_queue.list(dir.clone()).await.map_err(at(&dir))? {
+    let entries = disk_queue.list(dir.clone()).await.map_err(at(&dir))?;
+    let failed_earlier = entries.iter().any(|entry| entry.name == names::SYNC_FAILED);
+    for entry in entries {
         let ours = entry.kind == EntryKind::File && names::run_of_slot(&entry.name).is_some();
         if let (true, Ok(path)) = (ours, dir.join(&entry.name)) {
-            slots.push(read_slot(disk_queue, path, config.lock_wait).await?);
+            let (file, mut slot) = read_slot(disk_queue, path, config.lock_wait).await?;
+            slot.sync_failed |= failed_earlier;
+            slots.push((file, slot));
         }
     }
     Ok(slots)

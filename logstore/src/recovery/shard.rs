@@ -41,8 +41,8 @@ pub(super) struct Setting {
     pub wait: Duration,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// The machine has rebooted since the last run, or a slot could not be synced, so unsynced data may be lost.
-    pub rebooted: bool,
+    /// The volume's boot id has changed since the last run, or a slot could not be synced.
+    pub lost_unsynced: bool,
     /// Open slots, by their number in the evidence.
     pub slots: std::rc::Rc<Vec<FileId>>,
 }
@@ -64,13 +64,20 @@ struct Shard<'a> {
     layout: SegmentLayout<'a>,
     /// File lengths. A sealed segment may be shorter than its header says.
     lengths: BTreeMap<SegmentSeq, u64>,
+    /// The log has a [`names::SYNC_FAILED`] file.
+    sync_failed: bool,
 }
 
 /// Recovers one log.
 pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> Result<Found, Refused> {
-    let mut shard =
-        Shard { setting, layout: SegmentLayout::new(setting.volume, key, known), lengths: BTreeMap::new() };
+    let mut shard = Shard {
+        setting,
+        layout: SegmentLayout::new(setting.volume, key, known),
+        lengths: BTreeMap::new(),
+        sync_failed: false,
+    };
     let entries = shard.read_heads().await?;
+    shard.sync_failed = entries.iter().any(|entry| entry.name == names::SYNC_FAILED);
     let mut lost = Vec::new();
     let chain = shard.layout.chain(&mut lost);
     if let Some(lost) = lost.into_iter().next() {
@@ -158,7 +165,11 @@ impl Shard<'_> {
             let done = async {
                 disk_queue.lock(file, LockKind::Exclusive, self.setting.wait).await?;
                 write_pieces(disk_queue, file, &moves).await?;
-                disk_queue.sync(file).await
+                let synced = disk_queue.sync(file).await;
+                if synced.is_err() {
+                    let _ = disk_queue.touch(names::sync_failed(self.setting.volume, self.layout.key)).await;
+                }
+                synced
             };
             let done = done.await;
             disk_queue.close(file).await;
@@ -322,10 +333,11 @@ impl Shard<'_> {
         Found { state, leftovers, torn, moving }
     }
 
-    /// Whether the machine restarted without a graceful shutdown of the log.
-    fn lost_power(&self) -> bool {
+    /// Whether writes that were not synced may be gone. A graceful shutdown leaves none.
+    fn lost_unsynced(&self) -> bool {
         let known = self.layout.known;
-        (self.setting.rebooted || known.is_from_before(self.setting.boot)) && !known.clean
+        (self.setting.lost_unsynced || self.sync_failed || known.is_from_before(self.setting.boot))
+            && !known.clean
     }
 
     /// The state of a replicated log, which is no longer intact if settled writes may be gone.
@@ -335,7 +347,7 @@ impl Shard<'_> {
         // A lineage begins with everything durable, and appends nothing before it has a durable segment header.
         let active = self.layout.newest().filter(|head| head.lineage >= mark.lineage);
         let unsynced = active.is_some_and(|head| head.policy != Fsync::OnCommit);
-        let lost = (unsynced && self.lost_power()) || (known.state_in_doubt && !known.clean);
+        let lost = (unsynced && self.lost_unsynced()) || (known.state_in_doubt && !known.clean);
         mark.replica.map(|state| {
             if lost && !planted::is(Defect::PowerLossIgnored) { state.not_intact() } else { state }
         })
@@ -348,7 +360,7 @@ impl Shard<'_> {
         let newest = self.layout.newest();
         let raised = newest.is_none_or(|head| mark.is_some_and(|mark| mark.lineage > head.lineage));
         let of_head = newest.filter(|_| !raised).map(|head| head.ceiling);
-        let lost = policy != Fsync::OnCommit && self.lost_power();
+        let lost = policy != Fsync::OnCommit && self.lost_unsynced();
         let ceiling = of_head.max(mark.map(|mark| mark.ceiling)).filter(|_| lost);
         end.max(owed.unwrap_or_default()).max(ceiling.unwrap_or_default())
     }

@@ -14,6 +14,7 @@ use crate::commit::round::{self, FoundRound};
 use crate::commit::slot::ROUNDS_AT;
 use crate::commit::{PieceHead, Round, SlotFault, SlotHead};
 use crate::limits::BLOCK;
+use crate::names;
 use crate::record;
 use crate::script::DiskQueue;
 
@@ -55,6 +56,10 @@ pub(super) async fn read_slot(
     let (file, len) = disk_queue.open(path.clone(), OpenFlags::plain(OpenMode::Write)).await.map_err(disk)?;
     disk_queue.lock(file, LockKind::Exclusive, wait).await.map_err(disk)?;
     let sync_failed = disk_queue.sync(file).await.is_err();
+    if sync_failed {
+        // The kernel reports the failure only once, and this recovery may not finish.
+        let _ = disk_queue.touch(names::slot_sync_failed(path.volume())).await;
+    }
     let whole = usize::try_from(len - len % BLOCK).unwrap_or(usize::MAX);
     let mut bytes = look::read(disk_queue, file, 0, whole).await.map_err(disk)?;
     if SlotHead::decode(&bytes).is_err() {

@@ -424,8 +424,10 @@ fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
         let mut world = restart_and_lose_power(world, seed);
         assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
         let log = world.engine.find(key(1, 1)).expect("there");
-        assert_eq!(world.engine.log(log).expect("there").settled_end(), end, "seed {seed}");
-        assert_eq!(world.read_log(log).expect("readable").len() as u64, end.0, "seed {seed}");
+        // Skipped offsets follow the records, because the failed sync might have lost some.
+        let records = world.read_log(log).expect("readable");
+        let offsets = records.iter().filter(|(_, payload)| payload.is_some()).map(|(offset, _)| *offset);
+        assert!(offsets.eq(0..end.0), "seed {seed}");
     }
     assert!(found_some > 0, "a recovery finds what was not durable");
 }
@@ -468,5 +470,49 @@ fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_
             let log = world.engine.find(key(1, 1)).expect("there");
             assert_eq!(world.read_log(log).expect("readable").len(), 1, "seed {seed}");
         }
+    }
+}
+
+/// A log with one settled, unsynced record at offset 0, on a drive that fails every write and sync from now on.
+fn unsynced_on_a_failing_drive(record_bytes: usize) -> (World, felix_logstore::engine::LogId) {
+    let mut world = World::empty(1);
+    let log = world.create(key(1, 1), Fsync::None);
+    world.publish(log, &[vec![1; record_bytes]]);
+    world.settle(log);
+    world.disk.sim().choose_faults(|op| matches!(op.kind, OpKind::Write | OpKind::Sync).then_some(EIO));
+    (world, log)
+}
+
+/// Restarts without a reboot, twice. Only the first start may skip offsets.
+fn assert_lost_offset_is_skipped(mut disk: AnyDisk) {
+    disk.sim().kill();
+    disk.sim().choose_faults(|_| None);
+    disk.sim().drop_failed_writes();
+    let mut world = World::start(disk, 1);
+    let log = world.engine.find(key(1, 1)).expect("there");
+    let offset = world.publish(log, &[vec![2]]);
+    world.settle(log);
+    assert_eq!(world.read_log(log).expect("readable").get(&0), Some(&None), "offset 0 is a hole");
+    world.disk.sim().kill();
+    assert_eq!(recover(&mut world.disk, 1).logs[0].next, Offset(offset.0 + 1));
+}
+
+#[test]
+fn offsets_that_a_failed_sync_lost_are_not_reused() {
+    for record_bytes in [10, 100_000] {
+        let (mut world, log) = unsynced_on_a_failing_drive(record_bytes);
+        world.engine.make_durable(log);
+        world.pass(Duration::from_secs(1));
+        assert_lost_offset_is_skipped(world.disk);
+    }
+}
+
+#[test]
+fn a_failed_sync_is_remembered_although_its_recovery_fails() {
+    for record_bytes in [10, 100_000] {
+        let (mut world, _) = unsynced_on_a_failing_drive(record_bytes);
+        world.disk.sim().kill();
+        assert!(recover_some(&mut world.disk, 1, None).expect("it ends").is_err());
+        assert_lost_offset_is_skipped(world.disk);
     }
 }

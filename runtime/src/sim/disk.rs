@@ -175,6 +175,11 @@ impl SimDisk {
         self.locks.values_mut().for_each(|held| held.retain(|(file, _)| busy.contains(file)));
     }
 
+    /// Loses the writes that failed or whose sync failed, without a power loss, as when the kernel evicts their pages.
+    pub fn drop_failed_writes(&mut self) {
+        self.machine.drop_failed_writes();
+    }
+
     /// Simulates a power loss and restart. `rng` decides which non-durable changes survive. Operations in flight never
     /// complete.
     pub fn crash(&mut self, rng: &mut SimRng) {

@@ -138,6 +138,17 @@ impl FileData {
         }
     }
 
+    /// Undoes the writes that failed or whose sync failed. The file keeps its length.
+    pub(super) fn drop_failed_writes(&mut self) {
+        self.visible = self.durable.clone();
+        for pending in &mut self.pending {
+            if let (State::Doubtful, Change::Write { at, bytes }) = (pending.state, &pending.change) {
+                pending.change = Change::Grow(at + bytes.len() as u64);
+            }
+            pending.change.apply(&mut self.visible);
+        }
+    }
+
     /// Changes bytes in every version of the file, as a bad medium does.
     pub(super) fn damage(&mut self, at: u64, bytes: &[u8]) {
         for content in [&mut self.durable, &mut self.visible] {

@@ -371,6 +371,10 @@ impl Machine {
         self.restarted(names, files)
     }
 
+    pub(super) fn drop_failed_writes(&mut self) {
+        self.files.values_mut().for_each(|(_, data)| data.drop_failed_writes());
+    }
+
     /// The machine with everything visible durable.
     pub(super) fn at_rest(&self) -> Machine {
         let files =
