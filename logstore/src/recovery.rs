@@ -36,7 +36,8 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub struct RecoveryConfig {
     pub volume: VolumeId,
-    /// The kernel's boot id.
+    /// The volume's boot id. It must differ from the last run's whenever unsynced writes may have been lost since: after
+    /// a reboot or a remount, and in a copy of the files.
     pub boot: [u8; 16],
     /// A random seed that differs at every start.
     pub entropy: u64,
@@ -51,6 +52,8 @@ pub struct RecoveryConfig {
 pub struct Recovered {
     /// The number of this process's use of the volume.
     pub run: Run,
+    /// As in [`RecoveryConfig`], for the engines.
+    pub boot: [u8; 16],
     /// The volume's lock, held while this file is open. Close it last.
     pub lock: FileId,
     /// Sorted by key.

@@ -28,7 +28,7 @@
 //!
 //! | Event | Result |
 //! |---|---|
-//! | Reboot without a graceful shutdown, unless `fsync` is `on_commit` | Not intact until it has caught up |
+//! | Reboot, remount or copy without a graceful shutdown, unless `fsync` is `on_commit` | Not intact until it has caught up |
 //! | A write or sync fails while settled records are unsynced | The same, after a restart |
 //! | A round of the last run is missing after a crash | Not intact until it has caught up |
 //! | The two logs have different ids, or one is new | A new replica id, which is not a voter |

@@ -10,7 +10,7 @@
 //!   12     4  checksum of the first 128 bytes
 //!   16     8  epoch
 //!   24     8  run
-//!   32    16  kernel boot id
+//!   32    16  the volume's boot id; only compared for equality
 //!   48     2  core; 65,535 for recovery
 //!   56     8  use number, increasing per run and core
 //!   64     8  file length
@@ -48,7 +48,7 @@ const CHECKSUM_AT: usize = 12;
 pub struct SlotHead {
     pub epoch: Epoch,
     pub run: Run,
-    /// The kernel's boot id when the process began.
+    /// The volume's boot id when the process began.
     pub boot: [u8; 16],
     pub core: CoreId,
     /// The use number, which rises within one (run, core).

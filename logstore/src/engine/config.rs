@@ -19,7 +19,7 @@ pub struct EngineConfig {
     pub core: CoreId,
     /// Chosen by recovery; higher than any earlier run on the volume.
     pub run: Run,
-    /// The kernel's boot id.
+    /// The volume's boot id.
     pub boot: [u8; 16],
     /// A random seed that differs at every start.
     pub entropy: u64,

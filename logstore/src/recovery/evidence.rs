@@ -182,7 +182,7 @@ impl Known {
         self.mark.is_some_and(|mark| mark.kind == MarkKind::Moving)
     }
 
-    /// Whether the rounds show that the machine has rebooted since the log was last written. The volume's latest run
+    /// Whether the rounds show that the boot id has changed since the log was last written. The volume's latest run
     /// may be more recent and still not count: a recovery that refused the log did not process it.
     pub fn is_from_before(&self, boot: [u8; 16]) -> bool {
         let newest = self.boots.last().map(|(lineage, _)| *lineage);

@@ -98,7 +98,7 @@ pub(super) async fn recover(
     let moved_away = evidence.moved_away(&keys).filter(|_| !refused.is_empty()).collect();
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
     reclaim::trim_segments(disk_queue, config.volume, &mut logs).await;
-    Ok(Recovered { run, lock, logs, refused, torn, moving, moved_away })
+    Ok(Recovered { run, boot: config.boot, lock, logs, refused, torn, moving, moved_away })
 }
 
 /// Moves the volume's record of a failed sync to the refused logs, whose state does not reflect it yet.

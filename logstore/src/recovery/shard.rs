@@ -39,7 +39,7 @@ pub(super) struct Setting {
     pub disk_queue: DiskQueue,
     pub volume: VolumeId,
     pub wait: Duration,
-    /// The kernel's boot id.
+    /// The volume's boot id.
     pub boot: [u8; 16],
     /// The volume's boot id has changed since the last run, or a slot could not be synced.
     pub lost_unsynced: bool,

@@ -581,6 +581,8 @@ pub enum MoveReport {
 #[derive(Debug)]
 pub struct RecoveredVolume {
     pub run: Run,
+    /// The volume's boot id.
+    pub boot: [u8; 16],
     pub logs: Vec<LogState>,
     /// Logs that cannot be served, and why.
     pub refused: Vec<(ShardKey, String)>,
@@ -594,8 +596,8 @@ pub struct RecoveredVolume {
 impl From<Recovered> for RecoveredVolume {
     fn from(found: Recovered) -> RecoveredVolume {
         let refused = found.refused.iter().map(|refused| (refused.key, refused.to_string())).collect();
-        let Recovered { run, logs, torn, moving, moved_away, .. } = found;
-        RecoveredVolume { run, logs, refused, torn: torn.len(), moving, moved_away }
+        let Recovered { run, boot, logs, torn, moving, moved_away, .. } = found;
+        RecoveredVolume { run, boot, logs, refused, torn: torn.len(), moving, moved_away }
     }
 }
 

@@ -79,7 +79,7 @@ pub struct StoreSettings {
 #[derive(Clone, Debug)]
 pub struct VolumeStart {
     pub run: Run,
-    /// The kernel's boot id.
+    /// The volume's boot id.
     pub boot: [u8; 16],
     /// Random, and different for every core and start.
     pub entropy: u64,

@@ -31,6 +31,7 @@ mod tenants;
 mod tier;
 mod tls;
 mod transport;
+mod volume_boot;
 mod volume_counter;
 mod volumes;
 mod watchdog;
@@ -212,8 +213,9 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
-    let logs = LogBook::new(roots.clone(), kernel_boot);
-    let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
+    let boots: Vec<_> = roots.iter().map(|root| volume_boot::id(root, kernel_boot)).collect();
+    let started =
+        Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, boots, kernel_boot };
     let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
     let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier, probes } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
@@ -236,7 +238,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         kafka: KafkaCalls::new(node),
         links,
         tier,
-        logs,
+        logs: LogBook::new(roots.clone()),
         from_cores,
         tenants,
         certificate,

@@ -143,8 +143,9 @@ pub struct Cores<'a> {
     pub keys: &'a TransportKeys,
     pub tls: Arc<rustls::ServerConfig>,
     pub clock: Clock,
-    /// The volume directories, which must exist, and the kernel's boot id.
+    /// The volume directories, which must exist, and the boot id of each.
     pub roots: &'a [PathBuf],
+    pub boots: Vec<[u8; 16]>,
     pub kernel_boot: [u8; 16],
 }
 
@@ -188,7 +189,7 @@ impl Cores<'_> {
             files: self.settings.files_settings(),
             segment_descriptors,
             roots: self.roots.to_vec(),
-            boot: self.kernel_boot,
+            boots: self.boots.clone(),
             entropy: rand::random(),
         })
     }

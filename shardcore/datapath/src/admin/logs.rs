@@ -75,7 +75,6 @@ impl Place {
 /// Tracks where each of this node's logs is, and issues the orders that move or delete logs.
 pub struct LogBook {
     roots: Vec<PathBuf>,
-    boot: [u8; 16],
     up: bool,
     cores: u16,
     replicas: BTreeSet<ShardKey>,
@@ -97,12 +96,11 @@ pub struct LogBook {
 
 impl LogBook {
     /// For volumes at `roots`; without any, durable streams are not served.
-    pub fn new(roots: Vec<PathBuf>, boot: [u8; 16]) -> LogBook {
+    pub fn new(roots: Vec<PathBuf>) -> LogBook {
         let up = roots.is_empty();
         LogBook {
             room_bytes: vec![None; roots.len()],
             roots,
-            boot,
             up,
             cores: 1,
             replicas: BTreeSet::new(),
@@ -173,7 +171,8 @@ impl LogBook {
         cores: u16,
         mut entropy: impl FnMut() -> u64,
     ) -> Vec<Vec<VolumeStart>> {
-        let runs: Vec<_> = volumes.iter().map(|volume| (volume.run, Reservations::default())).collect();
+        let runs: Vec<_> =
+            volumes.iter().map(|volume| (volume.run, volume.boot, Reservations::default())).collect();
         let mut copies: BTreeMap<ShardKey, Vec<FoundCopy>> = BTreeMap::new();
         let mut moved_away = Vec::new();
         for (volume, found) in (0..).zip(volumes) {
@@ -195,9 +194,9 @@ impl LogBook {
         }
         copies.into_iter().for_each(|(key, copies)| self.keep_one(key, copies));
         (self.up, self.cores) = (true, cores);
-        let mut start = |(run, reservations): &(Run, Reservations)| VolumeStart {
+        let mut start = |(run, boot, reservations): &(Run, [u8; 16], Reservations)| VolumeStart {
             run: *run,
-            boot: self.boot,
+            boot: *boot,
             entropy: entropy(),
             reservations: reservations.clone(),
         };
@@ -489,7 +488,7 @@ mod tests {
 
     #[test]
     fn a_full_volume_is_reported_once_for_all_cores() {
-        let mut logs = LogBook::new(vec!["/a".into(), "/b".into()], [0; 16]);
+        let mut logs = LogBook::new(vec!["/a".into(), "/b".into()]);
         let space_reports =
             [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
         let news = space_reports.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));

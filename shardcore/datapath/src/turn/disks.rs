@@ -36,8 +36,8 @@ pub struct CoreStorage {
     pub segment_descriptors: usize,
     /// The volumes, in the same order on every core.
     pub roots: Vec<PathBuf>,
-    /// The kernel's boot id.
-    pub boot: [u8; 16],
+    /// The boot id of each volume.
+    pub boots: Vec<[u8; 16]>,
     /// Random, and different for every core and start.
     pub entropy: u64,
 }
@@ -131,9 +131,9 @@ pub(super) fn wait_unserved(io: &mut CoreIo, until: Tick) {
 fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> RecoveryOutcome {
     failpoint::enter(Phase::Recovery);
     let mut volumes = Vec::with_capacity(storage.roots.len());
-    for (index, root) in (0..).zip(&storage.roots) {
+    for ((index, root), boot) in (0..).zip(&storage.roots).zip(&storage.boots) {
         let began = io.now();
-        let mut recovery = recovery_of(index, (storage.boot, storage.entropy), files.pool());
+        let mut recovery = recovery_of(index, (*boot, storage.entropy), files.pool());
         let mut driver = Driver::default();
         let found = loop {
             if let Some(result) = driver.recover(files, &mut recovery) {
@@ -166,7 +166,7 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
     Ok(volumes)
 }
 
-/// Starts the recovery of a volume. `start` is the kernel's boot id and a random number for this start.
+/// Starts the recovery of a volume. `start` is the volume's boot id and a random number for this start.
 pub fn recovery_of(volume: u16, start: ([u8; 16], u64), pool: &BufPool) -> Recovery {
     let config = RecoveryConfig {
         volume: VolumeId(volume),

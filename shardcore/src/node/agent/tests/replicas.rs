@@ -29,9 +29,10 @@ impl CarriesOrders for Orders {
 /// Three cores and two volumes.
 fn world() -> World {
     let mut world = World::new(3);
-    world.logs = LogBook::new(vec!["/a".into(), "/b".into()], [0; 16]);
+    world.logs = LogBook::new(vec!["/a".into(), "/b".into()]);
     let empty = || RecoveredVolume {
         run: Run(1),
+        boot: [0; 16],
         logs: Vec::new(),
         refused: Vec::new(),
         torn: 0,
