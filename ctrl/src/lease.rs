@@ -34,6 +34,16 @@ pub enum Heard {
     Condemned,
 }
 
+/// What is known of a node's registered process when another process claims its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incumbent {
+    /// Neither the control plane nor a broker has heard from it for a whole lease.
+    Gone,
+    MayBeAlive,
+    /// It has sent a heartbeat while the claimant was waiting.
+    Alive,
+}
+
 #[derive(Debug)]
 struct Entry {
     incarnation: u64,
@@ -51,11 +61,19 @@ pub struct Leases {
     entries: HashMap<String, Entry>,
     /// When each broker may last have been in contact with others.
     witnessed: HashMap<String, Duration>,
+    /// When another broker last did hear from each broker.
+    heard_by_peer: HashMap<String, Duration>,
 }
 
 impl Leases {
     pub fn new(rules: LeaseRules, now: Duration) -> Leases {
-        Leases { rules, since: now, entries: HashMap::new(), witnessed: HashMap::new() }
+        Leases {
+            rules,
+            since: now,
+            entries: HashMap::new(),
+            witnessed: HashMap::new(),
+            heard_by_peer: HashMap::new(),
+        }
     }
 
     /// Starts a new lease for a broker that registered, replacing any earlier state.
@@ -127,10 +145,17 @@ impl Leases {
     pub fn forget(&mut self, node_id: &str) {
         self.entries.remove(node_id);
         self.witnessed.remove(node_id);
+        self.heard_by_peer.remove(node_id);
     }
 
     /// Another broker heard from this one at that time.
     pub fn witness(&mut self, node_id: &str, at: Duration) {
+        let last = self.heard_by_peer.entry(node_id.to_owned()).or_default();
+        *last = at.max(*last);
+        self.suppose_witness(node_id, at);
+    }
+
+    fn suppose_witness(&mut self, node_id: &str, at: Duration) {
         let last = self.witnessed.entry(node_id.to_owned()).or_default();
         *last = at.max(*last);
     }
@@ -145,7 +170,7 @@ impl Leases {
             // A broker does not count on peers that it knew to be down.
             let known_down = self.silence(node, now) + 2 * self.rules.window();
             if silent.iter().filter(|other| self.silence(other, now) <= known_down).count() > heard.len() {
-                self.witness(&node.node_id, now);
+                self.suppose_witness(&node.node_id, now);
             }
         }
     }
@@ -156,6 +181,20 @@ impl Leases {
         let has_peers = node.status.process.is_some_and(|own| own.peer_listener);
         let last = self.witnessed.get(&node.node_id).copied().or(has_peers.then_some(self.since));
         node.status.lifecycle == Lifecycle::Down && last.is_some_and(|at| now < at + self.rules.window())
+    }
+
+    /// Judges the node's registered process for a claimant that was first refused `waited` ago.
+    pub fn incumbent(&self, node: &Node, waited: Duration, now: Duration) -> Incumbent {
+        let has_lease = node.is_serving() && !self.is_late(node, now);
+        let reaches_peers = node.status.lifecycle != Lifecycle::Left
+            && self.heard_by_peer.get(&node.node_id).is_some_and(|at| now <= *at + self.rules.expiry);
+        // The margin allows for a dead process's last heartbeat to arrive late.
+        let was_heard = self.entry_of(node).is_some() && self.silence(node, now) + self.rules.margin < waited;
+        match () {
+            () if has_lease && was_heard => Incumbent::Alive,
+            () if has_lease || reaches_peers => Incumbent::MayBeAlive,
+            () => Incumbent::Gone,
+        }
     }
 
     fn entry_of(&self, node: &Node) -> Option<&Entry> {

@@ -86,13 +86,13 @@ fn a_deregistered_broker_stays_out() {
 }
 
 #[test]
-fn a_broker_exits_when_a_clone_of_it_registers() {
+fn a_broker_exits_when_the_operator_replaces_it() {
     let mut world = World::start(&[]);
-    let clone = tempfile::tempdir().unwrap();
-    let label = "data/log/volume.json";
-    std::fs::create_dir_all(clone.path().join("data/log")).unwrap();
-    let _ = std::fs::copy(world.folder.path().join(label), clone.path().join(label));
-    let _clone = Broker::start(&clone, &world.plane.url, &world.plane.node_token(NODE), &[]);
+    let label = std::fs::read(world.folder.path().join("data/log/volume.json")).unwrap();
+    let label: serde_json::Value = serde_json::from_slice(&label).unwrap();
+    let flag = format!("--accept-lost-volume={}", label["id"].as_str().unwrap());
+    let empty = tempfile::tempdir().unwrap();
+    let _successor = Broker::start(&empty, &world.plane.url, &world.plane.node_token(NODE), &[&flag]);
     assert_eq!(world.broker.ended().code(), Some(1));
     assert!(world.broker.log().contains("its own --node-id"), "{}", world.broker.log());
 }

@@ -96,7 +96,9 @@ async fn register(
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);
     let written = caller.author.write(&plane, move |tx| {
-        let node = registry::admit(tx, &body, sharing.ledger.cluster_id(), wall)?;
+        let waited = Duration::from_millis(body.identity.as_ref().map_or(0, |identity| identity.waited_ms));
+        let incumbent = |node: &Node| sharing.leases().incumbent(node, waited, clock::since_boot());
+        let node = registry::admit(tx, &body, sharing.ledger.cluster_id(), incumbent, wall)?;
         match body.default_retention {
             Some(defaults) => tx.put(row::node_retention(&node.node_id), &defaults),
             None => tx.delete(row::node_retention(&node.node_id)),

@@ -136,3 +136,18 @@ fn a_down_broker_keeps_its_in_memory_shards_while_a_majority_may_reach_it() {
     assert!(!b_may_lead(300, None), "b knew that c was down");
     assert!(b_may_lead(300, Some(482)) && !b_may_lead(300, Some(481)));
 }
+
+#[test]
+fn an_incumbent_is_gone_only_once_nobody_has_heard_it_for_a_lease() {
+    let mut leases = Leases::new(RULES, secs(100));
+    let [live, down, left] = [Lifecycle::Live, Lifecycle::Down, Lifecycle::Left].map(|state| node(1, state));
+    assert_eq!(leases.incumbent(&live, secs(60), secs(101)), Incumbent::MayBeAlive, "just after a failover");
+    leases.heard("n", 1, secs(110), 0);
+    assert_eq!(leases.incumbent(&live, secs(2), secs(111)), Incumbent::MayBeAlive, "a delayed heartbeat");
+    assert_eq!(leases.incumbent(&live, secs(6), secs(111)), Incumbent::Alive);
+    assert_eq!(leases.incumbent(&live, secs(6), secs(126)), Incumbent::Gone);
+    leases.witness("n", secs(130));
+    assert_eq!(leases.incumbent(&down, secs(60), secs(140)), Incumbent::MayBeAlive, "its peers reach it");
+    assert_eq!(leases.incumbent(&left, secs(60), secs(140)), Incumbent::Gone);
+    assert_eq!(leases.incumbent(&down, secs(60), secs(146)), Incumbent::Gone);
+}

@@ -3,7 +3,7 @@
 //! which an older release would rewrite without them.
 //! Invariants: a broker with another cluster's logs is admitted only on the operator's order. A broker that lacks a
 //! volume that may hold its own logs is admitted only for its replicated shards. A superseded or deregistered process
-//! is not admitted again.
+//! is not admitted again. A process replaces one that may be alive only with proof that it has ended.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,11 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{RegistryError, register};
 use crate::features::Feature;
+use crate::lease::Incumbent;
 use crate::ledger::{Counter, Tx};
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
 use crate::supervisor::VolumeQueue;
-use crate::{events, row, tombstones};
+use crate::{events, recovery, row, tombstones};
 
 /// What the last registration of a node presented.
 #[derive(Default, Serialize, Deserialize)]
@@ -40,6 +41,8 @@ struct Known {
     first_incarnations: BTreeMap<String, u64>,
     #[serde(default)]
     storage: NodeStorage,
+    #[serde(default)]
+    locks: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,6 +64,7 @@ pub fn admit(
     tx: &mut Tx<'_>,
     body: &Registration,
     cluster: &str,
+    incumbent: impl FnOnce(&Node) -> Incumbent,
     now_millis: u64,
 ) -> Result<Node, RegistryError> {
     let node_id = &body.node.node_id;
@@ -84,7 +88,12 @@ pub fn admit(
     let known: Option<Known> = tx.get(&row::node_identity(node_id))?;
     let mut lost = Vec::new();
     match (&before, &known) {
-        (Some(before), Some(known)) => lost = check_volumes(tx, &body.node, identity, before, known)?,
+        (Some(before), Some(known)) => {
+            lost = check_volumes(tx, &body.node, identity, before, known)?;
+            if !may_replace_at_once(identity, before, known) {
+                check_gone(before, incumbent(before))?;
+            }
+        }
         (Some(_), None) => check_first_volumes(tx, node_id, identity)?,
         (None, _) => {}
     }
@@ -102,9 +111,47 @@ pub fn admit(
         // A run without storage must not clear the way for an empty directory.
         volumes.extend(known.volumes.into_iter().filter(|v| !identity.lost_volumes.contains(&v.id)));
     }
-    let known = Known { process: Some(identity.process), volumes, was_draining: false, ..known };
+    let locks = identity.locks.clone();
+    let known = Known { process: Some(identity.process), volumes, locks, was_draining: false, ..known };
     tx.put(row::node_identity(node_id), &known);
     Ok(node)
+}
+
+/// Whether the claimant need not wait for the registered process to fall silent. Volume ids and addresses prove
+/// nothing, because a disk image has them too.
+fn may_replace_at_once(claimant: &NodeIdentity, node: &Node, known: &Known) -> bool {
+    let has_ended = known.process == claimant.stopped_process
+        || known.locks.iter().any(|lock| claimant.locks.contains(lock));
+    let is_given_up = !known.volumes.is_empty()
+        && known.volumes.iter().all(|volume| claimant.lost_volumes.contains(&volume.id));
+    // Older brokers present no locks, and a restored catalog may know a process from long ago.
+    let cannot_prove = known.locks.is_empty() || claimant.locks.is_empty() || !recovery::has_registered(node);
+    known.process.is_none_or(|process| process == claimant.process)
+        || has_ended
+        || is_given_up
+        || (cannot_prove && !known.volumes.iter().any(|volume| has_older_copy(claimant, volume)))
+}
+
+fn has_older_copy(identity: &NodeIdentity, known: &NodeVolume) -> bool {
+    identity.volumes.iter().any(|volume| volume.id == known.id && volume.counter < known.counter)
+}
+
+fn check_gone(node: &Node, incumbent: Incumbent) -> Result<(), RegistryError> {
+    let (node_id, address) = (&node.node_id, &node.spec.advertise_addr);
+    match incumbent {
+        Incumbent::Gone => Ok(()),
+        Incumbent::MayBeAlive => Err(RegistryError::Rejected(
+            Rejection::NodeInUse,
+            format!("node {node_id} may still be running at {address}; waiting for its lease to expire"),
+        )),
+        Incumbent::Alive => Err(RegistryError::Rejected(
+            Rejection::Superseded,
+            format!(
+                "node {node_id} is running at {address}, and this broker is a duplicate of it; give each broker its own \
+                 --node-id and data"
+            ),
+        )),
+    }
 }
 
 /// Returns `identity` with the drained volumes among those that it may lack, and ends the drains of those that it lacks.
@@ -134,8 +181,7 @@ fn note_storage(
     now_millis: u64,
 ) -> Result<(), StoreError> {
     let presented = |id: &String| identity.volumes.iter().find(|volume| volume.id == *id);
-    let rolled_back =
-        |old: &&NodeVolume| presented(&old.id).is_some_and(|volume| volume.counter < old.counter);
+    let rolled_back = |old: &&NodeVolume| has_older_copy(identity, old);
     if let Some(volume) =
         known.volumes.iter().chain(known.missing.iter().map(|missing| &missing.volume)).find(rolled_back)
     {
@@ -231,6 +277,11 @@ fn check_bounds(identity: &NodeIdentity) -> Result<(), RegistryError> {
     if identity.volumes.len() > NODE_VOLUMES_MAX || identity.volumes.iter().any(too_long) {
         return Err(RegistryError::Invalid("too many volumes, or a volume's id or path is too long"));
     }
+    if identity.locks.len() > NODE_VOLUMES_MAX + 1
+        || identity.locks.iter().any(|lock| lock.len() > PATH_BYTES_MAX)
+    {
+        return Err(RegistryError::Invalid("too many locks, or a lock's name is too long"));
+    }
     if identity.incarnations.len() > NODE_INCARNATIONS_MAX {
         return Err(RegistryError::Invalid("too many incarnations"));
     }
@@ -312,7 +363,7 @@ fn check_volumes(
         let ids: Vec<&str> = ids.map(String::as_str).collect();
         return Err(volume_missing(node_id, &format!("volume {}", names.join(" and ")), &ids.join(",")));
     }
-    // Holding one of the volumes, or the address, shows that the previous process is gone.
+    // Holding one of the volumes, or the address, suggests a restart rather than a second broker with the same id.
     let restarted =
         missing.len() < known.volumes.len() || before.spec.advertise_addr == node.spec.advertise_addr;
     if restarted || matches!(before.status.lifecycle, Lifecycle::Down | Lifecycle::Left) {

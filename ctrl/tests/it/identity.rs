@@ -50,6 +50,23 @@ async fn a_node_id_belongs_to_one_process_at_a_time() {
 }
 
 #[tokio::test]
+async fn a_live_process_is_replaced_only_with_proof_that_it_has_ended() {
+    let world = World::new().await;
+    let claim = async |process, identity| join(&world, process, &["v"], identity).await;
+    assert_eq!(claim(1, json!({"locks": ["a"]})).await.status, 200);
+    assert_eq!(claim(2, json!({"locks": ["a", "b"]})).await.status, 200, "after a kill");
+    assert_eq!(claim(3, json!({"locks": ["c"], "stopped_process": 2})).await.status, 200, "after a move");
+    let image = json!({"locks": ["d"], "stopped_process": 2});
+    assert_eq!(claim(4, image.clone()).await.outcome().1, "node_in_use");
+    assert_eq!(claim(4, json!({"locks": ["d"], "waited_ms": u64::MAX})).await.outcome().1, "superseded");
+    let heartbeat = json!({"incarnation": 3, "volume_counter": 9});
+    assert_eq!(world.post("/v1/nodes/b/heartbeat", heartbeat).await.status, 200);
+    assert_eq!(outcome(&world, 5, &["v"]).await, "node_in_use", "an image of an older release");
+    expire(&world).await;
+    assert_eq!(claim(6, image).await.status, 200, "a restore");
+}
+
+#[tokio::test]
 async fn a_drain_and_a_deregistration_last_as_long_as_the_process() {
     let world = World::new().await;
     outcome(&world, 1, &[]).await;

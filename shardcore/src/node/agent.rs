@@ -56,6 +56,7 @@ use super::links::Links;
 use super::load::LoadReporter;
 use super::log_names::LogNames;
 use super::status::NodeStatus;
+use super::succession::Succession;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
 use crate::admin::logs::{CarriesOrders, LogBook};
@@ -145,6 +146,7 @@ pub struct Agent {
     keys_trouble: Trouble,
     names: LogNames,
     volumes: Volumes,
+    pub succession: Succession,
     /// The volumes that the control plane is draining.
     draining: BTreeSet<u16>,
     volume_moves: VolumeMoves,
@@ -202,6 +204,7 @@ impl Agent {
             keys_trouble: Trouble::new("fetching verification keys"),
             names: LogNames::new(Vec::new()),
             volumes: Volumes::default(),
+            succession: Succession::default(),
             draining: BTreeSet::new(),
             volume_moves: VolumeMoves::default(),
             definitions: Definitions::open(&[]),
@@ -257,11 +260,11 @@ impl Agent {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
             match say {
                 Say::Register => {
-                    let identity = Some(self.volumes.identity(self.process.id.0, logs));
+                    let identity = self.volumes.identity(self.process.id.0, logs);
                     let default_retention = Some(self.default_retention);
                     let body = Registration {
                         node: (*node).clone(),
-                        identity,
+                        identity: Some(self.succession.attach(identity, now)),
                         default_retention,
                         process: Some(self.process),
                     };
@@ -445,8 +448,12 @@ impl Agent {
         outcome: Result<Admission, ApiError>,
         now: Tick,
     ) -> Result<(), NodeError> {
+        if let Err(ApiError::Rejected(rejection, _)) = &outcome {
+            self.succession.rejected(*rejection, now);
+        }
         match &outcome {
             Ok(admission) => {
+                self.succession.admitted();
                 self.take_storage(&admission.answer.node.status.storage);
                 self.set_draining(&admission.answer.draining_volumes);
                 self.join(admission.cluster.as_deref())?;

@@ -27,6 +27,7 @@ mod shutdown;
 mod start;
 mod status;
 mod storage;
+mod succession;
 mod tenants;
 mod tier;
 mod tls;
@@ -37,7 +38,7 @@ mod volumes;
 mod watchdog;
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,6 +67,7 @@ pub use self::repair::RepairLog;
 use self::shutdown::Shutdown;
 use self::start::{Cores, Machine, StartedCores};
 use self::status::NodeStatus;
+use self::succession::Succession;
 use self::tenants::SharedTenants;
 use self::tls::{CertificateFiles, FileWatch, TlsError};
 use self::transport::TransportKeys;
@@ -110,6 +112,13 @@ pub enum NodeError {
     /// The control plane does not accept this broker.
     #[error("{0}")]
     Rejected(String),
+    /// An earlier start found the node running elsewhere, and left this file.
+    #[error(
+        "this broker's data is a copy of a broker that was running elsewhere. To replace that broker with this copy, \
+         stop it for good and delete {}",
+        .0.display()
+    )]
+    Duplicate(PathBuf),
     #[error("{what}: {error}")]
     Io { what: String, error: std::io::Error },
 }
@@ -118,7 +127,7 @@ impl NodeError {
     /// Whether `Node::run` has logged this error. Other errors precede logging, or are meant for the user who ran the
     /// command.
     pub fn is_logged(&self) -> bool {
-        !matches!(self, NodeError::Config(_) | NodeError::Log(_))
+        !matches!(self, NodeError::Config(_) | NodeError::Log(_) | NodeError::Duplicate(_))
     }
 
     /// Whether more disk space would resolve the error.
@@ -143,6 +152,7 @@ impl Node {
     /// unexpectedly.
     pub fn run(config: Config) -> Result<(), NodeError> {
         config.settings.check()?;
+        succession::check_not_duplicate(&config.settings)?;
         let log_queue = logs::install(config.settings.log_format, &config.settings.log_level)?;
         for warning in config.warnings.iter().chain(&config.settings.doubts()) {
             tracing::warn!("{warning}");
@@ -200,9 +210,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let kafka = KafkaSetup::open(settings, cores)?;
     let (listener, metrics_addr) = bind_metrics(settings.metrics_bind).await?;
     let broker_addr = group.local_addr;
-    let data_dir = settings.data_dir.as_deref();
-    let keys = TransportKeys::load(data_dir.map(Path::new))
-        .map_err(NodeError::io(format!("data_dir {}: transport keys", data_dir.unwrap_or_default())))?;
+    let keys = transport_keys(settings)?;
     let status = Arc::new(NodeStatus::new(cores));
     let mut registration = identity::registration(settings, node_id, broker_addr);
     peers.advertise(settings, &mut registration.spec);
@@ -214,6 +222,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let boots: Vec<_> = roots.iter().map(|root| volume_boot::id(root, kernel_boot)).collect();
+    let succession = Succession::new(settings, kernel_boot, &boots, broker_addr);
     let started =
         Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, boots, kernel_boot };
     let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
@@ -229,7 +238,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let public = http::public_settings(settings);
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     agent.use_volumes(volumes, &roots, &failed);
-    agent.load.probes = probes;
+    (agent.load.probes, agent.succession) = (probes, succession);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
         clock,
@@ -251,12 +260,19 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     // The cores must also stop if the loop exited unexpectedly.
     admin.links.stop();
     start::join(joins, JOIN_BUDGET).await;
+    admin.agent.succession.record_exit(boot).await;
     if matches!(outcome, Err(NodeError::Rejected(_))) {
         unused_roots.iter().for_each(|root| _ = volumes::release(root));
     }
     let _ = end_http.send(());
     let _ = tokio::time::timeout(HTTP_END, http).await;
     outcome
+}
+
+fn transport_keys(settings: &Settings) -> Result<TransportKeys, NodeError> {
+    let data_dir = settings.data_dir.as_deref();
+    TransportKeys::load(data_dir.map(Path::new))
+        .map_err(NodeError::io(format!("data_dir {}: transport keys", data_dir.unwrap_or_default())))
 }
 
 async fn bind_metrics(addr: SocketAddr) -> Result<(TcpListener, SocketAddr), NodeError> {

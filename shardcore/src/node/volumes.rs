@@ -113,6 +113,7 @@ impl Volumes {
             incarnations: incarnations.into_iter().rev().take(INCARNATIONS_MAX).collect(),
             adopt_cluster: self.adopt_cluster.clone(),
             lost_volumes: self.lost.clone(),
+            ..NodeIdentity::default()
         }
     }
 

@@ -40,6 +40,12 @@ pub struct NodeIdentity {
     pub adopt_cluster: Option<String>,
     /// Ids of volumes that the operator has given up.
     pub lost_volumes: Vec<String>,
+    /// Opaque names of what only one running process can hold, such as a volume's lock. Empty before version 0.1.2.
+    pub locks: Vec<String>,
+    /// The last process that recorded its exit on this disk.
+    pub stopped_process: Option<u64>,
+    /// The time since the control plane first responded with `node_in_use`.
+    pub waited_ms: u64,
 }
 
 impl NodeIdentity {
@@ -76,9 +82,9 @@ pub enum Rejection {
     ClusterMismatch,
     /// The broker lacks a volume that may hold its logs.
     VolumeMissing,
-    /// A broker with other storage is live under this node id. Worth retrying.
+    /// Another broker may be live under this node id. Worth retrying.
     NodeInUse,
-    /// A newer process has registered under this node id.
+    /// A newer process has registered under this node id, or the registered one has proved to be alive.
     Superseded,
     /// An operator took this process out of the cluster.
     Deregistered,
