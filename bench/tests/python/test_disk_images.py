@@ -1,11 +1,15 @@
 """A server that starts from a copy of a running server's disk does not displace it."""
 
+import contextlib
+import http.client
 import shutil
 import signal
+import ssl
+import time
 
 import pytest
 
-from instances import WAIT_S
+from instances import NAMESPACES, WAIT_S, url_of
 from production import Production
 from waiting import until
 
@@ -62,3 +66,33 @@ def test_a_restart_or_a_move_does_not_wait_for_the_lease(tmp_path):
         shutil.copytree(cluster.files / "broker-2", cluster.files / "moved")
         moved = cluster.node("moved").start()
         assert cluster.get("/v1/nodes/broker-2")["node"]["spec"]["client_addr"] == moved.ready["broker_addr"]
+
+
+@pytest.mark.slow
+def test_an_image_of_the_raft_leader_does_not_lead(tmp_path):
+    with Production(tmp_path, "raft") as cluster:
+        cluster.start(3)
+        leader = cluster.active()
+        copy_while_running(leader, cluster.data_dir(leader), cluster.files / "image")
+        cluster.create("after-the-image")
+        # Like another machine with the same configuration, it advertises the leader's address.
+        port = int(url_of(leader).rpartition(":")[2])
+        image = cluster.instance(f"--data-dir={cluster.files / 'image'}", "--storage-backend=raft", port=port)
+        image.arguments = [str(flag).replace("=127.0.0.1:", "=127.0.0.2:") for flag in image.arguments]
+        image.arguments.append("--advertise-host=127.0.0.1")
+        image.spawn()
+        tls = ssl.create_default_context(cafile=cluster.files / "controlplane-ca.pem")
+        tls.check_hostname = False
+
+        def status():
+            connection = http.client.HTTPSConnection("127.0.0.2", port, timeout=WAIT_S, context=tls)
+            with contextlib.closing(connection), contextlib.suppress(OSError):
+                connection.request("GET", NAMESPACES, headers={"authorization": f"Bearer {cluster.token}"})
+                return connection.getresponse().status
+
+        until("the image responds", status, WAIT_S)
+        # Several election timeouts.
+        end = time.monotonic() + 3
+        while time.monotonic() < end:
+            assert status() == 503, "the image serves its outdated catalog"
+        assert "after-the-image" in cluster.names()

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use felix_wire::input::write_private;
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogId, LogState, RaftLogReader, StorageIOError, Vote};
+use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageIOError, Vote};
 use tokio::sync::watch;
 
 use super::record::{self, FORMAT, Record};
@@ -71,6 +71,7 @@ impl Log {
             }
             offset += line.len();
         }
+        contents.forget_leadership();
         Ok(Log { path, contents: Arc::new(Mutex::new(contents)), snapshot: None })
     }
 
@@ -124,6 +125,21 @@ impl Contents {
     }
 
     /// The lines before the entries.
+    /// Makes a former leader win an election before it leads again. openraft would resume its term, and so would a disk
+    /// image of it: two leaders would then write different entries under the same ids.
+    fn forget_leadership(&mut self) {
+        let membership = self.entries.values().rev().find_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            _ => None,
+        });
+        // A leader that is removing itself cannot stand for election, and may be needed to finish the change.
+        if membership.is_none_or(|membership| membership.voter_ids().any(|voter| voter == self.member))
+            && let Some(vote) = &mut self.vote
+        {
+            vote.committed &= vote.leader_id.voted_for() != Some(self.member);
+        }
+    }
+
     fn encode_head(&self) -> Vec<u8> {
         let header = [Record::Header { format: FORMAT, member: self.member }].into_iter();
         let state = self.vote.iter().map(Record::from).chain(self.purged.map(|id| Record::Purged(id.into())));
