@@ -391,6 +391,7 @@ impl Log {
 
     /// Everything submitted up to `point` is durable now.
     pub fn flushed(&mut self, point: Point) {
+        assert!(point.end <= self.settled.end, "a flush covers only settled batches");
         if point.end > self.durable.end {
             self.durable = point;
         }
@@ -412,6 +413,7 @@ impl Log {
     /// The start offset is durable: nothing below it is read again.
     pub fn start_moved(&mut self, start: Offset) {
         if start > self.start {
+            assert!(start <= self.durable.end, "the start never passes the durable end");
             // The holes among the removed offsets stay until the next move, so that the removed records can be counted.
             self.holes.keep(self.start..self.claimed);
             self.start = start;
@@ -429,7 +431,26 @@ impl Log {
         assert!(self.appended <= self.claimed, "only claimed offsets are appended");
         assert!(self.submitted <= self.appended, "only appended batches are submitted");
         assert!(self.settled.end <= self.submitted, "only submitted batches settle");
-        assert!(self.durable.end <= self.submitted, "only submitted batches become durable");
+        assert!(self.durable.end <= self.settled.end, "only settled batches become durable");
+    }
+
+    /// Panics if the log's segments, runs and pending batches disagree. It visits all that are in memory or open.
+    pub(crate) fn check_layout(&self) {
+        assert!(self.start <= self.durable.end, "the start never passes the durable end");
+        assert!(self.open.iter().is_sorted_by_key(|open| !open.full), "segments fill in order");
+        assert!(self.open.iter().skip(1).all(|open| open.state == HeadState::Bare), "one segment is active");
+        assert!(
+            self.open.iter().all(|open| open.used_bytes() <= open.size_bytes),
+            "claims fit their segment"
+        );
+        assert!(self.runs.iter().is_sorted_by(|run, next| run.end <= next.base), "runs are in offset order");
+        assert!(
+            self.runs.iter().all(|run| self.files_of(run.segment).is_some()),
+            "a run's segment stays open"
+        );
+        let pending = self.pending.iter().map(|pending| pending.batch.len());
+        let bytes: usize = pending.chain(self.runs.iter().map(|run| run.len as usize)).sum();
+        assert_eq!(self.memory_bytes, bytes, "a log's memory is its pending batches and its runs");
     }
 
     /// The position of a segment's first batch.

@@ -349,7 +349,7 @@ impl Engine {
     fn deleted(&mut self, log: LogId) {
         let Some(shard) = self.logs.remove(&log) else { return };
         let key = shard.log.key();
-        self.forget_log(log, key, &shard.log);
+        self.forget_log(log, key, &shard);
         let mark = shard.log.mark(MarkKind::Deleted);
         self.tombstones.push(Tombstone { mark, keep: shard.known_elsewhere, removed: false });
         self.events.push_back(Event::Deleted { log, key });
@@ -366,10 +366,15 @@ impl Engine {
         });
     }
 
-    fn forget_log(&mut self, log: LogId, key: ShardKey, machine: &crate::log::Log) {
+    fn forget_log(&mut self, log: LogId, key: ShardKey, shard: &Shard) {
+        assert_eq!(shard.change, Some(Change::Leaving), "a log leaves only after its last mark");
+        assert!(
+            !shard.trimming && !self.jobs.running.contains(&log),
+            "a log does not leave during a truncation or a job"
+        );
         self.by_key.remove(&key);
         self.indexes.retain(log, |_| false);
-        self.memory_bytes -= machine.memory_bytes();
+        self.memory_bytes -= shard.log.memory_bytes();
         self.unmarked.remove(&log);
         self.due.remove(&log);
         self.unshipped.remove(&log);
@@ -393,7 +398,7 @@ impl Engine {
     fn released(&mut self, log: LogId) {
         let Some(mut shard) = self.logs.remove(&log) else { return };
         let key = shard.log.key();
-        self.forget_log(log, key, &shard.log);
+        self.forget_log(log, key, &shard);
         self.remember_departure(shard.log.mark(MarkKind::Released));
         let handles = shard.log.handles();
         let bare = shard.log.seal_for_move();

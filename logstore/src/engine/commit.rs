@@ -298,6 +298,7 @@ impl Engine {
         mut buffer: felix_runtime::file::AlignedBuf,
         now: Tick,
     ) {
+        self.check_round(index);
         let notes: Vec<Note> = self.notes.drain(..notes).collect();
         let number = self.slots.all[index].number;
         let dsync = !notes.is_empty() || !marks.is_empty() || logs.iter().any(|log| self.is_on_commit(*log));
@@ -326,6 +327,7 @@ impl Engine {
         }
         let at = slot.at;
         slot.at += round.total_len() as u64;
+        assert!(slot.at <= self.config.slot_bytes, "a round fits its slot");
         slot.logs.extend(pieces.iter().map(|(log, _)| *log));
         let Some(files) = slot.files else { return };
         self.next_round += 1;
@@ -351,6 +353,18 @@ impl Engine {
             let result = disk_queue.write(file, at, buffer.freeze()).await;
             Ended::RoundWritten { result }
         });
+    }
+
+    /// Panics unless a round may start in this slot.
+    fn check_round(&self, index: usize) {
+        let slot = &self.slots.all[index];
+        assert!(self.round.is_none(), "one round is in flight");
+        assert!(!slot.failed, "a failed slot is never written again");
+        assert!(
+            slot.first_round < self.next_round || self.slots.owes_marks,
+            "a slot's first round marks every log"
+        );
+        assert_eq!(slot.replicated, self.slots.replicated, "the slot's version allows the round's contents");
     }
 
     fn is_on_commit(&self, log: LogId) -> bool {

@@ -171,6 +171,7 @@ impl Engine {
 
     fn flushed(&mut self, log: LogId, point: Point, result: Result<(), DiskError>) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
+        assert!(shard.flushing, "a log has one flush in flight");
         shard.flushing = false;
         self.due.insert(log);
         match result {

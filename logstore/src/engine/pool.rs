@@ -23,7 +23,7 @@ use crate::script::{DiskQueue, Handles};
 use crate::segment::size_class;
 
 /// The size limit of one engine's pool.
-const POOL_BYTES_MAX: u64 = 1 << 30;
+pub(super) const POOL_BYTES_MAX: u64 = 1 << 30;
 /// The smallest segment size that is worth prefilling.
 const LARGE_BYTES: u64 = 1 << 20;
 /// Bytes per write while filling.
@@ -222,6 +222,12 @@ impl Engine {
 
     pub(super) fn retire(&mut self, log: LogId, sealed: &Sealed) {
         let Some(shard) = self.logs.get(&log) else { return };
+        assert!(sealed.end.offset <= shard.log.start(), "only segments below the durable start are retired");
+        assert!(
+            !shard.trimming && !self.is_replacing(log),
+            "no segment is retired during a truncation or a replacement"
+        );
+        debug_assert!(!self.spill_uses(log, sealed.seq), "a segment is retired after its last write");
         // A log whose segments are still growing cannot reuse the retired file.
         let keeps = matches!(shard.kept, Kept::None)
             && shard.log.open().next().is_some()
@@ -383,6 +389,7 @@ impl Engine {
 
     pub(super) fn fill_written(&mut self, result: Result<(), DiskError>, now: Tick) {
         let Some(fill) = &mut self.pool.fill else { return };
+        assert!(fill.busy, "a fill has one operation in flight");
         fill.busy = false;
         self.recheck_space();
         if let Err(error) = result {
@@ -393,7 +400,10 @@ impl Engine {
     }
 
     fn end_fill(&mut self) {
-        let Some(Fill { size_bytes, path, files: Some(files), .. }) = self.pool.fill.take() else { return };
+        let Some(Fill { size_bytes, path, files: Some(files), at, .. }) = self.pool.fill.take() else {
+            return;
+        };
+        assert_eq!(at, size_bytes, "every block of a prefilled file is written");
         let disk_queue = self.disk_queue.clone();
         self.pool.filled += 1;
         self.scripts.start(async move {

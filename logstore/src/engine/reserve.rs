@@ -63,6 +63,7 @@ impl Reservations {
 
     /// Records that the file for a reservation of `bytes` has been created or abandoned.
     pub(super) fn settle(&self, bytes: u64) {
-        self.0.created.fetch_add(bytes, SeqCst);
+        let created = self.0.created.fetch_add(bytes, SeqCst).wrapping_add(bytes);
+        assert!(self.unseen(created) <= u64::MAX / 2, "only reserved space is settled");
     }
 }

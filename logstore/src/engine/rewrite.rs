@@ -250,6 +250,7 @@ impl Engine {
             (self.config.volume, shard.log.key(), replacement.first.seq..=replacement.last.seq);
         let (mut files, mut paths) = (Vec::new(), Vec::new());
         for original in shard.log.replace(replacement, is_durable) {
+            debug_assert!(!self.reads.is_read(log, original.seq), "no original is read around the rename");
             self.reads.forget_contents(log, original.seq, &mut files);
             let is_obsolete = is_durable && original.seq != *range.end();
             paths.extend(is_obsolete.then(|| names::segment(volume, key, original.seq)));

@@ -212,7 +212,8 @@ impl Engine {
     }
 
     pub(super) fn start_job(&mut self, log: LogId, job: impl Future<Output = Finished> + 'static) {
-        self.jobs.running.insert(log);
+        let was_idle = self.jobs.running.insert(log);
+        assert!(was_idle, "a log runs one job at a time");
         self.scripts.start(async move { Ended::Job { log, finished: job.await } });
     }
 

@@ -294,6 +294,7 @@ impl Engine {
         self.slots.next_number += 1;
         let slot = &mut self.slots.all[index];
         let Some(files) = slot.files else { return };
+        assert!(!slot.failed && !slot.pinned, "a failed or pinned slot is never reused");
         slot.state = SlotState::Opening;
         slot.epoch = epoch;
         slot.number = number;
@@ -332,6 +333,7 @@ impl Engine {
 
     /// Opens the standing slot for rounds. Returns false if no usable slot is standing.
     pub(super) fn open_standing(&mut self) -> bool {
+        debug_assert!(self.slots.open().is_none(), "one slot is open");
         let Some(index) = self.slots.find(SlotState::Standing) else { return false };
         let slot = &mut self.slots.all[index];
         if slot.replicated != self.slots.replicated {
@@ -355,6 +357,7 @@ impl Engine {
     /// Closes the open slot and queues its pieces for copying to segments. Later pieces begin on new blocks.
     pub(super) fn close_slot(&mut self) {
         let Some(index) = self.slots.open() else { return };
+        assert!(self.round.is_none(), "a slot is closed between rounds");
         let number = self.slots.all[index].number;
         self.slots.all[index].state = SlotState::Closed;
         let logs: Vec<LogId> = self.slots.all[index].logs.iter().copied().collect();
@@ -396,6 +399,18 @@ impl Engine {
         for index in 0..self.slots.all.len() {
             let slot = &self.slots.all[index];
             if slot.state == SlotState::Spilled && self.slots.is_followed(slot.number) {
+                assert_eq!(
+                    slot.runs_left + slot.syncs_left,
+                    0,
+                    "a slot is freed once its segments are synced"
+                );
+                debug_assert!(
+                    slot.logs
+                        .iter()
+                        .filter_map(|log| self.log(*log))
+                        .all(|log| log.runs_in(slot.number).next().is_none()),
+                    "a slot is freed once its pieces are in their segments"
+                );
                 self.slots.all[index].state = SlotState::Free;
                 self.slots.closed.retain(|closed| *closed != index);
             }

@@ -41,6 +41,12 @@ pub(super) struct Spills {
 }
 
 impl Spills {
+    /// Records the start of a write or sync that is already counted.
+    fn begin(&mut self, log: LogId, now: Tick) {
+        self.busy.insert(log, now);
+        assert_eq!(self.busy.len(), self.writing + self.syncing, "a log has one spill operation in flight");
+    }
+
     /// Takes the first entry of `queue` whose log has nothing in flight.
     fn next<T>(
         busy: &BTreeMap<LogId, Tick>,
@@ -59,6 +65,7 @@ impl Engine {
         for log in &slot.logs {
             if let Some(shard) = self.logs.get(log) {
                 for run in shard.log.runs_in(slot.number) {
+                    assert!(!run.open, "a run is complete before it is spilled");
                     slot.syncs.insert((*log, run.segment));
                     runs.push((index, *log, run.id));
                 }
@@ -87,7 +94,7 @@ impl Engine {
                 continue;
             };
             self.spills.writing += 1;
-            self.spills.busy.insert(log, self.now);
+            self.spills.begin(log, self.now);
             let disk_queue = self.disk_queue.clone();
             self.scripts.start(async move {
                 let result = scripts::spill(&disk_queue, file, byte, bytes).await;
@@ -103,7 +110,7 @@ impl Engine {
                 continue;
             };
             self.spills.syncing += 1;
-            self.spills.busy.insert(log, self.now);
+            self.spills.begin(log, self.now);
             let disk_queue = self.disk_queue.clone();
             self.scripts.start(async move {
                 let result = match planted::is(Defect::SpillNotSynced) {

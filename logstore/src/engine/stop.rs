@@ -6,6 +6,8 @@
 use super::scripts::Ended;
 use super::slots::{SlotState, Ways};
 use super::{Engine, Event, LogId};
+use crate::commit::MarkKind;
+use crate::log::Log;
 use crate::script::Handles;
 
 /// The stage of a shutdown.
@@ -33,8 +35,18 @@ impl Engine {
     }
 
     pub(super) fn is_last_round(&self) -> bool {
-        let whole = self.logs.values().all(|shard| shard.log.stopped().is_none());
-        self.closing == Closing::LastRound && whole
+        let logs = || self.logs.values().map(|shard| &shard.log);
+        let is_last = self.closing == Closing::LastRound && logs().all(|log| log.stopped().is_none());
+        // A log may still be writing its skip, which its mark covers.
+        let is_stored = |log: &Log| {
+            (log.durable_end() == log.claimed_end() && !log.has_runs())
+                || log.claimed_end() <= log.mark(MarkKind::State).next
+        };
+        debug_assert!(
+            !is_last || logs().all(is_stored),
+            "every record is in its segment before the last round"
+        );
+        is_last
     }
 
     pub(super) fn tend_closing(&mut self) {

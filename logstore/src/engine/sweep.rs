@@ -5,7 +5,7 @@
 
 use felix_runtime::file::DiskError;
 
-use super::pool::Demand;
+use super::pool::{Demand, POOL_BYTES_MAX};
 use super::scripts::Ended;
 use super::stop::Closing;
 use super::{Engine, LogId};
@@ -28,9 +28,11 @@ impl Engine {
         for (id, shard) in &self.logs {
             assert_eq!(self.by_key.get(&shard.log.key()), Some(id), "a log is found by its key");
             shard.log.check_invariants();
+            shard.log.check_layout();
         }
         let memory_bytes: usize = self.logs.values().map(|shard| shard.log.memory_bytes()).sum();
         assert_eq!(self.memory_bytes, memory_bytes, "the memory budget counts every log once");
+        assert!(self.pool.bytes() <= POOL_BYTES_MAX, "the pool stays within its limit");
     }
 
     pub(super) fn sweep(&mut self) {
@@ -111,6 +113,7 @@ impl Engine {
         match result {
             Ok(len) => {
                 if let Some(sealed) = shard.log.sealed_mut(seq) {
+                    assert!(len >= sealed.end.byte, "only bytes past a segment's end are truncated");
                     sealed.size_bytes = len;
                 }
                 self.close_idle_files(log);

@@ -118,6 +118,7 @@ impl Engine {
             },
         };
         let Some(shard) = self.logs.get_mut(&log) else { return };
+        assert!(shard.created, "a log's directory is durable before it gets a segment");
         shard.creating_segment = true;
         let seq = shard.log.take_seq();
         let path = names::segment(self.config.volume, shard.log.key(), seq);

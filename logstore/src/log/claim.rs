@@ -128,6 +128,7 @@ impl Log {
     /// rest has to wait for a segment.
     pub fn append_skip(&mut self) -> bool {
         let Some(next) = self.skip_to.take() else { return true };
+        assert!(!self.is_replicated(), "a replica appends nothing by itself");
         while let Some(count) = NonZeroU32::new(u32::try_from(next.0 - self.claimed.0).unwrap_or(u32::MAX)) {
             let Ok(claim) = self.claim(BatchKind::Skip, count, 0) else {
                 self.skip_to = Some(next);

@@ -51,6 +51,11 @@ impl Log {
         let position = |original: Original| self.sealed.partition_point(|sealed| sealed.seq < original.seq);
         let (from, to) = (position(first), position(last));
         let originals: Vec<Sealed> = self.sealed.drain(from..=to).collect();
+        assert!(compacted.end.offset <= self.durable.end, "only durable records are compacted");
+        debug_assert!(
+            !originals.iter().any(|sealed| self.has_runs_of(sealed.seq)),
+            "the originals are fully written"
+        );
         let sealed = Sealed {
             seq: last.seq,
             epoch,

@@ -119,6 +119,11 @@ impl Log {
     /// Cuts the log at `point`, which must come from this log, and increments the lineage. Returns the segments above
     /// the cut. The segment that contains the cut, open or sealed, becomes the last sealed segment.
     pub fn cut(&mut self, point: &CutPoint) -> CutOff {
+        assert!(point.at >= self.start, "a cut is never below the start");
+        assert!(
+            point.start_term.is_some() || point.at <= self.durable.end,
+            "a cut keeps only durable records"
+        );
         let seq = point.end.segment;
         let mut off = CutOff { sealed: Vec::new(), open: Vec::new() };
         while self.sealed.back().is_some_and(|last| last.seq > seq) {

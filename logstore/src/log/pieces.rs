@@ -219,6 +219,7 @@ impl Log {
         };
         let epoch = front.epoch;
         let base = self.submitted;
+        self.check_piece(&batches, slot.is_none());
         self.submitted = point.end;
         if let Some(replication) = &mut self.replication {
             replication.keep_unshipped(&batches);
@@ -227,6 +228,22 @@ impl Log {
         let id = PieceId(self.take_id());
         self.in_flight.push_back(InFlight { id, point, direct: slot.is_none(), done: false });
         Some(Piece { id, run, place, epoch, lineage: self.lineage, base, end: point.end, batches, len })
+    }
+
+    /// Panics unless `batches` may be the next piece.
+    fn check_piece(&self, batches: &[Batch], direct: bool) {
+        assert!(
+            batches.first().is_some_and(|first| first.head().base == self.submitted),
+            "batches are submitted in offset order"
+        );
+        assert!(
+            !self.has_ceiling() || batches.last().is_some_and(|last| last.head().end() <= self.ceiling),
+            "no offset is written above the durable ceiling"
+        );
+        assert!(
+            self.in_flight.back().is_none_or(|last| last.direct && direct),
+            "a piece in a round is its log's only one in flight"
+        );
     }
 
     fn take_id(&mut self) -> u64 {
@@ -259,6 +276,11 @@ impl Log {
             run.end = self.submitted;
             return run.id;
         }
+        let previous = self.runs.back().filter(|run| run.segment == place.segment);
+        assert!(
+            place.byte.is_multiple_of(BLOCK) && previous.is_none_or(|run| run.byte + run.len <= place.byte),
+            "a run shares no block with another"
+        );
         let id = RunId(self.take_id());
         let base = batches.first().map_or(self.submitted, |batch| batch.head().base);
         self.runs.push_back(RunBytes {
@@ -304,6 +326,7 @@ impl Log {
         }
         let before = self.settled.end;
         while let Some(front) = self.in_flight.front().filter(|front| front.done) {
+            assert!(front.point.end > self.settled.end, "pieces settle in offset order");
             self.settled = front.point;
             self.in_flight.pop_front();
         }

@@ -146,6 +146,10 @@ impl Stretch {
         (wanted, until): (Offset, Offset),
         file: Option<FileId>,
     ) -> FilePlan {
+        debug_assert!(
+            (self.base.0..self.limit.0).contains(&wanted),
+            "a file is read only where it is written"
+        );
         let hint = index.locate(wanted, self.base.0);
         FilePlan {
             segment: self.segment,

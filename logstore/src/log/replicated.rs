@@ -27,6 +27,11 @@ impl Replication {
     }
 
     pub fn keep_unshipped(&mut self, batches: &[Batch]) {
+        let has_grown = |batch: &Batch| batch.head().base < self.shipped && self.shipped < batch.head().end();
+        debug_assert!(
+            !batches.iter().any(has_grown) || planted::is(Defect::OpenBatchShipped),
+            "a shipped batch never grows"
+        );
         self.submitted.extend(batches.iter().filter(|batch| batch.head().base >= self.shipped).cloned());
     }
 }

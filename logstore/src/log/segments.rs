@@ -203,7 +203,7 @@ impl Log {
 
     /// Adds a newly created segment file, which has no header yet.
     pub fn add_segment(&mut self, seq: SegmentSeq, epoch: Epoch, size_bytes: u64, files: Handles) {
-        debug_assert!(self.open.back().is_none_or(|last| last.seq < seq), "segments come in order");
+        assert!(self.open.back().is_none_or(|last| last.seq < seq), "segments come in order");
         self.open.push_back(OpenSegment {
             seq,
             epoch,
@@ -285,6 +285,7 @@ impl Log {
         let (submitted, lineage, lineage_base) = (self.submitted, self.lineage, self.lineage_base);
         let (key, policy) = (self.key, self.config.policy);
         let open = self.open.front_mut().filter(|open| open.state == HeadState::Bare)?;
+        assert_eq!(self.durable.end, submitted, "everything before a segment's header is durable");
         open.base = submitted;
         open.state = HeadState::Writing;
         let head = SegmentHead {
@@ -306,6 +307,7 @@ impl Log {
     /// Records that the header is durable, which makes the segment active.
     pub fn head_written(&mut self, head: &SegmentHead) {
         if let Some(open) = self.open.front_mut().filter(|open| open.seq == head.seq) {
+            assert_eq!(open.state, HeadState::Writing, "a header is written once");
             open.state = HeadState::Durable;
             let place = Log::first_place(open.seq);
             if self.in_flight.is_empty()
