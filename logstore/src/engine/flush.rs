@@ -73,6 +73,10 @@ impl Engine {
                 self.behind.insert(log);
                 continue;
             }
+            if shard.change.is_some() && shard.log.durable_end() == shard.log.settled_end() {
+                // A cut may be in flight, and a flush that outlasted it would report the old end as durable.
+                continue;
+            }
             shard.flushing = true;
             points.push((log, shard.log.settled_point()));
         }
@@ -126,9 +130,17 @@ impl Engine {
             self.stop_log(log, StopReason::RoundFailed);
         }
         self.slots.all[index].failed = true;
-        if self.slots.all[index].state == SlotState::Open && self.round.is_none() {
-            self.close_slot();
-            self.open_standing();
+        match self.slots.all[index].state {
+            SlotState::Open if self.round.is_none() => {
+                self.close_slot();
+                self.open_standing();
+            }
+            SlotState::Spilled | SlotState::Free | SlotState::Standing => {
+                self.set_aside(index);
+                self.stand_slot();
+            }
+            // It is set aside when its header has been written, or its pieces spilled.
+            _ => {}
         }
     }
 

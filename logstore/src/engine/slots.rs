@@ -318,6 +318,7 @@ impl Engine {
 
     pub(super) fn slot_opened(&mut self, index: usize, result: Result<(), DiskError>) {
         match result {
+            Ok(()) if self.slots.all[index].failed => self.set_aside(index),
             Ok(()) => {
                 self.slots.all[index].state = SlotState::Standing;
                 if self.slots.open().is_none() {

@@ -44,3 +44,31 @@ fn dropping_a_segment_that_is_being_copied_to_does_not_stop_the_log() {
     assert!(!world.events.iter().any(|event| matches!(event, Event::Stopped { .. })));
     assert_eq!(world.publish(log, &[vec![2]]), Offset(500));
 }
+
+#[test]
+fn a_flush_that_is_due_during_a_cut_does_not_restore_the_old_end() {
+    let mut world = World::empty(1);
+    let other = world.create(key(2, 1), Fsync::None);
+    world.publish(other, &[vec![1]]);
+    let log = world.create(key(1, 1), Fsync::Periodic);
+    world.publish(log, &[vec![1]]);
+    world.pass(Duration::from_secs(5));
+    world.publish(log, &[vec![2]]);
+    world.settle(log);
+    world.pass(Duration::from_millis(20));
+    // This leaves the log durable but due for the next periodic flush, which has a slot to sync.
+    world.publish(log, &[vec![3]]);
+    world.settle(log);
+    world.engine.make_durable(log);
+    world.run_until(|world| world.engine.log(log).unwrap().durable_end() == Offset(3));
+    world.publish(other, &[vec![2]]);
+    world.settle(other);
+    world.disk.sim().choose_faults(|op| match op.kind {
+        OpKind::Write => Some(Fault::Stall(Duration::from_secs(2))),
+        OpKind::Sync => Some(Fault::Stall(Duration::from_secs(4))),
+        _ => None,
+    });
+    world.engine.cut(log, Offset(1));
+    world.pass(Duration::from_secs(10));
+    assert_eq!(world.engine.log(log).unwrap().durable_end(), Offset(1));
+}

@@ -516,3 +516,28 @@ fn a_failed_sync_is_remembered_although_its_recovery_fails() {
         assert_lost_offset_is_skipped(world.disk);
     }
 }
+
+#[test]
+fn a_slot_whose_sync_fails_after_it_was_freed_is_set_aside() {
+    let mut world = World::empty(1);
+    let log = world.create(key(1, 1), Fsync::OnCommit);
+    let unsynced = world.create(key(2, 1), Fsync::None);
+    world.publish(unsynced, &[vec![1]]);
+    world.settle(unsynced);
+    let fill_slot = |world: &mut World| {
+        for _ in 0..260 {
+            world.publish(log, &[vec![1]]);
+            world.settle(log);
+        }
+        world.pass(Duration::from_secs(1));
+    };
+    fill_slot(&mut world);
+    let on = fail_when(&mut world, OpKind::Sync, ".slot");
+    on.set(true);
+    world.engine.make_durable(unsynced);
+    world.turn();
+    on.set(false);
+    world.pass(Duration::from_secs(1));
+    assert_eq!(world.engine.gauges().slots_aside, 1);
+    (0..4).for_each(|_| fill_slot(&mut world));
+}
