@@ -19,6 +19,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::control::{Allowance, AuthSnapshot, Boundary, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
+use felix_wire::limits;
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
 
@@ -445,10 +446,10 @@ impl Default for CoreLimits {
             publish_window: 256,
             publish_queue_wait: Duration::from_millis(2_000),
             publish_confirm_wait: Duration::from_secs(60),
-            live_frame_records: 64,
-            live_frame_bytes: 256 << 10,
-            history_frame_records: 256,
-            history_frame_bytes: MIB,
+            live_frame_records: limits::LIVE_FRAME_RECORDS_MAX,
+            live_frame_bytes: limits::LIVE_FRAME_BYTES_MAX,
+            history_frame_records: limits::HISTORY_FRAME_RECORDS_MAX,
+            history_frame_bytes: limits::HISTORY_FRAME_BYTES_MAX,
             subscriber_queue_frames: 512,
             subscriber_queue_frames_max: 4_096,
             subscriber_queue_bytes: 16 * MIB,

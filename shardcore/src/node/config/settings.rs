@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 
+use felix_wire::limits::{LIVE_FRAME_BYTES_MAX, LIVE_FRAME_RECORDS_MAX};
 use felix_wire::quic::CongestionControl;
 use serde::{Deserialize, Serialize};
 
@@ -236,9 +237,9 @@ settings! {
     conn_send_window: Size = Size(MIB), "FELIX_CONN_SEND_WINDOW";
 
     /// Maximum records per frame sent to a live subscriber.
-    event_batch_max_events: u64 = 64, "FELIX_EVENT_BATCH_MAX_EVENTS";
+    event_batch_max_events: u64 = LIVE_FRAME_RECORDS_MAX.into(), "FELIX_EVENT_BATCH_MAX_EVENTS";
     /// Maximum bytes per frame sent to a live subscriber. A larger record is sent alone.
-    event_batch_max_bytes: Size = Size(256 << 10), "FELIX_EVENT_BATCH_MAX_BYTES";
+    event_batch_max_bytes: Size = Size(LIVE_FRAME_BYTES_MAX as u64), "FELIX_EVENT_BATCH_MAX_BYTES";
     /// Default length of a subscriber's queue, in frames.
     subscriber_queue_capacity: u64 = 512, "FELIX_SUBSCRIBER_QUEUE_CAPACITY";
     /// Largest queue a subscriber may ask for, in frames.

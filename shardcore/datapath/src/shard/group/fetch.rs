@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::client::Entry;
 use felix_wire::id::Offset;
-use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
+use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, READ_ANSWER_BYTES_MAX};
 
 use super::GroupShard;
 use super::ahead::Plan;
@@ -22,9 +22,6 @@ use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
 use crate::store::PageReader;
-
-/// The most payload bytes in a response, unless a single record is larger.
-const ANSWER_BYTES: usize = 4 << 20;
 
 /// The result of looking for a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,7 +120,7 @@ impl Fetching {
         while self.found.get(self.at).is_some_and(|found| *found != Found::Unknown) {
             self.at += 1;
         }
-        if self.bytes >= ANSWER_BYTES {
+        if self.bytes >= READ_ANSWER_BYTES_MAX {
             return None;
         }
         let from = *self.wanted.get(self.at)?;
@@ -195,7 +192,7 @@ impl Fetching {
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
         let mut copy = Copied {
             found: Vec::new(),
-            bytes: BytesMut::with_capacity(bytes.min(ANSWER_BYTES)),
+            bytes: BytesMut::with_capacity(bytes.min(READ_ANSWER_BYTES_MAX)),
             annotated: false,
         };
         for batch in batches {
@@ -272,7 +269,7 @@ impl Fetching {
                 entry: annotated.then_some(&payload[..]),
                 appended_ms: *timestamp_ms,
             };
-            (std::mem::take(&mut first) || bytes <= ANSWER_BYTES).then_some(seen)
+            (std::mem::take(&mut first) || bytes <= READ_ANSWER_BYTES_MAX).then_some(seen)
         })
     }
 }
@@ -290,7 +287,7 @@ impl GroupShard {
     fn fetch_on(&mut self, slot: usize, cx: &mut ShardCx<'_>) {
         loop {
             let Some(fetching) = self.fetches.get_mut(slot) else { return };
-            let left = ANSWER_BYTES.saturating_sub(fetching.bytes).max(1);
+            let left = READ_ANSWER_BYTES_MAX.saturating_sub(fetching.bytes).max(1);
             let (Some((from, until)), Some(store)) = (fetching.next(), cx.store.as_deref_mut()) else {
                 self.fetched(slot, cx);
                 return self.read_ahead(cx);

@@ -6,14 +6,13 @@ use bytes::Bytes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::client::Entry;
 use felix_wire::id::Offset;
+use felix_wire::limits::READ_ANSWER_BYTES_MAX;
 
 use super::Step;
 use crate::projection::commit::record::event_of;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{ReadRecord, Reply, RequestRefused};
 
-/// The most payload bytes in a response, unless a single record is larger.
-pub const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The most records in a response.
 pub const ANSWER_RECORDS_MAX: usize = 8_192;
 /// Extra log bytes read beyond the requested size, to cover record and batch headers.
@@ -46,7 +45,7 @@ impl PageRead {
             until,
             sound_until: until,
             records_max: bound(records_max, ANSWER_RECORDS_MAX),
-            bytes_max: bound(bytes_max, ANSWER_BYTES_MAX),
+            bytes_max: bound(bytes_max, READ_ANSWER_BYTES_MAX),
             record_bytes_max,
         }
     }
