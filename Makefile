@@ -13,7 +13,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
-.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 
 demo:
 ifeq ($(BIN),target/release)
@@ -47,7 +47,7 @@ test-slow:
 	$(PYTEST) -n 0 -m 'slow and exclusive'
 	$(PYTEST) --cluster -m 'cluster and not long'
 
-test-long: long-sim long-seeds long-cluster-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
+test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-%: export NEXTEST_PROFILE := long
@@ -67,6 +67,9 @@ long-seeds: long-tools
 long-cluster-seeds: long-tools
 	$(call simulate,--cluster,0,2999)
 	$(call simulate,--cluster,2000000,2000499)
+
+long-mixed-seeds: long-tools
+	$(call simulate,--mixed,0,999)
 
 long-cluster: long-tools
 	FELIX_KILLS=100 FELIX_LEADER_KILLS=100 $(call nextest,package(felix-bench))

@@ -74,6 +74,12 @@ pub enum Defect {
     UnassignedDeleted,
     /// A forward that waited for its owner is overtaken by later ones.
     ForwardReordered,
+    /// An in-memory shard that moves drops the records that it held for a lagging subscription.
+    HeldRecordsDropped,
+    /// A poll claims records before a majority has confirmed the leader, so they use up attempts undelivered.
+    PollNotConfirmed,
+    /// A failed log reports a boundary, although recovery may find more records.
+    FailedLogBoundary,
     /// A log leaves a volume that has not recorded the move.
     MoveNotRecorded,
     /// A new shard accepts records before the older ones have reported their boundaries.
@@ -128,6 +134,10 @@ impl Defect {
         Defect::OpenBatchShipped,
         Defect::ForwardReordered,
     ];
+
+    /// Bugs that once lost or reordered records, and that few random plans reach.
+    pub const REGRESSIONS: [Defect; 3] =
+        [Defect::HeldRecordsDropped, Defect::PollNotConfirmed, Defect::FailedLogBoundary];
 
     /// The defects that show only when clients repeat writes.
     pub const REPEATS: [Defect; 3] =

@@ -201,6 +201,19 @@ impl SimDisk {
         DiskImage { machine: self.machine.at_rest() }
     }
 
+    /// Every visible file, with only the bytes that are certain to survive a power loss.
+    pub fn synced_image(&self) -> DiskImage {
+        DiskImage { machine: self.machine.with_files(data::FileData::synced_only) }
+    }
+
+    /// Overwrites stored bytes as a bad medium would, even if their file is open.
+    ///
+    /// # Errors
+    /// `Missing`, `NoVolume`.
+    pub fn damage(&mut self, path: &DiskPath, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.machine.damage(path, at, bytes)
+    }
+
     fn run_due(&mut self) {
         while let Some(entry) = self.running.first_entry() {
             if entry.key().0 > self.now {

@@ -54,6 +54,8 @@ pub struct Catalog {
     cores: u16,
     /// `None` for in-memory streams.
     retention: Option<Retention>,
+    /// The streams without retention.
+    reserved: Vec<usize>,
 }
 
 impl Catalog {
@@ -64,6 +66,7 @@ impl Catalog {
             caches: plan.asks.iter().flat_map(|asks| &asks.caches).map(place).collect(),
             tombstones: Vec::new(),
             cores: plan.cores,
+            reserved: plan.reserved_streams().collect(),
             retention: plan.storage.as_ref().map(|storage| storage.retention),
         }
     }
@@ -100,8 +103,10 @@ impl Catalog {
     }
 
     pub fn route(&self, resource: Resource, index: usize) -> StreamRoute {
+        let retention =
+            if self.reserved.contains(&index) { Some(Retention::default()) } else { self.retention };
         let (entry, name, first_uid, log) = match resource {
-            Resource::Stream => (&self.streams[index], stream_name(index), 1, self.retention),
+            Resource::Stream => (&self.streams[index], stream_name(index), 1, retention),
             Resource::Cache => (&self.caches[index], cache_name(index), 1 << 40, Some(Retention::default())),
         };
         let owner =

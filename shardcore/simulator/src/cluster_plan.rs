@@ -1,6 +1,6 @@
 //! Turns a durable plan into one for a cluster: several brokers that replicate every shard, and the faults between them.
-//! Invariants: faults leave a way to recover without an operator, so at most one broker loses its disk; acknowledged
-//! writes can be lost only in plans whose histories can judge that.
+//! Invariants: at most one broker loses its disk; after [`keep_majority`], shards recover without an operator;
+//! acknowledged writes can be lost only in plans whose histories can judge that.
 
 use std::time::Duration;
 
@@ -57,14 +57,49 @@ pub enum ClusterFault {
     Restore,
 }
 
+impl ClusterFault {
+    /// Whether the broker's replicas stop being voters, or lose their files.
+    fn costs_a_vote(self) -> bool {
+        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
+        matches!(self, Wipe | Rebuild | Demote | RollBack | Clone)
+    }
+}
+
+/// The parts that only some cluster plans have.
+#[derive(Clone, Copy)]
+pub(crate) struct Extras {
+    pub long_outage: bool,
+    pub large_values: bool,
+    pub leased: bool,
+    pub rollback: bool,
+    pub clone: bool,
+    /// The most time that is added to the run.
+    pub longer_ms_max: u64,
+}
+
 /// Adds brokers and their faults, and spreads the workload over a longer run.
 pub fn add(plan: &mut Plan) {
+    let seed = plan.seed;
+    let extras = Extras {
+        long_outage: matches!(seed % 16, 13 | 14),
+        large_values: seed % 16 == 15,
+        leased: seed % 16 == 6 || seed.is_multiple_of(32),
+        rollback: matches!(seed % 16, 0 | 1),
+        clone: matches!(seed % 16, 2 | 3),
+        longer_ms_max: 8_000,
+    };
+    add_with(plan, extras);
+    keep_majority(plan);
+}
+
+/// Like [`add`], but keeps double faults. Returns the only broker that may lose its disks.
+pub(crate) fn add_with(plan: &mut Plan, extras: Extras) -> u8 {
     let mut rng = SimRng::new(plan.seed ^ 0xc105_fe11);
     let rng = &mut rng;
     plan.brokers = [3, 3, 3, 3, 3, 3, 2, 5][rng.below(8) as usize];
     plan.cores = plan.cores.min(2);
-    plan.heal_at += MS * rng.below(8_000) as u32;
-    let outage_at = matches!(plan.seed % 16, 13 | 14).then_some(plan.heal_at);
+    plan.heal_at += MS * rng.below(extras.longer_ms_max) as u32;
+    let outage_at = extras.long_outage.then_some(plan.heal_at);
     plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
     plan.happenings
         .retain(|(_, what)| !matches!(what, ScheduledEvent::Move { .. } | ScheduledEvent::MoveCache { .. }));
@@ -88,7 +123,8 @@ pub fn add(plan: &mut Plan) {
         }
         for requester in &mut client.askers {
             // Large enough for the leader to compact, and to overtake a follower that was down.
-            if let (WorkloadPlan::Cache(cache), 15) = (&mut requester.errand, plan.seed % 16)
+            if let WorkloadPlan::Cache(cache) = &mut requester.errand
+                && extras.large_values
                 && plan.send_window >= 1 << 20
             {
                 cache.value_max = 150_000;
@@ -110,11 +146,9 @@ pub fn add(plan: &mut Plan) {
         };
         plan.happenings.push((before(rng, plan.heal_at), ScheduledEvent::Cluster { broker, fault }));
     }
-    add_old_copies(plan, victim, synced);
+    add_old_copies(plan, victim, synced, extras);
     outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
-    // Only stream histories can judge the loss of acknowledged writes.
-    plan.leased = plan.seed % 16 == 6 || plan.seed.is_multiple_of(32);
-    keep_majority(plan);
+    plan.leased = extras.leased && plan.tolerates_loss();
     // A damaged replica compacts only after a rebuild, which needs a majority without it.
     if let Some(storage) = plan.storage.as_mut().filter(|_| plan.brokers == 2 && plan.table.is_some()) {
         for (_, what) in &mut storage.happenings {
@@ -124,6 +158,7 @@ pub fn add(plan: &mut Plan) {
         }
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
+    victim
 }
 
 /// Keeps one broker down, paused or cut off until the faults end. The others may lose power meanwhile.
@@ -132,7 +167,7 @@ fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
     let others = (0..plan.brokers).filter(move |other| *other != broker);
     let dead = (broker, ClusterFault::Restart { how: End::Kill, down: LONG_OUTAGE });
     let faults: Vec<_> = match plan.seed / 16 % 4 {
-        0 if synced || plan.asks.is_none() => {
+        0 if synced || plan.tolerates_loss() => {
             let power_cut = ClusterFault::Restart { how: End::Power, down: MS * 100 };
             others.map(|other| (other, power_cut)).chain([dead]).collect()
         }
@@ -145,18 +180,18 @@ fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
     plan.happenings.push((plan.heal_at, ScheduledEvent::Cluster { broker, fault: ClusterFault::Reconnect }));
 }
 
-/// Brings back an old copy of the victim's volumes, or of the catalog, in a quarter of the plans.
-fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
+/// Brings back an old copy of the victim's volumes, or of the catalog.
+fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool, extras: Extras) {
     let rng = &mut SimRng::new(plan.seed ^ 0x01d_c0b1e5);
     let mut times: [Tick; 3] = std::array::from_fn(|_| before(rng, plan.heal_at));
     times.sort();
-    let faults: &[ClusterFault] = match plan.seed / 2 % 8 {
-        0 | 1 if !synced || plan.brokers == 2 || chance(rng, 25) => {
+    let faults: &[ClusterFault] = match extras {
+        Extras { rollback: false, clone: false, .. } => &[],
+        _ if !synced || plan.brokers == 2 || chance(rng, 25) => {
             &[ClusterFault::Backup, ClusterFault::Restore]
         }
-        0 => &[ClusterFault::Snapshot, ClusterFault::RollBack],
-        1 => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
-        _ => &[],
+        Extras { rollback: true, .. } => &[ClusterFault::Snapshot, ClusterFault::RollBack],
+        _ => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
     };
     let scheduled = |fault: &ClusterFault| ScheduledEvent::Cluster { broker: victim, fault: *fault };
     plan.happenings.extend(times.into_iter().zip(faults.iter().map(scheduled)));
@@ -165,16 +200,22 @@ fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
 /// Removes the faults that cost a vote, if the plan's disk faults may suspend another.
 pub fn keep_majority(plan: &mut Plan) {
     if may_suspend_votes(plan) {
-        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
-        let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
         plan.happenings.retain(
-            |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if costs_a_vote(fault)),
+            |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if fault.costs_a_vote()),
         );
     }
 }
 
+/// The broker that loses its vote or its files, if any does.
+pub(crate) fn victim(plan: &Plan) -> Option<u8> {
+    plan.happenings.iter().find_map(|(_, what)| match *what {
+        ScheduledEvent::Cluster { broker, fault } if fault.costs_a_vote() => Some(broker),
+        _ => None,
+    })
+}
+
 /// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.
-fn may_suspend_votes(plan: &Plan) -> bool {
+pub(crate) fn may_suspend_votes(plan: &Plan) -> bool {
     let suspends = |what: &ScheduledStorageEvent| match what {
         ScheduledStorageEvent::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
         ScheduledStorageEvent::Volume { event, .. } => *event == VolumeEvent::Fail,
@@ -194,11 +235,12 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
     let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
     let others = (0..plan.brokers).filter(move |other| *other != broker);
+    let may_black_out = synced || plan.tolerates_loss();
     let mut add = |at, broker, fault| plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
         2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
-        1 | 2 if synced || plan.asks.is_none() => {
+        1 | 2 if may_black_out => {
             for lost in others.chain(on(rng).then_some(broker)) {
                 add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
             }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{Disk, Done, Full, Op, Token};
-use felix_runtime::sim::{SimDisk, SimRng};
+use felix_runtime::sim::{DiskImage, SimDisk, SimRng};
 
 /// Multiplexes the cores' operations onto one simulated disk.
 pub struct Disks {
@@ -39,6 +39,11 @@ impl Disks {
     /// The machine's disks, for changing their faults.
     pub fn machine(&mut self) -> &mut SimDisk {
         &mut self.disk
+    }
+
+    /// What the files would be certain to hold after a power loss.
+    pub fn synced_image(&self) -> DiskImage {
+        self.disk.synced_image()
     }
 
     /// Runs everything that is due at `now`, and distributes the completions.

@@ -63,7 +63,14 @@ pub struct Leader {
 
 pub fn add(plan: &mut Plan) {
     let rng = &mut SimRng::new(plan.seed ^ 0x6a07_fe11);
-    let (stream, first) = (plan.shards.len(), 1 + rng.below(2) as u32);
+    let stream = plan.add_stream(1 + rng.below(2) as u32);
+    grow(plan, stream, rng);
+    add_publishers(plan, 400, rng);
+}
+
+/// Schedules the increases of a stream.
+pub(crate) fn grow(plan: &mut Plan, stream: usize, rng: &mut SimRng) {
+    let first = plan.shards[stream];
     let mut times: Vec<_> = (0..1 + rng.below(3)).map(|_| before(rng, plan.heal_at)).collect();
     times.sort();
     let mut shards = first;
@@ -72,11 +79,15 @@ pub fn add(plan: &mut Plan) {
         Increase { at, shards }
     };
     let increases = times.into_iter().map(increase).collect();
-    plan.shards.push(shards);
+    plan.shards[stream] = shards;
     // The final probes open a stream for every shard at once.
     plan.limits.preauth_streams_max += shards;
     plan.growth = Some(GrowthPlan { stream, first, increases });
-    let publishes = 400;
+}
+
+/// Adds a client whose publishers follow the growing stream's shard count.
+pub(crate) fn add_publishers(plan: &mut Plan, publishes: u32, rng: &mut SimRng) {
+    let Some(GrowthPlan { stream, first, .. }) = plan.growth else { return };
     let publisher = |index: u32| PublisherPlan {
         stream,
         // Idempotent publishes are not forwarded, so one stream can follow only one leader.

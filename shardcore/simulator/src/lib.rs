@@ -24,12 +24,14 @@ mod check;
 mod client;
 pub mod cluster_plan;
 mod control;
+pub mod damage;
 mod disks;
 pub mod growth;
 mod health;
 mod history;
 mod idempotent;
 mod log_check;
+pub mod mixed;
 pub mod pins;
 pub mod plan;
 mod publisher;
@@ -63,6 +65,7 @@ pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
         Kind::Memory => include_str!("regressions.txt"),
         Kind::Durable => include_str!("regressions_durable.txt"),
         Kind::Cluster => include_str!("regressions_cluster.txt"),
+        Kind::Mixed => include_str!("regressions_mixed.txt"),
         Kind::Asks => include_str!("regressions_asks.txt"),
     };
     let words = text.lines().filter_map(|line| line.split_whitespace().next());
@@ -98,7 +101,15 @@ pub fn check(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
 /// # Errors
 /// As `check`.
 pub fn check_brokers(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<Failure>> {
-    let run = || World::with_plans(Plan::several(seed, kind, brokers)).run();
+    check_plans(&Plan::several(seed, kind, brokers))
+}
+
+/// Like [`check`], for the given plans.
+///
+/// # Errors
+/// As `check`.
+pub fn check_plans(plans: &[Plan]) -> Result<Report, Box<Failure>> {
+    let (seed, run) = (plans[0].seed, || World::with_plans(plans.to_vec()).run());
     let report = run()?;
     if seed.is_multiple_of(50) {
         let again = run()?;

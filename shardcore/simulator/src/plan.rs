@@ -9,13 +9,14 @@ use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
 use crate::cluster_plan::{self, ClusterFault};
+use crate::damage::DamagePlan;
 use crate::growth::{self, GrowthPlan};
 use crate::queues::{self, QueuePlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
 use crate::table::{self, TablePlan};
-use crate::{pins, rough};
+use crate::{mixed, pins, rough};
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
 
 const MS: Duration = Duration::from_millis(1);
@@ -80,6 +81,8 @@ pub enum Kind {
     Asks,
     /// Brokers that replicate the shards of a durable plan (even seeds) or a plan of requests (odd seeds).
     Cluster,
+    /// Each workload and fault is drawn independently.
+    Mixed,
 }
 
 impl Kind {
@@ -90,6 +93,7 @@ impl Kind {
             Kind::Durable => " --durable",
             Kind::Asks => " --asks",
             Kind::Cluster => " --cluster",
+            Kind::Mixed => " --mixed",
         }
     }
 }
@@ -219,6 +223,9 @@ pub struct Plan {
     pub growth: Option<GrowthPlan>,
     pub queue: Option<QueuePlan>,
     pub table: Option<TablePlan>,
+    pub damage: Option<DamagePlan>,
+    /// The faults may leave a shard without a majority for good. The run then checks only safety.
+    pub double_faults: bool,
 }
 
 impl Plan {
@@ -246,6 +253,8 @@ impl Plan {
             growth: None,
             queue: None,
             table: None,
+            damage: None,
+            double_faults: false,
         }
     }
 
@@ -284,6 +293,9 @@ impl Plan {
 
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
+        if kind == Kind::Mixed {
+            return mixed::plan(seed, &mixed::features(seed));
+        }
         let mut plan = Plan::without_pins(seed, kind);
         if queues::SEEDS.contains(&seed) {
             queues::add(&mut plan);
@@ -310,11 +322,10 @@ impl Plan {
                 let mut plan =
                     Plan::without_pins(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
                 cluster_plan::add(&mut plan);
-                plan.leased &= plan.table.is_none();
                 return plan;
             }
             Kind::Memory => Plan::draw(seed),
-            Kind::Durable => Plan::draw_durable(seed),
+            Kind::Durable | Kind::Mixed => Plan::draw_durable(seed),
             Kind::Asks => {
                 let mut plan = Plan::draw_durable(seed);
                 request_plan::add(&mut plan);
@@ -336,7 +347,7 @@ impl Plan {
     }
 
     /// The plan of a seed with durable streams.
-    fn draw_durable(seed: u64) -> Plan {
+    pub(crate) fn draw_durable(seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         // A durable plan has its own ways of ending the process.
         plan.happenings.retain(|(_, what)| *what != ScheduledEvent::Drain);
@@ -367,6 +378,39 @@ impl Plan {
         } else {
             settings
         }
+    }
+
+    /// Whether its checks can judge the loss of acknowledged writes. Only those of plain streams can.
+    pub(crate) fn tolerates_loss(&self) -> bool {
+        self.asks.is_none() && self.reserved_streams().next().is_none()
+    }
+
+    /// The streams of the work queue and the table. They have no retention, and no other clients.
+    pub(crate) fn reserved_streams(&self) -> impl Iterator<Item = usize> + use<> {
+        self.queue.map(|queue| queue.stream).into_iter().chain(self.table.map(|table| table.stream))
+    }
+
+    /// Keeps only the first clients, and the first shards of each stream.
+    pub(crate) fn truncate(&mut self, clients_max: usize, shards_max: u32) {
+        self.shards.iter_mut().for_each(|shards| *shards = shards_max.min(*shards));
+        self.clients.truncate(clients_max);
+        for subscriber in self.clients.iter_mut().flat_map(|client| &mut client.subscribers) {
+            subscriber.shard %= self.shards[subscriber.stream];
+        }
+        self.happenings.retain(
+            |(_, what)| !matches!(what, ScheduledEvent::Kill { client, .. } if *client >= clients_max),
+        );
+        for (_, what) in &mut self.happenings {
+            if let ScheduledEvent::Move { stream, shard, .. } = what {
+                *shard %= self.shards[*stream];
+            }
+        }
+    }
+
+    /// Adds a stream, and returns its index.
+    pub(crate) fn add_stream(&mut self, shards: u32) -> usize {
+        self.shards.push(shards);
+        self.shards.len() - 1
     }
 
     /// Every shard of every stream.

@@ -32,16 +32,19 @@ use crate::storage_plan::{End, ScheduledStorageEvent};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 pub const SEEDS: Range<u64> = 600_000..700_000;
-const SHARD: ShardKey = (0, 0);
 const MS: Duration = Duration::from_millis(1);
 
 /// The settings of the group and its workers.
 #[derive(Clone, Copy, Debug)]
 pub struct QueuePlan {
+    /// The jobs go to its first shard.
+    pub(crate) stream: usize,
+    /// Jobs may name a time of delivery, because the brokers' clocks never step.
+    absolute_times: bool,
     ordered: bool,
     max_attempts: u32,
     visibility: Duration,
-    workers: u16,
+    pub(crate) workers: u16,
     /// Workers have names, and each new connection reclaims the records held under its name.
     reclaims: bool,
     /// The number of jobs that crash every worker that runs them.
@@ -62,7 +65,7 @@ pub fn add(plan: &mut Plan) {
         let kill = ClusterFault::Restart { how: End::Kill, down: rng.duration(MS * 300) };
         let event = match plan.brokers {
             _ if on(rng) => ScheduledEvent::Cluster { broker, fault: kill },
-            1 => ScheduledEvent::Move { stream: SHARD.0, shard: SHARD.1, core },
+            1 => ScheduledEvent::Move { stream: 0, shard: 0, core },
             _ if on(rng) => ScheduledEvent::Cluster { broker, fault: ClusterFault::HandOver },
             _ => ScheduledEvent::Cluster { broker, fault: ClusterFault::Appoint },
         };
@@ -72,9 +75,16 @@ pub fn add(plan: &mut Plan) {
     if chance(rng, 30) {
         pins::add(plan);
     }
+    add_on(plan, 0, rng);
+}
+
+/// Adds a work queue on `stream`.
+pub(crate) fn add_on(plan: &mut Plan, stream: usize, rng: &mut SimRng) {
     // With fewer claims, the jobs might outlast the run.
     plan.limits.groups.in_flight_max = plan.limits.groups.in_flight_max.max(8);
     plan.queue = Some(QueuePlan {
+        stream,
+        absolute_times: plan.clock_errors_ms.is_empty(),
         ordered: on(rng),
         max_attempts: 2 + rng.below(2) as u32,
         visibility: MS * (1_000 + rng.below(1_500) as u32),
@@ -102,7 +112,7 @@ impl Queue {
     }
 
     pub fn has_address(&self, addr: SocketAddr) -> bool {
-        addr.ip() == self.producer.link.addr.ip()
+        addr == self.producer.link.addr || self.workers.iter().any(|worker| worker.link.addr == addr)
     }
 
     pub fn receive(&mut self, now: Tick, delivery: Delivery) {
@@ -144,12 +154,18 @@ impl Queue {
     }
 }
 
-fn target() -> StatusRequest {
-    StatusRequest {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: stream_name(SHARD.0),
-        shard: ShardIndex(SHARD.1),
-        group: "jobs".into(),
+impl QueuePlan {
+    fn shard(self) -> ShardKey {
+        (self.stream, 0)
+    }
+
+    fn target(self) -> StatusRequest {
+        StatusRequest {
+            tenant_id: TENANT.into(),
+            namespace: NAMESPACE.into(),
+            stream: stream_name(self.stream),
+            shard: ShardIndex(0),
+            group: "jobs".into(),
+        }
     }
 }

@@ -14,7 +14,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 
 use crate::catalog::Entry;
 use crate::plan::{Plan, ScheduledEvent, on};
-use crate::storage_plan::{End, ScheduledStorageEvent, StoragePlan};
+use crate::storage_plan::{ScheduledStorageEvent, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
 /// The most clients in a plan, and the most publishing streams per client.
@@ -266,9 +266,7 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
 
 /// Reduces the clients, shards and records, and removes everything that ends a stream or a token.
 fn shrink(plan: &mut Plan) {
-    plan.shards.iter_mut().for_each(|shards| *shards = (*shards).min(SHARDS_MAX));
-    let shards = plan.shards.clone();
-    plan.clients.truncate(CLIENTS_MAX);
+    plan.truncate(CLIENTS_MAX, SHARDS_MAX);
     for client in &mut plan.clients {
         (client.token_life_s, client.renews) = (1_000, true);
         client.publishers.truncate(PUBLISHERS_MAX);
@@ -278,21 +276,9 @@ fn shrink(plan: &mut Plan) {
             publisher.payload_max = publisher.payload_max.min(300);
             publisher.batch_max = publisher.batch_max.min(4);
         }
-        for subscriber in &mut client.subscribers {
-            subscriber.shard %= shards[subscriber.stream];
-        }
     }
-    let clients = plan.clients.len();
-    plan.happenings.retain(|(_, what)| match what {
-        ScheduledEvent::Delete { .. } | ScheduledEvent::Drain => false,
-        ScheduledEvent::Kill { client, .. } => *client < clients,
-        _ => true,
-    });
-    for (_, what) in &mut plan.happenings {
-        if let ScheduledEvent::Move { stream, shard, .. } = what {
-            *shard %= shards[*stream];
-        }
-    }
+    plan.happenings
+        .retain(|(_, what)| !matches!(what, ScheduledEvent::Delete { .. } | ScheduledEvent::Drain));
 }
 
 /// Removes the faults that a history cannot check.
@@ -304,15 +290,8 @@ fn calm(rng: &mut SimRng, storage: &mut StoragePlan) {
     if rng.chance(750_000) {
         storage.policy = Fsync::OnCommit;
     }
-    if storage.policy == Fsync::OnCommit {
-        return;
-    }
-    let spare = |how: &mut End| *how = if *how == End::Power { End::Kill } else { *how };
-    storage.last.iter_mut().for_each(spare);
-    for (_, what) in &mut storage.happenings {
-        if let ScheduledStorageEvent::Restart { how, .. } = what {
-            spare(how);
-        }
+    if storage.policy != Fsync::OnCommit {
+        storage.keep_power();
     }
 }
 

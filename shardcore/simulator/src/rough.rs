@@ -30,7 +30,7 @@ pub fn add(plan: &mut Plan) {
 }
 
 /// Single records, most of them tiny, fragment a stalled QUIC stream the most.
-fn mixed_sizes(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
+pub(crate) fn mixed_sizes(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     for publisher in plan.clients.iter_mut().flat_map(|client| &mut client.publishers) {
         (publisher.payload_max, publisher.tiny_ppm) =
             if rng.chance(700_000) { (2_000, 600_000) } else { (50_000, 950_000) };
@@ -39,7 +39,7 @@ fn mixed_sizes(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
 }
 
 /// Subscribers stop reading for longer than the idle timeout, and a core stops for seconds.
-fn long_pauses(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
+pub(crate) fn long_pauses(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
     plan.heal_at += SECOND * 13;
     for subscriber in plan.clients.iter_mut().flat_map(|client| &mut client.subscribers) {
         if rng.chance(500_000) {
@@ -52,7 +52,7 @@ fn long_pauses(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
 }
 
 /// Producers stay quiet for longer than retention keeps their records.
-fn idle_producers(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
+pub(crate) fn idle_producers(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     plan.heal_at += SECOND * 12;
     for publisher in plan.clients.iter_mut().flat_map(|client| &mut client.publishers) {
         if rng.chance(500_000) {
@@ -61,7 +61,7 @@ fn idle_producers(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     }
 }
 
-fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
+pub(crate) fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
     for _ in 0..1 + rng.below(6) {
         let error_ms = CLOCK_ERRORS_MS[rng.below(CLOCK_ERRORS_MS.len() as u64) as usize];
         plan.clock_errors_ms.push((Tick::ZERO + rng.duration(busy), error_ms));
@@ -77,7 +77,7 @@ fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
     }
 }
 
-fn many_restarts(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
+pub(crate) fn many_restarts(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) {
     let Some(storage) = &mut plan.storage else { return };
     // The checkers of caches and groups rely on their plan having no power loss that may drop acknowledged writes.
     let power = storage.has(|what| matches!(what, ScheduledStorageEvent::Restart { how: End::Power, .. }));

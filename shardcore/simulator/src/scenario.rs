@@ -18,6 +18,7 @@ use crate::catalog::{Catalog, Change};
 use crate::check::Model;
 use crate::client::{Client, Surroundings};
 use crate::control::Control;
+use crate::damage::Damage;
 use crate::growth::Grower;
 use crate::health::HealthCheck;
 use crate::history::Histories;
@@ -81,6 +82,10 @@ pub struct Scenario {
     grower: Option<Grower>,
     queue: Option<Queue>,
     table: Option<Table>,
+    damage: Option<Damage>,
+    awaits_repairs: bool,
+    /// Since when double faults have left a shard without a majority.
+    no_majority_since: Option<Tick>,
     next_control: Option<Tick>,
     replica_check: ReplicaCheck,
     healing: Option<Healing>,
@@ -127,6 +132,9 @@ impl Scenario {
         let grower = plan.growth.as_ref().map(|growth| Grower::new(growth, plan.brokers));
         Scenario {
             replica_check: ReplicaCheck::new(plan.leased),
+            damage: Damage::new(&plan),
+            awaits_repairs: false,
+            no_majority_since: None,
             plan,
             now,
             brokers,
@@ -245,6 +253,7 @@ impl Scenario {
             (self.meter)(&mut || broker.run(self.now, net, &mut self.shared.trace))?;
             for step in std::mem::take(&mut broker.member.steps) {
                 self.replica_check.step(broker, &step)?;
+                self.damage.iter_mut().for_each(|damage| damage.observe(broker, &step));
                 if self.plan.leased && step.outputs.iter().any(|output| matches!(output, Output::Serving)) {
                     self.durable.losses.push(self.now);
                 }
@@ -382,6 +391,14 @@ impl Scenario {
         {
             return Some(why);
         }
+        if let Some(why) = self
+            .damage
+            .as_ref()
+            .filter(|_| self.awaits_repairs)
+            .and_then(|damage| damage.unrepaired(&self.brokers))
+        {
+            return Some(why);
+        }
         for client in self.clients.iter().filter(|c| !c.dead) {
             for publisher in &client.publishers {
                 if publisher.wire.is_some() {
@@ -501,6 +518,12 @@ impl Scenario {
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
         report.met.extend(self.queue.iter().flat_map(|queue| queue.jobs.met()));
         report.met.extend(self.table.iter().flat_map(Table::met));
+        report.met.extend(self.damage.iter().flat_map(Damage::met));
+        report.met.extend(
+            self.plan
+                .double_faults
+                .then(|| (if self.needs_operator() { "majority lost" } else { "double faults survived" }, 1)),
+        );
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);
         }

@@ -157,12 +157,12 @@ impl Storage {
             memory_bytes_max: MEMORY_BYTES,
             space_low_bytes: 2 * MIB,
             space_high_bytes: 4 * MIB,
-            retention: self.plan.retention,
+            retention: if self.plan.retains_by_default { self.plan.retention } else { Default::default() },
             retain_every: self.plan.retain_every,
             compact_bytes_per_sec: 64 << 20,
             compact_keys_max: 64,
             rebuild_bytes_per_sec: 64 << 20,
-            scrub_bytes_per_sec: 0,
+            scrub_bytes_per_sec: if self.plan.scrubs { 256 << 20 } else { 0 },
             offload_after: Duration::from_secs(3_600),
         }
     }

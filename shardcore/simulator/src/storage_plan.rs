@@ -103,6 +103,9 @@ pub struct StoragePlan {
     /// The retention of every stream.
     pub retention: Retention,
     pub retain_every: Duration,
+    /// Whether the retention is also the broker's default, from which no stream is exempt.
+    pub retains_by_default: bool,
+    pub scrubs: bool,
     /// A disk with latency but no faults.
     pub sound: DiskFaults,
     /// Whether each publisher is idempotent, indexed by client and publisher as in the main plan.
@@ -135,6 +138,8 @@ impl StoragePlan {
             volume_bytes: VOLUME_BYTES,
             retention: retention(rng),
             retain_every: MS * (100 + rng.below(900) as u32),
+            retains_by_default: true,
+            scrubs: false,
             sound,
             numbered: plan.clients.iter().map(|client| of_client(client, rng)).collect(),
             happenings: Vec::new(),
@@ -150,6 +155,15 @@ impl StoragePlan {
     /// Removes the read faults, and leaves the rest of the plan unchanged.
     pub fn drop_read_faults(&mut self) {
         self.happenings.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
+    }
+
+    /// Turns every power loss into a kill.
+    pub(crate) fn keep_power(&mut self) {
+        let restarts = self.happenings.iter_mut().filter_map(|(_, what)| match what {
+            ScheduledStorageEvent::Restart { how, .. } => Some(how),
+            _ => None,
+        });
+        restarts.chain(&mut self.last).filter(|how| **how == End::Power).for_each(|how| *how = End::Kill);
     }
 
     /// Whether something of that kind is planned.

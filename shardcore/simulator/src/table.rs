@@ -38,6 +38,8 @@ const BATCHES: u32 = 150;
 /// The stream's settings and the size of its table.
 #[derive(Clone, Copy, Debug)]
 pub struct TablePlan {
+    /// The table is in its first shard.
+    pub(crate) stream: usize,
     keys: u64,
     value_max: u64,
     tombstone_ms: u64,
@@ -63,7 +65,6 @@ pub fn add(plan: &mut Plan) {
     (plan.clients, plan.shards, plan.asks) = (Vec::new(), vec![1], None);
     // No acknowledged update may be lost, by a power loss or by retention.
     (storage.policy, storage.retention) = (Fsync::OnCommit, Default::default());
-    storage.segment_bytes_max = storage.segment_bytes_max.min(128 << 10);
     storage.happenings.retain(|(_, what)| {
         !matches!(what, ScheduledStorageEvent::Delete { .. } | ScheduledStorageEvent::Create { .. })
     });
@@ -71,7 +72,15 @@ pub fn add(plan: &mut Plan) {
         matches!(what, ScheduledEvent::Pause { .. } | ScheduledEvent::Move { stream: 0, shard: 0, .. })
     });
     plan.heal_at += MS * 3_000;
+    add_on(plan, 0, rng);
+}
+
+/// Adds a table in `stream`.
+pub(crate) fn add_on(plan: &mut Plan, stream: usize, rng: &mut SimRng) {
+    let Some(storage) = &mut plan.storage else { return };
+    storage.segment_bytes_max = storage.segment_bytes_max.min(128 << 10);
     plan.table = Some(TablePlan {
+        stream,
         keys: 4 << rng.below(6),
         value_max: 500 << rng.below(5),
         tombstone_ms: 100 << rng.below(4),
@@ -98,7 +107,7 @@ struct Publish {
 
 /// The clients of a table, and its history.
 pub struct Table {
-    plan: TablePlan,
+    pub plan: TablePlan,
     link: Link,
     history: History,
     /// It is sent until it is acknowledged.
@@ -122,7 +131,7 @@ impl Table {
     pub fn new(table: TablePlan, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Table {
         Table {
             plan: table,
-            link: Link::new(0, plan, machine, rng),
+            link: Link::new(plan.queue.map_or(0, |queue| queue.workers + 1), plan, machine, rng),
             history: History::default(),
             pending: None,
             last: [None, None],
@@ -198,7 +207,7 @@ impl Table {
             self.pending = Some(self.draw(rng));
         }
         if let Some(publish) = self.pending.as_ref().filter(|_| self.link.is_idle(Channel::Requests)) {
-            self.link.send(Channel::Requests, publish.encode(), now);
+            self.link.send(Channel::Requests, publish.encode(self.plan.stream), now);
         }
         Ok(())
     }
@@ -258,7 +267,7 @@ impl Table {
             let request = StreamRead {
                 tenant_id: TENANT.into(),
                 namespace: NAMESPACE.into(),
-                stream: stream_name(0).into(),
+                stream: stream_name(self.plan.stream).into(),
                 shard: ShardIndex(0),
                 from: self.scan.end,
                 end: None,
@@ -284,11 +293,11 @@ impl Table {
 }
 
 impl Publish {
-    fn encode(&self) -> Bytes {
+    fn encode(&self, stream: usize) -> Bytes {
         let head = PublishHead {
             tenant: TENANT,
             namespace: NAMESPACE,
-            stream: &stream_name(0),
+            stream: &stream_name(stream),
             key: None,
             acked: Some((RequestId(1), AckMode::PerBatch)),
             producer: Some((self.producer, self.sequence)),

@@ -47,8 +47,12 @@ pub enum VolumeEvent {
 }
 
 pub fn add(plan: &mut Plan) {
+    add_events(plan, plan.asks.is_none());
+}
+
+pub(crate) fn add_events(plan: &mut Plan, may_fill: bool) {
     let rng = &mut SimRng::new(plan.seed ^ 0x7011_fe11);
-    let (heal_at, only_streams) = (plan.heal_at, plan.asks.is_none());
+    let heal_at = plan.heal_at;
     let Some(storage) = &mut plan.storage else { return };
     // The checkers of caches and groups rely on their plan having no power loss that may drop acknowledged writes.
     let power = storage.has(|what| matches!(what, ScheduledStorageEvent::Restart { how: End::Power, .. }));
@@ -60,7 +64,7 @@ pub fn add(plan: &mut Plan) {
     }
     let freeze = VolumeEvent::Freeze(rng.duration(MS * 3_000));
     let others = [(VolumeEvent::Drain, 40), (VolumeEvent::Add, 40), (freeze, 30), (VolumeEvent::Fail, 25)];
-    let others = others.into_iter().chain(only_streams.then_some((VolumeEvent::Fill, 30)));
+    let others = others.into_iter().chain(may_fill.then_some((VolumeEvent::Fill, 30)));
     events.extend(others.filter(|(_, percent)| chance(rng, *percent)).map(|(event, _)| event));
     (storage.volumes, storage.spare_volumes) = (VOLUMES, 1);
     for event in events {

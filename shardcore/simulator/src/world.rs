@@ -98,17 +98,36 @@ impl World {
         if self.scenarios.iter().any(|scenario| scenario.plan.storage.is_some()) {
             self.until(self.now + HEALING)?;
         }
-        self.come_to_rest()?;
-        if self.start(Scenario::restart_last) {
-            self.until(self.now + DOWN + HEALING)?;
-            self.come_to_rest()?;
+        if self.probe()? {
+            self.check_and_close()?;
+        } else {
+            self.each(|scenario, _| scenario.check_safety())?;
         }
-        for probe in [Scenario::write_to_all, Scenario::request_all, Scenario::read_all] {
-            if self.start(probe) {
-                self.come_to_rest()?;
+        let mut report = Report::default();
+        self.scenarios.iter().for_each(|scenario| scenario.add_to(&mut report));
+        Ok(report)
+    }
+
+    /// Lets the clients finish, then writes to and reads every shard. Returns false if a shard needs an operator.
+    fn probe(&mut self) -> Result<bool, Failure> {
+        let mut at_rest = self.come_to_rest()?;
+        if at_rest && self.start(Scenario::restart_last) {
+            self.until(self.now + DOWN + HEALING)?;
+            at_rest = self.come_to_rest()?;
+        }
+        for probe in
+            [Scenario::write_to_all, Scenario::request_all, Scenario::read_all, Scenario::await_repairs]
+        {
+            if at_rest && self.start(probe) {
+                at_rest = self.come_to_rest()?;
                 self.each(|scenario, _| scenario.check_probe_writes())?;
             }
         }
+        Ok(at_rest)
+    }
+
+    /// Checks the histories, then that the brokers release everything once their clients have left.
+    fn check_and_close(&mut self) -> Result<(), Failure> {
         self.each(|scenario, _| scenario.check_and_disconnect())?;
         // A cluster never stops pinging, so it runs only until it is idle.
         let has_single = self.scenarios.iter().any(|scenario| scenario.plan.brokers == 1);
@@ -118,10 +137,7 @@ impl World {
         {
             self.until(self.now + COOL_DOWN / 24)?;
         }
-        self.each(|scenario, _| scenario.check_idle())?;
-        let mut report = Report::default();
-        self.scenarios.iter().for_each(|scenario| scenario.add_to(&mut report));
-        Ok(report)
+        self.each(|scenario, _| scenario.check_idle())
     }
 
     /// Advances time to `end`.
@@ -149,10 +165,14 @@ impl World {
     }
 
     /// Waits until all work is done in three consecutive checks: a token may be renewed or expire during the first.
-    fn come_to_rest(&mut self) -> Result<(), Failure> {
+    /// Returns false if a shard needs an operator.
+    fn come_to_rest(&mut self) -> Result<bool, Failure> {
         let deadline = self.now + DEADLINE;
         let mut quiet = 0;
         while quiet < 3 {
+            if self.scenarios.iter().any(Scenario::needs_operator) {
+                return Ok(false);
+            }
             quiet += 1;
             self.each(|scenario, _| {
                 scenario.restart_if_stuck()?;
@@ -166,7 +186,7 @@ impl World {
             })?;
             self.until(self.now + LOOK)?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Starts a phase on every durable broker. Returns whether any has work in it.

@@ -1,7 +1,10 @@
 //! Runs seeds of the simulator: `felix-sim --seeds 0..1000`, `felix-sim --replay 17`. Prints the first failing seed
 //! with its last events and exits with status 1.
 
+use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,6 +15,7 @@ use felix_ctrl::health::{self, Facts};
 use felix_ctrl::supervisor::{Storage, Supervisor};
 use felix_runtime::planted::{Defect, plant};
 use felix_shardcore::sim;
+use felix_shardcore::sim::mixed::{self, Feature};
 use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, Node};
 
 /// The health checks that have found a problem.
@@ -43,6 +47,12 @@ struct Args {
     /// Replicate every shard across a cluster, with failovers and partitions.
     #[arg(long)]
     cluster: bool,
+    /// Let each seed draw every workload and fault independently, whatever its range.
+    #[arg(long, conflicts_with_all = ["durable", "asks", "cluster", "brokers"])]
+    mixed: bool,
+    /// With `--mixed`, features to leave out, such as `Damage,Queue`. `--replay` lists those of a seed.
+    #[arg(long, requires = "mixed", value_delimiter = ',', value_parser = feature)]
+    without: Vec<Feature>,
     /// Independent brokers on one network. They run the plans of consecutive seeds.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     brokers: u8,
@@ -55,6 +65,41 @@ struct Args {
     /// Continue after a failure and count the failures.
     #[arg(long)]
     keep_going: bool,
+}
+
+impl Args {
+    fn kind(&self) -> sim::Kind {
+        match self {
+            Args { mixed: true, .. } => sim::Kind::Mixed,
+            Args { cluster: true, .. } => sim::Kind::Cluster,
+            Args { asks: true, .. } => sim::Kind::Asks,
+            Args { durable: true, .. } => sim::Kind::Durable,
+            _ => sim::Kind::Memory,
+        }
+    }
+
+    fn features(&self, seed: u64) -> Vec<Feature> {
+        mixed::features(seed).into_iter().filter(|feature| !self.without.contains(feature)).collect()
+    }
+
+    fn plans(&self, seed: u64) -> Vec<sim::Plan> {
+        match self.kind() {
+            sim::Kind::Mixed => vec![mixed::plan(seed, &self.features(seed))],
+            kind => sim::Plan::several(seed, kind, self.brokers),
+        }
+    }
+
+    fn show(&self, failure: &sim::Failure) {
+        for line in &failure.last {
+            println!("{line}");
+        }
+        println!("{failure}");
+        let options: String = match self.mixed {
+            true => self.without.iter().map(|feature| format!(" --without {feature:?}")).collect(),
+            false => format!(" --brokers {}", self.brokers),
+        };
+        println!("replay: felix-sim --replay {}{}{options}", failure.seed, self.kind().flag());
+    }
 }
 
 #[derive(Default)]
@@ -95,25 +140,31 @@ fn defect(text: &str) -> Result<Defect, String> {
         &Defect::COMPACTION,
         &Defect::GROWTH,
         &Defect::QUEUES,
+        &Defect::REGRESSIONS,
         &Defect::REPEATS,
         &[Defect::MoveNotRecorded],
     ]
     .concat();
-    all.iter().copied().find(|defect| format!("{defect:?}") == text).ok_or_else(|| format!("one of {all:?}"))
+    named(&all, text)
+}
+
+fn feature(text: &str) -> Result<Feature, String> {
+    named(&mixed::PERCENTAGES.map(|(feature, _)| feature), text)
+}
+
+fn named<T: Copy + Debug>(all: &[T], text: &str) -> Result<T, String> {
+    all.iter().copied().find(|item| format!("{item:?}") == text).ok_or_else(|| format!("one of {all:?}"))
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
     plant(args.plant);
     sim::judge_health_with(|| Box::new(ControlPlane::default()));
-    let kind = match (args.asks, args.durable) {
-        _ if args.cluster => sim::Kind::Cluster,
-        (true, _) => sim::Kind::Asks,
-        (false, true) => sim::Kind::Durable,
-        (false, false) => sim::Kind::Memory,
-    };
     if let Some(seed) = args.replay {
-        let mut plans = sim::Plan::several(seed, kind, args.brokers);
+        if args.mixed {
+            println!("features: {:?}", args.features(seed));
+        }
+        let mut plans = args.plans(seed);
         if args.sound_reads {
             plans = plans.into_iter().map(sim::Plan::with_sound_reads).collect();
         }
@@ -124,34 +175,42 @@ fn main() -> ExitCode {
                 ExitCode::SUCCESS
             }
             Err(failure) => {
-                show(&failure, kind, args.brokers);
+                args.show(&failure);
                 ExitCode::FAILURE
             }
         };
     }
     let (started, count) = (Instant::now(), args.seeds.end.saturating_sub(args.seeds.start));
-    let mut failed = 0;
-    for seed in args.seeds {
-        if let Err(failure) = sim::check_brokers(seed, kind, args.brokers) {
-            failed += 1;
-            if !args.keep_going {
-                show(&failure, kind, args.brokers);
+    let (mut failed, mut met) = (0, BTreeMap::new());
+    for seed in args.seeds.clone() {
+        match check(&args.plans(seed)) {
+            Ok(report) => {
+                report.met.into_iter().for_each(|(event, times)| *met.entry(event).or_insert(0) += times)
+            }
+            Err(failure) if args.keep_going => {
+                failed += 1;
+                println!("{failure}");
+            }
+            Err(failure) => {
+                args.show(&failure);
                 return ExitCode::FAILURE;
             }
-            println!("{failure}");
         }
     }
     println!("{count} seeds in {:?}, {failed} failed", started.elapsed());
-    if args.cluster {
+    if args.mixed {
+        println!("exercised: {met:?}");
+    }
+    if args.cluster || args.mixed {
         println!("{} health checks found a problem", UNHEALTHY.load(Ordering::Relaxed));
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn show(failure: &sim::Failure, kind: sim::Kind, brokers: u8) {
-    for line in &failure.last {
-        println!("{line}");
-    }
-    println!("{failure}");
-    println!("replay: felix-sim --replay {}{} --brokers {brokers}", failure.seed, kind.flag());
+/// Runs one seed, and reports a broken assertion as its failure.
+fn check(plans: &[sim::Plan]) -> Result<sim::Report, Box<sim::Failure>> {
+    catch_unwind(AssertUnwindSafe(|| sim::check_plans(plans))).unwrap_or_else(|_| {
+        let what = "the run panicked".to_owned();
+        Err(Box::new(sim::Failure { seed: plans[0].seed, at: Default::default(), what, last: Vec::new() }))
+    })
 }

@@ -187,6 +187,14 @@ impl FileData {
         FileData::of(self.visible.clone())
     }
 
+    /// A copy without the changes that a power loss could undo.
+    pub(super) fn synced_only(&self) -> FileData {
+        let mut content = self.durable.clone();
+        let synced = self.pending.iter().filter(|pending| pending.state == State::Durable);
+        synced.for_each(|pending| pending.change.apply(&mut content));
+        FileData::of(content)
+    }
+
     fn of(content: Content) -> FileData {
         let space_bytes = content.len().next_multiple_of(super::content::PAGE_BYTES as u64);
         FileData { durable: content.clone(), visible: content, pending: VecDeque::new(), space_bytes }

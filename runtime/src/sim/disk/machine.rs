@@ -377,8 +377,13 @@ impl Machine {
 
     /// The machine with everything visible durable.
     pub(super) fn at_rest(&self) -> Machine {
+        self.with_files(FileData::at_rest)
+    }
+
+    /// The machine with its visible names, and one version of each file.
+    pub(super) fn with_files(&self, version: fn(&FileData) -> FileData) -> Machine {
         let files =
-            self.files.iter().map(|(inode, (volume, data))| (*inode, (*volume, data.at_rest()))).collect();
+            self.files.iter().map(|(inode, (volume, data))| (*inode, (*volume, version(data)))).collect();
         self.restarted(self.names.at_rest(), files)
     }
 

@@ -110,7 +110,8 @@ impl Hosts {
                 if matches!(**request, StreamRequest::Fetch(Fetch { confirm: false, .. })) => {}
             // Its claims must not expire, and use up attempts, while the reply waits.
             ShardInput::Ask { ask: Request::Group(request), .. }
-                if matches!(request.what, GroupWhat::Poll { .. }) =>
+                if matches!(request.what, GroupWhat::Poll { .. })
+                    && !planted::is(Defect::PollNotConfirmed) =>
             {
                 return self.confirm(slot, Unconfirmed::Reader(from, to), env);
             }

@@ -23,7 +23,9 @@ impl Shard {
     /// has failed may hold more than it knows, until it is recovered.
     pub fn boundary(&self) -> Option<Offset> {
         let drained = self.ring.end() >= self.gated_at || planted::is(Defect::BoundaryBeforeCommit);
-        (drained && !self.log.as_ref().is_some_and(ShardLog::is_stopped)).then(|| self.records_end())
+        let failed =
+            self.log.as_ref().is_some_and(ShardLog::is_stopped) && !planted::is(Defect::FailedLogBoundary);
+        (drained && !failed).then(|| self.records_end())
     }
 
     /// Whether the log is known to have commit state, which would stay here when an entity moves to a new shard.

@@ -487,6 +487,9 @@ impl Shard {
         }
         for link in std::mem::take(&mut self.links) {
             let rest = match why {
+                Ending::Moved if planted::is(Defect::HeldRecordsDropped) => {
+                    self.ring.page(link.next, usize::MAX)
+                }
                 // A durable shard's readers continue from the log.
                 Ending::Moved if self.log.is_none() => self.ring.page(link.pin(), usize::MAX),
                 Ending::Moved | Ending::Deleted => Page::default(),

@@ -133,7 +133,10 @@ impl Broker {
         routes.cluster.id_mask = self.id_mask;
         (routes.cluster.record_metadata, routes.cluster.queues) = (true, true);
         if let Some(table) = self.plan.table {
-            routes.cluster.topics.insert(self.catalog.route(Resource::Stream, 0).uid, table.settings());
+            routes
+                .cluster
+                .topics
+                .insert(self.catalog.route(Resource::Stream, table.stream).uid, table.settings());
         }
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {

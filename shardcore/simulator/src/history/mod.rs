@@ -109,21 +109,30 @@ impl Histories {
     /// # Errors
     /// The first inconsistent history.
     pub fn check(&mut self, model: &Model) -> Result<(), String> {
-        self.check_watches()?;
+        self.check_caches()?;
         let kept = |shard: ShardKey| {
             let of = |reader: &&Reader| reader.shard == shard && reader.kept.is_some();
             model.readers().map(|(_, reader)| reader).find(of).and_then(|reader| reader.kept.as_ref())
         };
         self.commits.check(|shard| kept(shard).map(|kept| &kept.records))?;
+        for (group, queue) in &self.queues {
+            let kept = kept(group.0).ok_or_else(|| format!("the log of {group:?} was not read"))?;
+            queue.check(&kept.records, &self.rules).map_err(|why| format!("group {group:?}: {why}"))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the histories of keys, counters and watches, which need no final read of a log.
+    ///
+    /// # Errors
+    /// The first inconsistent history.
+    pub fn check_caches(&mut self) -> Result<(), String> {
+        self.check_watches()?;
         for (key, history) in &self.keys {
             register::check_key(history).map_err(|why| format!("key {key:?}: {why}"))?;
         }
         for (key, history) in &self.sums {
             register::check_sums(history).map_err(|why| format!("counter {key:?}: {why}"))?;
-        }
-        for (group, queue) in &self.queues {
-            let kept = kept(group.0).ok_or_else(|| format!("the log of {group:?} was not read"))?;
-            queue.check(&kept.records, &self.rules).map_err(|why| format!("group {group:?}: {why}"))?;
         }
         Ok(())
     }

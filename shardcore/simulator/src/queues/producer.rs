@@ -14,7 +14,7 @@ use felix_wire::id::RequestId;
 
 use super::jobs::{Job, Jobs};
 use super::link::{Channel, Link, encode};
-use super::{MS, QueuePlan, SHARD, target};
+use super::{MS, QueuePlan};
 use crate::broker::UNIX_S;
 use crate::check::RecordId;
 use crate::client::Surroundings;
@@ -61,8 +61,8 @@ impl Producer {
         let request = match self.stage {
             Stage::Configuring => self.configure(),
             Stage::Publishing => self.publish(jobs, around),
-            Stage::Draining => encode(&Message::GroupDescribe(group_request())),
-            Stage::ListingDeadLetters => encode(&Message::GroupDeadLetters(group_request())),
+            Stage::Draining => encode(&Message::GroupDescribe(group_request(self.plan))),
+            Stage::ListingDeadLetters => encode(&Message::GroupDeadLetters(group_request(self.plan))),
             Stage::Done => return Ok(()),
         };
         self.link.send(Channel::Requests, request, now);
@@ -91,12 +91,13 @@ impl Producer {
             visibility_ms: Some(self.plan.visibility.as_millis() as u64),
             ..GroupOptions::default()
         };
-        let request = DetailsRequest { target: target(), set: Some(options), inherit: false, progress: None };
+        let request =
+            DetailsRequest { target: self.plan.target(), set: Some(options), inherit: false, progress: None };
         encode(&Body::new(&request).named(details::NAME, RequestId(1)))
     }
 
     fn publish(&mut self, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Bytes {
-        let (now, lane, target) = (around.now, around.model.lane(), target());
+        let (now, lane, target) = (around.now, around.model.lane(), self.plan.target());
         self.next_at = now + around.rng.duration(around.heal_at.saturating_since(Tick::ZERO) * 2 / BATCHES);
         self.batch.clear();
         let entries: Vec<_> = (0..=around.rng.below(5)).map(|_| self.draw_job(lane, jobs, around)).collect();
@@ -118,13 +119,17 @@ impl Producer {
     /// Adds a job to the batch, and returns its entry.
     fn draw_job(&mut self, lane: u32, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Bytes {
         let (now, rng) = (around.now, &mut *around.rng);
-        let id = RecordId { lane, seq: around.model.send(now, SHARD, lane, true) };
+        let id = RecordId { lane, seq: around.model.send(now, self.plan.shard(), lane, true) };
         let (mut headers, mut due) = (Vec::new(), now);
         if chance(rng, 25) {
             let delay_ms = rng.below(3_000);
             due += MS * delay_ms as u32;
             let due_ms = UNIX_S * 1_000 + due.as_nanos().div_ceil(1_000_000);
-            let (name, value) = if on(rng) { (DELAY_HEADER, delay_ms) } else { (DELIVER_AT_HEADER, due_ms) };
+            let (name, value) = if on(rng) || !self.plan.absolute_times {
+                (DELAY_HEADER, delay_ms)
+            } else {
+                (DELIVER_AT_HEADER, due_ms)
+            };
             Headers::push(&mut headers, name.as_bytes(), Some(value.to_string().as_bytes()));
         }
         let key = chance(rng, 85).then(|| rng.below(KEYS) as u8);
@@ -134,13 +139,17 @@ impl Producer {
         jobs.published.insert(id, Job { id, key, due, poison, retry_delay });
         self.batch.push(id);
         let headers = Headers::decode(&headers).expect("a valid list");
-        Entry { key: key.as_ref().map(std::slice::from_ref), headers, ..Entry::plain(&record(id, SHARD, 0)) }
-            .to_bytes()
+        Entry {
+            key: key.as_ref().map(std::slice::from_ref),
+            headers,
+            ..Entry::plain(&record(id, self.plan.shard(), 0))
+        }
+        .to_bytes()
     }
 }
 
-fn group_request() -> GroupRequest<'static> {
-    let target = target();
+fn group_request(plan: QueuePlan) -> GroupRequest<'static> {
+    let target = plan.target();
     GroupRequest {
         tenant_id: target.tenant_id.into(),
         namespace: target.namespace.into(),

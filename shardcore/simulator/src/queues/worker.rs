@@ -16,7 +16,7 @@ use felix_wire::id::{HolderId, RequestId};
 
 use super::jobs::{Claim, Jobs};
 use super::link::{Channel, Link, Response, encode};
-use super::{MS, QueuePlan, SHARD, target};
+use super::{MS, QueuePlan};
 use crate::client::Surroundings;
 use crate::plan::chance;
 use crate::publisher::read_record;
@@ -146,7 +146,7 @@ impl Worker {
     }
 
     fn poll(&mut self, now: Tick) {
-        let target = target();
+        let target = self.plan.target();
         let poll = GroupPoll {
             tenant_id: target.tenant_id.into(),
             namespace: target.namespace.into(),
@@ -183,7 +183,7 @@ impl Worker {
                 [self.link.addr.port().into(), offset.0, attempts.into()],
             );
             jobs.claims.push(Claim {
-                job: jobs.published[&read_record(&record.payload, SHARD)?],
+                job: jobs.published[&read_record(&record.payload, self.plan.shard())?],
                 offset,
                 attempts,
                 polled_at: response.sent_at,
@@ -239,7 +239,7 @@ impl Worker {
             process.completed_at = now;
             jobs.reasserted += report.claims.len() as u64;
         }
-        let body = Body::new(&ClaimsRequest { target: target(), consumer, report });
+        let body = Body::new(&ClaimsRequest { target: self.plan.target(), consumer, report });
         self.link.send(Channel::Requests, encode(&body.named(claims::NAME, RequestId(1))), now);
     }
 
@@ -278,7 +278,10 @@ impl Worker {
                 Some(Task::Isolating) if isolated => Some(Task::Ready),
                 unchanged => unchanged,
             };
-            jobs.updated(index, outcome, response.sent_at, around.now)?;
+            // A settlement that a full or failing disk cannot store is repeated.
+            if !(is_held && around.excuses.refused && jobs.claims[index].settlement.is_some()) {
+                jobs.updated(index, outcome, response.sent_at, around.now)?;
+            }
             process.tasks.extend(task.filter(|_| is_held).map(|task| (index, task)));
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_replica::LOGS;
+use felix_replica::{LOGS, Voter};
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimNet;
 use felix_wire::id::{Offset, ShardIndex};
@@ -42,7 +42,10 @@ impl Scenario {
             self.health.run(control, &mut self.brokers, self.now)?;
         }
         let faulty = self.brokers.iter().any(|broker| !broker.is_up() || broker.has_stopped_log());
-        if self.now < self.plan.heal_at || faulty {
+        let lacks_majority =
+            self.plan.double_faults && self.now >= self.plan.heal_at && self.lacks_majority();
+        self.no_majority_since = lacks_majority.then(|| self.no_majority_since.unwrap_or(self.now));
+        if self.now < self.plan.heal_at || faulty || lacks_majority {
             self.healing = None;
             return Ok(());
         }
@@ -70,6 +73,39 @@ impl Scenario {
         }
     }
 
+    /// Whether some shard has lost a voter for good, and too few of its other voters are intact.
+    fn lacks_majority(&self) -> bool {
+        let Some(control) = &self.control else { return false };
+        let lacks = |shard: &ShardId, voters: &[Voter]| {
+            let reports = self.brokers.iter().filter_map(|broker| broker.member.reports.replicas.get(shard));
+            let present =
+                reports.filter(|report| voters.iter().any(|voter| Some(voter.replica) == report.replica));
+            present.clone().count() < voters.len()
+                && 2 * present.filter(|report| report.intact).count() <= voters.len()
+        };
+        let shards = self.shards();
+        let mut assigned = control.view.assignments.iter().filter(|(shard, _)| shards.contains(shard));
+        assigned.any(|(shard, assignment)| lacks(shard, &assignment.voters))
+    }
+
+    /// Whether double faults have left a shard that only an operator could bring back.
+    pub fn needs_operator(&self) -> bool {
+        self.no_majority_since.is_some_and(|since| self.now > since + AGREE_WITHIN)
+    }
+
+    /// Checks what the clients saw, in a run that cannot go on to read the logs.
+    pub fn check_safety(&mut self) -> Result<(), String> {
+        self.check_gaps()?;
+        self.shared.histories.check_caches()
+    }
+
+    /// Starts waiting for the scrub to get every damaged batch repaired.
+    pub fn await_repairs(&mut self) -> bool {
+        self.awaits_repairs =
+            self.damage.is_some() && self.plan.storage.as_ref().is_some_and(|storage| storage.scrubs);
+        self.awaits_repairs
+    }
+
     /// The broker that a fault of the underlying plan hits.
     pub(super) fn victim(&mut self) -> usize {
         if self.control.is_some() { self.shared.rng.below(self.brokers.len() as u64) as usize } else { 0 }
@@ -93,6 +129,9 @@ impl Scenario {
             self.control.iter_mut().for_each(|control| broker.exchange(control, self.now));
         }
         self.grow();
+        if let Some(damage) = self.damage.as_mut().filter(|_| self.now < self.plan.heal_at) {
+            damage.strike(&mut self.brokers, self.now, &mut self.shared.trace);
+        }
         let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
         shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
     }
@@ -117,8 +156,10 @@ impl Scenario {
     /// Runs the table's clients. Once the faults have ended, its replicas take turns to lead.
     pub(super) fn step_table(&mut self, net: &mut SimNet) -> Result<(), String> {
         let Some(table) = &mut self.table else { return Ok(()) };
-        let shard =
-            ShardId { stream: self.brokers[0].catalog.route(Resource::Stream, 0).uid, shard: ShardIndex(0) };
+        let shard = ShardId {
+            stream: self.brokers[0].catalog.route(Resource::Stream, table.plan.stream).uid,
+            shard: ShardIndex(0),
+        };
         for broker in &self.brokers {
             let (node, report) = (broker.machine.node_id(), broker.member.reports.replicas.get(&shard));
             if let Some((control, report)) = self.control.as_mut().zip(report.filter(|own| own.damaged)) {

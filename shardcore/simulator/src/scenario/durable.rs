@@ -218,7 +218,8 @@ impl Scenario {
 
     /// The shards of the existing streams. A table probes its own.
     fn there(&self) -> Vec<(usize, u32)> {
-        let shards = self.plan.all_shards().filter(|_| self.table.is_none());
+        let table = self.plan.table.map(|table| table.stream);
+        let shards = self.plan.all_shards().filter(|(stream, _)| Some(*stream) != table);
         shards.filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
     }
 
@@ -322,12 +323,17 @@ impl Scenario {
         met.into_iter().chain(request_counts).collect()
     }
 
-    pub(super) fn check_logs(&self) -> Result<(), String> {
+    pub(super) fn check_gaps(&self) -> Result<(), String> {
         let model = &self.shared.model;
         if let Some((id, reader)) = model.readers().find(|(_, reader)| reader.gaps > 0) {
             let (gap, shard) = (reader.gap_at, reader.shard);
             return Err(format!("reader {id} of {shard:?} was not given what lies in {gap:?}"));
         }
+        Ok(())
+    }
+
+    pub(super) fn check_logs(&self) -> Result<(), String> {
+        self.check_gaps()?;
         let Some(storage) = &self.plan.storage else { return Ok(()) };
         let facts = Facts {
             now: self.now,
@@ -336,7 +342,7 @@ impl Scenario {
             losses: &self.durable.losses,
             lives: &self.durable.lives,
         };
-        let looked = log_check::check(model, &facts)?;
+        let looked = log_check::check(&self.shared.model, &facts)?;
         let there = self.there().len();
         if looked != there {
             return Err(format!("{looked} logs of {there} were read"));

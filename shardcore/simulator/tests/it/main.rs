@@ -3,6 +3,7 @@
 #![cfg(feature = "sim")]
 
 mod cost;
+mod defects;
 mod queues;
 mod seeds;
 mod session;

@@ -18,10 +18,11 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64>, kind: Kind, count: usize, eve
 }
 
 mod slow {
-    use felix_runtime::planted::{Defect, plant};
-    use felix_simulator::{Kind, queues, run};
+    use felix_runtime::planted::Defect;
+    use felix_simulator::{Kind, Plan, queues};
 
     use super::run_seeds;
+    use crate::defects::find;
 
     const EVENTS: [&str; 5] =
         ["jobs acked", "jobs nacked", "jobs isolated", "jobs reasserted", "jobs ordered"];
@@ -47,13 +48,7 @@ mod slow {
             (Defect::DeliverAtIgnored, "a record's delay ended early"),
             (Defect::NeighbourBlamed, "dead-lettered without failing alone"),
         ] {
-            plant(Some(defect));
-            let finds =
-                |seed: &u64| run(*seed, Kind::Asks).is_err_and(|failure| failure.what.contains(symptom));
-            let found = queues::SEEDS.take(30).find(finds);
-            plant(None);
-            println!("{defect:?} is found by seed {found:?}");
-            assert!(found.is_some(), "no seed finds {defect:?}");
+            find(defect, queues::SEEDS.take(30).map(|seed| Plan::of(seed, Kind::Asks)), symptom);
         }
     }
 }

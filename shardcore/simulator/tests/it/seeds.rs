@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
-use felix_runtime::planted::{Defect, plant};
+use felix_runtime::planted::Defect;
 use felix_runtime::sim::Faults;
 
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
@@ -13,6 +13,8 @@ use felix_simulator::plan::{ClientPlan, PublisherPlan, ScheduledEvent, Subscribe
 use felix_simulator::request_plan::{CachePlan, RequesterPlan, WorkloadPlan};
 use felix_simulator::storage_plan::{End, ScheduledStorageEvent};
 use felix_simulator::*;
+
+use crate::defects::{find, find_in_seeds};
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|text| text.parse().ok())
@@ -274,14 +276,7 @@ mod long {
                     Plan::of(seed, Kind::Cluster)
                 }
             };
-            plant(Some(defect));
-            let found = (0..300).find(|seed| {
-                !matches!(std::panic::catch_unwind(|| World::new(plan(*seed)).run()), Ok(Ok(_)))
-            });
-            plant(None);
-            let seed = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
-            println!("{defect:?} is found by seed {seed}");
-            World::new(plan(seed)).run().unwrap();
+            find(defect, (0..300).map(plan), "");
         }
     }
 }
@@ -313,19 +308,13 @@ mod slow {
     fn every_planted_defect_is_found_within_its_seeds() {
         assert!(Defect::ALL.iter().all(|defect| FOUND_BY.iter().any(|(planted, ..)| planted == defect)));
         for (defect, kind, seeds) in FOUND_BY {
-            plant(Some(defect));
-            // A defect may also break what the broker itself asserts.
-            let fails = |seed| !matches!(std::panic::catch_unwind(|| run(seed, kind)), Ok(Ok(_)));
-            let found = seeds.clone().find(|seed| fails(*seed));
-            plant(None);
-            println!("{defect:?} is found by seed {found:?}");
-            assert!(found.is_some(), "{defect:?} is not found by any of {seeds:?}");
+            find_in_seeds(defect, kind, seeds);
         }
     }
 
     #[test]
     fn seeds_that_failed_once_do_not_fail_again() {
-        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster, Kind::Mixed] {
             for seed in regressions(kind) {
                 if let Err(failure) = run(seed, kind) {
                     fail(&failure, kind.flag());
@@ -366,10 +355,7 @@ mod slow {
             let moves: u64 = seeds().map(moves).sum();
             assert!(moves > count, "only {moves} logs moved in {kind:?}");
         }
-        plant(Some(Defect::MoveNotRecorded));
-        let found = seeds().any(|seed| run(seed, Kind::Durable).is_err());
-        plant(None);
-        assert!(found, "no seed finds a move that its source has not recorded");
+        find_in_seeds(Defect::MoveNotRecorded, Kind::Durable, seeds());
     }
 
     #[test]
@@ -398,20 +384,14 @@ mod slow {
     #[test]
     fn each_defect_in_recognizing_repeats_is_found() {
         for defect in Defect::REPEATS {
-            plant(Some(defect));
-            let found = repeats::SEEDS.skip(1).step_by(2).take(10).any(|seed| run(seed, Kind::Asks).is_err());
-            plant(None);
-            assert!(found, "no seed finds {defect:?}");
+            find_in_seeds(defect, Kind::Asks, repeats::SEEDS.skip(1).step_by(2).take(10));
         }
     }
 
     #[test]
     fn each_defect_in_adding_shards_is_found() {
         for defect in Defect::GROWTH {
-            plant(Some(defect));
-            let found = (growth::FIRST_SEED..).take(100).any(|seed| run(seed, Kind::Cluster).is_err());
-            plant(None);
-            assert!(found, "no seed finds {defect:?}");
+            find_in_seeds(defect, Kind::Cluster, (growth::FIRST_SEED..).take(100));
         }
     }
 

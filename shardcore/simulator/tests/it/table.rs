@@ -1,9 +1,10 @@
 //! The seeds in which a compacted stream holds a table.
 
 mod slow {
-    use felix_runtime::planted::{Defect, plant};
-    use felix_simulator::{Kind, run, table};
+    use felix_runtime::planted::Defect;
+    use felix_simulator::{Kind, table};
 
+    use crate::defects::find_in_seeds;
     use crate::queues::run_seeds;
 
     const EVENTS: [&str; 3] = ["table scans", "records compacted", "tombstones expired"];
@@ -31,12 +32,7 @@ mod slow {
             (Defect::UncommittedCompacted, Kind::Cluster, 0),
             (Defect::TombstonesPurgedAlone, Kind::Cluster, 0),
         ] {
-            plant(Some(defect));
-            let found = table::SEEDS.skip(first).take(200).find_map(|seed| run(seed, kind).err());
-            plant(None);
-            let found = found.unwrap_or_else(|| panic!("no seed finds {defect:?}"));
-            println!("{defect:?}: {found}");
-            assert!(run(found.seed, kind).is_ok(), "seed {} fails without {defect:?}", found.seed);
+            find_in_seeds(defect, kind, table::SEEDS.skip(first).take(200));
         }
     }
 }
