@@ -66,6 +66,20 @@ impl Timeline {
             .map_or(stamp_ms, |at_ms| at_ms.saturating_sub_signed(self.skew_ms()))
     }
 
+    /// The lowest wall-clock timestamp that a record from the last `age_ms` can have, whether this clock stamped it or one
+    /// that never stepped. `now_ms` is the steady time.
+    pub fn cutoff_ms(&self, age_ms: u64, now_ms: u64) -> u64 {
+        let since_ms = now_ms.saturating_sub(age_ms);
+        let mut cutoff_ms = since_ms;
+        for period in self.past.iter().chain([&self.current]).rev() {
+            cutoff_ms = cutoff_ms.min(period.from_ms.max(since_ms).saturating_sub_signed(period.skew_ms));
+            if period.from_ms <= since_ms {
+                break;
+            }
+        }
+        cutoff_ms
+    }
+
     pub(super) fn has_stepped(&self, now: Reading) -> bool {
         self.steady_ms(now.wall_ms).abs_diff(now.uptime_ms.saturating_add_signed(self.anchor_ms))
             > STEP_MIN_MS

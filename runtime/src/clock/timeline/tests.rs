@@ -35,6 +35,17 @@ fn steps_do_not_move_steady_time_while_running_or_stopped() {
 }
 
 #[test]
+fn the_cutoff_spares_what_was_stamped_while_the_clock_was_behind() {
+    let corrected = timeline(&[at(2 * HOUR, -DAY), at(4 * HOUR, 0)]);
+    let cutoff = |age_hours| corrected.cutoff_ms(age_hours * HOUR, START + 6 * HOUR);
+    assert_eq!(
+        [5, 3, 1].map(cutoff),
+        [at(2 * HOUR, -DAY), at(3 * HOUR, -DAY), at(5 * HOUR, 0)].map(|then| then.wall_ms)
+    );
+    assert_eq!(timeline(&[at(HOUR, DAY)]).cutoff_ms(HOUR, START + 6 * HOUR), START + 5 * HOUR);
+}
+
+#[test]
 fn a_reboot_counts_downtime_but_never_goes_back() {
     let saved = timeline(&[at(1_000, -DAY)]).checkpoint(1, at(2_000, -DAY), START + 7_000);
     let resumed = |wall_ms| {

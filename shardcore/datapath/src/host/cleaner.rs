@@ -209,7 +209,7 @@ impl Hosts {
     fn plan_pass(&mut self, candidate: &Candidate, schedule: &mut Schedule, env: &Env) -> Option<Plan> {
         let Candidate { at, rules, replica } = *candidate;
         let store = self.shared.store.as_mut()?;
-        let (log, now_ms) = (store.log(at)?, now_ms(env));
+        let (log, now_ms) = (store.log(at)?, env.steady_ms);
         let cleaned = log.cleaned().end_at(rules.horizon_ms(now_ms));
         let mut standing = Standing { committed: committed_in(log).end, cleaned_everywhere: cleaned, now_ms };
         if let Some(slot) = replica {
@@ -224,7 +224,7 @@ impl Hosts {
                 self.replicas.wake(slot);
             }
         }
-        match schedule.due(log, &rules, standing) {
+        match schedule.due(log, &rules, standing, &env.timeline) {
             Due::Pass(plan) => return Some(plan),
             Due::Seal(end) => store.roll_below(at, end),
             Due::Nothing => {}
@@ -275,7 +275,7 @@ impl Hosts {
         running.pass.take_if(|_| !may_continue);
         let epoch = store.engine(at)?.new_epoch();
         let log = store.log(at)?;
-        let step = running.pass.as_mut().map(|pass| pass.step(log, &rules, epoch, now_ms(env)));
+        let step = running.pass.as_mut().map(|pass| pass.step(log, &rules, epoch, env.steady_ms));
         match step.unwrap_or(Step::Rewrite(RewriteStep::Discard)) {
             Step::Read(offsets) => {
                 let reader = PageReader::Cleaner { volume };
@@ -327,9 +327,4 @@ impl Hosts {
             log!(WARN, stream, shard, volume, "compaction failed, and will be retried: {why}");
         }
     }
-}
-
-/// As with retention, a step of the wall clock must not remove anything early.
-fn now_ms(env: &Env) -> u64 {
-    env.unix_ms.min(env.steady_ms)
 }

@@ -49,10 +49,11 @@ impl Hosts {
 
 /// The time of the oldest id to keep, by the clock that stamps the shard's log.
 fn window_start_ms(route: &StreamRoute, env: &Env) -> u64 {
-    // As with retention, a step of the wall clock must not expire a stream's ids early.
-    let now_ms =
-        if route.resource == Resource::Cache { env.steady_ms } else { env.unix_ms.min(env.steady_ms) };
-    now_ms.saturating_sub(env.routes.cluster.dedup_window_ms(route.uid))
+    let window_ms = env.routes.cluster.dedup_window_ms(route.uid);
+    match route.resource {
+        Resource::Cache => env.steady_ms.saturating_sub(window_ms),
+        Resource::Stream => env.timeline.cutoff_ms(window_ms, env.steady_ms),
+    }
 }
 
 /// The highest limit per holder that keeps their total within `budget`.

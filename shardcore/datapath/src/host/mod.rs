@@ -150,7 +150,7 @@ struct Shared {
     instances: u64,
     timings: Timings,
     to_tier: tier::Outbox,
-    /// The time of the last retention check, in milliseconds since 1970.
+    /// The steady time of the last retention check.
     retention_ms: u64,
 }
 

@@ -73,7 +73,7 @@ pub struct Status {
     /// The local bytes from `lag_from` on.
     pub lag_bytes: u64,
     pub lag_from: Offset,
-    /// The time of the last retention check. A step of the clock never moves it forward.
+    /// The time of the last retention check, set back so that no step of the clock expires a record early.
     pub retention_ms: u64,
 }
 
@@ -300,11 +300,10 @@ impl Host {
             local_bytes: log.disk_bytes(),
             lag_bytes: store.upload_lag_bytes(at)?,
             lag_from: uploaded,
-            retention_ms: if route.tier.retention.max_age_seconds.is_some() {
-                shared.retention_ms
-            } else {
-                0
-            },
+            retention_ms: route.tier.retention.max_age_seconds.map_or(0, |seconds| {
+                let age_ms = seconds.saturating_mul(1_000);
+                env.timeline.cutoff_ms(age_ms, shared.retention_ms).saturating_add(age_ms)
+            }),
         };
         if log.durable_end() < tiered.flush_to.max(history.trim_to) {
             store.make_durable(at);

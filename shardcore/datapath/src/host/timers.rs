@@ -145,7 +145,7 @@ impl Hosts {
         let check_all = is_time || written - self.retained_at_bytes >= RETAIN_EVERY_BYTES;
         if is_time {
             self.next_retention = env.now + store.settings().retain_every;
-            self.shared.retention_ms = env.unix_ms.min(env.steady_ms);
+            self.shared.retention_ms = env.steady_ms;
         }
         if check_all {
             self.retained_at_bytes = written;

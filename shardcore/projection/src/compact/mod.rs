@@ -36,7 +36,7 @@ pub struct Plan {
     pub end: Offset,
     /// The tombstones below it have expired.
     pub purge_end: Offset,
-    /// The time since which no replica has had an older record of those tombstones' keys.
+    /// The wall-clock time since which no replica has had an older record of those tombstones' keys.
     pub clean_ms: u64,
     /// Deduplication ids from this time on must stay in the log.
     pub ids_from_ms: u64,
@@ -89,7 +89,7 @@ impl Pass {
         Pass { plan, phase: Phase::Survey(survey), at: log.start(), output: None }
     }
 
-    /// The next step. `epoch` must be unused, and `now_ms` is the time since 1970.
+    /// The next step. `epoch` must be unused, and `now_ms` is the steady time.
     pub fn step(&mut self, log: &Log, rules: &Rules, epoch: Epoch, now_ms: u64) -> Step {
         if self.at < log.start() {
             // Retention has overtaken the pass.

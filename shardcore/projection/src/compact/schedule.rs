@@ -3,6 +3,7 @@
 
 use felix_logstore::limits::BLOCK;
 use felix_logstore::log::{Log, Sealed};
+use felix_runtime::clock::Timeline;
 use felix_wire::id::Offset;
 
 use super::Plan;
@@ -38,7 +39,7 @@ pub struct Standing {
     pub committed: Offset,
     /// How far every replica was compacted at the horizon.
     pub cleaned_everywhere: Offset,
-    /// Milliseconds since 1970.
+    /// The steady time, which steps of the wall clock do not move.
     pub now_ms: u64,
 }
 
@@ -73,14 +74,13 @@ impl Schedule {
         self.overdue_end = self.overdue_end.max(end);
     }
 
-    pub fn due(&mut self, log: &Log, rules: &Rules, standing: Standing) -> Due {
+    pub fn due(&mut self, log: &Log, rules: &Rules, standing: Standing, timeline: &Timeline) -> Due {
         let Standing { committed, cleaned_everywhere, now_ms } = standing;
         let cleaned = log.cleaned();
         let dirty_start = cleaned.end().max(log.start());
         let lag_ms = rules.min_lag_ms.max(if self.has_ids { rules.id_window_ms } else { 0 });
-        let is_ready = |sealed: &&Sealed| {
-            sealed.end.offset <= committed && sealed.end.newest_ms.saturating_add(lag_ms) <= now_ms
-        };
+        let ready_ms = if lag_ms == 0 { u64::MAX } else { timeline.cutoff_ms(lag_ms, now_ms) };
+        let is_ready = |sealed: &&Sealed| sealed.end.offset <= committed && sealed.end.newest_ms <= ready_ms;
         let dirty = || log.sealed().filter(|sealed| sealed.end.offset > dirty_start);
         let end = dirty().take_while(is_ready).last().map_or(dirty_start, |last| last.end.offset);
         let clean_bytes =
@@ -96,11 +96,14 @@ impl Schedule {
         let records_end = log.records_end().min(committed);
         if self.overdue_end <= dirty_start && dirty_start < records_end {
             let sealed_ms = dirty().map(|sealed| sealed.end.newest_ms).find(|newest_ms| *newest_ms > 0);
-            let since_ms = sealed_ms.unwrap_or(u64::MAX).min(*self.dirty_since_ms.get_or_insert(now_ms));
-            let age_ms = now_ms.saturating_sub(since_ms);
+            let known_for_ms = now_ms.saturating_sub(*self.dirty_since_ms.get_or_insert(now_ms));
+            let has_waited = |age_ms| {
+                known_for_ms >= age_ms
+                    || sealed_ms.is_some_and(|at_ms| at_ms <= timeline.cutoff_ms(age_ms, now_ms))
+            };
             let active_bytes = log.open_bytes().saturating_sub(BLOCK * log.open().count() as u64);
-            if age_ms >= rules.max_lag_ms
-                || age_ms >= rules.segment_ms && is_worthwhile(bytes(dirty()) + active_bytes)
+            if has_waited(rules.max_lag_ms)
+                || has_waited(rules.segment_ms) && is_worthwhile(bytes(dirty()) + active_bytes)
             {
                 self.overdue_end = records_end;
             }
@@ -110,13 +113,14 @@ impl Schedule {
         let is_large =
             ready_bytes >= DIRTY_BYTES_MIN.min(log.config().segment_bytes_max) && is_worthwhile(ready_bytes);
         let is_overdue = self.overdue_end > dirty_start;
-        let clean_ms = rules.horizon_ms(now_ms);
-        let purge_end = cleaned_everywhere.min(cleaned.end_at(clean_ms));
+        let horizon_ms = rules.horizon_ms(now_ms);
+        let purge_end = cleaned_everywhere.min(cleaned.end_at(horizon_ms));
         let has_expired = log.start() < cleaned.tombstone_end && cleaned.tombstone_end <= purge_end;
         if is_overdue && log.open().next().is_some_and(|active| active.base < self.overdue_end) {
             Due::Seal(self.overdue_end)
         } else if is_large || has_expired || is_overdue && end >= self.overdue_end {
-            let ids_from_ms = now_ms.saturating_sub(rules.id_window_ms);
+            let ids_from_ms = timeline.cutoff_ms(rules.id_window_ms, now_ms);
+            let clean_ms = horizon_ms.saturating_sub_signed(timeline.skew_ms());
             Due::Pass(Plan { end, purge_end, clean_ms, ids_from_ms, keys_max: rules.keys_max })
         } else {
             Due::Nothing
