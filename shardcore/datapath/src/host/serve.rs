@@ -123,8 +123,9 @@ impl Hosts {
                     .push((from, FromShard { shard: id, generation: to.generation, what }));
             }
             ShardInput::Ask { token, ask } => {
+                let is_repeatable = ask.is_repeatable() || planted::is(Defect::PollNotConfirmed);
                 let (from, again) =
-                    (Requester { core: from, token: *token }, ask.is_repeatable().then(|| ask.clone()));
+                    (Requester { core: from, token: *token }, is_repeatable.then(|| ask.clone()));
                 self.confirm(slot, Unconfirmed::Request { from, again }, env);
             }
             ShardInput::Subscribe { .. } | ShardInput::Watch { ask: WatchRequest::Begin { .. }, .. } => {

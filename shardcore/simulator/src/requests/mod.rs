@@ -304,6 +304,10 @@ impl Requester {
             ErrorCode::Storage => excuses.refused || excuses.unreadable,
             ErrorCode::NotLeader => !unknown && excuses.cluster,
             ErrorCode::QuorumTimeout => unknown && excuses.cluster,
+            // Its publishes declare no shard count, so one that is in flight while the stream grows must be repeated.
+            ErrorCode::StaleWidth => {
+                matches!(due.ticket, Ticket::Commit(_)) && around.model.routed > 1 && !unknown
+            }
             ErrorCode::StaleClaim => of_group && !unknown,
             ErrorCode::NotFound => {
                 !unknown && self.cache().is_some_and(|cache| around.catalog.caches[cache].was_deleted())

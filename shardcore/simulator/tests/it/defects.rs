@@ -102,15 +102,19 @@ fn polls_that_wait_for_a_majority_use_up_no_attempts() {
     let plan = |seed| {
         let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(10) }];
         let client = ClientPlan { publishers, askers: (0..12).map(consumer).collect(), ..ClientPlan::idle() };
-        let mut plan = Plan { brokers: 2, ..durable(seed, vec![client], at(9_000)) };
+        let mut plan = Plan { brokers: 2, ..durable(seed, vec![client], at(3_000)) };
         plan.asks = Some(RequestPlan { caches: Vec::new(), keys: 1, groups: vec![group] });
         (plan.limits.has_logs, plan.limits.groups.attempts_max) = (true, 2);
-        let faults = [(1_450, ClusterFault::Cut { to: 1 }), (9_000, ClusterFault::Reconnect)];
+        let faults = [
+            (1_450, ClusterFault::Cut { to: 1 }),
+            (2_500, ClusterFault::Appoint),
+            (3_000, ClusterFault::Reconnect),
+        ];
         plan.happenings =
             faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
         plan
     };
-    find(Defect::PollNotConfirmed, (0..10).map(plan), "dead letter too early");
+    find(Defect::PollNotConfirmed, (0..30).map(plan), "dead letter too early");
 }
 
 #[test]
@@ -118,10 +122,13 @@ fn a_failed_log_reports_no_boundary_until_it_is_recovered() {
     let plan = |seed| {
         let mut plan = durable(seed, Vec::new(), at(1_000));
         growth::add(&mut plan);
+        // The fewer sectors the failed write has, the more likely it is to reach the disk whole.
+        plan.clients[0].publishers.truncate(1);
+        (plan.clients[0].publishers[0].depth, plan.clients[0].publishers[0].batch_max) = (1, 1);
         let storage = plan.storage.as_mut().unwrap();
-        let faults = DiskFaults { write_error_ppm: 100_000, sync_error_ppm: 100_000, ..storage.sound };
+        let faults = DiskFaults { write_error_ppm: 1_000_000, ..storage.sound };
         storage.happenings.push((at(200), ScheduledStorageEvent::Faults(faults)));
         plan
     };
-    find(Defect::FailedLogBoundary, (0..30).map(plan), "beyond");
+    find(Defect::FailedLogBoundary, (0..100).map(plan), "beyond");
 }
