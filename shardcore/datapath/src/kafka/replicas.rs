@@ -10,8 +10,14 @@ use crate::id::ShardId;
 
 /// Checks the replication factor of a new topic. As in Kafka, brokers that are down count.
 pub(super) fn check_factor(factor: u32, env: &Env) -> Result<(), Failure> {
-    let brokers =
-        env.routes.cluster.brokers.values().filter(|broker| broker.peer_addr.is_some()).count().max(1);
+    let brokers = env
+        .routes
+        .cluster
+        .brokers
+        .values()
+        .filter(|broker| broker.peer_addr.is_some() && !broker.has_left)
+        .count()
+        .max(1);
     if factor as usize <= brokers || env.limits.kafka.allow_fewer_replicas {
         return Ok(());
     }
