@@ -128,11 +128,7 @@ def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migrat
 
     site.restart(lambda: damage_every_replica(2))
     with Region(tmp_path, site.get("/v1/nodes")["items"][0]["node"]["spec"]["region"]) as destination:
-        bridge = Bridge(site, destination, ["file"])
-        with bridge.agent():
-            bridge.until_copied()
-        bridge("verify")
-        bridge("promote")
+        Bridge(site, destination, ["file"]).migrate()
         assert_whole(destination.replay("file"), original)
     assert site.events("rebuild_started") == site.events("records_lost") == []
 
