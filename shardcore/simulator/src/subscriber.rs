@@ -238,7 +238,10 @@ impl Subscriber {
                 self.broken(around.model);
                 self.state = State::Idle { until: around.now };
             }
-            Message::Error(error) if around.excuses.unreadable && error.code == Some(ErrorCode::Storage) => {
+            Message::Error(error)
+                if around.excuses.awaits_repair(&error)
+                    || around.excuses.unreadable && error.code == Some(ErrorCode::Storage) =>
+            {
                 self.broken(around.model);
                 self.state = State::Idle { until: around.now + RETRY };
             }

@@ -100,6 +100,9 @@ impl Watcher {
                 self.start_over(around.now);
             }
             Message::NotLeader(_) if around.excuses.cluster => self.state = State::Idle { until: around.now },
+            Message::Error(error) if around.excuses.awaits_repair(&error) => {
+                self.state = State::Idle { until: around.now + RETRY }
+            }
             Message::Error(error) => {
                 let code = error.code.ok_or("a refusal without a code")?;
                 let excuses = around.excuses;
@@ -171,7 +174,9 @@ impl Watcher {
                 let deleted = around.catalog.caches[self.plan.cache].was_deleted();
                 match error.code {
                     Some(ErrorCode::NotFound) if deleted => self.cache_gone(around),
-                    Some(ErrorCode::Storage) if around.excuses.unreadable => {
+                    Some(ErrorCode::Storage)
+                        if around.excuses.unreadable || around.excuses.awaits_repair(&error) =>
+                    {
                         self.lost(around.now + RETRY, around);
                     }
                     other => return Err(format!("a watch ended with {other:?}: {}", error.message)),

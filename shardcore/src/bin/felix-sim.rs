@@ -142,7 +142,7 @@ fn defect(text: &str) -> Result<Defect, String> {
         &Defect::QUEUES,
         &Defect::REGRESSIONS,
         &Defect::REPEATS,
-        &[Defect::MoveNotRecorded],
+        &[Defect::MoveNotRecorded, Defect::RepairDropsRecords],
     ]
     .concat();
     named(&all, text)

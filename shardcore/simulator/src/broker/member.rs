@@ -160,6 +160,12 @@ impl Broker {
         now: Tick,
         trace: &mut Trace,
     ) -> Result<(), String> {
+        if report.lost_records > 0 {
+            return Err(format!(
+                "{} gave up records that have a sound copy: {report:?}",
+                self.machine.node_id()
+            ));
+        }
         let last = self.member.reports.replicas.get(&report.shard);
         if last.is_none_or(|last| (last.term, last.phase) != (report.term, report.phase)) {
             let is_faulty = |storage: &Storage| storage.fails() || report.damaged && storage.has_misread;

@@ -250,6 +250,7 @@ impl Requester {
             let description = format!("{due:?} was refused with {code} ({retry:?}): {}", error.message);
             let fatal = code == ErrorCode::Storage && retry == RetryClass::Fatal;
             self.stuck = fatal.then(|| error.message.clone().into_owned());
+            let code = if around.excuses.awaits_repair(error) { ErrorCode::ShardUnavailable } else { code };
             return self.refused(due, (code, retry), around).map_err(|why| format!("{description}; {why}"));
         }
         self.stuck = None;

@@ -99,10 +99,9 @@ impl Scenario {
         self.shared.histories.check_caches()
     }
 
-    /// Starts waiting for the scrub to get every damaged batch repaired.
+    /// Starts checking the files that were damaged.
     pub fn await_repairs(&mut self) -> bool {
-        self.awaits_repairs =
-            self.damage.is_some() && self.plan.storage.as_ref().is_some_and(|storage| storage.scrubs);
+        self.awaits_repairs = self.damage.is_some();
         self.awaits_repairs
     }
 
@@ -260,6 +259,7 @@ impl Scenario {
                     Some(report.term) == assignment.map(|assignment| assignment.ballot.term)
                         && matches!(report.phase, Phase::Serving | Phase::Following)
                         && report.intact
+                        && !report.repairing
                         && assignment.is_some_and(|own| {
                             own.voters.iter().any(|voter| Some(voter.replica) == report.replica)
                         })

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
+use felix_wire::client::Error;
+use felix_wire::error_code::RetryClass;
 
 use super::Scenario;
 use crate::catalog::Change;
@@ -46,6 +48,8 @@ pub struct Excuses {
     pub lossy: bool,
     /// Retention removes records.
     pub retention: bool,
+    /// Batches are damaged at rest, so a read may have to wait for another replica.
+    damage: bool,
 }
 
 /// Progress through a storage plan.
@@ -78,6 +82,12 @@ impl Durable {
 }
 
 impl Excuses {
+    /// Whether the error asks for a retry, because the sound copy of a damaged batch is out of reach.
+    pub fn awaits_repair(&self, error: &Error<'_>) -> bool {
+        let reason = error.detail.as_ref().and_then(|detail| detail.reason.as_deref());
+        self.damage && reason == Some("repair_pending") && error.retry == Some(RetryClass::RetryAfter)
+    }
+
     /// The excuses that the plan provides from the start.
     pub fn new(plan: &Plan) -> Excuses {
         let Some(storage) = &plan.storage else { return Excuses::default() };
@@ -90,6 +100,7 @@ impl Excuses {
             restarted: cluster,
             unsettled: cluster,
             lossy: plan.leased,
+            damage: plan.damage.is_some(),
             ..Excuses::default()
         }
     }

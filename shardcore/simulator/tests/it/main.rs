@@ -4,6 +4,7 @@
 
 mod cost;
 mod defects;
+mod mixed;
 mod queues;
 mod seeds;
 mod session;

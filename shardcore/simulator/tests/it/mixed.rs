@@ -1,0 +1,38 @@
+//! The seeds that draw every feature and fault independently.
+
+mod slow {
+    use felix_runtime::planted::Defect;
+    use felix_simulator::{Kind, Plan};
+
+    use crate::defects::find;
+    use crate::queues::run_seeds;
+
+    const SEEDS: usize = 32;
+
+    #[test]
+    fn mixed_features_and_faults_keep_every_guarantee() {
+        let events = [
+            "jobs acked",
+            "records compacted",
+            "failovers",
+            "disk too small",
+            "double faults survived",
+            "damaged stream log",
+            "damaged group log",
+            "damaged cache log",
+            "damaged counter log",
+            "damaged headers",
+            "damaged bodies",
+            "damage on every replica",
+            "damage while stopped",
+        ];
+        // `make long-mixed-seeds` runs more.
+        run_seeds((0..).take(SEEDS), Kind::Mixed, SEEDS, &events);
+    }
+
+    #[test]
+    fn a_repair_that_drops_records_is_found() {
+        let plans = (0..).take(SEEDS).map(|seed| Plan::of(seed, Kind::Mixed));
+        find(Defect::RepairDropsRecords, plans.filter(|plan| plan.damage.is_some()), "");
+    }
+}
