@@ -56,6 +56,11 @@ const NO_MAJORITY: Kind = Kind {
     action: "start {nodes}, or check its peer settings, network and log; if the data is lost, run `felix shard \
              promote {shards} --accept-loss`",
 };
+const LOGS_REFUSED: Kind = Kind {
+    problem: "unavailable; no majority, because the logs on {nodes} are too damaged to be opened",
+    action: "run `felix shard promote {shards} --accept-loss`, which first says how many records it would discard",
+    ..NO_MAJORITY
+};
 const FROZEN: Kind = Kind {
     severity: CRITICAL,
     code: "voters_unverified",
@@ -162,8 +167,8 @@ const NO_SOUND_REPLICA: Kind = Kind {
 const CONFLICT: Kind = Kind {
     severity: CRITICAL,
     code: "replica_conflict",
-    problem: "acknowledged records were lost, probably because a broker ran on an old copy of its disk; the last copy is \
-              kept on {nodes}",
+    problem: "acknowledged records were lost, through damage or because a broker ran on an old copy of its disk; the last \
+              copy is kept on {nodes}",
     action: "copy the storage directory of {nodes} if you need the records, then run `felix shard discard {shard} \
              --accept-loss`",
 };
@@ -247,6 +252,7 @@ impl<'a> Found<'a> {
 
     fn note_outage(&mut self, Condition { replicas, .. }: &Condition<'a>, has_survivor: bool) {
         let is_stale = |replica: &ReplicaCondition<'_>| replica.state == ReplicaState::NotIntact;
+        let is_refused = |replica: &ReplicaCondition<'_>| replica.state == ReplicaState::Damaged;
         let kind = match replicas[..] {
             // These have their own findings.
             [ReplicaCondition { state: ReplicaState::Impaired(_) | ReplicaState::Damaged, .. }] => return,
@@ -254,6 +260,11 @@ impl<'a> Found<'a> {
             [_] => LEADER_UNAVAILABLE,
             _ if !has_survivor => NO_SURVIVOR,
             _ if replicas.iter().any(is_stale) => NO_INTACT_MAJORITY,
+            _ if replicas.iter().all(|replica| replica.state.can_vote() || is_refused(replica))
+                && replicas.iter().any(is_refused) =>
+            {
+                LOGS_REFUSED
+            }
             _ => NO_MAJORITY,
         };
         let Affected { nodes, stale, .. } = self.note(kind);

@@ -8,13 +8,16 @@ use super::change::Edit;
 use super::{Cause, Decision, Shard, Supervisor};
 
 impl Shard {
-    /// The members that have diverged, although the row does not know and no operator has given them up.
+    /// The replicas that may hold records which the shard has lost, although the row does not know and no operator has
+    /// given them up: members that have diverged, and replicas that were set aside and so could not help in a repair.
     fn new_conflicts(&self) -> impl Iterator<Item = Salted> {
-        let diverged = self.reports.iter().filter(|report| report.status.phase == ReplicaPhase::Diverged);
-        diverged.filter_map(|report| {
-            let quorum = self.row.quorum.as_ref()?;
-            let replica = quorum.current(&report.node_id);
-            (!quorum.conflicts.contains(&replica) && !quorum.forfeited.contains(&replica)).then_some(replica)
+        let has_lost_records = self.reports.iter().any(|report| report.status.lost_records > 0);
+        self.row.quorum.iter().flat_map(move |quorum| {
+            let diverged = self.reports.iter().filter(|report| report.status.phase == ReplicaPhase::Diverged);
+            let set_aside = quorum.set_aside.iter().filter(move |_| has_lost_records).cloned();
+            let holders = diverged.map(|report| quorum.current(&report.node_id)).chain(set_aside);
+            holders
+                .filter(|replica| !quorum.conflicts.contains(replica) && !quorum.forfeited.contains(replica))
         })
     }
 }

@@ -261,9 +261,11 @@ impl Supervisor {
         );
         for replica in conflicts {
             // A replica that is not replaced yet is deleted when its rebuild ends.
-            if row.has_member(&replica.node_id) && edit.quorum.current(&replica.node_id) == replica {
+            if row.has_member(&replica.node_id) && edit.quorum.current(&replica.node_id) == replica
+                || edit.quorum.set_aside.contains(&replica)
+            {
                 edit.quorum.forfeited.push(replica);
-            } else if !edit.quorum.set_aside.contains(&replica) {
+            } else {
                 edit.quorum.deletions.push(replica);
             }
         }

@@ -76,7 +76,7 @@ impl Supervisor {
             let known = self.replica(shard, node_id).map_or(0, |earlier| earlier.lost_records);
             let count = status.lost_records.saturating_sub(known);
             (count > 0)
-                .then(|| format!("{count} record(s) of {} were damaged on every replica", shard.row.key))
+                .then(|| format!("{count} record(s) of {}, or changes to its groups or counters, were damaged on every replica", shard.row.key))
         };
         replicas.iter().filter(|status| status.lost_records > 0).filter_map(describe).collect()
     }
