@@ -177,6 +177,8 @@ pub struct CounterCore {
     pub ids: IdWindow,
     checkpointing: Checkpointing,
     settled_end: Offset,
+    /// The end of the last skip in the log. It may stand for adds that damage has destroyed.
+    gap_end: Offset,
     claimed_end: Offset,
     /// There is no memory for another counter.
     keys_full: bool,
@@ -194,6 +196,7 @@ impl CounterCore {
             ids: IdWindow::default(),
             checkpointing: Checkpointing::default(),
             settled_end: start,
+            gap_end: start,
             claimed_end: start,
             keys_full: false,
         }
@@ -443,6 +446,8 @@ impl CounterCore {
                 });
                 taken.map_err(|fault| BadRecord { offset: record.offset, fault })?;
             }
+        } else if head.kind == BatchKind::Skip {
+            self.gap_end = head.end();
         }
         self.settle(head.end());
         Ok(())
@@ -489,7 +494,7 @@ impl CounterCore {
         match self.table.find(key) {
             Some(slot) => {
                 let before = self.table.value_mut(slot);
-                if before.claimed.checked_add(delta) != Some(sum) {
+                if before.record >= self.gap_end && before.claimed.checked_add(delta) != Some(sum) {
                     return Err(RecordFault::Malformed("a sum that does not follow from the one before"));
                 }
                 *before = known;
