@@ -18,6 +18,12 @@ pytestmark = pytest.mark.slow
 APART = [10, 50, 90]
 
 
+def overwrite(path, position):
+    with path.open("r+b") as file:
+        file.seek(position)
+        file.write(b"?")
+
+
 class Site(Production):
     options = Region.options
 
@@ -47,11 +53,9 @@ class Site(Production):
 
     def damage(self, node, text):
         ((path, position),) = self.find(node, text).items()
-        with path.open("r+b") as file:
-            file.seek(position + len(text) // 2)
-            file.write(b"?")
+        overwrite(path, position + len(text) // 2)
 
-    def restart(self, while_stopped=lambda: None):
+    def restart(self, while_stopped=lambda: None, findings=()):
         """Restarts every broker, so that records are in their segments and not in memory."""
         self.until_findings()
         for node in self.nodes.values():
@@ -61,7 +65,7 @@ class Site(Production):
         while_stopped()
         for node in [node.spawn() for node in self.nodes.values()]:
             node.wait()
-        self.until_findings()
+        self.until_findings(*findings)
 
     def fill(self, stream, lines, *flags):
         self.run("stream", "create", stream, "--durable", *flags)
@@ -153,6 +157,41 @@ def test_readers_wait_for_the_last_sound_copy_and_only_a_batch_without_one_becom
     site.until_findings("records_lost")
     assert site.events("records_lost")[0].startswith("1 record(s) of ")
     site.until_repaired(follower, lines[3])
+
+
+def test_a_gap_stops_neither_counters_nor_a_reader_of_the_last_batch(site, lines):
+    site.fill("file", lines[:1], "--replication-factor=3")
+    site.run("pub", "file", stdin=lines[1] + "\n")
+    site.run("cache", "create", "totals", "--replication-factor=3")
+    for _ in range(3):
+        site.run("counter", "add", "totals", "page-views", "1")
+
+    def damage_every_replica():
+        for node in NAMES:
+            site.damage(node, lines[1])
+            ((path, first_add),) = site.find(node, "page-views").items()
+            overwrite(path, path.read_bytes().index(b"page-views", first_add + 1))
+
+    site.restart(damage_every_replica, ["records_lost"])
+    assert site.run("counter", "get", "totals", "page-views").stdout.strip() == "3"
+    assert site.replay("file").splitlines() == lines[:1]
+
+
+def test_a_rebuild_keeps_the_old_files_if_the_other_replicas_lack_a_batch(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+    refused, *others = NAMES
+
+    def damage_a_header_and_a_batch():
+        (path,) = site.find(refused, lines[10])
+        overwrite(path, 0)
+        for node in others:
+            site.damage(node, lines[60])
+
+    site.restart(damage_a_header_and_a_batch, ["records_lost", "replica_conflict"])
+    assert site.find(refused, lines[60])
+    site.run("shard", "discard", "file", "0", "--accept-loss", "--yes")
+    site.until_findings("records_lost")
+    until("the old files are deleted", lambda: not site.find(refused, lines[60]), WAIT_S)
 
 
 def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes(site, lines):

@@ -270,9 +270,12 @@ impl Hosts {
         self.disk_faults.repaired(key);
         let ReplicaLog { slot, log } = *self.replicas.by_log.get(&at)?;
         if std::mem::take(&mut damage.has_gap)
-            && LogRole::of(self.replicas.all[slot].stream.resource)[log] == LogRole::Cache
+            && matches!(
+                LogRole::of(self.replicas.all[slot].stream.resource)[log],
+                LogRole::Cache | LogRole::Records
+            )
         {
-            // The cache's keys may point into the gap, so they are loaded again.
+            // A cache's keys, or the end of a stream's records, may lie in the gap, so the shard is loaded again.
             self.update_replica(slot, env, |replica| {
                 replica.standbys[log] = None;
                 replica.protocol.iter_mut().for_each(Replica::resign);
