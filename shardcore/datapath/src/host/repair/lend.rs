@@ -92,14 +92,16 @@ impl Hosts {
     pub(super) fn send_terms(&mut self, exchange: &Exchange, from: Offset, env: &Env) -> Option<()> {
         let ReplicaLog { slot, log } = *self.replicas.by_log.get(&exchange.at)?;
         let replica = &mut *self.replicas.all[slot];
-        let mut spans = match &replica.protocol {
-            Some(protocol) => protocol.history(log).spans().collect(),
-            None if replica.failed => Vec::new(),
-            None => replica.files.as_mut()?.disk.term_search(log)?.spans_for(from)?,
+        let (mut spans, committed) = match &replica.protocol {
+            Some(protocol) => (protocol.history(log).spans().collect(), protocol.committed(log)),
+            None if replica.failed => (Vec::new(), Offset(0)),
+            None => {
+                let search = replica.files.as_mut()?.disk.term_search(log)?;
+                (search.spans_for(from)?, search.committed)
+            }
         };
         spans.retain(|span| span.offsets.end >= from);
         spans.truncate(SPANS_MAX);
-        let committed = replica.protocol.as_ref().map_or(Offset(0), |protocol| protocol.committed(log));
         self.send_repair(exchange, Repair::Terms { spans, committed }, env)
     }
 }

@@ -26,6 +26,8 @@ pub struct TermSearch {
     identity: Identity,
     /// No batch may be newer.
     ballot: Generation,
+    /// The stored commit offset, which may lag.
+    pub committed: Offset,
     offsets: Range<Offset>,
     pub(super) history: History,
     /// The end of `history`.
@@ -51,6 +53,7 @@ impl TermSearch {
             at,
             identity,
             ballot,
+            committed: log.and_then(Log::replica).unwrap_or_default().voter.committed,
             offsets,
             history: History::new(known),
             known,
@@ -145,7 +148,14 @@ impl TermSearch {
             return false;
         };
         let mut later = spans.iter().filter(|span| span.offsets.end > hidden.start);
+        let end = hidden.end.min(first.offsets.end);
         let is_same_log = match self.ahead.last() {
+            // A committed batch is in every log that has committed its offsets, and in the log of every later leader.
+            _ if self.committed >= end
+                && (committed >= end || later.clone().any(|span| span.term >= self.ballot)) =>
+            {
+                true
+            }
             // Two logs with batches of one term both follow the log of that term's leader.
             Some(next) => {
                 first.term <= next.term
@@ -155,13 +165,12 @@ impl TermSearch {
             None => {
                 let before = spans.iter().find(|span| span.offsets.end >= hidden.start);
                 before.is_some_and(|span| span.term == self.known.term)
-                    && (committed >= hidden.end.min(first.offsets.end)
-                        || later.any(|span| span.term == self.ballot))
+                    && (committed >= end || later.any(|span| span.term == self.ballot))
             }
         };
         let is_usable = is_same_log && (self.known.term..=self.ballot).contains(&first.term);
         match is_usable {
-            true => self.extend(Position { term: first.term, end: hidden.end.min(first.offsets.end) }),
+            true => self.extend(Position { term: first.term, end }),
             false => self.is_disputed |= first.term != self.assumed_term(),
         }
         is_usable
