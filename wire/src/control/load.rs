@@ -116,7 +116,7 @@ pub struct ShardSample {
     /// A follower has records that wait for space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub blocked: bool,
-    /// Its leader accepts no records until it has read the object store.
+    /// Its leader serves nothing until it has read the object store, or the logs of a cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub opening: bool,
     /// Its leader has seen an atomic commit in the log.

@@ -118,7 +118,7 @@ impl Host {
                 records.ring_bytes()
             }
             Machine::Cache(cache) => {
-                sample.items = cache.size().0 as u64;
+                (sample.items, sample.opening) = (cache.size().0 as u64, cache.is_replaying());
                 cache.size().1
             }
             Machine::Closed => 0,
