@@ -295,15 +295,23 @@ impl ReplicaDisk {
         self.queue.is_empty() && self.step.is_none() && !self.is_waiting()
     }
 
-    /// Whether it has opened its logs, and waits for nothing from their engine.
+    /// Whether it waits for nothing from the engines of its logs.
     pub fn can_relocate(&self) -> bool {
-        matches!(self.phase, Phase::Open | Phase::Ended) && self.is_idle()
+        self.is_idle()
+            && match &self.phase {
+                Phase::Open | Phase::Ended => true,
+                Phase::Opening(opening) => !opening.searches.iter().any(TermSearch::is_reading),
+                Phase::Failing(_) => false,
+            }
     }
 
     /// Follows its logs to another engine.
     pub fn relocate(&mut self, logs: [LogAt; LOGS]) {
         self.logs = logs;
         self.pages.iter_mut().zip(logs).for_each(|(pages, at)| pages.at = at);
+        if let Phase::Opening(opening) = &mut self.phase {
+            opening.searches.iter_mut().zip(logs).for_each(|(search, at)| search.at = at);
+        }
     }
 
     fn poll_opening(&mut self, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {

@@ -114,7 +114,8 @@ impl Hosts {
 
     /// Requests the terms that damage hides from a replica that is opening.
     pub(in crate::host) fn borrow_terms(&mut self, slot: usize, env: &Env) {
-        let Some(files) = &mut self.replicas.all[slot].files else { return };
+        let replica = &mut *self.replicas.all[slot];
+        let Some(files) = replica.files.as_mut().filter(|_| !replica.leaving) else { return };
         for log in 0..LOGS {
             let at = files.logs[log];
             let hidden = files.disk.term_search(log).and_then(|search| search.hidden());
@@ -134,7 +135,11 @@ impl Hosts {
     }
 
     pub(super) fn run_searches(&mut self, env: &Env) {
-        let is_over = |need: &mut Need| need.deadline <= env.now || !env.routes.cluster.batch_repair;
+        // A replica that changes cores gets no responses until it has arrived, and its move waits for these reads.
+        let is_leaving = |at| self.replicas.owner(at).is_none_or(|replica| replica.leaving);
+        let is_over = |need: &mut Need| {
+            need.deadline <= env.now || is_leaving(need.at) || !env.routes.cluster.batch_repair
+        };
         for need in self.repairs.needs.extract_if(.., is_over).collect::<Vec<_>>() {
             self.give_up(&need, env);
         }

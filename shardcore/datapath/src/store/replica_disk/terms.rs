@@ -22,7 +22,7 @@ const PROBE_BYTES: usize = 64 << 10;
 
 /// The search in one log.
 pub struct TermSearch {
-    at: LogAt,
+    pub(super) at: LogAt,
     identity: Identity,
     /// No batch may be newer.
     ballot: Generation,
@@ -129,6 +129,10 @@ impl TermSearch {
         Ok(self.known.end >= end && self.skip_ends.is_empty())
     }
 
+    pub(super) fn is_reading(&self) -> bool {
+        self.attempt.id.is_some()
+    }
+
     /// The damaged offsets at which the search has stopped.
     pub fn hidden(&self) -> Option<Range<Offset>> {
         Some(self.unknown()).filter(|unknown| !unknown.is_empty() && self.readable().is_none())
@@ -149,6 +153,8 @@ impl TermSearch {
         };
         let mut later = spans.iter().filter(|span| span.offsets.end > hidden.start);
         let end = hidden.end.min(first.offsets.end);
+        let before = spans.iter().find(|span| span.offsets.end >= hidden.start);
+        let shares_prefix = before.is_some_and(|span| span.term == self.known.term);
         let is_same_log = match self.ahead.last() {
             // A committed batch is in every log that has committed its offsets, and in the log of every later leader.
             _ if self.committed >= end
@@ -156,17 +162,15 @@ impl TermSearch {
             {
                 true
             }
+            // The next batch either is the committed one, or conflicts with it and will be truncated.
+            Some(next) if shares_prefix && committed > hidden.end => first.term <= next.term,
             // Two logs with batches of one term both follow the log of that term's leader.
             Some(next) => {
                 first.term <= next.term
                     && later.any(|span| self.ahead.iter().any(|read| read.term == span.term))
             }
             // Whatever the tail was, this replica would have to accept such batches in its place.
-            None => {
-                let before = spans.iter().find(|span| span.offsets.end >= hidden.start);
-                before.is_some_and(|span| span.term == self.known.term)
-                    && (committed >= end || later.any(|span| span.term == self.ballot))
-            }
+            None => shares_prefix && (committed >= end || later.any(|span| span.term == self.ballot)),
         };
         let is_usable = is_same_log && (self.known.term..=self.ballot).contains(&first.term);
         match is_usable {

@@ -71,10 +71,21 @@ fn the_terms_of_a_log_that_may_differ_are_not_adopted() {
     let mut world = reopen_damaged(close(written(&batches)), &batches[2]);
     let search = world.replicas[0].term_search(0).unwrap();
     let other = [records(3, 0, 1), records(3, 2, 1), records(3, 4, 1), marker(8, 6..7, Content::Start)];
-    assert!(!search.learn(&spans(&other), Offset(7)));
+    assert!(!search.learn(&spans(&other), Offset(4)));
     search.assume_hidden();
     world.poll(0);
     assert!(world.failure().unwrap().contains("must be rebuilt"));
+}
+
+#[test]
+fn committed_terms_are_adopted_although_the_batches_after_the_damage_conflict() {
+    let batches = three_terms(100);
+    let mut world = reopen_damaged(close(written(&batches)), &batches[1]);
+    let other = [records(3, 0, 1), records(3, 2, 1), marker(8, 4..5, Content::Start)];
+    assert!(world.replicas[0].term_search(0).unwrap().learn(&spans(&other), Offset(5)));
+    world.poll(0);
+    world.pass(1);
+    assert_history(&world, 0, Position::default(), &batches);
 }
 
 #[test]
