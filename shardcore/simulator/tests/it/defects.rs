@@ -10,7 +10,7 @@ use felix_runtime::sim::DiskFaults;
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, PublisherPlan, ScheduledEvent, SubscriberPlan};
 use felix_simulator::request_plan::{GroupPlan, RequestPlan, RequesterPlan, WorkloadPlan};
-use felix_simulator::storage_plan::{ScheduledStorageEvent, StoragePlan};
+use felix_simulator::storage_plan::{End, ScheduledStorageEvent, StoragePlan};
 use felix_simulator::{Kind, Plan, World, growth};
 
 const MS: Duration = Duration::from_millis(1);
@@ -122,12 +122,20 @@ fn a_failed_log_reports_no_boundary_until_it_is_recovered() {
     let plan = |seed| {
         let mut plan = durable(seed, Vec::new(), at(1_000));
         growth::add(&mut plan);
+        // The client connects after a second, because the broker is still recovering at its first attempt.
+        plan.growth.as_mut().unwrap().increases[0].at = at(1_500);
         // The fewer sectors the failed write has, the more likely it is to reach the disk whole.
         plan.clients[0].publishers.truncate(1);
         (plan.clients[0].publishers[0].depth, plan.clients[0].publishers[0].batch_max) = (1, 1);
         let storage = plan.storage.as_mut().unwrap();
+        storage.sound = DiskFaults::none(MS / 10);
         let faults = DiskFaults { write_error_ppm: 1_000_000, ..storage.sound };
-        storage.happenings.push((at(200), ScheduledStorageEvent::Faults(faults)));
+        storage.happenings = vec![
+            (at(1_400), ScheduledStorageEvent::Faults(faults)),
+            (at(1_420), ScheduledStorageEvent::Faults(storage.sound)),
+            (at(2_900), ScheduledStorageEvent::Restart { how: End::Kill, down: MS }),
+        ];
+        plan.heal_at = at(3_000);
         plan
     };
     find(Defect::FailedLogBoundary, (0..100).map(plan), "beyond");
