@@ -379,22 +379,27 @@ fn a_wrong_bit_that_one_read_brings_is_no_damage() {
 
 /// A log with a damaged batch in its newest segment can be cut further on, but not directly after that batch.
 #[test]
-fn a_log_can_be_cut_behind_a_damaged_batch() {
-    let (mut image, records, starts) = small_batches();
-    let (path, _) = only_segment(&image);
-    image.flip_bit(&path, (starts[50] + 100) * 8).expect("there");
-    let mut world = World::start(from_image(4, image), 1);
-    let log = world.engine.find(keys()[0]).expect("served");
-    world.engine.cut(log, Offset(51));
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::CutFailed { .. })));
-    world.engine.cut(log, Offset(90));
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Cut { .. })));
-    world.publish(log, &[vec![9; 20]]);
-    world.settle(log);
-    let (found, holes) = world.read_around(log);
-    assert_eq!(holes, [(50, 51)]);
-    assert_eq!(found[&90], Some(vec![9; 20]));
-    assert!(found.range(..90).all(|(offset, record)| records[offset] == *record) && found.len() == 90);
+fn a_log_can_be_cut_behind_damaged_batches_but_not_between_them() {
+    for end in [51, 90] {
+        let (mut image, records, starts) = small_batches();
+        let (path, _) = only_segment(&image);
+        for damaged in [49, 50] {
+            image.flip_bit(&path, (starts[damaged] + 100) * 8).expect("there");
+        }
+        let mut world = World::start(from_image(4, image), 1);
+        let log = world.engine.find(keys()[0]).expect("served");
+        world.engine.cut(log, Offset(50));
+        world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::CutFailed { .. })));
+        world.engine.cut(log, Offset(end));
+        world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Cut { .. })));
+        world.publish(log, &[vec![9; 20]]);
+        world.settle(log);
+        let (found, holes) = world.read_around(log);
+        assert_eq!(holes, [(49, 51)]);
+        assert_eq!(found[&end], Some(vec![9; 20]));
+        assert!(found.range(..end).all(|(offset, record)| records[offset] == *record));
+        assert_eq!(found.len() as u64, end - 1);
+    }
 }
 
 #[test]
