@@ -162,7 +162,14 @@ class Script:
 def play(cluster, release, name):
     lines = [line for line in (COMPAT / release / f"{name}.txt").read_text().splitlines() if not line.startswith("#")]
     script = Script(cluster)
-    return {f"{n}: {line}": script.step(line) for n, line in enumerate(lines)}
+
+    def step(line):
+        if line.startswith("stream set events --shards"):
+            # Its result includes the default tier, which a broker adds to the catalog in the background.
+            until("the stream is tiered", lambda: cluster.json("stream", "info", "events").get("tier", {}).get("id"))
+        return script.step(line)
+
+    return {f"{n}: {line}": step(line) for n, line in enumerate(lines)}
 
 
 def promises(value, path=""):

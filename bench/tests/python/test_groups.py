@@ -213,9 +213,10 @@ def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_br
     published = 0
     for _ in range(KILLS):
         for _ in range(60):
+            # Counted before the last publish, because the workers may finish everything right after it.
+            so_far = sum(len(worker.acked) for worker in workers)
             writer.publish(*S, stream, b"%d" % published, at_least_once=True)
             published += 1
-        so_far = sum(len(worker.acked) for worker in workers)
         until("more is acked", lambda: sum(len(w.acked) for w in workers) > so_far, within=40)
         broker.kill()
         broker.start()

@@ -48,9 +48,9 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         [new] = until("it is up", lambda: [m for m in cluster.members() if m["role"] == "learner" and m["reachable"]])
         cluster.run("cluster", "member", "replace", old, new["id"])
         # It is still first in the context, accepts connections, and never finds a majority.
+        logged = len(first.log.read_text())
         first.start()
-        # Each start also logs this role before it serves, and the log can lag behind the ready file.
-        until("it has no leader", lambda: "role=Unknown" in "".join(first.log.read_text().split("serving url")[2:]))
+        until("it has no leader", lambda: "role=Unknown" in first.log.read_text()[logged:])
 
         def forget_tokens():
             for cache in cluster.files.glob("admin.key.felix-*"):
