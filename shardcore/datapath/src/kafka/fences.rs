@@ -2,7 +2,7 @@
 //! Invariants: after a batch fails with an error that clients retry, its partition is *fenced* on that connection, and no
 //! later batch is stored ahead of the retry.
 //!
-//! A pipelined batch cannot be told from a retry, which may be batched differently. So when a fenced partition could take
+//! A pipelined batch looks the same as a retry, which may be batched differently. So when a fenced partition could take
 //! a batch again, the connection is closed, and the client resends everything that is unacknowledged, oldest first.
 
 use std::hash::BuildHasher;

@@ -62,7 +62,7 @@ struct Job {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
-    /// Reads the damaged offsets first, so that nothing is copied in vain while they have no source.
+    /// Reads the damaged offsets first, so that the copy starts only once they have a source.
     Probe,
     Read,
     Write,
