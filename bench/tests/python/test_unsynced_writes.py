@@ -19,7 +19,7 @@ FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
 
 
 def sh(*command):
-    subprocess.run(command, check=True, capture_output=True)
+    return subprocess.run(command, check=True, capture_output=True).stdout
 
 
 @contextlib.contextmanager
@@ -67,6 +67,10 @@ def test_a_remount_skips_the_lost_offsets_and_a_kill_skips_none(tmp_path, drive)
                 fcntl.ioctl(file, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
         broker.kill()
         until("the drive is unmounted", lambda: subprocess.run(["umount", mount], check=False).returncode == 0)
+        # Mount namespaces that other tests created meanwhile keep the file system alive until its mount point is gone.
+        mount.rmdir()
+        until("the loop device is free", lambda: not sh("losetup", "--associated", image))
+        mount.mkdir()
         sh("mount", "-o", "loop", image, mount)
         broker.start()
         assert publish() > first + 3
