@@ -95,7 +95,7 @@ impl Storage {
         Storage {
             plan: plan.clone(),
             disks: Disks::new(disk, usize::from(cores)),
-            book: LogBook::new(Vec::new()),
+            book: LogBook::for_volumes(Vec::new()),
             orders: Orders::default(),
             volumes: Volumes::default(),
             phase: Phase::Down { until: Tick::ZERO },
@@ -177,7 +177,7 @@ impl Storage {
         self.volumes.moves = Default::default();
         let roots = (0..self.plan.volumes + self.volumes.added)
             .map(|volume| PathBuf::from(format!("/volume-{volume}")));
-        self.book = LogBook::new(roots.collect());
+        self.book = LogBook::for_volumes(roots.collect());
         self.pool = Storage::pool();
         self.entropy = self.rng.next_u64();
         self.fails = self.errors || self.small;

@@ -247,7 +247,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         kafka: KafkaCalls::new(node),
         links,
         tier,
-        logs: LogBook::new(roots.clone()),
+        logs: LogBook::for_volumes(roots.clone()),
         from_cores,
         tenants,
         certificate,

@@ -189,6 +189,7 @@ impl Cores<'_> {
             files: self.settings.files_settings(),
             segment_descriptors,
             roots: self.roots.to_vec(),
+            boot: self.kernel_boot,
             boots: self.boots.clone(),
             entropy: rand::random(),
         })

@@ -95,8 +95,13 @@ pub struct LogBook {
 }
 
 impl LogBook {
+    /// The same as [`LogBook::for_volumes`]. Each volume's boot id comes from its recovery.
+    pub fn new(roots: Vec<PathBuf>, _boot: [u8; 16]) -> LogBook {
+        LogBook::for_volumes(roots)
+    }
+
     /// For volumes at `roots`; without any, durable streams are not served.
-    pub fn new(roots: Vec<PathBuf>) -> LogBook {
+    pub fn for_volumes(roots: Vec<PathBuf>) -> LogBook {
         let up = roots.is_empty();
         LogBook {
             room_bytes: vec![None; roots.len()],
@@ -488,7 +493,7 @@ mod tests {
 
     #[test]
     fn a_full_volume_is_reported_once_for_all_cores() {
-        let mut logs = LogBook::new(vec!["/a".into(), "/b".into()]);
+        let mut logs = LogBook::for_volumes(vec!["/a".into(), "/b".into()]);
         let space_reports =
             [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
         let news = space_reports.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));

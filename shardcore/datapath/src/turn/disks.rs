@@ -36,6 +36,8 @@ pub struct CoreStorage {
     pub segment_descriptors: usize,
     /// The volumes, in the same order on every core.
     pub roots: Vec<PathBuf>,
+    /// The kernel's boot id, for volumes that `boots` does not cover.
+    pub boot: [u8; 16],
     /// The boot id of each volume.
     pub boots: Vec<[u8; 16]>,
     /// Random, and different for every core and start.
@@ -131,7 +133,8 @@ pub(super) fn wait_unserved(io: &mut CoreIo, until: Tick) {
 fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> RecoveryOutcome {
     failpoint::enter(Phase::Recovery);
     let mut volumes = Vec::with_capacity(storage.roots.len());
-    for ((index, root), boot) in (0..).zip(&storage.roots).zip(&storage.boots) {
+    for (index, root) in (0..).zip(&storage.roots) {
+        let boot = storage.boots.get(usize::from(index)).unwrap_or(&storage.boot);
         let began = io.now();
         let mut recovery = recovery_of(index, (*boot, storage.entropy), files.pool());
         let mut driver = Driver::default();

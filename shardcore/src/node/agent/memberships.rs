@@ -209,7 +209,7 @@ mod tests {
             "generation": 9, "state": "active", "incarnation": 7, "quorum": stored});
         let row: Assignment = serde_json::from_value(row).unwrap();
         let (dir, node) = (tempfile::tempdir().unwrap(), "a".parse().unwrap());
-        let (roots, mut logs) = ([dir.path().to_owned()], LogBook::new(Vec::new()));
+        let (roots, mut logs) = ([dir.path().to_owned()], LogBook::for_volumes(Vec::new()));
         let mut all = Memberships::open(&roots);
         all.update(&node, [&row].into_iter(), &[7].into());
         assert_eq!(all.obey(&node, [&row].into_iter(), &mut logs, &mut NoOrders), []);
@@ -237,7 +237,8 @@ mod tests {
             all.update(&node, [&row].into_iter(), &[0].into());
             all.durable = all.generations();
             row.quorum.iter_mut().for_each(change);
-            let reports = all.obey(&node, [&row].into_iter(), &mut LogBook::new(Vec::new()), &mut NoOrders);
+            let reports =
+                all.obey(&node, [&row].into_iter(), &mut LogBook::for_volumes(Vec::new()), &mut NoOrders);
             Vec::from_iter(reports.into_iter().flat_map(|report| report.deleted))
         };
         assert_eq!(deleted(|_| {}), [1]);

@@ -188,7 +188,7 @@ impl World {
         let api = ControlPlane::new(&url, None, credential).unwrap();
         let agent = Agent::new(settings, api, Clock::start(), Arc::clone(&status));
         let (lane, core) = lane_to_core(16, &CoreWaker::new());
-        let logs = LogBook::new(Vec::new());
+        let logs = LogBook::for_volumes(Vec::new());
         World {
             plane,
             agent,

@@ -29,7 +29,7 @@ impl CarriesOrders for Orders {
 /// Three cores and two volumes.
 fn world() -> World {
     let mut world = World::new(3);
-    world.logs = LogBook::new(vec!["/a".into(), "/b".into()]);
+    world.logs = LogBook::for_volumes(vec!["/a".into(), "/b".into()]);
     let empty = || RecoveredVolume {
         run: Run(1),
         boot: [0; 16],

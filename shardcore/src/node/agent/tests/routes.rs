@@ -26,7 +26,7 @@ pub struct World {
 impl World {
     pub fn new(cores: u16) -> World {
         let catalog = Catalog::new(Duration::from_secs(2));
-        let logs = LogBook::new(Vec::new());
+        let logs = LogBook::for_volumes(Vec::new());
         World { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
     }
 
@@ -186,7 +186,7 @@ fn a_durable_shard_of_another_node_is_there_whatever_became_of_our_logs() {
 #[test]
 fn a_shard_whose_log_was_refused_says_so_and_what_is_wrong_with_it() {
     let mut world = World::new(1);
-    world.logs = LogBook::new(vec!["/v".into()]);
+    world.logs = LogBook::for_volumes(vec!["/v".into()]);
     let name = StreamName { tenant: "t".into(), namespace: "n".into(), stream: "d".into() };
     let key = log_key(LogRole::Records, &name, Incarnation(1), ShardIndex(0));
     let found = RecoveredVolume {
