@@ -62,6 +62,8 @@ pub struct Recovered {
     pub refused: Vec<Refused>,
     /// Logs whose tail was truncated because it was never durable, each with its new end.
     pub torn: Vec<(ShardKey, Offset)>,
+    /// Segments whose header had one damaged byte, which its checksum has corrected.
+    pub corrected: Vec<DiskPath>,
     /// The logs whose move between volumes was interrupted. If another volume has such a log too, one copy is spare.
     pub moving: Vec<ShardKey>,
     /// Logs that are on another volume, but that the slots kept for refused logs still describe. A new log with such a

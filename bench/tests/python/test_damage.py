@@ -16,12 +16,13 @@ from waiting import in_time, until
 pytestmark = pytest.mark.slow
 # No batch holds two of these records.
 APART = [10, 50, 90]
+BLANK_SECTOR = bytes(512)
 
 
-def overwrite(path, position):
+def overwrite(path, position, data=b"?"):
     with path.open("r+b") as file:
         file.seek(position)
-        file.write(b"?")
+        file.write(data)
 
 
 class Site(Production):
@@ -177,13 +178,29 @@ def test_a_gap_stops_neither_counters_nor_a_reader_of_the_last_batch(site, lines
     assert site.replay("file").splitlines() == lines[:1]
 
 
+def test_a_bad_byte_in_every_segment_header_of_every_replica_loses_nothing(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+
+    def damage_headers_and_batches():
+        # The magic number, the version and the base offset.
+        for node, position, index in zip(NAMES, [0, 8, 62], APART, strict=True):
+            site.damage(node, lines[index])
+            for path in site.find(node, "FLXSEG"):
+                overwrite(path, position)
+
+    site.restart(damage_headers_and_batches)
+    assert site.replay("file").splitlines() == lines
+    assert site.events("rebuild_started") == []
+    assert not site.find(NAMES[0], "?LXSEG")
+
+
 def test_a_rebuild_keeps_the_old_files_if_the_other_replicas_lack_a_batch(site, lines):
     site.fill("file", lines, "--replication-factor=3")
     refused, *others = NAMES
 
     def damage_a_header_and_a_batch():
         (path,) = site.find(refused, lines[10])
-        overwrite(path, 0)
+        overwrite(path, 0, BLANK_SECTOR)
         for node in others:
             site.damage(node, lines[60])
 

@@ -339,6 +339,8 @@ async fn read_head(
     };
     let block = disk_queue.read_all(file, 0, BLOCK as usize).await;
     disk_queue.close(file).await;
-    let head = SegmentHead::decode(&block?).map_err(|_| RewriteError::Damaged)?;
+    let block = block?;
+    let head =
+        SegmentHead::decode(&block).or_else(|_| SegmentHead::correct(&block).ok_or(RewriteError::Damaged))?;
     (head.epoch == of.epoch).then_some(head).ok_or(RewriteError::Outdated)
 }

@@ -138,6 +138,10 @@ impl Shard<'_> {
     /// Reads a segment of the chain.
     fn read(&mut self, link: &Link, is_last: bool, sink: &mut Sink<'_>) -> Result<SegmentRow, InspectError> {
         let head = &link.head;
+        if self.layout.corrected.contains(&head.seq) {
+            sink.damage(self.finding(head.seq, 0, What::HeadDamaged));
+            self.damaged = true;
+        }
         let path = self.layout.path(head.seq);
         let (file, len) = self.tree.file(&path)?;
         let role = if is_last && link.end.is_none() { SegmentRole::Newest } else { SegmentRole::Sealed };

@@ -134,7 +134,10 @@ fn check_shape(raw: &RawHead) -> Result<(), BatchFault> {
 /// # Errors
 /// The first fault found. `Short` only if the header is plausible and more bytes could complete the batch.
 pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
-    let raw = raw_head(bytes, epoch)?;
+    let raw = match raw_head(bytes, epoch) {
+        Err(fault @ BatchFault::Version(_)) => return Err(damaged_version(bytes, epoch).unwrap_or(fault)),
+        raw => raw?,
+    };
     check_shape(&raw)?;
     let body = bytes.get(BATCH_HEAD_BYTES..raw.total).ok_or(BatchFault::Short { need: raw.total })?;
     let head = bytes.get(..BATCH_HEAD_BYTES).ok_or(BatchFault::NotABatch)?;
@@ -160,6 +163,21 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
         return Err(BatchFault::Malformed("directory"));
     }
     Ok(Found { head: raw.head, len: raw.total, checksum: raw.checksum })
+}
+
+/// The fault of a batch that has a valid checksum under a known version, and so is not the work of a later release.
+#[cold]
+fn damaged_version(bytes: &[u8], epoch: Epoch) -> Option<BatchFault> {
+    let total = Fields::new(bytes.get(8..)?).u32()? as usize;
+    let mut copy = bytes.get(..total.max(BATCH_HEAD_BYTES)).unwrap_or(bytes).to_vec();
+    [BATCH_VERSION, BATCH_VERSION_ANNOTATED, BATCH_VERSION_SPARSE].into_iter().find_map(|version| {
+        *copy.get_mut(BATCH_MAGIC.len())? = version;
+        match decode(&copy, epoch) {
+            Ok(_) => Some(BatchFault::Checksum),
+            Err(short @ BatchFault::Short { .. }) => Some(short),
+            Err(_) => None,
+        }
+    })
 }
 
 /// Verifies the next few of `records` together, and continues `batch_crc` over their checksums. Returns their length.

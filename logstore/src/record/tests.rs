@@ -91,7 +91,11 @@ fn a_later_version_flag_or_codec_is_named() {
         decode(&bytes, EPOCH)
     };
     assert_eq!(with(4, 2), Err(BatchFault::Checksum));
-    assert_eq!(with(4, 4), Err(BatchFault::Version(4)));
+    assert_eq!(with(4, 4), Err(BatchFault::Checksum));
+    // The checksum covers the version, so a later release would have written another one.
+    let mut later = good.clone();
+    (later[4], later[20]) = (4, !later[20]);
+    assert_eq!(decode(&later, EPOCH), Err(BatchFault::Version(4)));
     assert_eq!(with(5, 77), Err(BatchFault::Unsupported("a kind")));
     assert_eq!(with(7, 1), Err(BatchFault::Unsupported("a flag or codec")));
 }

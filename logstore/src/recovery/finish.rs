@@ -89,6 +89,7 @@ pub(super) async fn recover(
     }
     let torn =
         found.iter().filter(|found| found.torn).map(|found| (found.state.key, found.state.end)).collect();
+    let corrected = found.iter().flat_map(|found| found.corrected.clone()).collect();
     let mut moving = Vec::new();
     for log in found.iter_mut().filter(|log| log.moving) {
         // Its next mark must override the one in the recovery slot.
@@ -98,7 +99,7 @@ pub(super) async fn recover(
     let moved_away = evidence.moved_away(&keys).filter(|_| !refused.is_empty()).collect();
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
     reclaim::trim_segments(disk_queue, config.volume, &mut logs).await;
-    Ok(Recovered { run, boot: config.boot, lock, logs, refused, torn, moving, moved_away })
+    Ok(Recovered { run, boot: config.boot, lock, logs, refused, torn, corrected, moving, moved_away })
 }
 
 /// Moves the volume's record of a failed sync to the refused logs, whose state does not reflect it yet.

@@ -27,7 +27,9 @@ pub(crate) struct SegmentLayout<'a> {
     pub known: &'a Known,
     /// The headers that belong to this log, by segment number.
     pub heads: BTreeMap<SegmentSeq, SegmentHead>,
-    /// Files whose header is damaged.
+    /// Those of `heads` that have one damaged byte on disk.
+    pub corrected: Vec<SegmentSeq>,
+    /// Files whose header is damaged beyond that.
     pub damaged: Vec<(SegmentSeq, SegmentFault)>,
     /// Files with the header of another log or segment number. They were prepared for reuse but never used.
     pub foreign: BTreeMap<SegmentSeq, SegmentHead>,
@@ -111,6 +113,7 @@ impl<'a> SegmentLayout<'a> {
             key,
             known,
             heads: BTreeMap::new(),
+            corrected: Vec::new(),
             damaged: Vec::new(),
             foreign: BTreeMap::new(),
             all: Vec::new(),
@@ -120,7 +123,11 @@ impl<'a> SegmentLayout<'a> {
     /// Adds the file named as segment `seq`, given its first block.
     pub fn add(&mut self, seq: SegmentSeq, block: &[u8]) {
         self.all.push(seq);
-        match SegmentHead::decode(block) {
+        let decoded = SegmentHead::decode(block).or_else(|fault| {
+            let head = SegmentHead::correct(block).filter(|head| head.key == self.key && head.seq == seq);
+            head.inspect(|_| self.corrected.push(seq)).ok_or(fault)
+        });
+        match decoded {
             Ok(head) if head.key == self.key && head.seq == seq => _ = self.heads.insert(seq, head),
             Ok(head) => _ = self.foreign.insert(seq, head),
             // The file has no header yet.

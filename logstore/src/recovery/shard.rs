@@ -55,6 +55,8 @@ pub(super) struct Found {
     pub leftovers: Vec<DiskPath>,
     /// A torn tail was truncated.
     pub torn: bool,
+    /// Segments whose header had a damaged byte.
+    pub corrected: Vec<DiskPath>,
     /// It has not been used since it began to move between volumes, so another volume may have a copy.
     pub moving: bool,
 }
@@ -94,6 +96,11 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
     }
     let (chain, torn) = shard.judge(chain).await?;
     let mut found = shard.found(&chain, torn);
+    for link in chain.iter().filter(|link| shard.layout.corrected.contains(&link.head.seq)) {
+        // If this fails, the next recovery corrects the header again.
+        let _ = shard.write_head(&link.head).await;
+        found.corrected.push(shard.layout.path(link.head.seq));
+    }
     found.state.holes = super::holes::collect(setting, &chain).await;
     super::sidecars::collect(setting, &entries, &mut found).await;
     Ok(found)
@@ -123,7 +130,9 @@ impl Shard<'_> {
                 async move {
                     let (file, len) =
                         disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
-                    let sound = |block: &[u8]| SegmentHead::decode(block).is_ok();
+                    let sound = |block: &[u8]| {
+                        SegmentHead::decode(block).is_ok() || SegmentHead::correct(block).is_some()
+                    };
                     let block = read_checked(disk_queue, file, (0, BLOCK as usize), sound).await;
                     disk_queue.close(file).await;
                     Ok((seq, len, block.map_err(&disk)?))
@@ -140,6 +149,16 @@ impl Shard<'_> {
             self.layout.add(seq, &block);
         }
         Ok(entries)
+    }
+
+    async fn write_head(&self, head: &SegmentHead) -> Result<(), DiskError> {
+        let disk_queue = &self.setting.disk_queue;
+        let (file, _) =
+            disk_queue.open(self.layout.path(head.seq), OpenFlags::plain(OpenMode::Write)).await?;
+        let written = disk_queue.write_bytes(file, 0, &head.encode()).await;
+        let synced = disk_queue.sync(file).await;
+        disk_queue.close(file).await;
+        written.and(synced)
     }
 
     /// Replays pieces into their segments, and syncs the segments that recovery relies on.
@@ -330,7 +349,7 @@ impl Shard<'_> {
             replica,
         };
         let moving = self.layout.mark_in_force().is_some_and(|mark| mark.kind == MarkKind::Moving);
-        Found { state, leftovers, torn, moving }
+        Found { state, leftovers, torn, corrected: Vec::new(), moving }
     }
 
     /// Whether writes that were not synced may be gone. A graceful shutdown leaves none.

@@ -167,7 +167,8 @@ fn find_parts(reader: &Reader<'_>, layout: &SegmentLayout<'_>) -> Result<Vec<Par
             generation = Some(batch.head().generation);
             Ok(())
         })?;
-        let (end, rewrite) = (scanned.end, !layout.heads.contains_key(&seq));
+        let (end, rewrite) =
+            (scanned.end, !layout.heads.contains_key(&seq) || layout.corrected.contains(&seq));
         parts.push(Part { source, end, until: end.offset, rewrite, generation, holes });
     }
     Ok(parts)

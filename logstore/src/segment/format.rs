@@ -160,6 +160,23 @@ impl SegmentHead {
         SegmentHead::fields(&mut fields, epoch, is_compacted).ok_or(SegmentFault::Malformed)
     }
 
+    /// Reads a header in which exactly one byte is damaged, by finding the only change that satisfies its checksum.
+    #[must_use]
+    pub fn correct(block: &[u8]) -> Option<SegmentHead> {
+        let damaged = block.get(..SEGMENT_HEAD_BYTES)?;
+        if damaged.iter().zip(&SEGMENT_MAGIC).filter(|(found, expected)| found != expected).count() > 1 {
+            return None;
+        }
+        let mut candidate = damaged.to_vec();
+        let changes = (0..SEGMENT_HEAD_BYTES).flat_map(|at| (1..=u8::MAX).map(move |bits| (at, bits)));
+        let mut heads = changes.filter_map(|(at, bits)| {
+            candidate.copy_from_slice(damaged);
+            *candidate.get_mut(at)? ^= bits;
+            SegmentHead::decode(&candidate).ok().filter(|head| head.encode() == candidate)
+        });
+        heads.next().filter(|_| heads.next().is_none())
+    }
+
     /// Where the segment ends, given the end that a mark or the next segment recorded, perhaps before a compaction.
     pub(crate) fn end(&self, recorded: Option<SegmentEnd>) -> Option<SegmentEnd> {
         let own = self.compacted.map(|compacted| compacted.end);

@@ -416,12 +416,16 @@ fn a_log_that_was_refused_after_a_power_loss_does_not_give_its_offsets_again_lat
     // The segment's header is unreadable at the next start, and readable again at the start after that.
     let names = image.files().into_iter().map(|(path, _)| path);
     let segment = names.filter(|path| path.as_str().ends_with(".seg")).min().expect("it has a segment");
-    image.flip_bit(&segment, 100).expect("it is there");
+    for position in [100, 200] {
+        image.flip_bit(&segment, position).expect("it is there");
+    }
     let mut world = World::start(from_image(8, image), 2);
     assert_eq!(world.recovered.refused.len(), 1, "{:?}", world.recovered.refused);
     world.disk.sim().kill();
     let mut image = world.disk.sim().image();
-    image.flip_bit(&segment, 100).expect("it is there");
+    for position in [100, 200] {
+        image.flip_bit(&segment, position).expect("it is there");
+    }
     let mut world = World::start(from_image(9, image), 2);
     assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
     let log = world.engine.find(key).expect("it is there");

@@ -15,6 +15,7 @@ use felix_datapath::snapshot::{salted, unsalted};
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::ShardKey;
 use felix_logstore::record::{BATCH_HEAD_BYTES, BatchHead, BatchKind};
+use felix_logstore::segment::format::SEGMENT_HEAD_BYTES;
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
@@ -29,8 +30,6 @@ use crate::trace::Trace;
 
 /// The wait after a strike that found no batch to damage.
 const RETRY: Duration = Duration::from_millis(150);
-/// Recovery takes another version in the newest segment for the work of a later release, and refuses the log.
-const VERSION_AT: u64 = 4;
 
 /// When one log is damaged, on one replica or on all of them.
 #[derive(Clone, Debug)]
@@ -218,13 +217,19 @@ impl Damage {
     fn flip(&mut self, broker: &mut Broker, segment: &Segment, batch: &StoredBatch) -> Option<u64> {
         let head_bytes = BATCH_HEAD_BYTES as u64;
         let reach = if on(&mut self.rng) { head_bytes } else { batch.bytes.end - batch.bytes.start };
-        let is_newest = segment.offsets.end == Offset(u64::MAX);
-        let byte = Some(self.rng.below(reach)).filter(|byte| !is_newest || *byte != VERSION_AT)?;
+        let byte = self.rng.below(reach);
         let at = batch.bytes.start + byte;
         let flipped = segment.bytes[at as usize] ^ (1 + self.rng.below(255) as u8);
         broker.storage.as_mut()?.disks.machine().damage(&segment.path, at, &[flipped]).ok()?;
         self.count(if byte < head_bytes { "damaged headers" } else { "damaged bodies" }, true);
         self.count("damage while stopped", broker.is_down());
+        // A segment's first hit may also damage its header. Recovery corrects one byte, but no more.
+        if byte.is_multiple_of(2) && self.hits.iter().all(|hit| hit.epoch != segment.epoch) {
+            let at = (at + u64::from(flipped)) % SEGMENT_HEAD_BYTES as u64;
+            let flipped = !segment.bytes[at as usize];
+            let result = broker.storage.as_mut()?.disks.machine().damage(&segment.path, at, &[flipped]);
+            self.count("damaged segment headers", result.is_ok());
+        }
         Some(byte)
     }
 }

@@ -51,3 +51,16 @@ fn a_later_version_is_named() {
     bytes[8] = 9;
     assert_eq!(SegmentHead::decode(&bytes), Err(SegmentFault::Version(9)));
 }
+
+#[test]
+fn one_damaged_byte_is_corrected_and_two_are_not() {
+    for at in 0..SEGMENT_HEAD_BYTES {
+        let mut bytes = head().encode();
+        bytes[at] ^= at as u8 + 1;
+        assert_eq!(SegmentHead::correct(&bytes), Some(head()), "byte {at}");
+        if at % 16 == 0 {
+            bytes[61] ^= 0x55;
+            assert_eq!(SegmentHead::correct(&bytes), None, "bytes {at} and 61");
+        }
+    }
+}

@@ -154,6 +154,9 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
             took_ms = took.as_millis(),
             "recovered"
         );
+        for segment in &found.corrected {
+            log!(WARN, volume = %root.display(), %segment, "corrected a damaged segment header; check the drive");
+        }
         if !found.refused.is_empty() {
             let root = root.display();
             log!(

@@ -35,7 +35,7 @@ pub fn read(image: &DiskImage, key: ShardKey) -> Vec<Segment> {
         let seq =
             names::segment_of(path.name()).filter(|_| names::shard_of(path.parent().name()) == Some(key))?;
         let bytes = image.read(&path).ok()?;
-        let head = SegmentHead::decode(bytes.get(..BLOCK as usize)?).ok()?;
+        let head = SegmentHead::decode(&bytes).ok().or_else(|| SegmentHead::correct(&bytes))?;
         let segment =
             Segment { path, bytes, epoch: head.epoch, offsets: head.base..head.base, batches: Vec::new() };
         (head.key == key && head.seq == seq).then_some(segment)

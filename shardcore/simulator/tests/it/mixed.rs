@@ -22,6 +22,7 @@ mod slow {
             "damaged cache log",
             "damaged counter log",
             "damaged headers",
+            "damaged segment headers",
             "damaged bodies",
             "damage on every replica",
             "damage while stopped",

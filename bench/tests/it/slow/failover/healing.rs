@@ -173,9 +173,10 @@ pub const FIRST_BATCH_CHECKSUM_AT: u64 = 4_096 + 20;
 pub fn flip(data_dir: &Path, at: u64) {
     for path in sealed_segments(data_dir) {
         let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-        let mut byte = [0];
-        if file.read_at(&mut byte, at).unwrap() == 1 {
-            file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+        // Recovery would correct a single byte of a segment's header.
+        let mut bytes = [0; 2];
+        if file.read_at(&mut bytes, at).unwrap() == bytes.len() {
+            file.write_all_at(&bytes.map(|byte| byte ^ 4), at).unwrap();
         }
     }
 }
