@@ -4,6 +4,7 @@ import base64
 import itertools
 import pathlib
 import shutil
+import subprocess
 
 import pytest
 
@@ -209,6 +210,29 @@ def test_a_rebuild_keeps_the_old_files_if_the_other_replicas_lack_a_batch(site, 
     site.run("shard", "discard", "file", "0", "--accept-loss", "--yes")
     site.until_findings("records_lost")
     until("the old files are deleted", lambda: not site.find(refused, lines[60]), WAIT_S)
+
+
+def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+
+    def erase_headers():
+        for node in NAMES:
+            (path,) = site.find(node, lines[10])
+            overwrite(path, 0, BLANK_SECTOR)
+
+    site.restart(erase_headers, ["no_majority", "replica_damaged"])
+    until("health advises a repair", lambda: "repair log" in site.findings()["no_majority"]["action"], WAIT_S)
+    repaired = NAMES[1]
+    site.nodes[repaired].stop()
+    subprocess.run([program("felix-broker"), "repair", "log", site.data_dir(repaired) / "log"], check=True)
+    site.nodes[repaired].start()
+    promote = ["shard", "promote", "file", "0", "--accept-loss"]
+    until("the log is offered", lambda: site.run(*promote, "--dry-run", check=False).returncode == 0, WAIT_S)
+    assert f"the repaired log on {repaired}" in site.run(*promote, "--yes").stderr
+    site.run("placement", "resume")
+    site.until_findings()
+    site.nodes[repaired].kill()
+    assert site.replay("file").splitlines() == lines
 
 
 def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes(site, lines):

@@ -208,10 +208,17 @@ impl Supervisor {
                 "a replica has only just become unreachable; retry in a few seconds",
             );
         }
-        let Some(chosen) = self.best_survivors(shard, now) else {
+        let survivors = self.best_survivors(shard, now);
+        if survivors.iter().flatten().all(|survivor| survivor.status.end == 0)
+            && let Some(order) = self.promote_salvaged(shard, now)
+        {
+            return Ok(order);
+        }
+        let Some(chosen) = survivors else {
             return refuse(
                 "unplaceable",
-                "no replica of the shard is usable; start its brokers, or run `felix placement abandon`",
+                "no replica of the shard is usable; start its brokers, after `felix-broker repair log` if they refuse \
+                 their logs, or run `felix placement abandon`",
             );
         };
         let kept =
@@ -469,6 +476,22 @@ impl Supervisor {
         let learners = edit.row.replicas.iter().filter(|member| !edit.quorum.has_voter(member));
         edit.quorum.forfeited = learners.map(|member| edit.quorum.current(member)).collect();
         edit.finish(Cause::Forced, &old.leader, &leader)
+    }
+
+    /// Restarts a shard from the longest log that `felix-broker repair log` has salvaged.
+    fn promote_salvaged(&self, shard: &Shard, now: Duration) -> Option<Order> {
+        let row = &shard.row;
+        let candidates = row.members().filter(|id| self.is_up(id, now) && self.may_lead(shard, id));
+        let (node_id, salvage) = candidates
+            .filter_map(|id| Some((id, self.replica(shard, id)?.salvage?)))
+            .max_by_key(|(_, salvage)| (salvage.end, salvage.records))?;
+        let voter = Voter { node_id: node_id.clone(), replica: Some(salvage.replica) };
+        let loss = format!(
+            "any records that the repaired log on {node_id} lacks (it has up to {} record(s); the whole shard: {})",
+            salvage.records,
+            shard.describe_contents()
+        );
+        Some(self.order("promote", row, self.force(Edit::new(row), vec![voter], row)).losing(loss))
     }
 
     /// The replicas of a frozen shard are closed, so only their stored memberships can be compared.

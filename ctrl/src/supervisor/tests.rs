@@ -143,6 +143,7 @@ impl World {
             damaged: broker.damaged == Some(quorum.salt_of(&name)),
             repairing: broker.repairing,
             lost_records: 0,
+            salvage: None,
             loading: false,
             reconfigured: Some(quorum.voters_generation),
         }

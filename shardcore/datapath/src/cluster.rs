@@ -8,8 +8,8 @@ use std::sync::Arc;
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
 use felix_wire::control::{
-    Cleanup, FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, Retention, ShardRef,
-    Stream, Tier,
+    Cleanup, FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, Retention, Salvage,
+    ShardRef, Stream, Tier,
 };
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, Offset};
 use felix_wire::storage::LogTail;
@@ -252,6 +252,7 @@ pub struct ReplicaReport {
     pub damaged: bool,
     pub repairing: bool,
     pub lost_records: u64,
+    pub salvage: Option<Salvage>,
     /// Its standbys are reading the logs.
     pub loading: bool,
     /// See [`felix_replica::Replica::reconfigured`].
@@ -293,6 +294,7 @@ impl ReplicaReport {
             damaged: self.damaged,
             repairing: self.repairing,
             lost_records: self.lost_records,
+            salvage: self.salvage,
             loading: self.loading,
             reconfigured: self.reconfigured,
         }

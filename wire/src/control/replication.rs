@@ -95,6 +95,16 @@ pub struct Suspect {
     pub process: RandomId,
 }
 
+/// The remains of a replica after `felix-broker repair log`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Salvage {
+    pub replica: RandomId,
+    /// The end of its first log, and an upper bound on that log's records.
+    pub end: u64,
+    pub records: u64,
+}
+
 /// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -130,6 +140,9 @@ pub struct ReplicaStatus {
     /// The records that it has found damaged on every replica, since its broker started.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lost_records: u64,
+    /// What an offline repair has left of it. It runs again only as the shard's sole voter.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub salvage: Option<Salvage>,
     /// It is still replaying its logs, so it would be slow to take over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub loading: bool,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_replica::{DiskOp, Halt, LOGS, Message, Replica};
 use felix_runtime::clock::Tick;
-use felix_wire::control::Traffic;
+use felix_wire::control::{RandomId, Salvage, Traffic};
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::Shared;
@@ -42,6 +42,8 @@ pub(super) struct LocalReplica {
     pub damaged: bool,
     /// The records that it has found damaged on every member.
     pub lost_records: u64,
+    /// It has failed because its logs were repaired offline, and opens again if it becomes the sole voter.
+    pub salvage: Option<Salvage>,
     /// A fence that arrived before the files were open.
     pub early: Option<(NodeId, Message)>,
     /// The shard's machine is open.
@@ -102,6 +104,7 @@ impl LocalReplica {
             failed: false,
             damaged: false,
             lost_records: 0,
+            salvage: None,
             early: None,
             serving: false,
             leaving: false,
@@ -147,13 +150,18 @@ impl LocalReplica {
         }
         // A process creates one replica per shard and salt, so these two make a unique id.
         let (fresh, id_mask) = (env.boot ^ self.route.salt, env.routes.cluster.id_mask);
-        let assignment = &self.route.assignment;
-        let alone = matches!(&assignment.voters[..], [voter] if voter.node == self.node)
-            && assignment.next_voters.is_empty();
+        let alone = self.is_sole_voter();
+        self.salvage = salvage_of(logs, id_mask, store).filter(|_| !alone);
         let identity = Identity { fresh, id_mask, first_term: self.route.first_term, converts, alone };
         self.files = Some(Files { logs, disk: ReplicaDisk::open(logs, identity, store) });
         self.measure(store);
         Some(logs)
+    }
+
+    pub fn is_sole_voter(&self) -> bool {
+        let assignment = &self.route.assignment;
+        matches!(&assignment.voters[..], [voter] if voter.node == self.node)
+            && assignment.next_voters.is_empty()
     }
 
     /// Whether it is to take over the logs of an unreplicated shard.
@@ -268,6 +276,7 @@ impl LocalReplica {
             damaged: self.damaged,
             repairing: self.tracked.repairing.contains(&true),
             lost_records: self.lost_records,
+            salvage: self.salvage,
             loading: self.standbys.iter().flatten().any(Standby::is_reading),
             reconfigured: protocol.and_then(Replica::reconfigured),
         })
@@ -312,4 +321,13 @@ impl Shared {
         let instance = Instance { id, generation: Generation(0), number: self.instances };
         Some(Standby::open(instance, at, projection, self.store.as_mut()?))
     }
+}
+
+/// What a replica holds, if one of its logs is marked as damaged.
+fn salvage_of(logs: [LogAt; LOGS], id_mask: u64, store: &Store) -> Option<Salvage> {
+    let log = store.log(logs[0])?;
+    let (first, second) = (log.replica()?, store.log(logs[1])?.replica()?);
+    let id = first.voter.id.filter(|id| second.voter.id == Some(*id) && (first.damaged || second.damaged))?;
+    let records = log.holes().count_records(log.start()..log.durable_end());
+    Some(Salvage { replica: RandomId(id ^ id_mask), end: log.durable_end().0, records })
 }

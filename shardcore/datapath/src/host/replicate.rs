@@ -222,6 +222,9 @@ impl Hosts {
     /// Runs the protocol and the disk until neither has anything more for the other.
     fn run_replica(&mut self, slot: usize, env: &Env) {
         let replica = &mut self.replicas.all[slot];
+        if replica.salvage.is_some() && replica.is_sole_voter() {
+            (replica.files, replica.failed, replica.damaged) = (None, false, false);
+        }
         if replica.files.is_none()
             && !replica.failed
             && let Some(logs) = replica.open_files(&mut self.shared, env)
