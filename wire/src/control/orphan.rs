@@ -81,6 +81,9 @@ pub struct Orphan {
     /// The logs are replicas, so one broker's copy may lack acknowledged records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicated: bool,
+    /// An upper bound on the records of a stream, or the changes of a cache. Absent if a log is open or was refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<u64>,
 }
 
 impl Orphan {

@@ -192,7 +192,16 @@ fn streams_newer_than_a_restored_backup_can_be_adopted_or_discarded() {
         restart(&dev, "ctrl");
         let junk = orphans(&place, 3).remove(0);
         let before = logs(&place);
-        place.run(&["cluster", "discard", &junk]).fails(2, "shows their offsets): pass --yes");
+        if restart_broker {
+            restart(&dev, "broker");
+            wait_for("the count", || {
+                let listed = place.run(&["cluster", "orphans", "--output", "json"]).json();
+                (listed[0]["records"] == 1).then_some(())
+            });
+            place.run(&["cluster", "discard", &junk]).fails(2, "up to 1 record(s)");
+        } else {
+            place.run(&["cluster", "discard", &junk]).fails(2, "shows their offsets): pass --yes");
+        }
         place.run(&["cluster", "discard", &junk, "--yes"]).ok();
         wait_for("the removal", || before.iter().find(|log| !log.exists()));
         let conflict = place.run(&["cluster", "adopt"]).stderr;

@@ -162,6 +162,14 @@ impl LogBook {
         self.places.iter().filter(unclaimed).count()
     }
 
+    /// An upper bound on the records of a log that no core has opened.
+    pub fn count_records(&self, key: &ShardKey) -> Option<u64> {
+        let Place::Held { source: LogSource::Recovered(log), .. } = self.places.get(key)? else {
+            return None;
+        };
+        Some(log.holes.count_records(log.start..log.end))
+    }
+
     /// Every log of this node that is not being deleted, including damaged ones.
     pub fn keys(&self) -> impl Iterator<Item = ShardKey> {
         let kept = self.places.iter().filter(|(_, place)| !matches!(place, Place::Deleting { .. }));

@@ -87,13 +87,13 @@ impl Orphans {
         self.warned = false;
         let incarnations: BTreeSet<u64> = held.iter().map(|key| key.incarnation.0).collect();
         for definition in definitions.filter(|entry| incarnations.contains(&entry.incarnation())) {
-            self.claim(definition, false, &mut held);
+            self.claim(definition, false, logs, &mut held);
         }
         let rest: Vec<ShardKey> = held.iter().copied().collect();
         let named = names.of_logs(&rest);
         for key in rest {
             if let Some(of) = named.get(&key.name).filter(|_| held.contains(&key)) {
-                self.claim(&with_default_settings(of, names, key.incarnation.0), true, &mut held);
+                self.claim(&with_default_settings(of, names, key.incarnation.0), true, logs, &mut held);
             }
         }
         for key in held {
@@ -104,8 +104,11 @@ impl Orphans {
                 default_settings: false,
                 shards: Vec::new(),
                 replicated: false,
+                records: Some(0),
             };
-            self.entries.entry(orphan.id()).or_insert(Entry { orphan, keys: Vec::new() }).keys.push(key);
+            let entry = self.entries.entry(orphan.id()).or_insert(Entry { orphan, keys: Vec::new() });
+            entry.orphan.records = [entry.orphan.records, logs.count_records(&key)].into_iter().sum();
+            entry.keys.push(key);
         }
         for Entry { orphan, keys } in self.entries.values_mut() {
             orphan.replicated = keys.iter().any(|key| logs.is_replica(key));
@@ -135,19 +138,26 @@ impl Orphans {
     }
 
     /// Moves the logs of `definition` from `held` into an entry.
-    fn claim(&mut self, definition: &Definition, default_settings: bool, held: &mut BTreeSet<ShardKey>) {
+    fn claim(
+        &mut self,
+        definition: &Definition,
+        default_settings: bool,
+        logs: &LogBook,
+        held: &mut BTreeSet<ShardKey>,
+    ) {
         let (name, incarnation) = (stream_name(definition.path()), definition.incarnation());
         let roles = LogRole::of(match definition.kind() {
             ResourceKind::Stream => Resource::Stream,
             ResourceKind::Cache => Resource::Cache,
         });
-        let (mut keys, mut shards) = (Vec::new(), Vec::new());
+        let (mut keys, mut shards, mut counts) = (Vec::new(), Vec::new(), Vec::new());
         for shard in 0..definition.shards().min(SHARDS_MAX) {
             let mut complete = true;
             for role in roles {
                 let found =
                     take_variants(held, log_key(*role, &name, Incarnation(incarnation), ShardIndex(shard)));
                 complete &= !found.is_empty() || !role.is_vital();
+                counts.extend(found.iter().filter(|_| role.is_vital()).map(|key| logs.count_records(key)));
                 keys.extend(found);
             }
             shards.extend(complete.then_some(shard));
@@ -159,6 +169,7 @@ impl Orphans {
                 default_settings,
                 shards,
                 replicated: false,
+                records: counts.into_iter().sum(),
             };
             self.entries.insert(orphan.id(), Entry { orphan, keys });
         }

@@ -73,9 +73,13 @@ pub(super) fn discard(api: &Api, ids: Vec<String>, yes: bool) -> Outcome<Vec<Orp
     {
         remark(&format!("{node_id} holds {} shard(s) of {id}", orphan.shards.len()));
     }
-    let count = loss::unknown(
-        "brokers do not count orphaned records; `felix-broker inspect log` shows their offsets",
-    );
+    let counts = orphans.iter().filter(|view| ids.contains(&view.id)).map(|view| view.orphan.records);
+    let count = match counts.reduce(|sum, records| Some(sum?.saturating_add(records?))).flatten() {
+        Some(records) => format!("up to {records} record(s), counting each replica on a running broker"),
+        None => loss::unknown(
+            "a broker counts orphaned records when it starts; `felix-broker inspect log` shows their offsets",
+        ),
+    };
     confirm_loss(&format!("delete all data of {} ({count})", ids.join(", ")), yes)?;
     let mut discarded = Vec::new();
     for id in ids {
