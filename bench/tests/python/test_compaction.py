@@ -183,3 +183,33 @@ def test_a_backup_of_a_compacted_stream_restores_its_table(cluster):
         cluster.run("stream", "backup", "saved")
     cluster.run("stream", "restore", "saved", "--as=copy")
     assert latest(until("the copy is served", lambda: records(cluster, "copy"))) == latest(written)
+
+
+def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluster):
+    cluster.run("stream", "create", "original", *SOON)
+    restored = write(cluster, "original", [("kept", "old"), ("deleted", "old"), ("changed", "old")])
+    cluster.run("stream", "backup", "original")
+    assert "warning" not in cluster.run("stream", "restore", "original", "--as=restored").stderr
+    original, copy = (cluster.json("stream", "show", name) for name in ["original", "restored"])
+    assert (copy["cleanup"], copy["retention"]) == (original["cleanup"], original["retention"])
+
+    written = []
+    for updates in [[("deleted", None)], []]:
+        updates += [("changed", str(number)) for number in range(500)]
+        written += write(cluster, "restored", updates)
+        expected = restored + latest(written)
+        until("new records are compacted", lambda kept=expected: records(cluster, "restored") == kept, WAIT_S)
+        # The same tombstone expires in the original, which has no history.
+        write(cluster, "original", updates)
+        until("a tombstone expires", lambda: len(records(cluster, "original") or []) == 2, WAIT_S)
+    node = cluster.nodes[leader(cluster, "restored")]
+    node.kill()
+    assert latest(until("a failover", lambda: records(cluster, "restored"), WAIT_S)) == latest(expected)
+    node.start()
+    cluster.until_findings()
+
+    cluster.run("stream", "backup", "restored")
+    cluster.run("stream", "restore", "restored", "--as=restored-twice")
+    assert latest(until("it is served", lambda: records(cluster, "restored-twice"))) == latest(expected)
+    cluster.run("stream", "set", "restored", "--tier-retention-age=1s", "--yes")
+    until("restored and new records expire", lambda: records(cluster, "restored") == [], WAIT_S)

@@ -1,12 +1,13 @@
 //! The checks of a stream's cleanup policy and Kafka configs.
-//! Invariants: a compacted stream is durable and has no tier in use; no stream has these settings, or a name that older
-//! brokers reject, before the fleet feature is enabled.
+//! Invariants: a compacted stream is durable and gets a tier only from a restore; no stream has these settings, or a name
+//! that older brokers reject, before the fleet feature is enabled.
 
 use felix_wire::control::{Cleanup, Stream, is_short_name};
 
 use super::CatalogError;
 use crate::features::Feature;
 use crate::ledger::Tx;
+use crate::row;
 
 /// More configs, and longer names and values, than a broker accepts.
 const CONFIGS_MAX: usize = 64;
@@ -27,7 +28,7 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
     if cleanup.policy.compacts() && !stream.durable {
         return Err(CatalogError::Invalid("a compacted stream must be durable"));
     }
-    if cleanup.policy.compacts() && stream.stores().next().is_some() {
+    if stream.compacted_tier().is_some() && !has_restored_history(tx, stream)? {
         return Err(CatalogError::Invalid(
             "a stream cannot be both compacted and tiered, because objects in a store are never rewritten; \
              `felix stream abandon-history --stop` ends tiering, but gives up the records that only the store has",
@@ -43,6 +44,13 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
         )));
     }
     Ok(())
+}
+
+/// A move to another store forgets the backup, so a stream that is already compacted keeps its tier.
+fn has_restored_history(tx: &mut Tx<'_>, stream: &Stream) -> Result<bool, CatalogError> {
+    let stored = tx.get::<Stream>(&row::stream(&stream.tenant_id, &stream.namespace, &stream.stream))?;
+    Ok(stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some())
+        || stored.is_some_and(|stored| stored.compacted_tier().is_some()))
 }
 
 /// Whether the stream needs the fleet feature.

@@ -24,7 +24,7 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
     let Some(mut stream) = found.filter(|stream| stream.incarnation == *incarnation && stream.durable) else {
         return Ok(None);
     };
-    if stream.cleanup.policy.compacts() {
+    if stream.cleanup.policy.compacts() && stream.tier.is_none() {
         return Ok(None);
     }
     let tier = stream.tier.get_or_insert_with(default_tier);

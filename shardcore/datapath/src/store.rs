@@ -631,8 +631,13 @@ impl Store {
         now_ms: u64,
         limit: Offset,
     ) -> Option<Offset> {
+        self.expired_end(at, timeline, now_ms, limit.min(self.offloaded_end(at)))
+    }
+
+    /// Like [`Store::retention_start`], but it does not wait for uploads.
+    pub fn expired_end(&self, at: LogAt, timeline: &Timeline, now_ms: u64, limit: Offset) -> Option<Offset> {
         let (engine, log) = (self.engines.get(usize::from(at.volume))?, self.log(at)?);
-        let start = engine.retention_start(timeline, at.log, now_ms, limit.min(self.offloaded_end(at)))?;
+        let start = engine.retention_start(timeline, at.log, now_ms, limit)?;
         // Readers of a tiered log see the start of its manifest instead.
         let start = if self.history(at).is_some() { start } else { log.holes().records_end(start) };
         (start > log.start()).then_some(start)

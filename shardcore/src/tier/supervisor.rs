@@ -283,7 +283,8 @@ impl Supervisor {
         for shard in self.shards.values().map(|shard| &shard.state) {
             let status = shard.status.borrow();
             totals.local_bytes += status.local_bytes;
-            totals.lag_bytes += status.lag_bytes;
+            totals.lag_bytes +=
+                if routes.cluster.is_compacted(shard.shard.stream) { 0 } else { status.lag_bytes };
             totals.remote_bytes += shard.summary().bytes;
             if routes.cluster.tiers.get(&shard.shard.stream).is_some_and(|route| !route.tier.read_only) {
                 totals.lag_seconds = totals.lag_seconds.max(shard.lag_seconds());

@@ -135,6 +135,12 @@ impl Stream {
     pub fn active_retention(&self) -> Retention {
         self.cleanup.active(self.retention)
     }
+
+    /// The tier of a compacted stream. It holds the restored records; later ones stay on disk, where they are compacted.
+    #[must_use]
+    pub fn compacted_tier(&self) -> Option<&super::Tier> {
+        self.tier.as_ref().filter(|tier| !tier.stopped && self.cleanup.policy.compacts())
+    }
 }
 
 fn time_from_kafka(ms: &str) -> Option<u64> {

@@ -285,8 +285,18 @@ impl Host {
         let safe = committed.min(log.durable_end());
         let sealed = log.sealed().next_back().map_or(Offset(0), |sealed| sealed.end.offset);
         let uploaded = history.summary.unwrap_or_default().end;
-        let upload_to = safe.min(sealed.max(tiered.flush_to));
-        if committed <= upload_to.max(uploaded) || before.is_some_and(|before| before.upload_to < upload_to) {
+        // A compacted stream uploads nothing. Its local records expire after its history, by a trim of the manifest.
+        let is_compacted = route.stream.cleanup.policy.compacts();
+        let upload_to = if is_compacted { Offset(0) } else { safe.min(sealed.max(tiered.flush_to)) };
+        let is_emptied = |summary: &Summary| is_compacted && summary.start >= Some(summary.records_end);
+        let expired = history
+            .summary
+            .filter(is_emptied)
+            .and_then(|_| store.expired_end(at, &env.timeline, shared.retention_ms, safe));
+        if is_compacted
+            || committed <= upload_to.max(uploaded)
+            || before.is_some_and(|before| before.upload_to < upload_to)
+        {
             tiered.waiting_since = None;
         } else if env.now >= *tiered.waiting_since.get_or_insert(env.now) + upload_delay(route, store) {
             tiered.flush_to = committed;
@@ -296,7 +306,7 @@ impl Host {
             end: records.end(),
             blank: tiered.blank,
             upload_to,
-            trim_to: history.trim_to.min(safe),
+            trim_to: history.trim_to.max(expired.unwrap_or_default()).min(safe),
             local_bytes: log.disk_bytes(),
             lag_bytes: store.upload_lag_bytes(at)?,
             lag_from: uploaded,

@@ -51,9 +51,14 @@ type IncarnationKey = (Resource, StreamKey);
 
 impl Spec {
     fn of_stream(stream: &Stream) -> Spec {
+        // A compacted stream offloads nothing, so its tier's limits are the only ones that may remove local records.
+        let limits = stream.compacted_tier().map_or(stream.active_retention(), |tier| control::Retention {
+            max_age_seconds: tier.retention.max_age_seconds.or(Some(control::Retention::UNLIMITED)),
+            max_size_bytes: tier.retention.max_size_bytes.or(Some(control::Retention::UNLIMITED)),
+        });
         let retention = Retention {
-            bytes: stream.active_retention().max_size_bytes,
-            age_ms: stream.active_retention().max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
+            bytes: limits.max_size_bytes,
+            age_ms: limits.max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
         };
         let key = StreamKey {
             tenant_id: stream.tenant_id.clone(),

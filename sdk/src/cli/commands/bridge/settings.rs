@@ -82,7 +82,7 @@ impl Settings {
                 None => Limits::of(stream.active_retention(), view.default_retention),
             },
             retention: stream.retention,
-            store: tier.map(|tier| tier.store.clone()),
+            store: tier.filter(|_| !stream.cleanup.policy.compacts()).map(|tier| tier.store.clone()),
             cleanup: stream.cleanup,
             kafka_configs: stream.kafka_configs.clone(),
             delivery: stream.delivery,

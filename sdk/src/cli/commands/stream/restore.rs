@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    BACKUP_FORMAT, Backup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
-    RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch,
-    StreamView, Tier,
+    BACKUP_FORMAT, Backup, Cleanup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX,
+    RestoreGap, RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate,
+    StreamPatch, StreamView, Tier,
 };
 use felix_wire::input;
 use indicatif::ProgressBar;
@@ -312,8 +312,10 @@ impl RestoreArgs {
                  apply it again, run `felix stream set {name}{flags}`"
             )
         }));
-        if origin.backup.stream.cleanup.policy.compacts() {
-            notes.push(format!("`{name}` will not be compacted, because a restored stream is tiered"));
+        if origin.backup.stream.cleanup.policy.compacts() && !stream.cleanup.policy.compacts() {
+            notes.push(format!(
+                "`{name}` is not compacted, but its original was; once the cluster is upgraded, run `felix stream set {name} --compact`"
+            ));
         }
         let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();
         let mut losses = Vec::from_iter(gaps.iter().map(|RestoreGap { shard, start, end }| {
@@ -426,8 +428,8 @@ impl RestoreArgs {
             kind,
             shards,
             replication_factor: 1,
-            retention: backup.stream.active_retention(),
-            cleanup: Default::default(),
+            retention: backup.stream.retention,
+            cleanup: backup.stream.cleanup,
             kafka_configs: backup.stream.kafka_configs.clone(),
             consistency,
             delivery,
@@ -443,7 +445,15 @@ impl RestoreArgs {
     fn create(&self, api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
         let (replication_factor, consistency) = (self.replication_factor, self.consistency.map(Into::into));
         let create = |replication_factor, consistency| {
-            api.post(streams, &StreamCreate { replication_factor, consistency, ..body.clone() })
+            let body = StreamCreate { replication_factor, consistency, ..body.clone() };
+            match api.post(streams, &body) {
+                // An older cluster cannot compact a restored stream.
+                Err(failure) if body.cleanup != Cleanup::default() && failure.message.contains("compact") => {
+                    let retention = body.cleanup.active(body.retention);
+                    api.post(streams, &StreamCreate { retention, cleanup: Cleanup::default(), ..body })
+                }
+                created => created,
+            }
         };
         let path = [streams, &[&body.stream]].concat();
         Ok(Requested { replication_factor, consistency, durable: true }.create(api, &path, create)?.document)
@@ -503,7 +513,7 @@ fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention>
     let limits = match backup.stream.tier.as_ref().filter(|tier| !tier.stopped) {
         Some(tier) => tier.retention,
         // The restored stream has the same limits, but only for its local records.
-        None => restored.effective_retention.unwrap_or(backup.stream.active_retention()),
+        None => backup.stream.cleanup.active(restored.effective_retention.unwrap_or(backup.stream.retention)),
     };
     let unlimited = restored.stream.tier.as_ref()?.retention.effective(none) == none;
     Some(limits.effective(none)).filter(|limits| unlimited && *limits != none)
