@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use felix_runtime::probe::{self, Facts};
+use felix_runtime::udp::BufferSizes;
 use serde::{Deserialize, Serialize};
 
 /// The machine and build that produced a result.
@@ -17,6 +19,9 @@ pub struct Machine {
     pub commit: String,
     /// `debug` builds are not worth measuring; the result says so.
     pub build: String,
+    /// Why disk I/O takes the slower path without io_uring, and how to enable it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_disk_io: Option<String>,
 }
 
 impl Machine {
@@ -32,6 +37,8 @@ impl Machine {
             kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
             commit: program_folder().as_deref().and_then(commit_of).unwrap_or_else(|| "unknown".to_owned()),
             build: if cfg!(debug_assertions) { "with assertions" } else { "release" }.to_owned(),
+            slow_disk_io: probe::missing_io_uring(&Facts::read(BufferSizes::default()), false)
+                .map(|finding| finding.to_string()),
         }
     }
 

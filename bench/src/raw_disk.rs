@@ -208,7 +208,7 @@ impl<'io> RawCore<'io> {
         name: &str,
         flags: OpenFlags,
     ) -> Result<(RawCore<'io>, FileId), RawError> {
-        let mut files = Files::new(io, settings).map_err(|error| RawError::Ring(error.to_string()))?;
+        let mut files = Files::with_fallback(io, settings);
         let opened = files.open_volume(dir);
         let volume =
             opened.map_err(|error| RawError::Volume { dir: dir.to_owned(), why: error.to_string() })?;

@@ -7,6 +7,7 @@
 //! writes are whole blocks.
 //! Not here: file contents, when to sync, what a failure means for the guarantees given to clients.
 
+mod blocking;
 mod buffer;
 mod carry;
 mod descriptors;

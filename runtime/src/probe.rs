@@ -47,6 +47,8 @@ pub struct Needs {
     pub ipv6: bool,
     /// Whether logs are kept on disk, which takes one io_uring per core.
     pub logs: bool,
+    /// Whether the logs must not fall back to helper threads.
+    pub require_io_uring: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,7 +136,12 @@ fn kernel(facts: &Facts, _: &Needs) -> Option<Finding> {
 }
 
 fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
-    let errno = facts.io_uring.err().filter(|_| needs.logs)?;
+    missing_io_uring(facts, needs.require_io_uring).filter(|_| needs.logs)
+}
+
+/// What a lack of io_uring means for durable storage, if this host lacks it.
+pub fn missing_io_uring(facts: &Facts, is_required: bool) -> Option<Finding> {
+    let errno = facts.io_uring.err()?;
     let mend = match errno {
         // Podman's default profile returns ENOSYS, Docker's EPERM.
         libc::ENOSYS | libc::EPERM | libc::EACCES if facts.seccomp => {
@@ -149,14 +156,15 @@ fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
         _ => "see io_uring_setup(2) for this error",
     };
     let error = std::io::Error::from_raw_os_error(errno);
-    finding(
-        Severity::Fatal,
-        format!("io_uring is not available, and durable storage needs it: {error}"),
-        mend,
-    )
-    .map(|found| Finding {
-        fix: facts.io_uring_disabled.then_some(Fix::Sysctl("kernel.io_uring_disabled", 0)),
-        ..found
+    let (severity, consequence) = match is_required {
+        true => (Severity::Fatal, "but require_io_uring is set"),
+        false => (Severity::Warning, "so durable storage uses slower helper threads"),
+    };
+    finding(severity, format!("io_uring is not available, {consequence}: {error}"), mend).map(|found| {
+        Finding {
+            fix: facts.io_uring_disabled.then_some(Fix::Sysctl("kernel.io_uring_disabled", 0)),
+            ..found
+        }
     })
 }
 

@@ -78,6 +78,9 @@ impl Report {
     /// Prints the report and returns the exit status.
     #[must_use]
     pub fn print(mut self) -> ExitCode {
+        if let Some(warning) = self.machine.slow_disk_io.clone() {
+            self.line(format!("warning: {warning}"));
+        }
         self.add(json!({ "load_average": (self.load_before, load_average()), "clean": self.clean, "passed": self.passed }));
         match self.output {
             Output::Text => print!("{}", self.text),

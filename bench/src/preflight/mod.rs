@@ -108,6 +108,7 @@ impl Preflight {
             udp_buffers: BufferSizes::default(),
             ipv6: plan.address.is_ipv6(),
             logs: true,
+            require_io_uring: false,
         };
         let facts = Facts::read(needs.udp_buffers);
         let mut remarks: Vec<Remark> = probe::evaluate(&facts, &needs).into_iter().map(remark).collect();

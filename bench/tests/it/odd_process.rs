@@ -247,21 +247,23 @@ fn too_few_open_files_are_said_in_one_line_with_their_remedy() {
     assert!(said.contains("open files") && !said.contains("panicked"), "{said}");
 }
 
-/// Denies io_uring_setup (system call 425 on every architecture) to the command that it runs.
-const WITHOUT_IO_URING: &str = r#"exec python3 -c '
-import ctypes, os, struct, sys
-libc = ctypes.CDLL(None, use_errno=True)
-code = struct.pack("HBBIHBBIHBBIHBBI", 0x20, 0, 0, 0, 0x15, 0, 1, 425, 0x06, 0, 0, 0x00050001, 0x06, 0, 0, 0x7fff0000)
-buffer = ctypes.create_string_buffer(code)
-program = ctypes.create_string_buffer(struct.pack("HxxxxxxQ", 4, ctypes.addressof(buffer)))
-assert libc.prctl(38, 1, 0, 0, 0) == 0
-assert libc.prctl(22, 2, ctypes.c_void_p(ctypes.addressof(program)), 0, 0) == 0, ctypes.get_errno()
-os.execv(sys.argv[1], sys.argv[1:])
-' "$@""#;
+const WITHOUT_IO_URING: &str =
+    concat!("exec '", env!("CARGO_MANIFEST_DIR"), "/../.ci/without_io_uring.py' \"$@\"");
+
+#[test]
+fn a_broker_without_io_uring_recovers_its_logs_and_warns_of_the_slower_path() {
+    let (code, log) = fails(WITHOUT_IO_URING, &[]);
+    assert_eq!(code, None, "{log}");
+    assert!(
+        log.lines().any(|line| line.contains("slower helper threads") && line.contains("seccomp")),
+        "{log}"
+    );
+    assert!(log.contains("recovered"), "{log}");
+}
 
 #[test]
 fn no_io_uring_is_said_in_one_line_with_its_remedy() {
-    let (code, said) = fails(WITHOUT_IO_URING, &[]);
+    let (code, said) = fails(WITHOUT_IO_URING, &["--require-io-uring=true"]);
     assert_eq!(code, Some(1), "{said}");
     assert!(said.lines().any(|l| l.contains("io_uring is not available") && l.contains("seccomp")), "{said}");
     assert!(!said.contains("panicked"), "{said}");

@@ -3,7 +3,7 @@
 //! polled.
 //! Invariants: at most `ops_max` operations are in flight; a file is closed only when nothing is in flight on it; only
 //! opening a volume and [`Files::close`] block the core.
-//! Not here: writes, reads and syncs in flight (`ring`), work done on helper threads (`threads`, `carry`).
+//! Not here: writes, reads and syncs in flight (`ring`, `blocking`), work done on helper threads (`threads`, `carry`).
 
 mod parking;
 
@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 
+use super::blocking::{Blocking, Returned};
 use super::carry::{self, Answer};
 use super::descriptors::{Descriptors, Origin};
 use super::ring::{Answering, Finished, Ring, Work};
@@ -35,6 +36,8 @@ use parking::{Opened, Waiter};
 const TRIES: u32 = 3;
 /// The maximum number of operations in a ring.
 const RING_MAX: usize = 16_384;
+/// Helper threads per volume without a ring. It is the queue depth, and keeps a slow sync from holding up other logs.
+const THREADS_WITHOUT_RING: usize = 32;
 
 /// Limits on one core's concurrent disk I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,10 +71,11 @@ struct Handle {
     closing: Option<Token>,
 }
 
-/// Identifies an operation in the ring.
+/// Identifies a write, read or sync.
 #[derive(Debug, Clone, Copy)]
 struct Note {
     token: Token,
+    volume: VolumeId,
     file: FileId,
     tries: u32,
 }
@@ -91,6 +95,7 @@ enum Says {
     Held(LockTry),
     Locked(LockKind),
     Opened(Opened),
+    Returned(Returned),
 }
 
 struct LockTry {
@@ -104,7 +109,9 @@ pub struct Files {
     settings: FilesSettings,
     pool: BufPool,
     clock: Clock,
-    ring: Rc<Ring<Note>>,
+    /// Without it, helper threads run the operations in `blocking`.
+    ring: Option<Rc<Ring<Note>>>,
+    blocking: Blocking<Note>,
     threads: Threads<Reply>,
     bell: CoreWaker,
     /// Completions that are ready to be polled.
@@ -126,14 +133,28 @@ impl Files {
     /// # Errors
     /// The io_uring cannot be created.
     pub fn new(io: &mut CoreIo, settings: FilesSettings) -> io::Result<Files> {
-        let settings = FilesSettings { ops_max: settings.ops_max.clamp(1, RING_MAX), ..settings };
-        let ring = Rc::new(Ring::open(settings.ops_max)?);
+        let ring = Rc::new(Ring::open(settings.ops_max.clamp(1, RING_MAX))?);
         io.hear(ring.clone());
-        Ok(Files {
-            settings,
+        Ok(Files::over(io, settings, Some(ring)))
+    }
+
+    /// Like [`Files::new`], but uses helper threads if the io_uring cannot be created. They give the same guarantees.
+    pub fn with_fallback(io: &mut CoreIo, settings: FilesSettings) -> Files {
+        Files::new(io, settings).unwrap_or_else(|error| {
+            tracing::warn!(core = io.index, %error, "no io_uring; this core's disk I/O uses slower helper threads");
+            let mut files = Files::over(io, settings, None);
+            files.threads.per_volume = THREADS_WITHOUT_RING;
+            files
+        })
+    }
+
+    fn over(io: &CoreIo, settings: FilesSettings, ring: Option<Rc<Ring<Note>>>) -> Files {
+        Files {
+            settings: FilesSettings { ops_max: settings.ops_max.clamp(1, RING_MAX), ..settings },
             pool: BufPool::new(settings.pool_bytes),
             clock: io.clock(),
             ring,
+            blocking: Blocking::new(),
             threads: Threads::new(io.waker().clone()),
             bell: io.waker().clone(),
             ready: VecDeque::new(),
@@ -145,7 +166,7 @@ impl Files {
             in_flight: 0,
             #[cfg(debug_assertions)]
             watch: super::watch::Watch::default(),
-        })
+        }
     }
 
     /// Adds the directory `root` as the next volume. It must exist; a file `.felix-probe` is created in it. Blocks.
@@ -155,8 +176,8 @@ impl Files {
     pub fn open_volume(&mut self, root: &Path) -> Result<VolumeId, VolumeError> {
         let number = u16::try_from(self.volumes.len()).map_err(|_| VolumeError::TooMany)?;
         self.volumes.push(Volume::open(root)?);
-        if number == 1 {
-            self.ring.allow_worker_per_operation();
+        if let Some(ring) = self.ring.as_ref().filter(|_| number == 1) {
+            ring.allow_worker_per_operation();
         }
         Ok(VolumeId(number))
     }
@@ -169,7 +190,7 @@ impl Files {
     /// Submits the queued operations to the kernel, which sees none of them until then. Call it before the core waits.
     /// The wait ends at once if a completion is already available.
     pub fn hand_over(&mut self) {
-        self.ring.hand_over();
+        self.ring.iter().for_each(|ring| ring.hand_over());
         if !self.ready.is_empty() {
             // Neither the kernel nor a helper thread wakes the core for an operation that completed immediately.
             self.bell.wake();
@@ -184,8 +205,8 @@ impl Files {
             if self.in_flight == 0 {
                 return;
             }
-            if self.ring.is_busy() {
-                self.ring.wait();
+            if let Some(ring) = self.ring.as_ref().filter(|ring| ring.is_busy()) {
+                ring.wait();
             } else if let Some(reply) = self.threads.wait() {
                 self.take_reply(reply);
                 self.serve_waiters();
@@ -216,6 +237,16 @@ impl Files {
         }
     }
 
+    /// Starts a write, a read or a sync.
+    fn enqueue(&mut self, note: Note, work: Work) {
+        if let Some(ring) = &self.ring {
+            return ring.enqueue(note, work);
+        }
+        // A thread of the volume has opened the file, and threads never end, so the job is always accepted.
+        let call = self.blocking.begin(note, work);
+        self.help(note.token, note.volume, Some(note.file), move || Says::Returned(call.run()));
+    }
+
     /// Starts an operation on an open file. A `resumed` one was accepted earlier and goes ahead of a pending close.
     fn start_on_file(&mut self, token: Token, id: FileId, op: Op, resumed: bool) -> Result<(), DiskError> {
         let handle = self.handles.get_mut(&id).filter(|handle| resumed || handle.closing.is_none());
@@ -235,7 +266,8 @@ impl Files {
             handle.deferred.push((token, op));
             return Ok(());
         };
-        let (note, volume) = (Note { token, file: id, tries: 1 }, handle.volume);
+        let volume = handle.volume;
+        let note = Note { token, volume, file: id, tries: 1 };
         match op {
             Op::Write { at, data, .. } => {
                 let whole = !data.is_empty() && data.len().is_multiple_of(BLOCK_BYTES);
@@ -245,19 +277,19 @@ impl Files {
                 handle.busy += 1;
                 // XFS and btrfs complete buffered writes on the submitting thread, where the sync would block the core.
                 let in_worker = handle.flags.buffered && handle.flags.dsync;
-                self.ring.enqueue(note, Work::Write { file, at, data, in_worker });
+                self.enqueue(note, Work::Write { file, at, data, in_worker });
             }
             Op::Read { at, room, .. } => {
                 if !at.is_multiple_of(BLOCK_BYTES as u64) {
                     return Err(DiskError::Misaligned);
                 }
                 handle.busy += 1;
-                self.ring.enqueue(note, Work::Read { file, at, into: room.into_memory() });
+                self.enqueue(note, Work::Read { file, at, into: room.into_memory() });
             }
             Op::Len { .. } => self.answer_now(token, carry::len_of(&file).map(Outcome::Len)),
             Op::Sync { .. } => {
                 handle.busy += 1;
-                self.ring.enqueue(note, Work::Sync { file });
+                self.enqueue(note, Work::Sync { file });
             }
             Op::Presize { len, .. } => {
                 handle.busy += 1;
@@ -323,7 +355,7 @@ impl Files {
         self.close_if_idle(id);
     }
 
-    /// Handles a completion from the ring, and resubmits an operation that completed only in part.
+    /// Handles the completion of a write, read or sync, and resubmits one that completed only in part.
     fn take_finished(&mut self, finished: Finished<Note>) {
         let Finished { note, work, result } = finished;
         let again = match (&work, result) {
@@ -332,8 +364,8 @@ impl Files {
             _ => false,
         };
         if again && note.tries < TRIES {
-            self.ring.enqueue(Note { tries: note.tries + 1, ..note }, work);
-            self.ring.hand_over();
+            self.enqueue(Note { tries: note.tries + 1, ..note }, work);
+            self.ring.iter().for_each(|ring| ring.hand_over());
             return;
         }
         let result = match (work, u32::try_from(result)) {
@@ -363,6 +395,10 @@ impl Files {
                 Ok(Answer::Done)
             }
             (Says::Opened(opened), _) => return self.take_opened(token, volume, opened),
+            (Says::Returned(returned), _) => {
+                let finished = self.blocking.finish(returned);
+                return self.take_finished(finished);
+            }
             (Says::Answer(answer), _) => answer,
         };
         self.finished_on(file);
@@ -396,7 +432,7 @@ impl Files {
     /// Moves the next completion, if any, into `ready`.
     fn look(&mut self) {
         while self.ready.is_empty() {
-            if let Some(finished) = self.ring.next() {
+            if let Some(finished) = self.ring.as_ref().and_then(|ring| ring.next()) {
                 self.take_finished(finished);
             } else if let Some(reply) = self.threads.next() {
                 self.take_reply(reply);

@@ -1,7 +1,7 @@
 //! Helper threads for operations that do not use the ring: names, directories, lengths, locks. Scope: a few per core
 //! and volume, so that a volume that hangs blocks no other.
 //! Owns: the threads, the queued jobs and the unpolled results.
-//! Invariants: each job yields one result, which wakes the core; threads start on demand, up to [`THREADS_MAX`]; they
+//! Invariants: each job yields one result, which wakes the core; threads start on demand, up to a limit; they
 //! use the process's CPU affinity, not the core's.
 //! Not here: what a job does (`carry`).
 //!
@@ -24,6 +24,8 @@ type Job<A> = Box<dyn FnOnce() -> A + Send>;
 
 /// A pool of threads for blocking jobs. `A` is a job's result.
 pub(super) struct Threads<A> {
+    /// The most threads that a volume gets.
+    pub per_volume: usize,
     lanes: BTreeMap<VolumeId, Lane<A>>,
     answer: Sender<Answer<A>>,
     answers: Receiver<Answer<A>>,
@@ -49,7 +51,7 @@ impl<A: Send + 'static> Threads<A> {
     pub fn new(bell: CoreWaker) -> Threads<A> {
         // No channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
         let (answer, answers) = channel::unbounded();
-        Threads { lanes: BTreeMap::new(), answer, answers, bell }
+        Threads { per_volume: THREADS_MAX, lanes: BTreeMap::new(), answer, answers, bell }
     }
 
     /// Runs `job` on a thread of `volume`. The caller bounds the number of concurrent jobs.
@@ -61,7 +63,7 @@ impl<A: Send + 'static> Threads<A> {
             let (jobs, waiting) = channel::unbounded();
             Lane { jobs, waiting, started: 0, busy: 0 }
         });
-        if lane.busy >= lane.started && lane.started < THREADS_MAX {
+        if lane.busy >= lane.started && lane.started < self.per_volume {
             match start_thread(volume, lane.waiting.clone(), self.answer.clone(), self.bell.clone()) {
                 Ok(()) => lane.started += 1,
                 Err(error) if lane.started == 0 => return Err(error),

@@ -29,6 +29,7 @@ fn good() -> (Facts, Needs) {
         udp_buffers: buffers,
         ipv6: true,
         logs: true,
+        require_io_uring: true,
     };
     (facts, needs)
 }
@@ -65,6 +66,12 @@ fn a_missing_io_uring_is_fatal_and_the_remedy_depends_on_why() {
     let forbidden = only(|facts, _| facts.io_uring = Err(libc::EPERM));
     assert_eq!((missing.severity, forbidden.severity), (Severity::Fatal, Severity::Fatal));
     assert!(missing.mend.contains("Linux") && forbidden.mend.contains("io_uring_disabled"));
+}
+
+#[test]
+fn a_missing_io_uring_is_only_a_warning_unless_it_is_required() {
+    let found = only(|facts, needs| (facts.io_uring, needs.require_io_uring) = (Err(libc::EPERM), false));
+    assert!(found.severity == Severity::Warning && found.what.contains("slower"), "{found}");
 }
 
 #[test]
@@ -181,7 +188,7 @@ fn the_kernels_own_words_are_understood() {
 #[test]
 fn this_machine_can_be_read() {
     let facts = Facts::read(BufferSizes { recv_bytes: 65_536, send_bytes: 65_536 });
-    assert_eq!(facts.io_uring, Ok(()), "the other tests of this crate need it");
+    assert_eq!(facts.io_uring.is_ok(), ::io_uring::IoUring::new(2).is_ok());
     assert!(!facts.cpus_allowed.is_empty() && facts.open_files_soft.is_some());
     assert!(facts.memory_bytes > Some(16 * MIB));
     let granted = facts.udp_granted.expect("a UDP socket");

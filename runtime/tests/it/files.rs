@@ -145,7 +145,7 @@ where
     let root = dir.0.clone();
     let socket = group.sockets.into_iter().next().expect("one socket");
     let join = spawn_core(spec, socket, move |mut io| async move {
-        let mut files = Files::new(&mut io, settings).expect("a ring");
+        let mut files = Files::with_fallback(&mut io, settings);
         let volume = files.open_volume(&root).expect("a usable volume");
         let (test_core, result) = test(TestCore { io, files, volume }).await;
         test_core.files.close();

@@ -97,6 +97,7 @@ impl Machine {
             udp_buffers: buffers(settings),
             ipv6: settings.quic_bind.is_ipv6(),
             logs: !settings.storage_dirs().is_empty(),
+            require_io_uring: settings.require_io_uring,
         };
         let has_nodes = topology::nodes(&allowed).len() > 1;
         (Machine { cpus, pin, has_nodes, memory_bytes, descriptor_limit }, facts, needs)
@@ -187,6 +188,7 @@ impl Cores<'_> {
         (!self.roots.is_empty()).then(|| CoreStorage {
             settings: self.settings.store_settings(),
             files: self.settings.files_settings(),
+            require_io_uring: self.settings.require_io_uring,
             segment_descriptors,
             roots: self.roots.to_vec(),
             boot: self.kernel_boot,

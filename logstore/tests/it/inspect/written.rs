@@ -110,7 +110,7 @@ pub fn publish(dir: &Path, logs: Vec<Publishing>) {
 }
 
 async fn write(mut io: CoreIo, root: &Path, logs: &[Publishing]) {
-    let mut files = Files::new(&mut io, SETTINGS).expect("a ring");
+    let mut files = Files::with_fallback(&mut io, SETTINGS);
     let volume = files.open_volume(root).expect("a usable volume");
     let config = RecoveryConfig {
         volume,

@@ -288,7 +288,7 @@ where
     let root = root.to_owned();
     let socket = group.sockets.into_iter().next().expect("one socket");
     let join = spawn_core(spec, socket, move |mut io| async move {
-        let mut files = Files::new(&mut io, SETTINGS).expect("a ring");
+        let mut files = Files::with_fallback(&mut io, SETTINGS);
         let volume = files.open_volume(&root).expect("a usable volume");
         let disk =
             RealDisk { files, quota: quota_bytes.map(Quota::new), segment_reads: SegmentReads::default() };

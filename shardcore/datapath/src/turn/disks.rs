@@ -32,6 +32,8 @@ const DROP_BYTES: usize = 1 << 20;
 pub struct CoreStorage {
     pub settings: StoreSettings,
     pub files: FilesSettings,
+    /// The core fails to start rather than fall back to helper threads.
+    pub require_io_uring: bool,
     /// Descriptors this core may use for the files of its logs.
     pub segment_descriptors: usize,
     /// The volumes, in the same order on every core.
@@ -59,14 +61,17 @@ impl Disks {
     /// Opens the volumes. The first core recovers them too.
     ///
     /// # Errors
-    /// A volume does not support direct I/O, or io_uring is unavailable.
+    /// A volume does not support direct I/O, or io_uring is required and unavailable.
     pub fn open(
         storage: CoreStorage,
         core: CoreId,
         io: &mut CoreIo,
     ) -> Result<(Disks, Option<RecoveryOutcome>), String> {
-        let files = Files::new(io, storage.files);
-        let mut files = files.map_err(|error| format!("cannot create an io_uring: {error}"))?;
+        let mut files = match storage.require_io_uring {
+            true => Files::new(io, storage.files)
+                .map_err(|error| format!("cannot create an io_uring: {error}"))?,
+            false => Files::with_fallback(io, storage.files),
+        };
         files.limit_descriptors(felix_logstore::names::SHARDS, storage.segment_descriptors);
         for root in &storage.roots {
             let opened = files.open_volume(root);

@@ -96,6 +96,8 @@ settings! {
     commit_slot_bytes: Size = Size(64 * MIB), "FELIX_COMMIT_SLOT_BYTES";
     /// Bytes in flight per core and drive before publishes wait. A core's buffers use twice this plus 64MiB.
     log_memory: Size = Size(64 * MIB), "FELIX_LOG_MEMORY";
+    /// Refuse to start if durable storage cannot use io_uring, instead of using slower helper threads.
+    require_io_uring: bool = false, "FELIX_REQUIRE_IO_URING";
     /// Size limit per shard for streams that set none. 0 is unlimited.
     retention_bytes: Size = Size(0), "FELIX_DURABLE_RETENTION_BYTES";
     /// Age limit for streams that set none. 0 is unlimited.

@@ -93,7 +93,7 @@ fn limits(facts: &Facts, needs: &Needs) -> Vec<Row> {
     let fine = |check| match check {
         "kernel" => format!("Linux {}", facts.kernel.as_deref().unwrap_or("of unknown version")),
         "io_uring" if facts.io_uring.is_err() => {
-            "not available, but only durable storage needs it".to_owned()
+            "not available, but this broker has no durable storage".to_owned()
         }
         "memlock" => facts.memlock_bytes.map_or_else(unlimited, show_size),
         "open_files" => facts.open_files_soft.map_or_else(unlimited, |limit| limit.to_string()),
