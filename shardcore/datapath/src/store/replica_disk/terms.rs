@@ -2,6 +2,10 @@
 //! Invariants: terms never decrease along a log, so nothing between two batches of one term is read, and a binary search
 //! finds each boundary. The skip and start record that open a term are read, so the log knows its holes afterwards.
 //! Damage matters only where a term may end in it. The search then waits for the terms of the other members.
+//!
+//! A member's terms are adopted at once if its log provably equals this one there. Without a proof, they are adopted only
+//! after every member has responded, if they fit between the readable batches and no member has other ones. No other
+//! copy of those offsets is left then, and a rebuild would give up the batches that only this replica has.
 
 use std::ops::Range;
 
@@ -37,7 +41,11 @@ pub struct TermSearch {
     /// Where pages ended with a skip. A start record may follow.
     skip_ends: Vec<Offset>,
     damaged: Holes,
-    /// Another member has the hidden offsets, but nothing proves that its log is the same there.
+    /// The skip or start record of each term in `ahead`, if it has been read.
+    term_starts: Vec<Offset>,
+    /// How the members continue `known`, although nothing proves that their logs are the same as this one.
+    unproven: Option<Position>,
+    /// The members disagree about the hidden offsets, or their terms do not fit into this log.
     is_disputed: bool,
     attempt: Attempt,
     failure: Option<Failure>,
@@ -61,6 +69,8 @@ impl TermSearch {
             skip_ends: Vec::new(),
             attempt: Attempt::default(),
             damaged: Holes::default(),
+            term_starts: Vec::new(),
+            unproven: None,
             is_disputed: false,
             failure: None,
         }
@@ -79,6 +89,8 @@ impl TermSearch {
         }
         for head in batches.iter().rev().map(Batch::head) {
             let term = term_of(head, self.identity.first_term);
+            let starts_term = matches!(head.kind, BatchKind::Skip | BatchKind::GenerationStart);
+            self.term_starts.extend(starts_term.then_some(head.base));
             match self.ahead.last_mut() {
                 Some(next) if next.term == term => next.offsets.start = head.base,
                 _ => self.ahead.push(Span { term, offsets: head.base..head.end() }),
@@ -172,19 +184,30 @@ impl TermSearch {
             // Whatever the tail was, this replica would have to accept such batches in its place.
             None => shares_prefix && (committed >= end || later.any(|span| span.term == self.ballot)),
         };
-        let is_usable = is_same_log && (self.known.term..=self.ballot).contains(&first.term);
-        match is_usable {
-            true => self.extend(Position { term: first.term, end }),
-            false => self.is_disputed |= first.term != self.assumed_term(),
+        let is_in_order = (self.known.term..=self.ballot).contains(&first.term);
+        let offered = Position { term: first.term, end };
+        if is_same_log && is_in_order {
+            self.extend(offered);
+            return true;
         }
-        is_usable
+        // Unless the next batch starts its term, that term reaches back into the damage.
+        let precedes = |next: &Span| first.term < next.term && self.term_starts.contains(&next.offsets.start);
+        if is_in_order && shares_prefix && self.ahead.last().is_none_or(precedes) {
+            self.is_disputed |= self.unproven.is_some_and(|earlier| earlier.term != first.term);
+            self.unproven = self.unproven.max(Some(offered));
+        } else {
+            self.is_disputed |= first.term != self.assumed_term();
+        }
+        false
     }
 
-    /// Continues although no member knows the hidden terms. Fails instead if this log may have diverged from another.
+    /// Continues although no member has proved the hidden terms. Fails instead if this log may have diverged from another.
     pub fn assume_hidden(&mut self) {
         match self.hidden() {
             Some(_) if self.is_disputed && !self.identity.alone => self.give_up(),
-            Some(hidden) => self.extend(Position { term: self.assumed_term(), end: hidden.end }),
+            Some(hidden) => {
+                self.extend(self.unproven.unwrap_or(Position { term: self.assumed_term(), end: hidden.end }))
+            }
             None => {}
         }
     }
@@ -200,7 +223,7 @@ impl TermSearch {
     }
 
     fn extend(&mut self, next: Position) {
-        (self.known, self.is_disputed) = (next, false);
+        (self.known, self.unproven, self.is_disputed) = (next, None, false);
         self.history.push(next);
     }
 

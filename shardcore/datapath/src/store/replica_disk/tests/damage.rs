@@ -78,6 +78,27 @@ fn the_terms_of_a_log_that_may_differ_are_not_adopted() {
 }
 
 #[test]
+fn the_terms_of_shorter_logs_are_adopted_only_if_all_of_them_agree() {
+    let batches = three_terms(100);
+    for has_rival in [false, true] {
+        let mut world = reopen_damaged(close(written(&batches)), &batches[1]);
+        let search = world.replicas[0].term_search(0).unwrap();
+        assert!(!search.learn(&spans(&batches[..2]), Offset(0)));
+        if has_rival {
+            assert!(!search.learn(&spans(&[records(3, 0, 1), marker(4, 2..3, Content::Start)]), Offset(0)));
+        }
+        search.assume_hidden();
+        world.poll(0);
+        if has_rival {
+            assert!(world.failure().unwrap().contains("must be rebuilt"));
+        } else {
+            world.pass(1);
+            assert_history(&world, 0, Position::default(), &batches);
+        }
+    }
+}
+
+#[test]
 fn committed_terms_are_adopted_although_the_batches_after_the_damage_conflict() {
     let batches = three_terms(100);
     let mut world = reopen_damaged(close(written(&batches)), &batches[1]);
