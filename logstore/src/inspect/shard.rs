@@ -200,7 +200,7 @@ impl Shard<'_> {
         let whole = segment.read_to(first, end, sink)?;
         // After a lost round recovery reads sealed segments too.
         let looked_at = head.seq.0 >= self.layout.known.first_segment.unwrap_or(0);
-        self.refused |= !whole && self.layout.known.suspect && looked_at;
+        self.refused |= !whole && self.layout.known.needs_sealed_scan() && looked_at;
         segment.row.end = segment.row.end.max(end.offset);
         Ok(())
     }

@@ -178,6 +178,11 @@ pub(super) fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ 
 }
 
 impl Known {
+    /// Whether damage in a sealed segment must be found at startup. A replica repairs it from the others instead.
+    pub fn needs_sealed_scan(&self) -> bool {
+        self.suspect && self.mark.is_none_or(|mark| mark.replica.is_none())
+    }
+
     fn is_moving(&self) -> bool {
         self.mark.is_some_and(|mark| mark.kind == MarkKind::Moving)
     }

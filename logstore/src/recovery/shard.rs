@@ -91,7 +91,7 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
         setting.disk_queue.sync_dir(dir).await.map_err(shard.disk(link.head.seq))?;
     }
     shard.replay(&chain).await?;
-    if known.suspect {
+    if known.needs_sealed_scan() {
         shard.scan_sealed(&chain).await?;
     }
     let (chain, torn) = shard.judge(chain).await?;
