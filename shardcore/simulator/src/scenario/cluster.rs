@@ -163,7 +163,8 @@ impl Scenario {
             let (node, report) = (broker.machine.node_id(), broker.member.reports.replicas.get(&shard));
             if let Some((control, report)) = self.control.as_mut().zip(report.filter(|own| own.damaged)) {
                 let member = control.view.assignments.get(&shard).and_then(|own| own.member(&node));
-                if member.is_some_and(|member| member.salt == report.salt) {
+                // Like the real planner, it rebuilds a replica only if the others are a majority.
+                if self.plan.brokers > 2 && member.is_some_and(|member| member.salt == report.salt) {
                     control.operate(shard, &node, ClusterFault::Rebuild);
                 }
             }
