@@ -56,7 +56,7 @@ long-tools:
 	$(CARGO) test -q --no-run --profile ci $(ALL)
 
 long-sim: long-tools
-	FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(call nextest,not package(felix-bench) and not package(felix-sdk))
+	FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(call nextest,not package(felix-bench) and not package(felix-sdk*))
 
 # Simulates the seeds from $(2) to $(3) with the flag $(1), a hundred at a time on each CPU.
 simulate = seq $(2) 100 $(3) | xargs -P $$(nproc) -I{} sh -c 'target/ci/felix-sim $(1) --seeds {}..$$(({} + 100))'

@@ -21,7 +21,12 @@ const EDGES: &[(&str, &[&str])] = &[
     // Only the binary `felix-sim` uses the last two. `.ci/release-features` keeps them out of the broker.
     ("shardcore", &["wire", "runtime", "logstore", "replica", "datapath", "simulator", "ctrl"]),
     ("ctrl", &["wire"]),
-    ("sdk", &["wire"]),
+    ("sdk/client", &["wire"]),
+    ("sdk/tools", &["wire", "sdk-client"]),
+    ("sdk/gateway", &["wire", "sdk-client", "sdk-tools"]),
+    ("sdk/bridge", &["wire", "sdk-client", "sdk-tools"]),
+    ("sdk/cli", &["wire", "sdk-client", "sdk-tools", "sdk-gateway", "sdk-bridge"]),
+    ("sdk", &["sdk-client", "sdk-cli"]),
     ("bench", &["sdk", "wire", "runtime"]),
 ];
 

@@ -144,7 +144,7 @@ async fn drain_ends_under_constant_load_and_interrupts_no_write() {
 async fn connections_are_traced_without_the_token() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let subscriber =
-        tracing_subscriber::fmt().with_env_filter("felix_sdk=trace").with_writer(file.reopen().unwrap());
+        tracing_subscriber::fmt().with_env_filter("felix_sdk::=trace").with_writer(file.reopen().unwrap());
     let _guard = tracing::subscriber::set_default(subscriber.finish());
     let log = || std::fs::read_to_string(file.path()).unwrap();
     let mut broker = FakeBroker::start(1).await;

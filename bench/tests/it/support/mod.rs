@@ -6,7 +6,7 @@
 pub mod good;
 pub mod issuer;
 pub mod plane;
-#[path = "../../../../sdk/src/cli/dev/port.rs"]
+#[path = "../../../../sdk/cli/src/dev/port.rs"]
 pub mod port;
 pub mod raw;
 pub mod world;

@@ -1,0 +1,347 @@
+//! `felix cache`: the caches of the namespace in use, and their keys.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use felix_sdk_client::{Cache, Condition, Conditional};
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::output::{Shown, write_value};
+use felix_sdk_tools::runtime::on_runtime;
+use felix_sdk_tools::served::wait_until_known;
+use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
+use serde::Serialize;
+
+use super::loss::{self, confirm_loss};
+use super::redundancy::Requested;
+use super::stream::{ConsistencyArg, copies, warn_if_unsupported};
+use super::{Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark, show_created};
+use crate::argument;
+use crate::keys::KeysArgs;
+use crate::named::{Named, absent, absent_in};
+use crate::watch::{Rendering, WatchArgs};
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Verb {
+    /// List caches
+    Ls(#[command(flatten)] OutputArgs),
+    /// Show one cache
+    #[command(visible_alias = "show")]
+    Info {
+        /// Cache name
+        cache: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Create a cache
+    Create(CreateArgs),
+    /// Change a cache
+    Set {
+        /// Cache name
+        cache: String,
+        /// Replicas of each shard, including the leader
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+        replication_factor: Option<u32>,
+        /// Which replicas must store a write before it is acknowledged
+        #[arg(long, value_enum)]
+        consistency: Option<ConsistencyArg>,
+        /// How long deduplication ids are remembered, such as 1h [default: 10m]
+        #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+        dedup_window: Option<u32>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Delete a cache with its values and counters
+    Rm {
+        /// Cache name
+        cache: String,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+    },
+    /// List keys, in no particular order
+    #[command(visible_alias = "scan")]
+    Keys(KeysArgs),
+    /// Print a key's value (exit status 5 if it has none)
+    Get {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Set a key
+    Put(PutArgs),
+    /// Delete a key (exit status 5 if it has no value)
+    #[command(visible_alias = "del")]
+    Delete {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        /// Only when the value has this version
+        #[arg(long, value_name = "VERSION")]
+        if_version: Option<u64>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Print changes to keys as they happen
+    Watch(WatchArgs),
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct CreateArgs {
+    /// Cache name
+    cache: String,
+    /// Number of shards, fixed at creation
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    shards: u32,
+    /// Keep the cache on brokers of this region, or of regions bridged from it
+    #[arg(long)]
+    region: Option<String>,
+    /// Replicas of each shard, including the leader [default: 3 on three or more brokers, else 1]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Which replicas must store a write before it is acknowledged. On three or more brokers, a replicated cache gets
+    /// `quorum` instead of the default [default: leader]
+    #[arg(long, value_enum)]
+    consistency: Option<ConsistencyArg>,
+    /// How long deduplication ids are remembered, such as 1h [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+    dedup_window: Option<u32>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct PutArgs {
+    /// Cache name
+    cache: String,
+    /// Key, as text or @FILE
+    key: String,
+    /// Value, as text, @FILE or - for standard input (the default). Write a leading @ as @@
+    #[arg(allow_hyphen_values = true)]
+    value: Option<String>,
+    /// Expire the value after this long, such as 90s or 15m [default: never]
+    #[arg(long, value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
+    ttl: Option<Duration>,
+    /// Only when the key has no value
+    #[arg(long, conflicts_with = "if_version")]
+    if_absent: bool,
+    /// Only when the value has this version
+    #[arg(long, value_name = "VERSION")]
+    if_version: Option<u64>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Value<'a> {
+    key: &'a str,
+    #[serde(flatten)]
+    value: Shown<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Written<'a> {
+    key: &'a str,
+    /// The value's current version, if the broker reported it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+}
+
+impl Verb {
+    pub fn output(&self) -> OutputArgs {
+        match self {
+            Verb::Ls(output)
+            | Verb::Info { output, .. }
+            | Verb::Set { output, .. }
+            | Verb::Get { output, .. }
+            | Verb::Delete { output, .. } => *output,
+            Verb::Create(args) => args.output,
+            Verb::Put(args) => args.output,
+            Verb::Watch(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
+            Verb::Keys(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
+            Verb::Rm { .. } | Verb::Keys(_) | Verb::Watch(_) => OutputArgs::default(),
+        }
+    }
+
+    /// # Errors The error of the control plane or the brokers; `NotFound` for a key without a value; `Conflict` for a
+    /// failed condition.
+    pub fn run(self, context: &Context) -> Outcome {
+        match self {
+            Verb::Get { cache, key, .. } => {
+                let key = argument::key(&key)?;
+                let found = with(context, &cache, async |cache| Ok(cache.get(&key).await?))?;
+                let Some(entry) = found else { return Err(no_value(&key)) };
+                match context.format {
+                    Format::Table => write_value(&entry.value),
+                    Format::Json => {
+                        let value = Shown::of(Some(&entry.value));
+                        context.format.one(&Value { key: &key, value, version: entry.version })
+                    }
+                }
+            }
+            Verb::Put(args) => args.run(context),
+            Verb::Delete { cache, key, if_version, .. } => delete(context, &cache, &key, if_version),
+            Verb::Watch(args) => on_runtime(args.run(&context.settings)),
+            Verb::Keys(args) => on_runtime(args.keys(&context.settings)),
+            managed => managed.manage(context),
+        }
+    }
+
+    fn manage(self, context: &Context) -> Outcome {
+        let api = Api::of(&context.settings)?;
+        let tenant = context.settings.tenant()?;
+        let namespace = context.settings.namespace();
+        let all = ["v1", "tenants", tenant, "namespaces", namespace, "caches"];
+        let no_namespace = |failure: Failure| failure.if_not_found(absent("namespace", namespace));
+        let no_cache = |name: &str| {
+            let absent = absent_in(namespace, "cache", name);
+            move |failure: Failure| failure.if_not_found(absent)
+        };
+        match self {
+            Verb::Ls(_) => {
+                let headers = ["CACHE", "SHARDS", "COPIES", "CONSISTENCY"];
+                let caches = api.list::<CacheView>(&all, "").map_err(no_namespace)?;
+                context.format.rows(&caches, &headers, |CacheView { cache, copies: actual }| {
+                    vec![
+                        cache.cache.clone(),
+                        cache.shards.to_string(),
+                        copies(*actual, cache.replication_factor),
+                        format!("{:?}", cache.consistency),
+                    ]
+                })
+            }
+            Verb::Info { cache, .. } => {
+                let path = [&all[..], &[&cache]].concat();
+                context.format.one(&api.get::<CacheView>(&path).map_err(no_cache(&cache))?)
+            }
+            Verb::Create(args) => {
+                let response = args.create(&api, &all).map_err(no_namespace)?;
+                warn_if_unsupported(response.document.copies, response.document.cache.replication_factor);
+                wait_until_known(&context.settings, &args.cache);
+                show_created(context.format, &response)
+            }
+            Verb::Set { cache, replication_factor, consistency, dedup_window, .. } => {
+                let consistency = consistency.map(Into::into);
+                let patch = CachePatch {
+                    display_name: None,
+                    replication_factor,
+                    consistency,
+                    dedup_window_seconds: dedup_window,
+                };
+                if patch == CachePatch::default() {
+                    return Err(Failure::usage(
+                        "nothing to set: give at least one setting; `felix cache put` sets a key",
+                    ));
+                }
+                let path = [&all[..], &[&cache]].concat();
+                context.format.one(&api.patch::<CacheView>(&path, &patch).map_err(no_cache(&cache))?)
+            }
+            Verb::Rm { cache, yes } => {
+                let path = [context.settings.tenant()?, context.settings.namespace(), &cache];
+                let count = loss::reported(&api, &path, Some(ResourceKind::Cache));
+                confirm_loss(
+                    &format!("delete the cache `{cache}` with its values and counters ({count})"),
+                    yes,
+                )?;
+                api.delete(&[&all[..], &[&cache]].concat()).map_err(no_cache(&cache))?;
+                remark("deleted");
+                Ok(())
+            }
+            // These verbs go to the brokers.
+            Verb::Keys(_) | Verb::Get { .. } | Verb::Put(_) | Verb::Delete { .. } | Verb::Watch(_) => Ok(()),
+        }
+    }
+}
+
+impl CreateArgs {
+    fn create(&self, api: &Api, route: &[&str]) -> Outcome<Answer<CacheView>> {
+        let CreateArgs { replication_factor, consistency, .. } = *self;
+        let requested =
+            Requested { replication_factor, consistency: consistency.map(Into::into), durable: true };
+        requested.create(api, &[route, &[&self.cache]].concat(), |replication_factor, consistency| {
+            let body = CacheCreate {
+                cache: self.cache.clone(),
+                display_name: self.cache.clone(),
+                shards: self.shards,
+                replication_factor,
+                consistency,
+                region: self.region.clone(),
+                dedup_window_seconds: self.dedup_window,
+            };
+            api.post(route, &body)
+        })
+    }
+}
+
+impl PutArgs {
+    fn run(self, context: &Context) -> Outcome {
+        let key = argument::key(&self.key)?;
+        let value = argument::value(self.value.as_deref())?;
+        let condition = match (self.if_absent, self.if_version) {
+            (true, _) => Some(Condition::Absent),
+            (false, version) => version.map(Condition::Version),
+        };
+        let version = with(context, &self.cache, async |cache| match condition {
+            None => {
+                cache.put(&key, value, self.ttl).await?;
+                Ok(None)
+            }
+            Some(condition) => applied(cache.put_if(&key, value, self.ttl, condition).await?),
+        })?;
+        written(context, &key, version)
+    }
+}
+
+fn delete(context: &Context, cache: &str, key: &str, if_version: Option<u64>) -> Outcome {
+    let key = argument::key(key)?;
+    let removed = with(context, cache, async |cache| match if_version {
+        None => cache.delete(&key).await?.map(Some).ok_or_else(|| no_value(&key)),
+        Some(version) => applied(cache.delete_if(&key, version).await?).map(|_| None),
+    })?;
+    match context.format {
+        Format::Table => Ok(()),
+        Format::Json => {
+            let value = Shown::of(removed.as_ref());
+            context.format.one(&Value { key: &key, value, version: None })
+        }
+    }
+}
+
+fn written(context: &Context, key: &str, version: Option<u64>) -> Outcome {
+    match context.format {
+        Format::Table => Ok(()),
+        Format::Json => context.format.one(&Written { key, version }),
+    }
+}
+
+fn no_value(key: &str) -> Failure {
+    Failure::new(Kind::NotFound, format!("`{key}` has no value"))
+}
+
+/// # Errors `Conflict` if the write was not applied.
+fn applied(result: Conditional) -> Outcome<Option<u64>> {
+    match (result.applied, result.version) {
+        (true, version) => Ok(version),
+        (false, version) => {
+            let found = version
+                .map_or("the key has no value".to_owned(), |version| format!("the version is {version}"));
+            Err(Failure::conflict(format!("nothing was changed: {found}"), ("version", version)))
+        }
+    }
+}
+
+/// Runs one request against a cache.
+fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Cache) -> Outcome<T>) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let handle = client.cache(cache)?;
+        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&handle)).await;
+        client.close().await;
+        outcome
+    })
+}

@@ -1,0 +1,256 @@
+//! `felix cluster restore`: brings a cluster backup into another cluster.
+//! Invariants: it replaces nothing, so running it again resumes it; one stream's failure stops no other; quotas apply last.
+//! Not here: one stream or cache (`restore::parts`).
+
+mod parts;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_sdk_tools::api::Api;
+use felix_sdk_tools::date;
+use felix_sdk_tools::failure::{Failure, Kind, Outcome};
+use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
+use felix_wire::control::{ClusterRestore, DEFAULT_STORE, Namespace, RandomId, Tenant, TenantDefinition};
+use serde_json::json;
+use ureq::http::Method;
+
+use super::format::Snapshot;
+use super::histories;
+use super::repository::{Repository, is_damage};
+use super::workers::{Tenants, in_parallel};
+use crate::commands::Context;
+use crate::commands::cluster::status::too_old;
+use crate::commands::stream::restore::RestoreOptions;
+use parts::{Part, Restorer};
+
+const PROGRESS: [&str; 3] = ["v1", "cluster", "restore"];
+const RECORD_EVERY: Duration = Duration::from_secs(1);
+const BAR: &str = "{prefix}{wide_bar} {decimal_bytes}/{decimal_total_bytes} {eta}";
+const NEW_KEYS: &str = "this cluster has its own CAs and signing keys: give clients its CA files; service keys still work, \
+                        but tokens and client certificates do not";
+
+#[derive(Clone, Debug, Args)]
+pub struct RestoreArgs {
+    /// Store that holds the backup
+    #[arg(long, default_value = DEFAULT_STORE)]
+    store: String,
+    /// Id of the cluster that made it, from `felix cluster backups` [default: the only other one]
+    #[arg(long, value_name = "CLUSTER")]
+    from: Option<String>,
+    /// Backup from `felix cluster backups` [default: the newest]
+    #[arg(long, value_name = "BACKUP", value_parser = clap::value_parser!(u64))]
+    backup: Option<u64>,
+    /// Leave out the records and streams that were offloaded after the backup
+    #[arg(long)]
+    no_newer: bool,
+    /// Apply the quotas and end the restore even if some streams or caches fail
+    #[arg(long)]
+    finish: bool,
+    #[command(flatten)]
+    options: RestoreOptions,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+/// The finished parts, which the control plane keeps for the next run.
+struct Progress<'a> {
+    repository: &'a Repository<'a>,
+    state: ClusterRestore,
+    recorded_at: Instant,
+}
+
+impl Progress<'_> {
+    fn record(&mut self) -> Outcome {
+        self.recorded_at = Instant::now();
+        self.repository.retry(|| self.repository.api.change(&Method::PUT, &PROGRESS, &self.state))
+    }
+}
+
+impl RestoreArgs {
+    pub fn run(self, context: &Context, api: &Api) -> Outcome {
+        let own = Repository::own(api, &self.store, RandomId(0), self.options.patience)?;
+        let begun: ClusterRestore = own.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
+        let repository = &own.of_cluster(&self.choose_cluster(&own, &begun)?);
+        let snapshot = self.choose_backup(repository, &begun)?;
+        let contents = repository.contents(&snapshot).map_err(|failure| match is_damage(&failure) {
+            true => Failure::new(failure.kind, format!("{failure}; choose an older one with --backup")),
+            false => failure,
+        })?;
+        let stores = histories::stores(repository)?;
+        let histories = if self.no_newer { Vec::new() } else { histories::find(repository, &stores)? };
+        let tenants = Tenants::new(&context.settings, repository);
+        let restorer =
+            Restorer { repository, tenants, contents: &contents, stores, histories, options: self.options };
+        let (parts, is_table) = (restorer.parts(), context.format == Format::Table);
+        let state = match (&begun.cluster, &begun.snapshot) == (&snapshot.cluster, &snapshot.name()) {
+            true => begun,
+            false => ClusterRestore {
+                cluster: snapshot.cluster.clone(),
+                snapshot: snapshot.name(),
+                ..ClusterRestore::default()
+            },
+        };
+        if is_table {
+            let (verb, at) = (
+                if state.done.is_empty() { "restoring" } else { "resuming" },
+                snapshot.created_at_millis / 1_000,
+            );
+            remark(&format!("{verb} backup {} of {}", snapshot.name(), date::show(at, date::now_s())));
+        }
+        let mut progress = Progress { repository, state, recorded_at: Instant::now() };
+        progress.record()?;
+        let mut tenants = contents.definitions.tenants.clone();
+        parts.iter().for_each(|part| add_namespace(&mut tenants, part));
+        let import = |tenant: &TenantDefinition| {
+            repository.retry(|| api.change(&Method::POST, &["v1", "cluster", "definitions"], tenant))
+        };
+        if !progress.state.is_finished() {
+            tenants
+                .iter()
+                .try_for_each(|tenant| import(&TenantDefinition { quota: None, ..tenant.clone() }))?;
+        }
+        let failures = restore_parts(&restorer, &parts, &mut progress, is_table);
+        if (failures.is_empty() || self.finish) && !progress.state.is_finished() {
+            progress.state.done.insert(ClusterRestore::QUOTAS.to_owned(), Vec::new());
+            tenants.iter().filter(|tenant| tenant.quota.is_some()).try_for_each(import)?;
+        }
+        progress.record()?;
+        let by_part = progress
+            .state
+            .done
+            .iter()
+            .flat_map(|(part, own)| own.iter().map(move |text| format!("{part}: {text}")));
+        let warnings = Vec::from_iter(
+            contents
+                .problems
+                .iter()
+                .cloned()
+                .chain(restorer.left_out())
+                .chain(by_part)
+                .chain([NEW_KEYS.to_owned()]),
+        );
+        report(context.format, &snapshot, &parts, &warnings, &failures, progress.state.is_finished())
+    }
+
+    fn choose_cluster(&self, own: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {
+        let (all, store) = (own.list_clusters()?, &self.store);
+        let others = Vec::from_iter(all.iter().filter(|id| **id != own.cluster).map(String::as_str));
+        let wanted = self.from.as_deref().or(others.iter().copied().find(|id| *id == begun.cluster));
+        let matching =
+            Vec::from_iter(all.iter().filter(|id| wanted.is_some_and(|wanted| id.starts_with(wanted))));
+        let wanted = if let [id] = matching[..] { Some(id.as_str()) } else { wanted };
+        let listed = others.join(", ");
+        match (wanted, &others[..]) {
+            (Some(id), _) if others.contains(&id) => Ok(id.to_owned()),
+            (None, [id]) => Ok((*id).to_owned()),
+            _ if all.is_empty() => {
+                Err(Failure::new(Kind::NotFound, format!("the store `{store}` has no cluster backup")))
+            }
+            _ if others.is_empty() || wanted == Some(&own.cluster) => Err(Failure::usage(
+                "a cluster cannot restore its own backup; restore it into a new cluster, or use `felix stream restore`",
+            )),
+            (Some(_), _) => Err(Failure::new(
+                Kind::NotFound,
+                format!("the store `{store}` has backups only of: {listed}"),
+            )),
+            (None, _) => Err(Failure::usage(format!(
+                "the store `{store}` has backups of several clusters; see `felix cluster backups`, and choose with --from: {listed}"
+            ))),
+        }
+    }
+
+    fn choose_backup(&self, repository: &Repository<'_>, begun: &ClusterRestore) -> Outcome<Snapshot> {
+        let names = repository.list_snapshots()?;
+        let resumed = Some(begun.snapshot.clone())
+            .filter(|name| begun.cluster == repository.cluster && names.contains(name));
+        let wanted = self.backup.map(|name| name.to_string()).or(resumed).or(names.last().cloned());
+        let absent =
+            format!("the cluster {} has no such backup; see `felix cluster backups`", repository.cluster);
+        repository.snapshot(
+            &wanted
+                .filter(|name| names.contains(name))
+                .ok_or_else(|| Failure::new(Kind::NotFound, absent))?,
+        )
+    }
+}
+
+/// A stream that is newer than the backup may be in a tenant or namespace that is too.
+fn add_namespace(tenants: &mut Vec<TenantDefinition>, part: &Part<'_>) {
+    let [tenant_id, namespace, _] = part.names().map(str::to_owned);
+    let at = tenants.iter().position(|own| own.tenant.tenant_id == tenant_id).unwrap_or_else(|| {
+        let tenant = Tenant { tenant_id: tenant_id.clone(), display_name: tenant_id.clone() };
+        tenants.push(TenantDefinition::bare(tenant));
+        tenants.len() - 1
+    });
+    if !tenants[at].namespaces.iter().any(|own| own.namespace == namespace) {
+        tenants[at].namespaces.push(Namespace { tenant_id, display_name: namespace.clone(), namespace });
+    }
+}
+
+/// Returns the failures.
+fn restore_parts(
+    restorer: &Restorer<'_>,
+    parts: &[Part<'_>],
+    progress: &mut Progress<'_>,
+    is_table: bool,
+) -> Vec<String> {
+    let left =
+        Vec::from_iter(parts.iter().filter(|part| !progress.state.done.contains_key(&part.to_string())));
+    let progress = Mutex::new(progress);
+    let failures = in_parallel(&left, BAR, |part, bar| {
+        bar.set_prefix(format!("{part} "));
+        let warnings = match restorer.restore(part, bar) {
+            Ok(warnings) => warnings,
+            Err(failure) => return Some(format!("{part}: {failure}")),
+        };
+        let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.state.done.insert(part.to_string(), warnings);
+        if is_table && bar.is_hidden() {
+            remark(&format!("restored {part} ({} of {})", progress.state.done.len(), parts.len()));
+        }
+        if progress.recorded_at.elapsed() >= RECORD_EVERY {
+            // A part that goes unrecorded is only checked again.
+            _ = progress.record();
+        }
+        None
+    });
+    failures.into_iter().flatten().collect()
+}
+
+fn report(
+    format: Format,
+    snapshot: &Snapshot,
+    parts: &[Part<'_>],
+    warnings: &[String],
+    failures: &[String],
+    is_finished: bool,
+) -> Outcome {
+    let caches = parts.iter().filter(|part| matches!(part, Part::Cache(_))).count();
+    let (streams, name, cluster) = (parts.len() - caches, snapshot.name(), &snapshot.cluster);
+    if format == Format::Json {
+        format.one(&json!({
+            "cluster": cluster, "backup": name, "streams": streams, "caches": caches, "warnings": warnings, "failures": failures,
+        }))?;
+    } else {
+        warnings.iter().for_each(|warning| remark(&format!("warning: {warning}")));
+        failures.iter().for_each(|failure| remark(&format!("not restored: {failure}")));
+    }
+    let advice = match is_finished {
+        true => "",
+        false => {
+            ", and quotas do not apply yet; run the command again to resume, or with --finish to skip what fails"
+        }
+    };
+    match failures.len() {
+        0 if format == Format::Json => Ok(()),
+        0 => print_line(&format!(
+            "restored {streams} stream(s) and {caches} cache(s) from backup {name} of the cluster {cluster}"
+        )),
+        count => Err(Failure::other(format!(
+            "{count} of {} streams and caches are not restored{advice}",
+            parts.len()
+        ))),
+    }
+}

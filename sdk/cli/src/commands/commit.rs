@@ -1,0 +1,175 @@
+//! `felix commit` and `felix state`: a stream's atomic commits and the keyed state that they build.
+
+use clap::{Args, Subcommand};
+use felix_sdk_client::State;
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::output::{Shown, print_line, remark, write_value};
+use felix_sdk_tools::runtime::on_runtime;
+use felix_wire::id::Offset;
+use serde::Serialize;
+
+use super::{Context, Failure, Format, Kind, Outcome, OutputArgs};
+use crate::argument;
+use crate::named::Named;
+
+/// Help for users who expect each entity to have its own key space.
+const SHARED_KEYS: &str = "The entity only selects the shard. All entities on a shard share one key space, so include the entity in the \
+ key (customer-1/balance). A value disappears when retention removes the commit that wrote it.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = SHARED_KEYS)]
+pub struct CommitArgs {
+    /// Stream name
+    stream: String,
+    /// Entity key, which selects the shard, as text or @FILE
+    entity: String,
+    /// Event, as text, @FILE or - for standard input (the default)
+    #[arg(allow_hyphen_values = true)]
+    event: Option<String>,
+    /// Set a state key; the value is text or @FILE
+    #[arg(long, value_name = "KEY=VALUE")]
+    put: Vec<String>,
+    /// Delete a state key
+    #[arg(long, value_name = "KEY")]
+    delete: Vec<String>,
+    /// Commit only if this is the shard's next offset
+    #[arg(long, value_name = "OFFSET")]
+    expect_offset: Option<u64>,
+    /// Deduplication id. A repeat within the stream's window changes nothing, and prints the first offset
+    #[arg(long, value_parser = argument::id)]
+    id: Option<bytes::Bytes>,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Committed {
+    shard: u32,
+    offset: u64,
+    /// Present if there was an id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
+}
+
+impl CommitArgs {
+    /// # Errors The brokers' error; `Conflict` if the shard's next offset is not the expected one.
+    pub fn run(self, context: &Context) -> Outcome {
+        let changes = self.changes()?;
+        let entity = argument::key(&self.entity)?;
+        let event = argument::value(self.event.as_deref())?;
+        let committed = with(context, &self.stream, async |state| {
+            let mut commit = state.commit(entity, event);
+            for (key, value) in changes {
+                commit = match value {
+                    Some(value) => commit.put(key, value),
+                    None => commit.delete(key),
+                };
+            }
+            if let Some(offset) = self.expect_offset {
+                commit = commit.expect_offset(Offset(offset));
+            }
+            Ok(commit.send_with(self.id.clone()).await?)
+        })?;
+        if committed.duplicate && context.format == Format::Table {
+            remark("duplicate: an earlier write had this id, so nothing was committed");
+        }
+        match context.format {
+            Format::Table => print_line(&format!("{}/{}", committed.shard, committed.offset)),
+            Format::Json => context.format.one(&Committed {
+                shard: committed.shard,
+                offset: committed.offset.get(),
+                duplicate: self.id.map(|_| committed.duplicate),
+            }),
+        }
+    }
+
+    /// Puts, then deletes. Each key may appear only once, so the order is irrelevant.
+    fn changes(&self) -> Outcome<Vec<(String, Option<bytes::Bytes>)>> {
+        let mut changes: Vec<(String, Option<bytes::Bytes>)> = Vec::new();
+        let mut add = |key: String, value| {
+            if changes.iter().any(|(named, _)| *named == key) {
+                return Err(Failure::usage(format!("the key `{key}` is named twice")));
+            }
+            changes.push((key, value));
+            Ok(())
+        };
+        for put in &self.put {
+            let (key, value) = put
+                .split_once('=')
+                .ok_or_else(|| Failure::usage(format!("--put {put}: expected KEY=VALUE")))?;
+            if value == "-" && self.event.as_deref().is_none_or(|event| event == "-") {
+                return Err(Failure::usage("standard input can be read only once"));
+            }
+            add(key.to_owned(), Some(argument::value(Some(value))?))?;
+        }
+        for key in &self.delete {
+            add(argument::key(key)?, None)?;
+        }
+        Ok(changes)
+    }
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum StateVerb {
+    /// Print a key's value (exit status 5 if it has none)
+    #[command(after_help = SHARED_KEYS)]
+    Get {
+        /// Stream name
+        stream: String,
+        /// Entity key, which selects the shard, as text or @FILE
+        entity: String,
+        /// Key, as text or @FILE
+        key: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+#[derive(Serialize)]
+struct Value<'a> {
+    key: &'a str,
+    #[serde(flatten)]
+    value: Shown<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    as_of: Option<u64>,
+}
+
+impl StateVerb {
+    pub fn output(&self) -> OutputArgs {
+        let StateVerb::Get { output, .. } = self;
+        *output
+    }
+
+    /// # Errors The brokers' error; `NotFound` for a key without a value.
+    pub fn run(self, context: &Context) -> Outcome {
+        let StateVerb::Get { stream, entity, key, .. } = self;
+        let (entity, key) = (argument::key(&entity)?, argument::key(&key)?);
+        let found = with(context, &stream, async |state| Ok(state.get(entity, &key).await?))?;
+        let Some(value) = &found.value else {
+            return Err(Failure::new(Kind::NotFound, format!("`{key}` has no value")));
+        };
+        match context.format {
+            Format::Table => write_value(value),
+            Format::Json => context.format.one(&Value {
+                key: &key,
+                value: Shown::of(Some(value)),
+                version: found.version.map(|offset| offset.get()),
+                as_of: found.as_of.map(|offset| offset.get()),
+            }),
+        }
+    }
+}
+
+fn with<T>(context: &Context, stream: &str, request: impl AsyncFnOnce(&State) -> Outcome<T>) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let outcome = match client.state(stream) {
+            Ok(state) => Named::stream(stream, &context.settings).run_request(&client, request(&state)).await,
+            Err(error) => Err(error.into()),
+        };
+        client.close().await;
+        outcome
+    })
+}

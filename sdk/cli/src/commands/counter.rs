@@ -1,0 +1,130 @@
+//! `felix counter`: a cache's counters.
+
+use bytes::Bytes;
+use clap::Subcommand;
+use felix_sdk_client::Counters;
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::output::{print_line, remark};
+use felix_sdk_tools::runtime::on_runtime;
+use serde::Serialize;
+
+use super::{Context, Failure, Format, Kind, Outcome, OutputArgs};
+use crate::argument;
+use crate::keys::KeysArgs;
+use crate::named::Named;
+use crate::watch::Rendering;
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Verb {
+    /// List counters, in no particular order
+    Ls(KeysArgs),
+    /// Add to a counter and print the sum
+    Add {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        /// Amount to add; may be negative
+        #[arg(default_value_t = 1, allow_negative_numbers = true)]
+        delta: i64,
+        /// Deduplication id. A repeat within the cache's window adds nothing, and prints the first sum
+        #[arg(long, value_parser = argument::id)]
+        id: Option<Bytes>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Print a counter (exit status 5 if it does not exist)
+    Get {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Delete a counter and print its last sum (exit status 5 if it does not exist)
+    Delete {
+        /// Cache name
+        cache: String,
+        /// Key, as text or @FILE
+        key: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+#[derive(Serialize)]
+struct Sum<'a> {
+    key: &'a str,
+    value: i64,
+    /// Present if there was an id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duplicate: Option<bool>,
+}
+
+impl Verb {
+    pub fn output(&self) -> OutputArgs {
+        match self {
+            Verb::Add { output, .. } | Verb::Get { output, .. } | Verb::Delete { output, .. } => *output,
+            Verb::Ls(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
+            Verb::Ls(_) => OutputArgs::default(),
+        }
+    }
+
+    /// # Errors The brokers' error; `NotFound` for a counter that nothing was ever added to.
+    pub fn run(self, context: &Context) -> Outcome {
+        match self {
+            Verb::Ls(args) => on_runtime(args.counters(&context.settings)),
+            Verb::Add { cache, key, delta, id: Some(id), .. } => {
+                let key = argument::key(&key)?;
+                let added =
+                    with(context, &cache, async |counters| Ok(counters.add_once(&key, delta, id).await?))?;
+                if context.format == Format::Json {
+                    return context.format.one(&Sum {
+                        key: &key,
+                        value: added.sum,
+                        duplicate: Some(added.duplicate),
+                    });
+                }
+                if added.duplicate {
+                    remark("duplicate: an earlier add had this id, so nothing was added");
+                }
+                show(context.format, &key, added.sum)
+            }
+            Verb::Add { cache, key, delta, .. } => {
+                let key = argument::key(&key)?;
+                let sum = with(context, &cache, async |counters| Ok(counters.add(&key, delta).await?))?;
+                show(context.format, &key, sum)
+            }
+            Verb::Get { cache, key, .. } => {
+                let key = argument::key(&key)?;
+                let sum = with(context, &cache, async |counters| Ok(counters.get(&key).await?))?;
+                let never = || Failure::new(Kind::NotFound, format!("nothing was ever added to `{key}`"));
+                show(context.format, &key, sum.ok_or_else(never)?)
+            }
+            Verb::Delete { cache, key, .. } => {
+                let key = argument::key(&key)?;
+                let sum = with(context, &cache, async |counters| Ok(counters.delete(&key).await?))?;
+                let absent = || Failure::new(Kind::NotFound, format!("there is no counter `{key}`"));
+                show(context.format, &key, sum.ok_or_else(absent)?)
+            }
+        }
+    }
+}
+
+fn show(format: Format, key: &str, value: i64) -> Outcome {
+    match format {
+        Format::Table => print_line(&value.to_string()),
+        Format::Json => format.one(&Sum { key, value, duplicate: None }),
+    }
+}
+
+fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Counters) -> Outcome<T>) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let counters = client.counters(cache)?;
+        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&counters)).await;
+        client.close().await;
+        outcome
+    })
+}

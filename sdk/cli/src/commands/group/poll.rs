@@ -1,0 +1,373 @@
+//! `felix group poll`: records of a group on standard output. Scope: per command.
+//! Invariants: only records go to standard output; with `--ack` a record is acknowledged after it is written and
+//! flushed, and a claimed but unwritten record is released; a record whose claim was lost is redelivered, and that is
+//! reported.
+//! Not here: polling itself (`felix_sdk_client`).
+
+use std::io::{self, BufWriter, Write};
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use felix_sdk_client::internal::follows_leaders;
+use felix_sdk_client::limits::RETRY_IDEMPOTENT;
+use felix_sdk_client::{Claim, Deliveries, Delivery, Error, Group, Poll, PollError, Record, RequestError};
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
+use felix_sdk_tools::interrupt::{self, Interrupt};
+use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
+use felix_sdk_tools::record::Fields;
+use felix_sdk_tools::settings::Settings;
+use felix_wire::error_code::ErrorCode;
+use felix_wire::input;
+use serde::Serialize;
+
+use super::losses::Losses;
+use super::{ClaimArg, GroupArgs};
+use crate::named::Named;
+
+/// The most records written but not yet acknowledged.
+const UNACKED_MAX: usize = 256;
+/// Written records are acknowledged after this time even if more are waiting.
+const ACK_DELAY_MAX: Duration = Duration::from_millis(100);
+/// A consumer that is still blocked this long after an interrupt releases its claims, ahead of the forced exit.
+const ABANDON_AFTER: Duration = Duration::from_secs(10);
+/// How often `--until-empty` checks whether the shards are drained.
+const DRAINED_CHECK: Duration = Duration::from_millis(20);
+/// How long `--until-empty` waits for shards that were added to open.
+const HELD_BACK_WAIT: Duration = Duration::from_secs(3);
+
+/// How a record is written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum Rendering {
+    /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
+    #[default]
+    Text,
+    /// One JSON object per line: shard, offset, attempts, the job's id, payload or payload_base64, and any metadata
+    Json,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct PollArgs {
+    #[command(flatten)]
+    group: GroupArgs,
+    /// Only this shard
+    #[arg(long)]
+    shard: Option<u32>,
+    /// Acknowledge each record after printing it, and continue until --count, --until-empty or Ctrl-C
+    #[arg(long)]
+    ack: bool,
+    /// Maximum records per poll
+    #[arg(long, value_name = "RECORDS", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    max: u32,
+    /// How long a poll waits for records, for example 5s or 250ms
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = input::positive_duration)]
+    wait: Duration,
+    /// Stop after this many records
+    #[arg(long, value_name = "RECORDS", requires = "ack")]
+    count: Option<u64>,
+    /// Stop once no shard has delivered a record for the --wait time
+    #[arg(long, requires = "ack")]
+    until_empty: bool,
+    /// Member name; takes over the claims of an earlier member with that name. With --ack the broker assigns shards
+    /// among the members, unless --shard or --until-empty is given
+    #[arg(long, value_name = "NAME")]
+    member: Option<String>,
+    /// How long the member keeps its shards without a heartbeat, such as 10s
+    #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "ack")]
+    term: Option<Duration>,
+    /// How long claims last, such as 5m [default: the group's setting]
+    #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
+    visibility: Option<Duration>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    output: Rendering,
+}
+
+#[derive(Serialize)]
+struct Document<'a> {
+    shard: u32,
+    offset: u64,
+    attempts: u32,
+    id: String,
+    #[serde(flatten)]
+    record: Fields<'a>,
+}
+
+impl Rendering {
+    fn write(
+        self,
+        out: &mut impl Write,
+        group: &Group,
+        (delivery, record): &(Delivery, Record),
+        claims: bool,
+    ) -> io::Result<()> {
+        let (claim, payload) = (delivery.claim, &delivery.payload);
+        warn_of_skipped(claim.shard, claim.offset.get(), delivery.skipped, follows_leaders(group));
+        match self {
+            Rendering::Text => {
+                if claims {
+                    write!(out, "{}\t", ClaimArg(claim))?;
+                }
+                out.write_all(payload)?;
+            }
+            Rendering::Json => {
+                let (shard, offset, attempts) = (claim.shard, claim.offset.get(), claim.attempts);
+                serde_json::to_writer(
+                    &mut *out,
+                    &Document { shard, offset, attempts, id: delivery.id(group), record: Fields(record) },
+                )?;
+            }
+        }
+        out.write_all(b"\n")
+    }
+}
+
+impl PollArgs {
+    pub fn is_json(&self) -> bool {
+        self.output == Rendering::Json
+    }
+
+    /// # Errors The brokers' error; `Other` when the output cannot be written.
+    pub async fn run(self, settings: &Settings) -> Outcome {
+        let client = connect(settings).await?;
+        let named = Named::stream(&self.group.stream, settings);
+        let outcome = async {
+            let mut group = client.group(self.group.stream.as_str(), &self.group.group)?;
+            if let Some(member) = &self.member {
+                group = group.member(member)?;
+            }
+            if let Some(visibility) = self.visibility {
+                group = group.visibility(visibility);
+            }
+            if !self.ack {
+                return named.run_request(&client, self.once(&group)).await;
+            }
+            // Only the first lookup fails fast. A running consumer waits for its stream to be recreated.
+            named.run_request(&client, async { Ok(group.shard_count().await?) }).await?;
+            named.explain(&client, self.consume(&group).await).await
+        };
+        let outcome = outcome.await;
+        client.close().await;
+        outcome
+    }
+
+    async fn shards(&self, group: &Group) -> Outcome<Vec<u32>> {
+        Ok(match self.shard {
+            Some(shard) => vec![shard],
+            None => (0..group.shard_count().await?).collect(),
+        })
+    }
+
+    /// Polls each shard once; the records stay claimed.
+    async fn once(&self, group: &Group) -> Outcome {
+        let mut out = BufWriter::new(io::stdout());
+        let shards = self.shards(group).await?;
+        Losses::default().check(group, &shards).await;
+        let mut left = self.max;
+        for shard in shards {
+            if left == 0 {
+                break;
+            }
+            // Waiting for more records would use up the claims that are already held.
+            let wait = if left == self.max { self.wait } else { Duration::ZERO };
+            let poll = Poll { max_records: left, wait, reclaim: self.member.is_some() };
+            for delivery in group.poll_records(shard, poll).await? {
+                left = left.saturating_sub(1);
+                self.output.write(&mut out, group, &delivery, true).map_err(|error| output_failed(&error))?;
+            }
+        }
+        out.flush().map_err(|error| output_failed(&error))
+    }
+
+    async fn open(&self, group: &Group) -> Outcome<Deliveries> {
+        // Claiming more than --count would keep records from other consumers.
+        let most = self.count.map_or(self.max as usize, |count| count.clamp(1, self.max.into()) as usize);
+        let mut builder = group.deliveries().managed().prefetch(most).wait(self.wait);
+        // --until-empty has to look at every shard.
+        builder = builder.leased(self.member.is_some() && !self.until_empty).keep_order(self.shard.is_none());
+        if let Some(term) = self.term {
+            builder = builder.term(term);
+        }
+        if let Some(shard) = self.shard {
+            builder = builder.shards(vec![shard]);
+        }
+        Ok(builder.open().await?)
+    }
+
+    async fn consume(&self, group: &Group) -> Outcome {
+        let mut consumer = Consumer {
+            group,
+            args: self,
+            interrupted: interrupt::first()?,
+            out: BufWriter::new(io::stdout()),
+            left: self.count,
+            written: Vec::new(),
+            ack_by: Instant::now(),
+            unacked: 0,
+            last_ack: Ok(()),
+        };
+        let outcome = loop {
+            match consumer.consume_incarnation().await {
+                Ok(End::Recreated) => remark(&format!(
+                    "warning: `{}` was deleted and recreated; continuing with the new stream",
+                    self.group.stream
+                )),
+                outcome => break outcome,
+            }
+        };
+        if consumer.unacked > 0 {
+            remark(&format!(
+                "{} record(s) were printed but not acknowledged and may repeat",
+                consumer.unacked
+            ));
+        }
+        outcome.and(consumer.last_ack)
+    }
+}
+
+/// Why a consumer stopped reading its deliveries.
+enum End {
+    Done,
+    Recreated,
+}
+
+struct Consumer<'a> {
+    group: &'a Group,
+    args: &'a PollArgs,
+    interrupted: Interrupt,
+    out: BufWriter<io::Stdout>,
+    /// Records still to print for `--count`.
+    left: Option<u64>,
+    written: Vec<Claim>,
+    ack_by: Instant,
+    /// Records that were printed but whose ack failed, as after a broker restart.
+    unacked: u64,
+    /// An outage fails the command only if no ack has succeeded since.
+    last_ack: Outcome,
+}
+
+impl Consumer<'_> {
+    async fn consume_incarnation(&mut self) -> Outcome<End> {
+        let (group, args) = (self.group, self.args);
+        let mut deliveries = args.open(group).await?;
+        remark(&format!("consuming `{}` as `{}`", args.group.stream, args.group.group));
+        let (mut interrupted, abandon) = (interrupt::first()?, deliveries.abandon_handle());
+        let watchdog = tokio::spawn(async move {
+            interrupted.wait().await;
+            tokio::time::sleep(ABANDON_AFTER).await;
+            abandon();
+        });
+        let (shards, mut losses) = (args.shards(group).await?, Losses::default());
+        losses.check(group, &shards).await;
+        let outcome = tokio::select! {
+            outcome = self.run(&mut deliveries) => outcome,
+            never = losses.watch(group, &shards) => never,
+        };
+        deliveries.request_stop();
+        // Written records are acknowledged even after a failure. The rest are released.
+        let settled = self.settle(&deliveries).await;
+        deliveries.stop().await;
+        watchdog.abort();
+        if matches!(outcome, Ok(End::Done)) {
+            losses.check(group, &shards).await;
+        }
+        outcome.and_then(|end| settled.map(|()| end))
+    }
+
+    async fn run(&mut self, deliveries: &mut Deliveries) -> Outcome<End> {
+        while self.left != Some(0) && !self.interrupted.happened() {
+            if self.written.len() >= UNACKED_MAX || Instant::now() >= self.ack_by {
+                self.settle(deliveries).await?;
+            }
+            let item = tokio::select! {
+                biased;
+                item = deliveries.next_kept() => item,
+                () = std::future::ready(()) => {
+                    self.settle(deliveries).await?;
+                    self.wait(deliveries).await?
+                }
+            };
+            match item {
+                Some(Ok(delivery)) => self.write(&delivery)?,
+                Some(Err(failed)) if failed.error.is_stream_recreated() => return Ok(End::Recreated),
+                Some(Err(PollError { shard, error })) => {
+                    return Err(Failure::from(*error).while_doing(&format!("shard {shard}")));
+                }
+                None => break,
+            }
+        }
+        Ok(End::Done)
+    }
+
+    /// Waits for the next record. `None` means that the command is done.
+    async fn wait(
+        &mut self,
+        deliveries: &mut Deliveries,
+    ) -> Outcome<Option<Result<(Delivery, Record), PollError>>> {
+        let began = Instant::now();
+        // The polls of all shards wait concurrently, and one that has just started gets its full time.
+        let quiet = self.args.wait.saturating_mul(2);
+        let mut pause = quiet;
+        loop {
+            tokio::select! {
+                item = deliveries.next_kept() => return Ok(item),
+                () = self.interrupted.wait() => return Ok(None),
+                () = output_closed() => return Ok(None),
+                () = tokio::time::sleep(pause), if self.args.until_empty => pause = DRAINED_CHECK,
+            }
+            // Silence alone may be an outage.
+            if deliveries.is_drained() {
+                return Ok(None);
+            }
+            let waited = began.elapsed();
+            if let Some(shard) = deliveries.held_back().filter(|_| waited >= quiet + HELD_BACK_WAIT) {
+                remark(&format!(
+                    "warning: the shards from {shard} on were not read, because records from before they were added \
+                     are unfinished; see `felix group describe`"
+                ));
+                return Ok(None);
+            }
+            if waited.saturating_sub(quiet) >= RETRY_IDEMPOTENT {
+                return Err(RequestError::Unavailable(Error::TimedOut { what: "group_poll", waited }).into());
+            }
+        }
+    }
+
+    fn write(&mut self, delivery: &(Delivery, Record)) -> Outcome {
+        if self.written.is_empty() {
+            self.ack_by = Instant::now() + ACK_DELAY_MAX;
+        }
+        if let Err(error) = self.args.output.write(&mut self.out, self.group, delivery, false) {
+            // The reader may have missed the earlier records too, so all of them are released.
+            self.written.clear();
+            return Err(output_failed(&error));
+        }
+        self.written.push(delivery.0.claim);
+        self.left = self.left.map(|left| left - 1);
+        Ok(())
+    }
+
+    /// Flushes, then acknowledges the written records.
+    async fn settle(&mut self, deliveries: &Deliveries) -> Outcome {
+        if self.written.is_empty() {
+            return Ok(());
+        }
+        let claims = std::mem::take(&mut self.written);
+        self.out.flush().map_err(|error| output_failed(&error))?;
+        self.last_ack = Ok(());
+        for (claim, acked) in claims.iter().zip(self.group.ack_all(&claims).await) {
+            let Err(error) = acked else { continue };
+            let code = error.code().cloned();
+            let failure = Failure::from(error).while_doing(&format!("{}/{}", claim.shard, claim.offset));
+            match code {
+                // Polls would still succeed, and print the same records forever.
+                Some(ErrorCode::Storage | ErrorCode::Forbidden) => return Err(failure),
+                Some(ErrorCode::StaleClaim) => {}
+                _ => self.last_ack = Err(failure),
+            }
+            self.unacked += 1;
+        }
+        deliveries.forget_kept();
+        Ok(())
+    }
+}

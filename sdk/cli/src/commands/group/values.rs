@@ -1,0 +1,112 @@
+//! `felix group dead ls --values`: dead letters with their records, as they are read from the stream. Scope: per command.
+//! Invariants: every dead letter is listed, even if its record is gone; one page of records is held at a time.
+//! Not here: the listing without records (`dead`).
+
+use std::io::{self, BufWriter, Write};
+
+use felix_sdk_client::{CursorReason, Group, Log, PageLimits, ReadError, Record, RequestError};
+use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
+use felix_sdk_tools::output::{Format, remark};
+use felix_sdk_tools::record::Fields;
+use felix_wire::error_code::ErrorCode;
+use felix_wire::id::Offset;
+use serde::Serialize;
+
+const REMOVED: &str = "compaction or retention has removed the record";
+
+#[derive(Serialize)]
+struct Document<'a> {
+    shard: u32,
+    offset: u64,
+    #[serde(flatten)]
+    record: Option<Fields<'a>>,
+    /// Why there is no payload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing: Option<&'a str>,
+}
+
+/// Prints one dead letter per line. The JSON document is the same as without records, apart from the line breaks.
+///
+/// # Errors The brokers' error; `Other` when the output cannot be written.
+pub async fn print(group: &Group, format: Format) -> Outcome {
+    let mut letters = Letters { out: BufWriter::new(io::stdout()), format, count: 0 };
+    let log = group.log();
+    for shard in 0..group.shard_count().await? {
+        let offsets = group.dead_letters(shard).await?;
+        for run in offsets.chunk_by(|one, next| one.get() + 1 == next.get()) {
+            if let (Some(first), Some(last)) = (run.first(), run.last()) {
+                letters.run(&log, shard, (*first, *last)).await?;
+            }
+        }
+    }
+    letters.end().map_err(|error| output_failed(&error))
+}
+
+struct Letters {
+    out: BufWriter<io::Stdout>,
+    format: Format,
+    count: u64,
+}
+
+impl Letters {
+    /// Prints the consecutive dead letters from `first` to `last`, inclusive.
+    async fn run(&mut self, log: &Log, shard: u32, (first, last): (Offset, Offset)) -> Outcome {
+        let end = Offset(last.get() + 1);
+        let mut next = first;
+        while next < end {
+            let limits = PageLimits { end: Some(end), ..PageLimits::default() };
+            let (records, read_to, missing) = match log.read_records(shard, next, limits).await {
+                Ok(page) => (page.records, page.next, REMOVED.to_owned()),
+                Err(ReadError::Cursor { reason: CursorReason::TooOld, available, .. }) => {
+                    (Vec::new(), Offset(available), REMOVED.to_owned())
+                }
+                // A damaged record becomes a dead letter, and the records after it are still readable.
+                Err(ReadError::Request(RequestError::Refused(refusal)))
+                    if refusal.code == Some(ErrorCode::Storage) =>
+                {
+                    (Vec::new(), next, refusal.message)
+                }
+                Err(error) => return Err(Failure::from(error).while_doing(&format!("{shard}/{next}"))),
+            };
+            let read_to = read_to.clamp(Offset(next.get() + 1), end);
+            let mut records = records.into_iter().peekable();
+            for offset in next.get()..read_to.get() {
+                let record = records.next_if(|(stored, _)| stored.offset.get() == offset);
+                let record = record.as_ref().map(|(_, record)| record).ok_or(missing.as_str());
+                self.write(shard, offset, record).map_err(|error| output_failed(&error))?;
+            }
+            next = read_to;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, shard: u32, offset: u64, record: Result<&Record, &str>) -> io::Result<()> {
+        self.count += 1;
+        match (self.format, record) {
+            (Format::Table, Ok(record)) => {
+                write!(self.out, "{shard}/{offset}\t")?;
+                self.out.write_all(record.value.as_deref().unwrap_or_default())?;
+                self.out.write_all(b"\n")
+            }
+            (Format::Table, Err(missing)) => {
+                // Flush first, to keep the order when both streams go to one terminal.
+                self.out.flush()?;
+                remark(&format!("{shard}/{offset}: {missing}"));
+                Ok(())
+            }
+            (Format::Json, record) => {
+                self.out.write_all(if self.count == 1 { b"[" } else { b",\n" })?;
+                let document =
+                    Document { shard, offset, record: record.ok().map(Fields), missing: record.err() };
+                Ok(serde_json::to_writer(&mut self.out, &document)?)
+            }
+        }
+    }
+
+    fn end(mut self) -> io::Result<()> {
+        if self.format == Format::Json {
+            self.out.write_all(if self.count == 0 { b"[]\n" } else { b"]\n" })?;
+        }
+        self.out.flush()
+    }
+}

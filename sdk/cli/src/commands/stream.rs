@@ -1,0 +1,648 @@
+//! `felix stream`: the streams of the namespace in use.
+
+mod abandon;
+pub(super) mod backup;
+mod compaction;
+mod grow;
+mod relocate;
+pub(super) mod restore;
+mod retention;
+mod stats;
+mod trim;
+pub(super) mod verify;
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand, ValueEnum};
+use felix_sdk_client::Log;
+use felix_sdk_tools::api::{Answer, encode};
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::output::show_bytes;
+use felix_sdk_tools::runtime::on_runtime;
+use felix_sdk_tools::served::wait_until_served;
+use felix_wire::control::{
+    Cleanup, CleanupPolicy, ClusterLoad, Consistency, DEFAULT_STORE, Delivery, KeyRouting, ResourceKind,
+    Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView, Tier,
+};
+use felix_wire::input::{self, TimeUnit};
+use serde_json::{Value, json};
+
+use self::compaction::CompactionArgs;
+use super::loss::{self, confirm_loss};
+use super::redundancy::Requested;
+use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark, show_created};
+use crate::argument;
+use crate::named::{Named, absent, absent_in};
+
+/// The most streams that a listing gets sizes for.
+const LISTED_MAX: u32 = 100_000;
+/// What `stream create` prints for people; `stream info` has the rest.
+const CREATED_FIELDS: [&str; 9] = [
+    "stream",
+    "shards",
+    "durable",
+    "copies",
+    "consistency",
+    "cleanup",
+    "effective_retention",
+    "region",
+    "tier",
+];
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Verb {
+    /// List streams
+    ///
+    /// SPACE: the files of one replica, as under ON DISK in `stream stats`, or the memory of an in-memory stream.
+    Ls(#[command(flatten)] OutputArgs),
+    /// Show one stream
+    #[command(visible_alias = "show")]
+    Info {
+        /// Stream name
+        stream: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Show each shard's offsets, record count and size
+    ///
+    /// START: the oldest available offset. TAIL: one past the last record. SIZE: stored bytes, including headers. ON DISK:
+    /// the leader's files, including preallocated space. A tiered stream also has REMOTE, the bytes in its store, and
+    /// UPLOAD LAG, the local bytes that the store lacks.
+    Stats(stats::StatsArgs),
+    /// Create a stream
+    Create(CreateArgs),
+    /// Change a stream
+    ///
+    /// A lower retention limit shows what it will remove. On a terminal it asks first; in a script it only warns.
+    Set(SetArgs),
+    /// Remove a stream's oldest records
+    Trim(trim::TrimArgs),
+    /// Remove all records but keep the stream, its offsets and its groups
+    Purge(trim::PurgeArgs),
+    /// Copy a stream and its group positions to an object store; or verify, repair or delete such a backup
+    ///
+    /// The stream stays in use. Running the command again resumes it, and adds only the newer records. Each shard is
+    /// consistent by itself.
+    Backup(backup::BackupArgs),
+    /// List a stream's backups and offloaded histories, even if the stream no longer exists
+    Backups(backup::ListArgs),
+    /// Create a stream from a backup, with its offsets, record times and group positions
+    ///
+    /// It never overwrites a stream. The brokers continue if the command is interrupted; run it again to set the group
+    /// positions.
+    Restore(restore::RestoreArgs),
+    /// Give up a stream's offloaded history and keep its local records
+    ///
+    /// Use it when the history is lost, or another cluster has written to it. The stream then starts at its oldest local
+    /// record, and offloads to a new directory. Nothing in the old directory is deleted.
+    AbandonHistory(abandon::AbandonArgs),
+    /// Move a stream's offloaded history to another store, while the stream is in use
+    ///
+    /// A broker copies and checks every object, and the stream then switches. Nothing in the old store is deleted.
+    MoveHistory(relocate::MoveArgs),
+    /// Delete a stream and its records, including those in its tier. Backups stay
+    Rm {
+        /// Stream name
+        stream: String,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct CreateArgs {
+    /// Stream name
+    stream: String,
+    /// Number of shards. `stream set --shards` can raise it later
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    shards: u32,
+    /// Keep records on disk
+    #[arg(long)]
+    durable: bool,
+    /// Keep the stream on brokers of this region, or of regions bridged from it
+    #[arg(long)]
+    region: Option<String>,
+    /// How keys map to shards [default: jump-hash]
+    #[arg(long, value_enum)]
+    routing: Option<RoutingArg>,
+    /// Return at once instead of waiting up to 5 seconds for brokers to serve the stream
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    mutable: MutableArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct SetArgs {
+    /// Stream name
+    stream: String,
+    /// Add shards up to this count, keeping each key's records in order. This cannot be undone
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    shards: Option<u32>,
+    /// Add shards although the stream has commits or is compacted. A key that moves leaves its state in the old shard
+    #[arg(long, requires = "shards")]
+    accept_state_loss: bool,
+    /// Return at once instead of waiting for the new shards to accept records
+    #[arg(long, requires = "shards")]
+    no_wait: bool,
+    /// Stop compacting the stream. It then keeps every record, unless you give a retention limit
+    #[arg(long, conflicts_with = "compact")]
+    no_compact: bool,
+    /// Skip the confirmation prompt of a lower retention limit, or of --compact
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    mutable: MutableArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// What can be changed later.
+#[derive(Clone, Debug, Args)]
+struct MutableArgs {
+    /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's. With a
+    /// tier, it limits only the local records
+    #[arg(long, visible_alias = "retention-seconds", value_name = "TIME", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
+    retention_age: Option<Limit>,
+    /// Delete the oldest records when a shard exceeds this size, such as 10GB. Also takes `none` and `default`.
+    /// With a tier, it limits only the local records
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
+    retention_bytes: Option<Limit>,
+    /// Keep the history in this object store; see `felix store ls`. Once in use, it changes only with `move-history`
+    #[arg(long, value_name = "STORE")]
+    tier: Option<String>,
+    /// Delete records older than this from the tier too. `none` or 0 lifts the limit [default: none]
+    #[arg(long, value_name = "TIME", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
+    tier_retention_age: Option<Limit>,
+    /// Limit each shard's whole history to this size. `none` or 0 lifts the limit [default: none]
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
+    tier_retention_bytes: Option<Limit>,
+    /// Replicas of each shard, including the leader. A new stream gets 3 if it is durable and the cluster has three
+    /// brokers, else 1
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Which replicas must store a record before it is acknowledged. A new replicated stream gets `quorum` if the
+    /// cluster has three brokers
+    #[arg(long, value_enum)]
+    consistency: Option<ConsistencyArg>,
+    /// How long deduplication ids are remembered, such as 1h [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
+    dedup_window: Option<u32>,
+    /// Delivery guarantee (recorded, not enforced)
+    #[arg(long, value_enum)]
+    delivery: Option<DeliveryArg>,
+    #[command(flatten)]
+    compaction: CompactionArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    /// As the control plane stores it: `None` selects the broker's default.
+    amount: Option<u64>,
+    /// It was typed as a positive number without a unit.
+    is_bare: bool,
+}
+
+impl Limit {
+    fn parse(text: &str, amount: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
+        if text.trim().eq_ignore_ascii_case("default") {
+            return Ok(Limit { amount: None, is_bare: false });
+        }
+        let amount = if input::is_unlimited(text) { 0 } else { amount(text)? };
+        let is_bare = amount > 0 && !text.contains(char::is_alphabetic);
+        Ok(Limit { amount: Some(if amount == 0 { Retention::UNLIMITED } else { amount }), is_bare })
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum ConsistencyArg {
+    Leader,
+    Quorum,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum DeliveryArg {
+    #[value(aliases = ["at_most_once", "AtMostOnce"])]
+    AtMostOnce,
+    #[value(aliases = ["at_least_once", "AtLeastOnce"])]
+    AtLeastOnce,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RoutingArg {
+    Modulo,
+    #[value(aliases = ["jump_hash", "JumpHash"])]
+    JumpHash,
+}
+
+impl From<ConsistencyArg> for Consistency {
+    fn from(arg: ConsistencyArg) -> Consistency {
+        match arg {
+            ConsistencyArg::Leader => Consistency::Leader,
+            ConsistencyArg::Quorum => Consistency::Quorum,
+        }
+    }
+}
+
+impl From<DeliveryArg> for Delivery {
+    fn from(arg: DeliveryArg) -> Delivery {
+        match arg {
+            DeliveryArg::AtMostOnce => Delivery::AtMostOnce,
+            DeliveryArg::AtLeastOnce => Delivery::AtLeastOnce,
+        }
+    }
+}
+
+impl From<RoutingArg> for KeyRouting {
+    fn from(arg: RoutingArg) -> KeyRouting {
+        match arg {
+            RoutingArg::Modulo => KeyRouting::Modulo,
+            RoutingArg::JumpHash => KeyRouting::JumpHash,
+        }
+    }
+}
+
+impl MutableArgs {
+    /// The requested retention, with unset limits taken from `held`.
+    fn retention(&self, held: Retention) -> Retention {
+        Retention {
+            max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
+            max_size_bytes: self.retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
+        }
+    }
+
+    /// The requested tier, with unset fields taken from `held`. `None` without any tier flag.
+    fn tier(&self, held: Option<&Tier>) -> Option<Tier> {
+        if self.tier.is_none() && self.tier_retention_age.is_none() && self.tier_retention_bytes.is_none() {
+            return None;
+        }
+        let store = self.tier.as_ref().or(held.map(|tier| &tier.store)).map_or(DEFAULT_STORE, String::as_str);
+        let held = held.map(|tier| tier.retention).unwrap_or_default();
+        let retention = Retention {
+            max_age_seconds: self.tier_retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
+            max_size_bytes: self.tier_retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
+        };
+        Some(Tier {
+            store: store.to_owned(),
+            retention: retention.effective(Retention::default()),
+            ..Tier::default()
+        })
+    }
+
+    /// Scripts rely on bare numbers, but `7` is often meant as days.
+    fn warn_of_bare_ages(&self) {
+        let names_unit =
+            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--retention-seconds"));
+        let ages = self.retention_age.filter(|_| !names_unit).into_iter().chain(self.tier_retention_age);
+        for seconds in ages.filter(|age| age.is_bare).filter_map(|age| age.amount) {
+            remark(&format!(
+                "warning: `{seconds}` has no unit, so it means {seconds}s; for days, write {seconds}d"
+            ));
+        }
+    }
+
+    fn cleanup(&self, held: Cleanup, stops: bool) -> Outcome<Cleanup> {
+        self.compaction.cleanup(held, self.names_retention(), stops)
+    }
+
+    fn names_retention(&self) -> bool {
+        self.retention_age.is_some() || self.retention_bytes.is_some()
+    }
+
+    /// # Errors `Usage` for flags that an in-memory stream cannot honor.
+    fn check_retention(&self, durable: bool) -> Outcome {
+        if !durable && self.tier(None).is_some() {
+            return Err(Failure::usage("a tier applies only to streams created with --durable"));
+        }
+        if durable || !self.names_retention() {
+            return Ok(());
+        }
+        Err(Failure::usage("retention limits apply only to streams created with --durable"))
+    }
+}
+
+impl Verb {
+    pub fn output(&self) -> OutputArgs {
+        match self {
+            Verb::Ls(output) | Verb::Info { output, .. } => *output,
+            Verb::Create(args) => args.output,
+            Verb::Set(args) => args.output,
+            Verb::Stats(args) => args.output,
+            Verb::Trim(args) => args.target.output,
+            Verb::Purge(args) => args.output,
+            Verb::Backup(args) => args.target.output,
+            Verb::Backups(args) => args.output,
+            Verb::Restore(args) => args.output,
+            Verb::AbandonHistory(args) => args.output,
+            Verb::MoveHistory(args) => args.output,
+            Verb::Rm { .. } => OutputArgs::default(),
+        }
+    }
+
+    /// # Errors
+    /// The error of the control plane or the brokers.
+    pub fn run(self, context: &Context) -> Outcome {
+        let api = match self {
+            Verb::Stats(args) => return args.run(context),
+            Verb::Trim(args) => return args.run(context),
+            Verb::Purge(args) => return args.run(context),
+            Verb::Backup(ref args) => args.check().and_then(|()| Api::of(&context.settings))?,
+            _ => Api::of(&context.settings)?,
+        };
+        let tenant = context.settings.tenant()?;
+        let namespace = context.settings.namespace();
+        let all = ["v1", "tenants", tenant, "namespaces", namespace, "streams"];
+        let no_namespace = |failure: Failure| failure.if_not_found(absent("namespace", namespace));
+        let no_stream = |name: &str| {
+            let absent = absent_in(namespace, "stream", name);
+            move |failure: Failure| failure.if_not_found(absent)
+        };
+        match self {
+            Verb::Ls(_) => list(context, &api, &api.list(&all, "").map_err(no_namespace)?),
+            Verb::Info { stream, .. } => {
+                let path = [&all[..], &[&stream]].concat();
+                context.format.one(&details(context.format, &api.get(&path).map_err(no_stream(&stream))?))
+            }
+            Verb::Create(mut args) => {
+                args.durable |= args.mutable.compaction.compact;
+                let cleanup = args.mutable.cleanup(Cleanup::default(), false)?;
+                args.mutable.check_retention(args.durable)?;
+                args.mutable.warn_of_bare_ages();
+                let requested = Requested {
+                    replication_factor: args.mutable.replication_factor,
+                    consistency: args.mutable.consistency.map(Into::into),
+                    durable: args.durable,
+                };
+                let create = |factor, consistency| {
+                    api.post::<StreamView>(&all, &args.body(factor, consistency, cleanup))
+                };
+                let path = [&all[..], &[&args.stream]].concat();
+                let response = requested.create(&api, &path, create).map_err(no_namespace)?;
+                compaction::check_applied(&response.document.stream, cleanup)?;
+                warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
+                if !args.no_wait {
+                    wait_until_served(&context.settings, &args.stream, args.shards);
+                }
+                let mut document = details(context.format, &response.document);
+                if let Some(fields) = document.as_object_mut().filter(|_| context.format == Format::Table) {
+                    fields.retain(|name, _| CREATED_FIELDS.contains(&name.as_str()));
+                }
+                show_created(context.format, &Answer { created: response.created, document })
+            }
+            Verb::Set(args) => {
+                let path = [&all[..], &[&args.stream]].concat();
+                let held = api.get(&path).map_err(no_stream(&args.stream))?;
+                args.run(context, &api, &path, &held)
+            }
+            Verb::Backup(args) => args.run(context, &api),
+            Verb::Backups(args) => args.run(context, &api),
+            Verb::Restore(args) => args.run(context, &api),
+            Verb::AbandonHistory(args) => args.run(context, &api),
+            Verb::MoveHistory(args) => args.run(context, &api),
+            Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
+            Verb::Rm { stream, yes } => {
+                let count = loss::in_stream(&context.settings, &api, &stream);
+                confirm_loss(&format!("delete the stream `{stream}` and its records ({count})"), yes)?;
+                api.delete(&[&all[..], &[&stream]].concat()).map_err(no_stream(&stream))?;
+                remark("deleted");
+                Ok(())
+            }
+        }
+    }
+}
+
+impl SetArgs {
+    fn run(&self, context: &Context, api: &Api, path: &[&str], held: &StreamView) -> Outcome {
+        self.mutable.check_retention(held.stream.durable)?;
+        self.mutable.warn_of_bare_ages();
+        let patch = self.body(&held.stream)?;
+        retention::review(context, api, held, &patch, self.yes)?;
+        let mut view: StreamView = api.patch(path, &patch)?;
+        compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
+        if let Some(shards) = self.shards {
+            view = grow::follow(api, path, view, shards, self.no_wait)?;
+            grow::extend_groups(&context.settings, &held.stream, &view.stream);
+        }
+        context.format.one(&details(context.format, &view))
+    }
+}
+
+/// Runs requests against the brokers of a stream.
+fn with_log<T>(
+    context: &Context,
+    stream: &str,
+    requests: impl AsyncFnOnce(&Log) -> Outcome<T>,
+) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let log = client.log(stream)?;
+        let outcome = Named::stream(stream, &context.settings).run_request(&client, requests(&log)).await;
+        client.close().await;
+        outcome
+    })
+}
+
+/// What the brokers last reported about the namespace. An older control plane has no such report.
+fn load(context: &Context, api: &Api) -> Outcome<ClusterLoad> {
+    let [tenant, namespace] = [context.settings.tenant()?, context.settings.namespace()].map(encode);
+    api.query(&["v1", "cluster", "load"], &format!("top={LISTED_MAX}&tenant={tenant}&namespace={namespace}"))
+}
+
+fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
+    let format = context.format;
+    let loads = (format == Format::Table).then(|| load(context, api).ok()).flatten().map(|own| own.streams);
+    let loads = loads.into_iter().flatten().filter(|own| own.kind == ResourceKind::Stream);
+    let sizes = BTreeMap::from_iter(loads.filter_map(|own| Some((own.stream, own.size_bytes?))));
+    let mut headers = vec!["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
+    if streams.iter().any(|view| view.stream.tier.is_some()) {
+        headers.extend(["TIER", "TIER RETENTION"]);
+    }
+    // Last, so that the other columns keep their places.
+    headers.push("SPACE");
+    format.rows(streams, &headers, |view| {
+        let stream = &view.stream;
+        let mut cells = vec![
+            stream.stream.clone(),
+            match stream.growing() {
+                Some(growth) => format!("{}->{}", growth.from, stream.shards),
+                None => stream.shards.to_string(),
+            },
+            copies(view.copies, stream.replication_factor),
+            format!("{:?}", stream.consistency),
+            format!("{:?}", stream.delivery),
+            stream.durable.to_string(),
+            match stream.cleanup.policy {
+                CleanupPolicy::Delete => shown(stream.retention, view.effective_retention),
+                CleanupPolicy::Compact => "compact".to_owned(),
+                CleanupPolicy::CompactDelete => {
+                    format!("compact,{}", shown(stream.retention, view.effective_retention))
+                }
+            },
+        ];
+        if let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped) {
+            let state = match &tier.moving {
+                Some(to) => format!("(moving to {})", to.store),
+                None if stream.is_restoring() => "(restoring)".to_owned(),
+                None => String::new(),
+            };
+            cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
+        }
+        cells.resize(headers.len() - 1, "-".to_owned());
+        cells.push(sizes.get(&stream.stream).map_or_else(|| "-".to_owned(), |size| show_bytes(*size)));
+        cells
+    })
+}
+
+fn tier_retention(tier: &Tier) -> String {
+    shown(tier.retention, Some(tier.retention.effective(Retention::default())))
+}
+
+/// Actual replicas, followed by the requested number where it differs.
+pub(super) fn copies(actual: Option<u32>, requested: u32) -> String {
+    let actual = actual.unwrap_or(1);
+    if actual == requested { actual.to_string() } else { format!("{actual}/{requested}") }
+}
+
+/// Newer control planes return their own warnings.
+pub(super) fn warn_if_unsupported(copies: Option<u32>, requested: u32) {
+    if copies.is_none() && requested > 1 {
+        remark("warning: this control plane does not support replication; each shard has one replica");
+    }
+}
+
+/// The enforced limits, marking those that come from the broker. A dash if there are none that we know of.
+fn shown(own: Retention, effective: Option<Retention>) -> String {
+    let limits = effective.unwrap_or(own.effective(Retention::default()));
+    let mark = |own: Option<u64>| if own.is_none() { "(default)" } else { "" };
+    let age = limits.max_age_seconds.map(|age| input::show_seconds(age) + mark(own.max_age_seconds));
+    let size = limits.max_size_bytes.map(|size| input::show_size(size) + mark(own.max_size_bytes));
+    match (age, size) {
+        (Some(age), Some(size)) => format!("{age},{size}"),
+        (Some(limit), None) | (None, Some(limit)) => limit,
+        (None, None) if effective.is_some() => "unlimited".to_owned(),
+        (None, None) => "-".to_owned(),
+    }
+}
+
+/// The stream as returned for JSON output; with its limits in words for a table.
+fn details(format: Format, view: &StreamView) -> Value {
+    let mut document = json!(view);
+    if format == Format::Table {
+        document["copies"] = copies(view.copies, view.stream.replication_factor).into();
+        document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
+        if view.stream.cleanup != Cleanup::default() {
+            document["cleanup"] = compaction::describe(view.stream.cleanup).into();
+        }
+        if !view.stream.growth.is_empty() {
+            document["growth"] = grow::describe(&view.stream).into();
+        }
+        if let Some(tier) = &view.stream.tier {
+            document["tier"]["retention"] = tier_retention(tier).into();
+        }
+        for name in ["max_age_seconds", "max_size_bytes"] {
+            if document["retention"][name] == Retention::UNLIMITED {
+                document["retention"][name] = "unlimited".into();
+            }
+        }
+    }
+    document
+}
+
+impl CreateArgs {
+    fn body(&self, replication_factor: u32, consistency: Consistency, cleanup: Cleanup) -> StreamCreate {
+        StreamCreate {
+            stream: self.stream.clone(),
+            kind: StreamKind::Stream,
+            shards: self.shards,
+            replication_factor,
+            retention: self.mutable.retention(compaction::kept_limits(None, cleanup)),
+            cleanup,
+            kafka_configs: BTreeMap::new(),
+            consistency,
+            delivery: self.mutable.delivery.map_or(Delivery::AtLeastOnce, Into::into),
+            durable: self.durable,
+            region: self.region.clone(),
+            routing: self.routing.map(Into::into),
+            tier: self.mutable.tier(None),
+            growth: Vec::new(),
+            dedup_window_seconds: self.mutable.dedup_window,
+        }
+    }
+}
+
+impl SetArgs {
+    fn body(&self, held: &Stream) -> Outcome<StreamPatch> {
+        let tier = self.mutable.tier(held.tier.as_ref());
+        if tier.is_some() && self.mutable.tier.is_none() && held.stores().next().is_none() {
+            return Err(Failure::usage("the stream has no tier; choose a store with --tier"));
+        }
+        let mut cleanup = self.mutable.cleanup(held.cleanup, self.no_compact)?;
+        let limits = self.mutable.retention(compaction::kept_limits(Some(held), cleanup));
+        if cleanup.policy == CleanupPolicy::Compact
+            && held.cleanup.policy == CleanupPolicy::Delete
+            && limits.effective(Retention::default()) != Retention::default()
+        {
+            // The limits that the stream already has stay in force.
+            cleanup.policy = CleanupPolicy::CompactDelete;
+        }
+        let names_cleanup = cleanup != held.cleanup || self.mutable.compaction.is_given() || self.no_compact;
+        let patch = StreamPatch {
+            tier,
+            retention: (self.mutable.names_retention() || cleanup.policy != held.cleanup.policy)
+                .then_some(limits),
+            cleanup: names_cleanup.then_some(cleanup),
+            kafka_configs: None,
+            consistency: self.mutable.consistency.map(Into::into),
+            delivery: self.mutable.delivery.map(Into::into),
+            durable: None,
+            shards: self.shards,
+            accept_state_loss: self.accept_state_loss,
+            replication_factor: self.mutable.replication_factor,
+            dedup_window_seconds: self.mutable.dedup_window,
+        };
+        if patch == StreamPatch::default() {
+            return Err(Failure::usage("nothing to set: give at least one setting"));
+        }
+        Ok(patch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_is_for_streams_on_disk() {
+        let none = MutableArgs {
+            compaction: CompactionArgs::default(),
+            dedup_window: None,
+            retention_age: None,
+            retention_bytes: None,
+            tier: None,
+            tier_retention_age: None,
+            tier_retention_bytes: None,
+            replication_factor: None,
+            consistency: None,
+            delivery: None,
+        };
+        let bytes =
+            MutableArgs { retention_bytes: Some(Limit { amount: Some(1), is_bare: true }), ..none.clone() };
+        assert_eq!(bytes.check_retention(false).unwrap_err().kind.status(), 2);
+        assert!(bytes.check_retention(true).is_ok() && none.check_retention(false).is_ok());
+    }
+
+    #[test]
+    fn retention_is_shown_as_it_is_typed() {
+        let retention = |max_age_seconds, max_size_bytes| Retention { max_age_seconds, max_size_bytes };
+        assert_eq!(shown(retention(None, None), None), "-");
+        assert_eq!(shown(retention(Some(604_800), None), None), "7d");
+        assert_eq!(shown(retention(Some(90), Some(10 << 30)), None), "90s,10GiB");
+    }
+}

@@ -1,0 +1,161 @@
+//! Says what a lower retention limit will remove, and asks first on a terminal.
+
+use std::io::{IsTerminal, stderr, stdin};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use felix_sdk_client::Log;
+use felix_sdk_tools::api::Api;
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::failure::{Failure, Outcome};
+use felix_sdk_tools::output::show_bytes;
+use felix_sdk_tools::runtime::{each_shard, on_runtime};
+use felix_wire::control::{Retention, StreamPatch, StreamView};
+use felix_wire::input::show_seconds;
+
+use super::stats::COUNTED_BYTES_MAX;
+use crate::commands::Context;
+use crate::commands::loss::{self, confirm_loss};
+
+/// The change does not need brokers, so it does not wait long for their figures.
+const MEASURE_WAIT: Duration = Duration::from_secs(2);
+
+/// What lies beyond the new limits.
+#[derive(Clone, Copy, Default)]
+struct Excess {
+    records: u64,
+    bytes: u64,
+    /// An estimate of the records in `bytes`.
+    records_by_size: u64,
+}
+
+/// Warns if `patch` turns compaction on, or lowers a limit that deletes records. On a terminal it also asks, unless `yes`.
+pub fn review(context: &Context, api: &Api, held: &StreamView, patch: &StreamPatch, yes: bool) -> Outcome {
+    let (name, lower) = (held.stream.stream.as_str(), lowered(held, patch));
+    if patch.cleanup.is_some_and(|new| new.policy.compacts()) && !held.stream.cleanup.policy.compacts() {
+        let summary = "permanently remove every record that a later one with the same key supersedes";
+        let total = loss::in_stream(&context.settings, api, name);
+        let count = format!("only compaction can count those; in the whole stream, {total}");
+        warn(&format!("{summary} from `{name}`, even if it is delayed or unread ({count})"), yes)?;
+    }
+    if lower == Retention::default() {
+        return Ok(());
+    }
+    let excess = on_runtime(async {
+        let measured = tokio::time::timeout(MEASURE_WAIT, async {
+            let client = connect(&context.settings).await?;
+            let excess = measure(&client.log(name)?, held.stream.shards, lower).await;
+            client.close().await;
+            excess
+        });
+        Ok(measured.await.ok().and_then(Result::ok))
+    })?;
+    warn(&summary(name, lower, excess), yes)
+}
+
+fn warn(summary: &str, yes: bool) -> Outcome {
+    confirm_loss(summary, yes || !stdin().is_terminal() || !stderr().is_terminal())
+}
+
+/// The limits that fall. With a tier, local limits only move records to the store.
+fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
+    let defaults = held.default_retention.unwrap_or_default();
+    let (old, new) = match (held.stream.tier.as_ref().filter(|tier| !tier.stopped), &patch.tier) {
+        (None, None) => {
+            let new = patch.retention.unwrap_or(held.stream.retention);
+            let new = patch.cleanup.unwrap_or(held.stream.cleanup).active(new);
+            (held.stream.active_retention().effective(defaults), new.effective(defaults))
+        }
+        (Some(_), None) => return Retention::default(),
+        (old, Some(new)) => {
+            let old = old.map_or(held.stream.retention.effective(defaults), |tier| tier.retention);
+            (old.effective(Retention::default()), new.retention)
+        }
+    };
+    let falls = |old: Option<u64>, new: Option<u64>| new.filter(|new| old.is_none_or(|old| *new < old));
+    Retention {
+        max_age_seconds: falls(old.max_age_seconds, new.max_age_seconds),
+        max_size_bytes: falls(old.max_size_bytes, new.max_size_bytes),
+    }
+}
+
+async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
+    let all = each_shard(0..shards, async |shard| {
+        let stats = log.stats(shard).await?;
+        let size = loss::stream_bytes(&stats);
+        let limit = limits.max_size_bytes.unwrap_or(u64::MAX);
+        let mut excess = Excess {
+            records: 0,
+            bytes: size.saturating_sub(limit),
+            records_by_size: loss::records_beyond(&stats, limit),
+        };
+        let age = limits.max_age_seconds.map(Duration::from_secs);
+        if let Some(since) =
+            age.and_then(|age| SystemTime::now().checked_sub(age)).filter(|at| *at > UNIX_EPOCH)
+        {
+            let old = stats.start..log.offset_since(shard, since).await?.max(stats.start);
+            excess.records = match size <= COUNTED_BYTES_MAX {
+                true => log.count(shard, old).await?,
+                false => (old.end.get() - old.start.get()).min(stats.records),
+            };
+        }
+        Ok::<_, Failure>(excess)
+    });
+    all.await.into_iter().try_fold(Excess::default(), |sum, own| {
+        own.map(|own| Excess {
+            records: sum.records + own.records,
+            bytes: sum.bytes + own.bytes,
+            records_by_size: sum.records_by_size + own.records_by_size,
+        })
+    })
+}
+
+fn summary(stream: &str, limits: Retention, excess: Option<Excess>) -> String {
+    let now = |show: fn(Excess) -> String| {
+        excess.map_or_else(
+            || "no broker reported how much that is".to_owned(),
+            |own| format!("up to {} now", show(own)),
+        )
+    };
+    let age = limits.max_age_seconds.map(|age| {
+        format!("older than {} ({})", show_seconds(age), now(|own| format!("{} record(s)", own.records)))
+    });
+    let size = limits.max_size_bytes.map(|size| {
+        let records =
+            excess.map(|excess| format!(", about {} record(s)", excess.records_by_size)).unwrap_or_default();
+        format!("beyond a shard size of {} ({}{records})", show_bytes(size), now(|own| show_bytes(own.bytes)))
+    });
+    let rules: Vec<String> = age.into_iter().chain(size).collect();
+    format!("permanently remove the records of `{stream}` that are {}", rules.join(" or "))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_a_limit_that_deletes_more_counts_as_lower() {
+        let lowered_age = |mut held: Value, patch: Value| {
+            let base = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "kind": "Stream", "shards": 1,
+                "consistency": "Leader", "delivery": "AtLeastOnce", "durable": true});
+            held.as_object_mut().unwrap().extend(base.as_object().unwrap().clone());
+            lowered(&serde_json::from_value(held).unwrap(), &serde_json::from_value(patch).unwrap())
+                .max_age_seconds
+        };
+        let age = |seconds: u64| json!({"max_age_seconds": seconds});
+        let tier = |seconds| json!({"store": "x", "retention": age(seconds)});
+        assert_eq!(lowered_age(json!({"retention": {}}), json!({"retention": age(7)})), Some(7));
+        assert_eq!(lowered_age(json!({"retention": age(7)}), json!({"retention": age(8)})), None);
+        assert_eq!(
+            lowered_age(json!({"retention": age(7)}), json!({"retention": age(Retention::UNLIMITED)})),
+            None
+        );
+        let with_default = json!({"retention": age(60), "default_retention": age(9)});
+        assert_eq!(lowered_age(with_default, json!({"retention": {}})), Some(9));
+        let tiered = json!({"retention": age(60), "tier": tier(600)});
+        assert_eq!(lowered_age(tiered.clone(), json!({"retention": age(7)})), None);
+        assert_eq!(lowered_age(tiered, json!({"tier": tier(70)})), Some(70));
+        assert_eq!(lowered_age(json!({"retention": age(60)}), json!({"tier": tier(600)})), None);
+    }
+}

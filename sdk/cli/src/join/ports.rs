@@ -1,0 +1,138 @@
+//! Checks that a new machine's ports are free, and that it and the cluster reach each other's peer ports.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::time::Duration;
+
+use felix_sdk_tools::failure::{Failure, Kind, Outcome};
+use felix_wire::control::{MachineCheck, MachineRequest};
+
+use crate::machine::Machine;
+
+const DATAGRAM_WAIT: Duration = Duration::from_secs(1);
+const CONNECT_WAIT: Duration = Duration::from_secs(3);
+const PROBES: u32 = 3;
+/// A QUIC server ignores smaller packets of an unknown version.
+const PROBE_BYTES: usize = 1_200;
+
+/// The machine's ports, held during the control plane's check. It is not yet known which servers will run.
+pub struct Listeners {
+    instance: Outcome<Vec<TcpListener>>,
+    broker: Outcome<UdpSocket>,
+}
+
+impl Listeners {
+    pub fn open(machine: &Machine<'_>) -> Listeners {
+        let (args, host) = (machine.args, &machine.host);
+        let tcp = |flag: &str, addr: SocketAddr| {
+            TcpListener::bind(addr).map_err(|error| taken(flag, "TCP", addr, &error))
+        };
+        let udp = |addr: SocketAddr| {
+            UdpSocket::bind(addr).map_err(|error| taken("--broker-port", "UDP", addr, &error))
+        };
+        let local = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+        let instance = [host.bind(args.port), host.bind(args.port + 1), local(args.port + 2)];
+        let broker = || {
+            udp(host.bind(args.broker_port))?;
+            tcp("--broker-port", local(args.broker_port + 2))?;
+            args.kafka.then(|| tcp("--kafka-port", host.bind(args.kafka_port))).transpose()?;
+            udp(host.bind(args.broker_port + 1))
+        };
+        Listeners {
+            instance: instance.into_iter().map(|addr| tcp("--port", addr)).collect(),
+            broker: broker(),
+        }
+    }
+
+    pub fn verify(self, check: &MachineCheck, request: &MachineRequest) -> Outcome {
+        let blocked = |message: String| Err(Failure::new(Kind::Unreachable, message));
+        if check.runs_instance {
+            let peers = &self.instance?[1];
+            let has_arrived = peers.set_nonblocking(true).is_ok() && peers.accept().is_ok();
+            let elsewhere = (!has_arrived).then(|| "another machine has that address".to_owned());
+            if let Some(why) = check.instance_unreachable.clone().or(elsewhere) {
+                let address = request.instance.peer_url.trim_start_matches("https://");
+                return blocked(format!(
+                    "the control plane cannot reach this machine at {address} ({why}); admit that TCP port in the firewall, \
+                     or correct --host"
+                ));
+            }
+        }
+        if !check.runs_broker {
+            return Ok(());
+        }
+        if !receives(&self.broker?, |datagram| datagram == String::from(request.attempt).as_bytes()) {
+            let address = request.broker_peer_addr;
+            return blocked(format!(
+                "the cluster cannot reach this machine at {address}; admit that UDP port in the firewall"
+            ));
+        }
+        // One is enough: a machine that replaces another may find that one still listed.
+        let mut peers = check.broker_peers.iter();
+        match peers.clone().next().filter(|_| !peers.any(|(_, address)| responds(address))) {
+            Some((name, address)) => {
+                blocked(format!("cannot reach {name} at {address}; admit that UDP port in its firewall"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks that `--host` leads to this machine, where the first broker will look for the control plane.
+pub fn check_own_host(machine: &Machine<'_>) -> Outcome {
+    let (bind, address) =
+        (machine.host.bind(machine.args.port + 1), machine.host.address(machine.args.port + 1));
+    let listener = TcpListener::bind(bind).map_err(|error| taken("--port", "TCP", bind, &error))?;
+    let mut targets = address.to_socket_addrs().into_iter().flatten();
+    let arrives =
+        |target| TcpStream::connect_timeout(&target, CONNECT_WAIT).is_ok() && listener.accept().is_ok();
+    match listener.set_nonblocking(true).is_ok() && targets.any(arrives) {
+        true => Ok(()),
+        false => {
+            Err(Failure::usage(format!("this machine cannot reach itself at {address}; correct --host")))
+        }
+    }
+}
+
+/// This machine's address on the route to the first of these URLs that has one.
+pub fn source_towards(urls: &[String]) -> Outcome<IpAddr> {
+    let mut problem = String::new();
+    for url in urls {
+        match connect(url.trim_start_matches("https://")).and_then(|socket| socket.local_addr()) {
+            Ok(source) => return Ok(source.ip()),
+            Err(error) => problem = format!("{url}: {error}"),
+        }
+    }
+    Err(Failure::new(Kind::Unreachable, format!("cannot reach the control plane's peer port at {problem}")))
+}
+
+/// Sends nothing.
+fn connect(address: &str) -> io::Result<UdpSocket> {
+    // Servers listen on IPv4 unless they were given an IPv6 address.
+    let target = address.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
+    let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(target).map(|()| socket)
+}
+
+/// Whether a QUIC server offers its versions in response to one that is reserved for this purpose (RFC 9000, section 6).
+fn responds(address: &str) -> bool {
+    let mut probe = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8];
+    probe.extend(rand::random::<[u8; 8]>());
+    probe.resize(PROBE_BYTES, 0);
+    connect(address)
+        .is_ok_and(|socket| (0..PROBES).any(|_| socket.send(&probe).is_ok() && receives(&socket, |_| true)))
+}
+
+fn receives(socket: &UdpSocket, is_expected: impl Fn(&[u8]) -> bool) -> bool {
+    let mut buffer = [0; PROBE_BYTES];
+    // The brokers of a cluster may still be calling an earlier machine at this address.
+    let datagrams =
+        std::iter::from_fn(|| socket.recv(&mut buffer).ok().map(|size| is_expected(&buffer[..size])));
+    socket.set_read_timeout(Some(DATAGRAM_WAIT)).is_ok() && datagrams.take(1_000).any(|expected| expected)
+}
+
+fn taken(flag: &str, protocol: &str, address: SocketAddr, error: &io::Error) -> Failure {
+    Failure::other(format!(
+        "cannot use {protocol} port {address}: {error}; free it, or choose another with {flag}"
+    ))
+}

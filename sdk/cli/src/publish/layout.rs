@@ -1,0 +1,127 @@
+//! The flags of `felix pub` that describe its input: where records end and where their keys are.
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use felix_sdk_tools::failure::{Failure, Outcome};
+
+use super::framing::Framing;
+use super::key::KeySource;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum FramingArg {
+    /// One record per line, without the newline
+    #[value(alias = "lines")]
+    Line,
+    /// One record per file
+    Whole,
+    /// Each record follows its length, a 4-byte big-endian integer
+    Length,
+    /// One record per CSV row; quoted fields may contain separators and newlines
+    Csv,
+    /// Like csv, separated by tabs
+    Tsv,
+    /// One JSON value per line, checked before it is published
+    #[value(alias = "ndjson")]
+    Jsonl,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct LayoutArgs {
+    /// How to split the input into records. A column name implies csv, and --key-field jsonl [default: line]
+    #[arg(long, value_enum, alias = "format")]
+    framing: Option<FramingArg>,
+    /// Key for every record. Keys are stored, and records with the same key stay in order
+    #[arg(long, conflicts_with_all = ["key_column", "key_field"])]
+    key: Option<String>,
+    /// Take each key from this column: a number, counted from 1, or a name in the CSV header
+    #[arg(long, value_name = "COLUMN", value_parser = column, conflicts_with = "key_field")]
+    key_column: Option<Column>,
+    /// Take each key from this JSON field, such as `id` or `user.id`
+    #[arg(long, value_name = "FIELD")]
+    key_field: Option<String>,
+    /// Column separator, one byte. Detected from the first row for csv [default: "\t"]
+    #[arg(long, value_name = "BYTE", value_parser = separator, visible_alias = "separator")]
+    key_separator: Option<u8>,
+    /// Do not publish the first row of each file. A column name implies this
+    #[arg(long)]
+    skip_header: bool,
+}
+
+#[derive(Clone, Debug)]
+pub enum Column {
+    /// Counted from 0.
+    Index(usize),
+    Name(String),
+}
+
+/// How to read each input file.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    pub syntax: Syntax,
+    /// The key of records that have none of their own.
+    pub key: Option<Bytes>,
+    pub skip_header: bool,
+}
+
+#[derive(Clone, Debug)]
+pub enum Syntax {
+    Framed { framing: Framing, key: KeySource },
+    Csv { separator: Option<u8>, column: Option<Column> },
+}
+
+impl LayoutArgs {
+    /// # Errors
+    /// `Usage` for flags that contradict each other.
+    pub fn layout(self, has_id_field: bool) -> Outcome<Layout> {
+        use FramingArg::{Csv, Jsonl, Length, Line, Tsv, Whole};
+        let named = matches!(self.key_column, Some(Column::Name(_)));
+        let format = match self.framing {
+            Some(format) => format,
+            None if named => Csv,
+            None if self.key_field.is_some() || has_id_field => Jsonl,
+            None => Line,
+        };
+        let framing = match format {
+            Whole => Framing::Whole,
+            Length => Framing::Length,
+            Line | Csv | Tsv | Jsonl => Framing::Line,
+        };
+        let usage = |message| Err(Failure::usage(message));
+        if self.key_field.is_some() && format != Jsonl {
+            return usage("--key-field needs --framing jsonl; for a table, use --key-column");
+        }
+        if self.skip_header && !matches!(format, Line | Csv | Tsv) {
+            return usage("--skip-header needs --framing line, csv or tsv");
+        }
+        let separator = self.key_separator.unwrap_or(b'\t');
+        let syntax = match (format, self.key_column) {
+            (Csv, column) => Syntax::Csv { separator: self.key_separator, column },
+            (Tsv, column) => Syntax::Csv { separator: Some(separator), column },
+            (_, None) if self.key_separator.is_some() => return usage("--key-separator needs --key-column"),
+            (Jsonl, Some(_)) => return usage("JSON has no columns; use --key-field"),
+            (_, Some(Column::Name(_))) => return usage("a column name needs --framing csv or tsv"),
+            (Jsonl, None) => Syntax::Framed { framing, key: KeySource::Json { field: self.key_field } },
+            (_, Some(Column::Index(index))) => {
+                Syntax::Framed { framing, key: KeySource::Column { index, separator } }
+            }
+            (_, None) => Syntax::Framed { framing, key: KeySource::None },
+        };
+        Ok(Layout { syntax, key: self.key.map(Bytes::from), skip_header: self.skip_header || named })
+    }
+}
+
+fn column(text: &str) -> Result<Column, &'static str> {
+    match text.trim().parse::<usize>() {
+        Ok(number) => number.checked_sub(1).map(Column::Index).ok_or("columns are counted from 1"),
+        Err(_) if text.trim().is_empty() => Err("expected a column number or name"),
+        Err(_) => Ok(Column::Name(text.trim().to_owned())),
+    }
+}
+
+fn separator(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"\\t" | b"tab" => Ok(b'\t'),
+        [byte] => Ok(*byte),
+        _ => Err("expected one byte, such as `,` or `\\t`"),
+    }
+}

@@ -1,0 +1,200 @@
+//! `felix sub`: records of a stream on standard output. Scope: per command.
+//! Invariants: only records go to standard output; it is flushed whenever no record is waiting; records known to be
+//! missing make the exit status 1; losing and regaining a broker are both reported.
+//! Not here: the subscription itself (`felix_sdk_client`), formatting records (`subscribe/render`), status messages
+//! (`subscribe/remarks`).
+
+mod remarks;
+mod render;
+
+use std::io::{self, BufWriter, Write};
+use std::time::SystemTime;
+
+use clap::Args;
+use felix_sdk_client::internal::watches_brokers;
+use felix_sdk_client::{Event, Item, Shards, Start, SubscribeError, Subscription};
+use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::failure::{Failure, Kind, Outcome, output_failed};
+use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
+use felix_sdk_tools::settings::Settings;
+use felix_sdk_tools::{interrupt, moment};
+use felix_wire::id::Offset;
+use felix_wire::input;
+
+use self::remarks::Remarks;
+pub use self::render::Rendering;
+use super::named::Named;
+
+/// Bytes collected before they are written.
+const WRITE_BYTES: usize = 256 << 10;
+
+#[derive(Clone, Debug, Args)]
+pub struct SubArgs {
+    /// Stream to read
+    stream: String,
+    /// Where to start: latest, earliest or an offset
+    #[arg(long, default_value = "latest", value_parser = start)]
+    from: Start,
+    /// Start at a time: 10m (ago), 2026-03-01 or RFC 3339 (UTC without a zone). Needs a durable stream
+    #[arg(long, value_name = "TIME", value_parser = moment::past, conflicts_with_all = ["from", "last"])]
+    since: Option<SystemTime>,
+    /// Start with this many of the newest records of each shard
+    #[arg(long, value_name = "RECORDS", value_parser = input::number, conflicts_with = "from")]
+    last: Option<u64>,
+    /// Only this shard
+    #[arg(long)]
+    shard: Option<u32>,
+    /// Stop after this many records
+    #[arg(long, value_name = "RECORDS")]
+    count: Option<u64>,
+    /// Stop after the last record that existed when the command started
+    #[arg(long)]
+    until_end: bool,
+    /// Prefix each record with shard/offset and a tab
+    #[arg(long)]
+    show_offsets: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
+    pub output: Rendering,
+}
+
+fn start(text: &str) -> Result<Start, String> {
+    match text {
+        "latest" => Ok(Start::Latest),
+        "earliest" => Ok(Start::Earliest),
+        offset => match offset.parse() {
+            Ok(offset) => Ok(Start::Offset(Offset(offset))),
+            Err(_) => Err("expected `latest`, `earliest` or an offset".to_owned()),
+        },
+    }
+}
+
+impl SubArgs {
+    /// # Errors The brokers' error; `Other` when records were missing or the output cannot be written.
+    pub async fn run(self, settings: &Settings) -> Outcome {
+        if self.show_offsets && self.output != Rendering::Text {
+            return Err(Failure::usage(
+                "--show-offsets applies only to text output; json always includes offsets",
+            ));
+        }
+        let mut interrupted = interrupt::first()?;
+        let opened = async {
+            let client = connect(settings).await?;
+            let shards = self.shard.map_or(Shards::All, Shards::One);
+            let builder = client.subscribe(self.stream.as_str()).shards(shards);
+            let builder = match (self.since, self.last) {
+                (Some(at), _) => builder.since(at),
+                (_, Some(records)) => builder.last(records),
+                _ => builder.from(self.from.clone()),
+            };
+            let opening = async { Ok(builder.open().await?) };
+            let subscription = Named::stream(&self.stream, settings).run_request(&client, opening).await?;
+            Ok::<_, Failure>((subscription, client))
+        };
+        let (mut subscription, client) = tokio::select! {
+            opened = opened => opened?,
+            () = interrupted.wait() => return Ok(()),
+        };
+        let since = self.since.map(|at| format!(", since {}", moment::show(at))).unwrap_or_default();
+        remark(&format!("reading `{}`, {} shard(s){since}", self.stream, subscription.live_shards()));
+        let mut out = Output::new(&self, watches_brokers(&client));
+        let read = tokio::select! {
+            read = out.read(&mut subscription) => read,
+            () = interrupted.wait() => Ok(()),
+        };
+        let flushed = out.writer.flush().map_err(|error| output_failed(&error));
+        drop(subscription);
+        client.close().await;
+        read.and(flushed)?;
+        if out.remarks.missing { Err(Failure::new(Kind::Other, "records were missing")) } else { Ok(()) }
+    }
+}
+
+/// Standard output, and how much is still to be printed.
+struct Output {
+    writer: BufWriter<io::Stdout>,
+    rendering: Rendering,
+    offsets: bool,
+    left: Option<u64>,
+    until_end: bool,
+    clustered: bool,
+    remarks: Remarks,
+}
+
+impl Output {
+    fn new(args: &SubArgs, clustered: bool) -> Output {
+        Output {
+            writer: BufWriter::with_capacity(WRITE_BYTES, io::stdout()),
+            rendering: args.output,
+            offsets: args.show_offsets,
+            left: args.count,
+            until_end: args.until_end,
+            clustered,
+            remarks: Remarks::default(),
+        }
+    }
+
+    /// Prints until the subscription ends or enough was written. Runs on the thread that called into the runtime, so a
+    /// slow reader of our output blocks nothing else.
+    async fn read(&mut self, subscription: &mut Subscription) -> Outcome {
+        while self.left != Some(0) && !self.has_everything(subscription)? {
+            let waiting = tokio::select! {
+                biased;
+                item = subscription.next_item() => Some(item),
+                () = std::future::ready(()) => None,
+            };
+            let item = match waiting {
+                Some(item) => item,
+                None => {
+                    self.writer.flush().map_err(|error| output_failed(&error))?;
+                    tokio::select! {
+                        item = subscription.next_item() => item,
+                        // Like a failed write, but detected without waiting for a record.
+                        () = output_closed() => return Ok(()),
+                    }
+                }
+            };
+            match item {
+                Some(Item::Event(event)) => self.write(&event, subscription)?,
+                Some(Item::Notice(notice)) => self.remarks.note(&notice),
+                // A gap is reported and counted; any other error ends the command.
+                Some(Item::Error(SubscribeError::Gap(gap))) => self.remarks.gap(&gap),
+                Some(Item::Error(error)) => return Err(error.into()),
+                None => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `until_end` is set and every shard has reached the end that it had at the start.
+    fn has_everything(&self, subscription: &Subscription) -> Outcome<bool> {
+        if !self.until_end {
+            return Ok(false);
+        }
+        let mut all = true;
+        for shard in subscription.progress() {
+            all &= shard.is_caught_up().ok_or_else(|| {
+                Failure::new(Kind::Refused, "--until-end: the broker does not report where this stream ends")
+            })?;
+        }
+        Ok(all)
+    }
+
+    fn write(&mut self, event: &Event, subscription: &Subscription) -> Outcome {
+        let ends = |offset| {
+            let shard = subscription.progress().find(|shard| shard.shard == event.shard);
+            shard.and_then(|shard| shard.live_offset).is_some_and(|live| offset >= live)
+        };
+        if self.until_end && event.offset.is_some_and(ends) {
+            return Ok(());
+        }
+        if let Some(offset) = event.offset {
+            warn_of_skipped(event.shard, offset.get(), event.skipped, self.clustered);
+        }
+        let written =
+            self.rendering.write(&mut self.writer, event, || subscription.record_of(event), self.offsets);
+        written.map_err(|error| output_failed(&error))?;
+        self.left = self.left.map(|left| left - 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! Formats a record as text, as JSON, or length-prefixed. Scope: pure functions over a writer.
+//! Invariants: `raw` loses nothing and `felix pub --framing length` reads it; JSON is one object a line.
+
+use std::io::{self, Write};
+
+use clap::ValueEnum;
+use felix_sdk_client::{Event, Record};
+use felix_sdk_tools::record::Fields;
+use serde::Serialize;
+
+/// The output format of `felix sub`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Rendering {
+    /// The payload, followed by a newline
+    #[default]
+    Text,
+    /// One JSON object per line, with shard, offset, payload or payload_base64, and any metadata
+    Json,
+    /// A 4-byte big-endian length, followed by the payload
+    Raw,
+}
+
+#[derive(Serialize)]
+struct Document<'a> {
+    shard: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    #[serde(flatten)]
+    record: Fields<'a>,
+}
+
+impl Rendering {
+    /// Writes one record; text has shard and offset in front when `offsets`. Only JSON calls `record`.
+    ///
+    /// # Errors The writer's error.
+    pub fn write(
+        self,
+        out: &mut impl Write,
+        event: &Event,
+        record: impl Fn() -> Record,
+        offsets: bool,
+    ) -> io::Result<()> {
+        let payload = &event.payload;
+        match self {
+            Rendering::Text => {
+                if offsets {
+                    match event.offset {
+                        Some(offset) => write!(out, "{}/{offset}\t", event.shard)?,
+                        None => write!(out, "{}/-\t", event.shard)?,
+                    }
+                }
+                out.write_all(payload)?;
+                out.write_all(b"\n")
+            }
+            Rendering::Json => {
+                let document = Document {
+                    shard: event.shard,
+                    offset: event.offset.map(|offset| offset.get()),
+                    record: Fields(&record()),
+                };
+                serde_json::to_writer(&mut *out, &document)?;
+                out.write_all(b"\n")
+            }
+            Rendering::Raw => {
+                let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
+                out.write_all(&length.to_be_bytes())?;
+                out.write_all(payload)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use felix_wire::id::Offset;
+
+    use super::*;
+
+    fn written(rendering: Rendering, payload: &'static [u8], offset: Option<u64>) -> Vec<u8> {
+        let event =
+            Event { shard: 3, offset: offset.map(Offset), payload: Bytes::from_static(payload), skipped: 0 };
+        let mut out = Vec::new();
+        rendering.write(&mut out, &event, || Record::new(payload), false).unwrap();
+        out
+    }
+
+    #[test]
+    fn text_has_its_place_in_front_when_that_is_wanted() {
+        let mut out = Vec::new();
+        for offset in [Some(Offset(41)), None] {
+            let event = Event { shard: 3, offset, payload: Bytes::from_static(b"a b"), skipped: 0 };
+            Rendering::Text.write(&mut out, &event, Record::null, true).unwrap();
+        }
+        assert_eq!(out, b"3/41\ta b\n3/-\ta b\n");
+    }
+
+    #[test]
+    fn each_rendering_is_what_it_says() {
+        assert_eq!(written(Rendering::Text, b"a b", None), b"a b\n");
+        assert_eq!(written(Rendering::Raw, b"ab", None), b"\0\0\0\x02ab");
+        assert_eq!(written(Rendering::Raw, b"", None), b"\0\0\0\0");
+        let json = written(Rendering::Json, b"x\"\n", Some(7));
+        assert_eq!(json, b"{\"shard\":3,\"offset\":7,\"payload\":\"x\\\"\\n\"}\n");
+        assert_eq!(written(Rendering::Json, b"\xff", None), b"{\"shard\":3,\"payload_base64\":\"/w==\"}\n");
+    }
+}

@@ -1,0 +1,742 @@
+//! Consumer groups of one stream: claiming records, settling them, and the group itself. Scope: per handle.
+//! Owns: building group requests and interpreting their responses.
+//! Invariants: a poll that may have claimed records is never resent; an ack may be, because it is idempotent;
+//! settlements and extensions identify the delivery attempt if the broker supports that.
+//! Not here: continuous polling (`deliveries`), running handlers (`worker`).
+
+mod ack;
+mod buffer;
+pub(crate) mod deliveries;
+mod holdings;
+pub(crate) mod ids;
+mod keeper;
+pub(crate) mod lease;
+pub(crate) mod listing;
+pub(crate) mod order;
+mod poller;
+mod prefetch;
+pub(crate) mod settings;
+pub(crate) mod status;
+mod unsettled;
+pub(crate) mod worker;
+
+use std::borrow::Cow;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use felix_wire::client::group::details::Backoff;
+use felix_wire::client::{
+    Entry, GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
+    StartPosition,
+};
+use felix_wire::error_code::ErrorCode;
+use felix_wire::features::Features;
+use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
+use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
+
+use crate::client::Client;
+use crate::debug::debug_fields;
+use crate::error::Error;
+use crate::group::deliveries::DeliveriesBuilder;
+use crate::group::ids::{InheritedId, Source, effect_id};
+use crate::group::status::Pinned;
+use crate::group::unsettled::Unsettled;
+use crate::group::worker::{Worker, WorkerBuilder};
+use crate::limits::GROUP_NAME_LEN_MAX;
+use crate::log::Log;
+use crate::name::StreamName;
+use crate::record::Record;
+use crate::request::{Call, Place, Repeat, RequestError};
+
+/// One delivery of one record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Claim {
+    /// The shard.
+    pub shard: u32,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The delivery attempt, counted from 1.
+    pub attempts: u32,
+    /// The shard lease under which the record was claimed, if any. Once a newer lease begins, the broker rejects
+    /// attempts to settle this claim.
+    pub lease: Option<LeaseId>,
+}
+
+/// A claimed record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    /// The handle used to ack, nack or extend this delivery.
+    pub claim: Claim,
+    /// The record's payload.
+    pub payload: Bytes,
+    /// The number of unused offsets immediately before this record. They are not lost records.
+    pub skipped: u64,
+    /// When the record was appended, if the broker reported it.
+    pub appended_at: Option<SystemTime>,
+}
+
+impl Delivery {
+    /// Acknowledges the record in the group that delivered it.
+    ///
+    /// # Errors
+    /// As [`Group::ack`].
+    pub async fn ack(&self, group: &Group) -> Result<(), RequestError> {
+        group.ack(self.claim).await
+    }
+
+    /// Reports a failed attempt to the group that delivered the record.
+    ///
+    /// # Errors
+    /// As [`Group::nack`].
+    pub async fn nack(&self, group: &Group, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
+        group.nack(self.claim, delay).await
+    }
+
+    /// An id of at most 64 bytes that is the same for every attempt at this record in this group, and differs for other records,
+    /// groups and streams. `group` is the handle that polled the record.
+    ///
+    /// Of several writes with this deduplication id, a shard keeps only the first. Use [`Delivery::id_for`] for writes.
+    pub fn id(&self, group: &Group) -> String {
+        Source::new(group, &group.claimed_stream()).job(self.claim).to_string()
+    }
+
+    /// The deduplication id of one of the job's writes; see [`Job::id_for`](crate::Job::id_for).
+    pub fn id_for(&self, group: &Group, effect: &str) -> String {
+        effect_id(self.id(group), effect)
+    }
+}
+
+/// A delivery as it was received.
+pub struct Polled {
+    pub(crate) delivery: Delivery,
+    /// Set if the record has metadata.
+    pub(crate) entry: Option<Bytes>,
+    pub(crate) source: Source,
+}
+
+impl Polled {
+    pub fn decode(self) -> (Delivery, Record) {
+        let mut record = Record::received(&self.delivery.payload, self.entry.as_ref());
+        record.inherited_id = InheritedId::new(&record, self.source.job(self.delivery.claim));
+        (self.delivery, record)
+    }
+}
+
+/// Options for one poll.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Poll {
+    /// The maximum number of records, 1 to 1,000.
+    pub max_records: u32,
+    /// The longest time that the broker waits for the first record.
+    pub wait: Duration,
+    /// First redeliver the records that this member holds on other connections. Requires a member name.
+    pub reclaim: bool,
+}
+
+impl Default for Poll {
+    fn default() -> Self {
+        Self { max_records: 32, wait: Duration::from_secs(5), reclaim: false }
+    }
+}
+
+/// Where a group starts or seeks to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SeekTo {
+    /// The oldest available record.
+    #[default]
+    Earliest,
+    /// The end of the shard, so that only new records are delivered.
+    Latest,
+    /// This offset.
+    Offset(Offset),
+}
+
+/// A group's position on one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GroupPosition {
+    /// The shard.
+    pub shard: u32,
+    /// The position.
+    pub offset: Offset,
+    /// Whether the request changed the position.
+    pub moved: bool,
+}
+
+/// A group's progress on one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GroupInfo {
+    /// The shard.
+    pub shard: u32,
+    /// Every record below this offset is settled; `None` if the group has no position yet.
+    pub committed: Option<Offset>,
+    /// The shard's next offset.
+    pub tail: Offset,
+    /// Records currently claimed.
+    pub in_flight: u64,
+    /// Records waiting for redelivery.
+    pub owed: u64,
+    /// Records on the dead letter list.
+    pub dead_letters: u64,
+}
+
+/// A handle to a consumer group. Clones share their state. The group is created by [`Group::create`], or at the
+/// oldest record by its first poll.
+///
+/// # Cancellation
+/// A cancelled write may or may not have been applied. Acks, dead-lettering, `create` and `configure` are safe to repeat.
+/// A repeated nack, release, discard or redrive fails if the first was applied, and a repeated seek or delete acts again.
+/// A claim that was not settled expires.
+#[derive(Clone)]
+pub struct Group {
+    pub(crate) place: Arc<Place>,
+    name: Arc<str>,
+    member: Option<Arc<str>>,
+    visibility: Option<Duration>,
+    backoff: Option<Backoff>,
+    /// Set in the handles of a running worker.
+    worker: Option<Arc<Worker>>,
+    unsettled: Arc<Unsettled>,
+    pinned: Arc<Mutex<Option<Pinned>>>,
+}
+
+debug_fields!(Group { place, name, member });
+
+impl Client {
+    /// Returns a handle to a consumer group without contacting the broker.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the group name is not 1 to 255 bytes without control characters, or if neither the stream
+    /// nor the client names a namespace.
+    pub fn group(&self, stream: impl Into<StreamName>, group: &str) -> Result<Group, Error> {
+        if group.is_empty() || group.len() > GROUP_NAME_LEN_MAX || group.chars().any(char::is_control) {
+            let most = GROUP_NAME_LEN_MAX;
+            return Err(Error::config(format!(
+                "a group name must be 1 to {most} bytes without control characters"
+            )));
+        }
+        let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
+        let (unsettled, pinned) = Default::default();
+        Ok(Group {
+            place,
+            name: group.into(),
+            member: None,
+            visibility: None,
+            backoff: None,
+            worker: None,
+            unsettled,
+            pinned,
+        })
+    }
+}
+
+impl Group {
+    /// Sets the member name, so that a later process with the same name can take over this one's claims.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if the name is not 1 to 128 bytes.
+    pub fn member(mut self, name: &str) -> Result<Self, RequestError> {
+        if name.is_empty() || name.len() > CONSUMER_LEN_MAX {
+            return Err(RequestError::invalid(format!(
+                "a member name must be 1 to {CONSUMER_LEN_MAX} bytes"
+            )));
+        }
+        self.member = Some(name.into());
+        Ok(self)
+    }
+
+    /// Sets how long claims last, overriding the group's default. The minimum is a millisecond, and brokers cap it
+    /// at 12 hours by default.
+    pub fn visibility(mut self, visibility: Duration) -> Self {
+        self.visibility = Some(visibility.max(Duration::from_millis(1)));
+        self
+    }
+
+    /// Delays redelivery after a nack that has no delay of its own: by `first` after the first attempt, then twice as long
+    /// each time, up to `max`. Workers use it too, including for handlers that panic. It overrides the group's own
+    /// [backoff](crate::GroupSettings::backoff).
+    pub fn nack_backoff(mut self, first: Duration, max: Duration) -> Self {
+        self.backoff = Some(Backoff { first, max });
+        self
+    }
+
+    /// Returns the stream's shard count.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `not_found` if the stream does not exist.
+    pub async fn shard_count(&self) -> Result<u32, RequestError> {
+        self.place.shard_count().await
+    }
+
+    /// Claims records from one shard. Returns an empty list if none arrives within [`Poll::wait`].
+    ///
+    /// # Errors
+    /// See [`RequestError`]. If the outcome is unknown or the call is cancelled, records may stay claimed until the
+    /// visibility timeout. After the stream was [recreated](RequestError::is_stream_recreated), one poll fails and
+    /// the next reads the new stream.
+    pub async fn poll(&self, shard: u32, poll: Poll) -> Result<Vec<Delivery>, RequestError> {
+        Ok(self.poll_current(shard, poll).await?.into_iter().map(|polled| polled.delivery).collect())
+    }
+
+    /// Like [`Group::poll`], but also returns each record's key, headers and other metadata.
+    ///
+    /// # Errors
+    /// As [`Group::poll`].
+    pub async fn poll_records(
+        &self,
+        shard: u32,
+        poll: Poll,
+    ) -> Result<Vec<(Delivery, Record)>, RequestError> {
+        Ok(self.poll_current(shard, poll).await?.into_iter().map(Polled::decode).collect())
+    }
+
+    async fn poll_current(&self, shard: u32, poll: Poll) -> Result<Vec<Polled>, RequestError> {
+        if self.pinned().as_ref().is_some_and(|pinned| pinned.outdated) {
+            self.follow_recreation().await;
+        }
+        self.poll_under(None, shard, poll).await
+    }
+
+    #[doc(hidden)]
+    pub async fn poll_under(
+        &self,
+        lease: Option<LeaseId>,
+        shard: u32,
+        poll: Poll,
+    ) -> Result<Vec<Polled>, RequestError> {
+        if !(1..=GROUP_POLL_RECORDS_MAX).contains(&poll.max_records) {
+            let most = GROUP_POLL_RECORDS_MAX;
+            return Err(RequestError::invalid(format!("a poll must request 1 to {most} records")));
+        }
+        if poll.reclaim && self.member.is_none() {
+            return Err(RequestError::invalid("reclaiming needs a member name"));
+        }
+        let mut needs = Features::CONSUMER_GROUP;
+        if self.member.is_some() {
+            needs = needs.union(Features::GROUP_CONSUMER);
+        }
+        if self.visibility.is_some() {
+            needs = needs.union(Features::GROUP_CLAIM_CONTROL);
+        }
+        let mut call = match lease {
+            // The broker leased this shard, so it exists even if the cached shard count is out of date.
+            Some(_) => Call::new("group_poll", needs, shard, Repeat::Twice),
+            None => self.call("group_poll", needs, shard, Repeat::Twice).await?,
+        };
+        call.waits = Some(poll.wait);
+        self.pin(shard).await?;
+        let stream = self.claimed_stream();
+        let message = |request_id| {
+            let (tenant_id, namespace, _) = self.names();
+            Message::GroupPoll(GroupPoll {
+                tenant_id,
+                namespace,
+                stream: Cow::Borrowed(&stream),
+                shard: ShardIndex(shard),
+                group: Cow::Borrowed(&self.name),
+                max_records: poll.max_records,
+                wait_ms: millis(poll.wait),
+                request_id,
+                consumer: self.member.as_deref().map(Cow::Borrowed),
+                reclaim: poll.reclaim,
+                visibility_ms: self.visibility.map_or(0, millis),
+                lease,
+                holder: self.worker.as_ref().map(|worker| worker.holder),
+            })
+        };
+        let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {
+            if let Some(pinned) = self.pinned().as_mut() {
+                pinned.outdated |= error.is_stream_recreated();
+            }
+        })?;
+        let polled_from = Source::new(self, &stream);
+        for Polled { delivery: Delivery { claim, .. }, source, .. } in &mut records {
+            (claim.shard, claim.lease, *source) = (shard, lease, polled_from);
+            self.unsettled.claimed(*claim);
+        }
+        Ok(records)
+    }
+
+    /// Acknowledges a record. Acknowledging twice is harmless. Without a lease, a late ack settles the record even if
+    /// its claim has expired and another consumer now holds it.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `stale_claim` if the claim is no longer valid.
+    pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
+        let stream = self.claimed_stream();
+        let acked = async {
+            let call = self.call("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
+            self.place.answer(call, |id| Message::GroupAck(self.claimed(&stream, claim, id)), done).await
+        };
+        self.settled(claim, acked).await
+    }
+
+    /// Reports a failed attempt. The record is redelivered after `delay`, or else after the
+    /// [backoff](Group::nack_backoff).
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
+    pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
+        let delay = self.nack_delay(claim, delay.into());
+        self.settled(claim, self.give_back(claim, delay, false)).await
+    }
+
+    fn nack_delay(&self, claim: Claim, delay: Option<Duration>) -> Option<Duration> {
+        delay.or(self.backoff.map(|backoff| backoff.delay(claim.attempts)))
+    }
+
+    /// Returns an unprocessed record for immediate redelivery without using an attempt. Other broker implementations
+    /// may count the attempt.
+    ///
+    /// # Errors
+    /// As [`Group::nack`].
+    pub async fn release(&self, claim: Claim) -> Result<(), RequestError> {
+        self.settled(claim, self.give_back(claim, None, true)).await
+    }
+
+    /// Runs a settlement, then stops tracking the claim whatever the result.
+    async fn settled(
+        &self,
+        claim: Claim,
+        settlement: impl Future<Output = Result<(), RequestError>>,
+    ) -> Result<(), RequestError> {
+        let answer = settlement.await;
+        self.unsettled.settled(claim);
+        if answer.as_ref().is_err_and(|error| error.code() == Some(&ErrorCode::StaleClaim)) {
+            self.unsettled.note_stale();
+        }
+        answer
+    }
+
+    async fn give_back(
+        &self,
+        claim: Claim,
+        delay: Option<Duration>,
+        unread: bool,
+    ) -> Result<(), RequestError> {
+        let delay = delay.filter(|delay| !delay.is_zero());
+        let controls = Features::GROUP_CLAIM_CONTROL;
+        let named = self.place.features().await?.contains(controls);
+        let needs = if delay.is_some() { controls } else { Features::NONE };
+        let needs = needs.union(Features::CONSUMER_GROUP);
+        let call = self.call("group_nack", needs, claim.shard, Repeat::Twice).await?;
+        let stream = self.claimed_stream();
+        let message = |request_id| {
+            let (tenant_id, namespace, _) = self.names();
+            Message::GroupNack(GroupNack {
+                tenant_id,
+                namespace,
+                stream: Cow::Borrowed(&stream),
+                shard: ShardIndex(claim.shard),
+                group: Cow::Borrowed(&self.name),
+                offset: claim.offset,
+                request_id,
+                delay_ms: delay.map_or(0, millis),
+                attempts: if named { claim.attempts } else { 0 },
+                lease: claim.lease,
+                unread,
+            })
+        };
+        self.place.answer(call, message, done).await
+    }
+
+    /// Extends a claim to `by` from now. Returns the granted duration, which the broker may cap.
+    ///
+    /// # Errors
+    /// As [`Group::nack`].
+    pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
+        let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
+        let call = self.call("group_extend", needs, claim.shard, Repeat::Read).await?;
+        let stream = self.claimed_stream();
+        let message = |request_id| {
+            let (tenant_id, namespace, _) = self.names();
+            Message::GroupExtend(GroupExtend {
+                tenant_id,
+                namespace,
+                stream: Cow::Borrowed(&stream),
+                shard: ShardIndex(claim.shard),
+                group: Cow::Borrowed(&self.name),
+                offset: claim.offset,
+                attempts: claim.attempts,
+                extend_ms: millis(by),
+                request_id,
+                lease: claim.lease,
+            })
+        };
+        let read = |answer: &Message<'_>| match answer {
+            Message::GroupExtended(extended) => Some((Some(extended.request_id), extended.visible_ms)),
+            _ => None,
+        };
+        self.place.answer(call, message, read).await.map(Duration::from_millis)
+    }
+
+    /// Settles a record as a dead letter.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn dead_letter(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
+        let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
+        let call = self.call("group_dead_letter", needs, shard, Repeat::Same).await?;
+        self.place.answer(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
+    }
+
+    /// Dead-letters a claimed record.
+    pub(crate) async fn bury(&self, claim: Claim) -> Result<(), RequestError> {
+        let stream = self.claimed_stream();
+        let buried = async {
+            let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
+            let call = self.call("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
+            self.place
+                .answer(call, |id| Message::GroupDeadLetter(self.claimed(&stream, claim, id)), done)
+                .await
+        };
+        self.settled(claim, buried).await
+    }
+
+    /// Lists one shard's dead letters, lowest offset first.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
+        let call = self.call("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
+        let read = |answer: &Message<'_>| match answer {
+            Message::GroupDeadLetterList(list) => Some((Some(list.request_id), list.offsets.clone())),
+            _ => None,
+        };
+        self.place.answer(call, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
+    }
+
+    /// Returns the stream's log, for reading the payloads of dead letters. Reading needs permission to subscribe.
+    pub fn log(&self) -> Log {
+        Log::of(self.place.clone())
+    }
+
+    /// Permanently removes a record from the dead-letter list.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
+    pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
+        let call = self.call("group_discard", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        self.place.answer(call, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
+    }
+
+    /// Redelivers a dead letter with a fresh attempt count.
+    ///
+    /// # Errors
+    /// As [`Group::discard`].
+    pub async fn redrive(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
+        let call = self.call("group_redrive", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        self.place.answer(call, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
+    }
+
+    /// Sets the group's starting position on every shard. Existing positions are unchanged.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. Shards before the failed one have been updated.
+    pub async fn create(&self, at: SeekTo) -> Result<Vec<GroupPosition>, RequestError> {
+        let mut positions = Vec::new();
+        for shard in 0..self.shard_count().await? {
+            positions.push(self.seek_to(shard, at, true).await?);
+        }
+        Ok(positions)
+    }
+
+    /// Like [`Group::create`], but starts each shard at its first record appended at or after a time.
+    ///
+    /// # Errors
+    /// As [`Group::create`] and [`Log::offset_since`].
+    pub async fn create_since(&self, at: SystemTime) -> Result<Vec<GroupPosition>, RequestError> {
+        let mut positions = Vec::new();
+        for shard in 0..self.shard_count().await? {
+            positions.push(self.seek_to(shard, self.position_since(shard, at).await?, true).await?);
+        }
+        Ok(positions)
+    }
+
+    /// Like [`Group::seek`], to the shard's first record appended at or after a time, or to its end if there is none.
+    ///
+    /// # Errors
+    /// As [`Group::seek`] and [`Log::offset_since`].
+    pub async fn seek_since(&self, shard: u32, at: SystemTime) -> Result<GroupPosition, RequestError> {
+        self.seek(shard, self.position_since(shard, at).await?).await
+    }
+
+    async fn position_since(&self, shard: u32, at: SystemTime) -> Result<SeekTo, RequestError> {
+        Log::of(self.place.clone()).offset_since(shard, at).await.map(SeekTo::Offset)
+    }
+
+    /// Moves the group's position on one shard and cancels its current claims.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn seek(&self, shard: u32, to: SeekTo) -> Result<GroupPosition, RequestError> {
+        self.seek_to(shard, to, false).await
+    }
+
+    /// Returns the group's progress on one shard.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn describe(&self, shard: u32) -> Result<GroupInfo, RequestError> {
+        let call = self.call("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
+        let read = |answer: &Message<'_>| match answer {
+            Message::GroupInfo(info) => {
+                let &felix_wire::client::GroupInfo {
+                    committed,
+                    tail,
+                    in_flight,
+                    owed,
+                    dead_letters,
+                    request_id,
+                } = info;
+                let info = GroupInfo { shard: 0, committed, tail, in_flight, owed, dead_letters };
+                Some((Some(request_id), info))
+            }
+            _ => None,
+        };
+        let info =
+            self.place.answer(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
+        Ok(GroupInfo { shard, ..info })
+    }
+
+    /// Deletes the group from every shard. Returns whether it existed on any.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. Shards before the failed one have been updated.
+    pub async fn delete(&self) -> Result<bool, RequestError> {
+        let read = |answer: &Message<'_>| match answer {
+            Message::GroupDeleted(deleted) => Some((Some(deleted.request_id), deleted.existed)),
+            _ => None,
+        };
+        let mut existed = false;
+        for shard in 0..self.shard_count().await? {
+            let call = self.call("group_delete", Features::GROUP_ADMIN, shard, Repeat::Twice).await?;
+            existed |=
+                self.place.answer(call, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
+        }
+        Ok(existed)
+    }
+
+    /// Builds a consumer that polls continuously and yields claimed records.
+    pub fn deliveries(&self) -> DeliveriesBuilder {
+        DeliveriesBuilder::new(self.clone())
+    }
+
+    /// Builds a worker that runs a handler for each record, extending and settling its claim.
+    pub fn worker(&self) -> WorkerBuilder {
+        WorkerBuilder::new(self.clone())
+    }
+
+    #[doc(hidden)]
+    pub async fn seek_to(&self, shard: u32, to: SeekTo, if_new: bool) -> Result<GroupPosition, RequestError> {
+        // Setting a position only for a new group is idempotent.
+        let repeat = if if_new { Repeat::Same } else { Repeat::Twice };
+        let call = self.call("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;
+        let start = match to {
+            SeekTo::Earliest => StartPosition::Earliest,
+            SeekTo::Latest => StartPosition::Latest,
+            SeekTo::Offset(offset) => StartPosition::Offset(offset),
+        };
+        let message = |request_id| {
+            let (tenant_id, namespace, stream) = self.names();
+            let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
+            Message::GroupSeek(GroupSeek {
+                tenant_id,
+                namespace,
+                stream,
+                shard,
+                group,
+                start,
+                if_new,
+                request_id,
+            })
+        };
+        let read = |answer: &Message<'_>| match answer {
+            Message::GroupPosition(position) => {
+                Some((Some(position.request_id), (position.offset, position.moved)))
+            }
+            _ => None,
+        };
+        let (offset, moved) = self.place.answer(call, message, read).await?;
+        Ok(GroupPosition { shard, offset, moved })
+    }
+
+    async fn call(
+        &self,
+        what: &'static str,
+        needs: Features,
+        shard: u32,
+        repeat: Repeat,
+    ) -> Result<Call, RequestError> {
+        self.place.checked_shard(shard).await?;
+        Ok(Call::new(what, needs, shard, repeat))
+    }
+
+    fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
+        let name = self.place.name();
+        (self.place.tenant().into(), name.namespace().into(), name.stream().into())
+    }
+
+    fn record(&self, shard: u32, offset: Offset, request_id: RequestId) -> GroupOffset<'_> {
+        let (tenant_id, namespace, stream) = self.names();
+        let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
+        GroupOffset {
+            tenant_id,
+            namespace,
+            stream,
+            shard,
+            group,
+            offset,
+            request_id,
+            lease: None,
+            count: None,
+        }
+    }
+
+    fn claimed<'a>(&'a self, stream: &'a str, claim: Claim, request_id: RequestId) -> GroupOffset<'a> {
+        GroupOffset {
+            stream: stream.into(),
+            lease: claim.lease,
+            ..self.record(claim.shard, claim.offset, request_id)
+        }
+    }
+
+    fn request(&self, shard: u32, request_id: RequestId) -> GroupRequest<'_> {
+        let (tenant_id, namespace, stream) = self.names();
+        let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
+        GroupRequest { tenant_id, namespace, stream, shard, group, request_id }
+    }
+}
+
+fn done(answer: &Message<'_>) -> Option<(Option<RequestId>, ())> {
+    match answer {
+        Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
+        _ => None,
+    }
+}
+
+/// The caller fills in the shard and the source.
+fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
+    let Message::GroupRecords(page) = answer else { return None };
+    let delivery = |record: &felix_wire::client::GroupRecord<'_>| {
+        let (payload, entry) = Entry::split(record.payload.clone(), page.annotated);
+        let delivery = Delivery {
+            claim: Claim { shard: 0, offset: record.offset, attempts: record.attempts, lease: None },
+            payload,
+            skipped: record.skipped_before.unwrap_or(0),
+            appended_at: record.timestamp_micros.and_then(time),
+        };
+        Polled { delivery, entry, source: Source::default() }
+    };
+    Some((Some(page.request_id), page.records.iter().map(delivery).collect()))
+}
+
+/// `None` for a time that `SystemTime` cannot represent.
+pub fn time(micros: u64) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(Duration::from_micros(micros))
+}
+
+/// Converts to milliseconds, rounding up. Saturating is safe because brokers cap durations far lower.
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

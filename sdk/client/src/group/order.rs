@@ -1,0 +1,119 @@
+//! Keeps a consumer from polling a shard that was added until it has the group's settings and, if order matters, until the
+//! group has finished the older records of its keys. Scope: one per consumer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_wire::client::group::details::Details;
+use felix_wire::id::Offset;
+use tokio::sync::{Mutex, watch};
+
+use crate::group::Group;
+use crate::group::worker::job::WorkerEvent;
+use crate::leaders::Finished;
+use crate::request::RequestError;
+
+/// How often the group's position in an older shard is read.
+const POSITION_POLL: Duration = Duration::from_millis(200);
+/// A worker reports a wait of this many reads.
+const QUIET_POLLS: u64 = 10;
+
+/// Decides which shards may be polled.
+pub struct Order {
+    /// The shards below this may.
+    open: watch::Sender<u32>,
+    /// One of the waiting pollers reads the positions for all.
+    reading: Mutex<()>,
+    first_added: u32,
+    /// Order matters even if the group is not ordered.
+    always: bool,
+}
+
+impl Order {
+    /// For a stream that was created with `shards` shards.
+    pub fn new(shards: u32, always: bool) -> Arc<Self> {
+        Arc::new(Self {
+            open: watch::Sender::new(shards),
+            reading: Mutex::default(),
+            first_added: shards,
+            always,
+        })
+    }
+
+    /// How many shards may be polled.
+    pub(crate) fn open_count(&self) -> u32 {
+        *self.open.borrow()
+    }
+
+    /// Completes once the shard may be polled.
+    pub async fn opened(&self, group: &Group, shard: u32) -> Result<(), RequestError> {
+        if shard < self.first_added {
+            return Ok(());
+        }
+        let options = group.details(0).await?.settings;
+        group.inherit(shard, options).await?;
+        if !self.always && !options.ordered {
+            return Ok(());
+        }
+        let mut changes = self.open.subscribe();
+        tokio::select! {
+            biased;
+            _ = changes.wait_for(|open| shard < *open) => {}
+            () = self.open_shards(group, options.ordered) => {}
+        }
+        Ok(())
+    }
+
+    async fn open_shards(&self, group: &Group, ordered: bool) {
+        let _one = self.reading.lock().await;
+        loop {
+            let open = *self.open.borrow();
+            let Finished { boundaries, to } = group.place.leaders.growth_from(open).await;
+            for (shard, boundary) in (0..).zip(boundaries) {
+                let mut polls = 0_u64;
+                while !has_passed(group, shard, Offset(boundary), ordered).await {
+                    polls += 1;
+                    if polls == QUIET_POLLS {
+                        group.emit(|| WorkerEvent::AddedShardsWait { older_shard: shard });
+                    }
+                    tokio::time::sleep(POSITION_POLL).await;
+                }
+            }
+            self.open.send_replace(to);
+        }
+    }
+}
+
+/// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
+async fn has_passed(group: &Group, shard: u32, boundary: Offset, ordered: bool) -> bool {
+    let committed = match group.describe(shard).await {
+        Ok(info) => Ok(info.committed),
+        // This costs the broker more, but needs no permission to manage the group.
+        Err(_) => group.details(shard).await.map(|details| details.committed),
+    };
+    let has_passed = committed.is_ok_and(|committed| committed.unwrap_or(Offset(0)) >= boundary)
+        || group.status(shard).await.is_ok_and(|status| status.lag == Some(0) || status.start >= boundary);
+    let frees_keys = |details: Details| details.first_dead_holder.is_none_or(|first| first >= boundary);
+    has_passed && (!ordered || group.details(shard).await.is_ok_and(frees_keys))
+}
+
+impl Group {
+    /// A warning, if the consumers of this ordered group cannot start on shards that were added.
+    #[doc(hidden)]
+    pub async fn added_shards_warning(&self) -> Result<Option<String>, RequestError> {
+        for step in self.place.leaders.route().await?.growth.iter() {
+            for (shard, boundary) in (0..).zip(&step.boundaries) {
+                if !has_passed(self, shard, Offset(*boundary), true).await {
+                    let Details { committed, first_dead_holder, .. } = self.details(shard).await?;
+                    let first = first_dead_holder.into_iter().chain(committed).min().unwrap_or_default();
+                    return Ok(Some(format!(
+                        "warning: the ordered group `{}` reads the shards from {} on only after every older record is \
+                         settled, even a delayed one or a blocking dead letter; the first is {shard}/{first}",
+                        self.name, step.from
+                    )));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

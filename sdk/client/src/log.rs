@@ -1,0 +1,362 @@
+//! A stream as a log: paged reads, offsets by time, and conditional publishes. Scope: per handle.
+//! Owns: building these requests and interpreting their responses.
+//! Invariants: a write with an unknown outcome is not resent, because its own records would look like another client's.
+//! Not here: unconditional publishes (`publish`), subscriptions (`subscribe`).
+
+mod extent;
+
+use std::borrow::Cow;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use felix_wire::client::{
+    CursorErrorReason, Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder,
+    RefusalReason, ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
+};
+use felix_wire::features::Features;
+use felix_wire::id::{Offset, ShardIndex};
+use felix_wire::limits::BATCH_RECORDS_MAX;
+
+use crate::client::Client;
+use crate::debug::debug_fields;
+use crate::error::{CursorReason, Error};
+use crate::group::time;
+use crate::name::StreamName;
+use crate::publish::Published;
+use crate::record::{METADATA, Record};
+use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
+use crate::state::check;
+
+pub use extent::ShardStats;
+
+/// A handle for statistics and trims of a stream, and for paged reads and conditional publishes if it is durable. Clones
+/// share their state.
+#[derive(Clone)]
+pub struct Log {
+    place: Arc<Place>,
+}
+
+debug_fields!(Log { place });
+
+/// Limits for one page.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PageLimits {
+    /// Stop before this offset.
+    pub end: Option<Offset>,
+    /// The maximum number of records; `None` uses the broker's limit.
+    pub max_records: Option<u32>,
+    /// The maximum payload bytes; `None` uses the broker's limit.
+    pub max_bytes: Option<u64>,
+}
+
+/// One page of records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Page {
+    /// The records, in order.
+    pub records: Vec<LogRecord>,
+    /// Where the next page begins.
+    pub next: Offset,
+}
+
+/// One page of records with their metadata.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordPage {
+    /// The records, in order.
+    pub records: Vec<(LogRecord, Record)>,
+    /// Where the next page begins.
+    pub next: Offset,
+}
+
+/// One record of a page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogRecord {
+    /// Its offset.
+    pub offset: Offset,
+    /// Its bytes.
+    pub payload: Bytes,
+    /// When it was appended, by its broker's clock.
+    pub appended_at: Option<SystemTime>,
+}
+
+/// Where a conditional publish goes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// The shard of this key.
+    Key(Bytes),
+    /// This shard.
+    Shard(u32),
+}
+
+impl Client {
+    /// Returns a handle to a stream's log without contacting the broker.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if neither the name nor the client has a namespace.
+    pub fn log(&self, stream: impl Into<StreamName>) -> Result<Log, Error> {
+        Ok(Log { place: Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)? })
+    }
+}
+
+impl Log {
+    pub(crate) fn of(place: Arc<Place>) -> Self {
+        Self { place }
+    }
+
+    /// Returns the stream's shard count.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `not_found` if the stream does not exist.
+    pub async fn shard_count(&self) -> Result<u32, RequestError> {
+        self.place.shard_count().await
+    }
+
+    /// Reads a page of one shard, starting at an offset. The page is empty at the end of the shard.
+    ///
+    /// # Errors
+    /// [`ReadError::Cursor`] for an offset out of range; otherwise see [`RequestError`].
+    pub async fn read(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Page, ReadError> {
+        let Stored { records, next } = self.read_stored(shard, from, limits).await?;
+        Ok(Page { records: records.into_iter().map(|(record, _)| record).collect(), next })
+    }
+
+    /// Like [`Log::read`], but also returns each record's key, headers and other metadata.
+    ///
+    /// # Errors
+    /// As [`Log::read`].
+    pub async fn read_records(
+        &self,
+        shard: u32,
+        from: Offset,
+        limits: PageLimits,
+    ) -> Result<RecordPage, ReadError> {
+        let Stored { records, next } = self.read_stored(shard, from, limits).await?;
+        let decode = |(stored, entry): (LogRecord, Option<Bytes>)| {
+            let record = Record::received(&stored.payload, entry.as_ref());
+            (stored, record)
+        };
+        Ok(RecordPage { records: records.into_iter().map(decode).collect(), next })
+    }
+
+    async fn read_stored(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Stored, ReadError> {
+        let shard = self.place.checked_shard(shard).await?;
+        let call = Call::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
+        let message = |request_id| {
+            let (tenant_id, namespace, stream) = self.names();
+            Message::StreamRead(StreamRead {
+                tenant_id,
+                namespace,
+                stream,
+                shard: ShardIndex(shard),
+                from,
+                end: limits.end,
+                max_records: limits.max_records.unwrap_or(0),
+                max_bytes: limits.max_bytes.unwrap_or(0),
+                request_id,
+            })
+        };
+        let read = |answer: &Message<'_>| match answer {
+            Message::StreamRecords(found) => Some((Some(found.request_id), Ok(page(found)))),
+            Message::GroupRecords(found) => Some((Some(found.request_id), Ok(large_page(found)?))),
+            Message::SubscribeCursorError(error) => Some((None, Err(*error))),
+            _ => None,
+        };
+        self.place.answer(call, message, read).await?.map_err(|error| cursor_error(shard, &error))
+    }
+
+    /// Finds the shard's first record appended at or after a time, or `None` if there is none yet.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn offset_for_time(&self, shard: u32, at: SystemTime) -> Result<Option<Offset>, RequestError> {
+        let shard = self.place.checked_shard(shard).await?;
+        let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let at_micros = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
+        let call = Call::new("offset_for_time", Features::RECORD_TIMESTAMPS, shard, Repeat::Read);
+        let message = |request_id| {
+            let (tenant_id, namespace, stream) = self.names();
+            let shard = ShardIndex(shard);
+            Message::OffsetForTime(OffsetForTime {
+                tenant_id,
+                namespace,
+                stream,
+                shard,
+                at_micros,
+                request_id,
+            })
+        };
+        let read = |answer: &Message<'_>| match answer {
+            Message::OffsetValue(value) => Some((Some(value.request_id), value.offset)),
+            _ => None,
+        };
+        self.place.answer(call, message, read).await
+    }
+
+    /// Publishes 1 to 65,536 records as one batch, if the shard's next offset is `expected`.
+    ///
+    /// # Errors
+    /// [`ConditionError::OffsetMismatch`] if the offset differs; otherwise see [`RequestError`].
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the whole batch may still be stored. A repeat with the same offset cannot store it twice.
+    pub async fn publish_if(
+        &self,
+        target: Target,
+        records: &[Bytes],
+        expected: Offset,
+    ) -> Result<Published, ConditionError> {
+        self.publish_run_if(target, Records::from_payloads(records), expected, None).await
+    }
+
+    /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are.
+    ///
+    /// # Errors
+    /// As [`Log::publish_if`]. It fails if the broker is too old for metadata or the cluster has not enabled it.
+    /// Records with ids are refused.
+    ///
+    /// # Cancellation
+    /// As [`Log::publish_if`].
+    pub async fn publish_records_if(
+        &self,
+        target: Target,
+        records: &[Record],
+        expected: Offset,
+    ) -> Result<Published, ConditionError> {
+        let annotated = !records.iter().all(Record::is_plain);
+        let mut run = RecordsBuilder::default();
+        records.iter().for_each(|record| run.push(&record.encode(annotated)));
+        self.publish_run_if(
+            target,
+            if annotated { run.finish_annotated() } else { run.finish() },
+            expected,
+            None,
+        )
+        .await
+    }
+
+    /// Makes `writer` the shard's exclusive writer in place of any other, and returns the next offset. The claim ends with a
+    /// change of leader, or when anyone else publishes.
+    #[doc(hidden)]
+    pub async fn claim(&self, shard: u32, writer: NonZeroU64) -> Result<Offset, ConditionError> {
+        let claimed =
+            self.publish_run_if(Target::Shard(shard), Records::from_entries([]), Offset(0), Some(writer));
+        Ok(claimed.await?.offset.unwrap_or_default())
+    }
+
+    /// Publishes entries directly after the writer's claim or previous batch. Several may be in flight.
+    #[doc(hidden)]
+    pub async fn append(
+        &self,
+        shard: u32,
+        writer: NonZeroU64,
+        entries: Records,
+        expected: Offset,
+    ) -> Result<(), ConditionError> {
+        self.publish_run_if(Target::Shard(shard), entries, expected, Some(writer)).await.map(drop)
+    }
+
+    async fn publish_run_if(
+        &self,
+        target: Target,
+        payloads: Records,
+        expected: Offset,
+        writer: Option<NonZeroU64>,
+    ) -> Result<Published, ConditionError> {
+        let count = payloads.count();
+        if !(1..=BATCH_RECORDS_MAX).contains(&count) && writer.is_none() {
+            let message = format!("a batch must have 1 to {BATCH_RECORDS_MAX} records, not {count}");
+            return Err(RequestError::Invalid { message }.into());
+        }
+        let (shard, key, named) = match target {
+            Target::Key(key) => {
+                check(key.len())?;
+                (self.place.shard_of(&key).await?, Some(key), None)
+            }
+            Target::Shard(shard) => (self.place.checked_shard(shard).await?, None, Some(ShardIndex(shard))),
+        };
+        let mut needs = Features::PUBLISH_CONDITIONAL;
+        if writer.is_some() {
+            needs = needs.union(Features::EXCLUSIVE_WRITER);
+        } else if payloads.entries().any(|entry| entry.has_directives()) {
+            needs = needs.union(Features::QUEUES);
+        }
+        if named.is_some() {
+            needs = needs.union(Features::EXPLICIT_SHARD);
+        }
+        let call = match payloads.is_annotated() {
+            true if writer.is_some() => Call::new("a bridge's writes", needs, shard, Repeat::Twice),
+            true => Call::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
+            false => Call::new("publish_if", needs, shard, Repeat::Twice),
+        };
+        let message = |request_id| {
+            let (tenant_id, namespace, stream) = self.names();
+            Message::PublishIf(PublishIf {
+                tenant_id,
+                namespace,
+                stream,
+                payloads: payloads.clone(),
+                key: key.clone(),
+                shard: named,
+                expected_offset: expected,
+                writer,
+                request_id,
+            })
+        };
+        let read = |answer: &Message<'_>| match answer {
+            Message::PublishOk(ok) => Some((Some(ok.request_id), ok.offset)),
+            _ => None,
+        };
+        match self.place.call(call, message, read).await?.said {
+            Said::Answer(offset) => Ok(Published { shard, offset }),
+            Said::Number(RefusalReason::OffsetMismatch { tail }) => {
+                Err(ConditionError::OffsetMismatch { tail })
+            }
+            other => {
+                let cause = format!("unexpected sequence error in response to publish_if: {other:?}");
+                Err(RequestError::OutcomeUnknown { cause, refusal: None }.into())
+            }
+        }
+    }
+
+    fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
+        let name = self.place.name();
+        (self.place.tenant().into(), name.namespace().into(), name.stream().into())
+    }
+}
+
+/// A page as it was received. Records with metadata come with their entries.
+struct Stored {
+    records: Vec<(LogRecord, Option<Bytes>)>,
+    next: Offset,
+}
+
+fn page(found: &StreamRecords<'_>) -> Stored {
+    let record = |record: &felix_wire::client::StreamRecord<'_>| {
+        let (payload, entry) = Entry::split(record.payload.clone(), found.annotated);
+        (LogRecord { offset: record.offset, payload, appended_at: time(record.timestamp_micros) }, entry)
+    };
+    Stored { records: found.records.iter().map(record).collect(), next: found.next_offset }
+}
+
+/// A record that is too large for JSON arrives alone in a binary page.
+fn large_page(found: &GroupRecords<'_>) -> Option<Stored> {
+    let [record] = &found.records[..] else { return None };
+    let (offset, appended_at) = (record.offset, record.timestamp_micros.and_then(time));
+    let (payload, entry) = Entry::split(record.payload.clone(), found.annotated);
+    let records = vec![(LogRecord { offset, payload, appended_at }, entry)];
+    Some(Stored { records, next: Offset(offset.get().checked_add(1)?) })
+}
+
+fn cursor_error(shard: u32, error: &SubscribeCursorError) -> ReadError {
+    ReadError::Cursor {
+        shard,
+        reason: match error.reason {
+            CursorErrorReason::TooOld => CursorReason::TooOld,
+            CursorErrorReason::InFuture => CursorReason::InFuture,
+        },
+        requested: error.requested.get(),
+        available: error.available.get(),
+    }
+}

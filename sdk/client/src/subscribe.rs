@@ -1,0 +1,511 @@
+//! Subscriptions to one or all shards of a stream. Scope: per subscription.
+//! Owns: the queue between the shards' readers and the application, and the positions handed out.
+//! Invariants: a shard's events arrive in order and at most once; a slow application pauses the readers, so nothing is
+//! dropped here; a gap is reported before the events that follow it.
+//! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
+
+mod cursor;
+mod growth;
+mod positions;
+mod progress;
+mod reader;
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use felix_wire::client::{Entry, Event as WireEvent, EventBatch, ShardKind, StartPosition};
+use felix_wire::error_code::ErrorCode;
+use felix_wire::id::Offset;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+
+use crate::client::Shared;
+use crate::debug::debug_fields;
+use crate::error::{CursorReason, Error, SubscribeError};
+use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
+use crate::log::Log;
+use crate::name::StreamName;
+use crate::record::Record;
+use crate::request::{Place, RequestError};
+use cursor::Cursor;
+use growth::{Follower, Order};
+pub use progress::{Item, Notice, ShardProgress};
+use reader::{Outlet, Reader, Source};
+
+/// Where a subscription starts.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Start {
+    /// Only records published from now on.
+    #[default]
+    Latest,
+    /// The oldest available record.
+    Earliest,
+    /// This offset, in every subscribed shard.
+    Offset(Offset),
+    /// The saved positions of another subscription. Shards without a position start at the oldest available record.
+    Positions(Positions),
+}
+
+/// Which shards to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Shards {
+    /// All shards, merged, including those that are added later. Each key's records stay in order.
+    #[default]
+    All,
+    /// A single shard.
+    One(u32),
+}
+
+/// The next record of one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    /// Its offset.
+    pub next: Offset,
+    /// For an in-memory stream, the broker run that the offset belongs to.
+    pub boot: Option<u64>,
+}
+
+/// The position of each shard, where known. In-memory streams have none if the broker does not report their offsets.
+///
+/// `Display` and `FromStr` use the form `SHARD/OFFSET,...`, such as `0/12,1/7`, or `none`. A position in an in-memory
+/// stream ends in `@BOOT`. The `serde` feature serializes the same string.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Positions(pub BTreeMap<u32, Position>);
+
+/// One record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    /// The shard it belongs to.
+    pub shard: u32,
+    /// Its offset; `None` if the broker does not report offsets for this in-memory stream.
+    pub offset: Option<Offset>,
+    /// The payload, which shares memory with the other events of its frame.
+    pub payload: Bytes,
+    /// The number of unused offsets immediately before this record. They are not lost records.
+    pub skipped: u64,
+}
+
+/// Records of a shard that this subscription will not deliver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    /// The shard.
+    pub shard: u32,
+    /// The first missing offset, when known.
+    pub from: Option<Offset>,
+    /// The offset after the last missing record, if known. Unless both ends are known, it is possible that nothing
+    /// was missed.
+    pub to: Option<Offset>,
+}
+
+/// A start that has to be looked up in each shard.
+#[derive(Debug, Clone, Copy)]
+enum Lookup {
+    Since(SystemTime),
+    Last(u64),
+}
+
+impl Lookup {
+    async fn offset(self, log: &Log, shard: u32) -> Result<Offset, SubscribeError> {
+        let found = match self {
+            Lookup::Since(at) => log.offset_since(shard, at).await,
+            Lookup::Last(records) => log.offset_of_last(shard, records).await,
+        };
+        found.map_err(|error| {
+            SubscribeError::Open(match error {
+                RequestError::Refused(refusal) => Error::Refused(refusal),
+                RequestError::Unavailable(error) => error,
+                other => Error::config(other.to_string()),
+            })
+        })
+    }
+}
+
+/// Options for a subscription.
+#[must_use = "a builder does nothing until `open`"]
+pub struct SubscribeBuilder {
+    shared: Arc<Shared>,
+    stream: StreamName,
+    start: Start,
+    lookup: Option<Lookup>,
+    incarnation: Option<u64>,
+    shards: Shards,
+    buffer_bytes: u32,
+}
+
+debug_fields!(SubscribeBuilder { stream, start, shards });
+
+impl SubscribeBuilder {
+    pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
+        Self {
+            shared,
+            stream,
+            start: Start::default(),
+            lookup: None,
+            incarnation: None,
+            shards: Shards::default(),
+            buffer_bytes: SUBSCRIPTION_BUFFER_BYTES,
+        }
+    }
+
+    /// Where to begin; [`Start::Latest`] by default.
+    pub fn from(mut self, start: Start) -> Self {
+        (self.start, self.lookup) = (start, None);
+        self
+    }
+
+    /// Begins each shard at its first record appended at or after a time. Needs a durable stream.
+    pub fn since(mut self, at: SystemTime) -> Self {
+        self.lookup = Some(Lookup::Since(at));
+        self
+    }
+
+    /// Begins each shard with its last `records` records, or with all of them if it has fewer.
+    pub fn last(mut self, records: u64) -> Self {
+        self.lookup = Some(Lookup::Last(records));
+        self
+    }
+
+    /// Ties the start position to the [`Subscription::incarnation`] it was saved from. If the stream was recreated since,
+    /// `open` fails with [`SubscribeError::StreamDeleted`], or with [`SubscribeError::Cursor`] if the offset is out of range.
+    pub fn incarnation(mut self, incarnation: Option<u64>) -> Self {
+        self.incarnation = incarnation;
+        self
+    }
+
+    /// Which shards to read; all by default.
+    pub fn shards(mut self, shards: Shards) -> Self {
+        self.shards = shards;
+        self
+    }
+
+    /// Sets how many bytes to buffer before applying backpressure: at least 1, 4 MiB by default. One frame is always
+    /// buffered, however large.
+    pub fn buffer_bytes(mut self, bytes: u32) -> Self {
+        self.buffer_bytes = bytes.max(1);
+        self
+    }
+
+    /// Starts the subscription. It succeeds only if every shard accepts it.
+    ///
+    /// # Errors
+    /// [`SubscribeError::UnknownStream`], [`SubscribeError::UnknownShard`], [`SubscribeError::Cursor`] for an offset
+    /// out of range, or the broker's error.
+    pub async fn open(self) -> Result<Subscription, SubscribeError> {
+        let place = Place::new(self.shared, self.stream, ShardKind::Stream)?;
+        let (leaders, log) = (place.leaders.clone(), Log::of(place));
+        let route = leaders.route().await.map_err(|error| {
+            if error.is_code(&ErrorCode::NotFound) {
+                SubscribeError::UnknownStream
+            } else {
+                SubscribeError::Open(error)
+            }
+        })?;
+        let width = route.shards.shards;
+        let wanted = match self.shards {
+            Shards::All => 0..width,
+            Shards::One(shard) if shard < width => shard..shard + 1,
+            Shards::One(shard) => return Err(SubscribeError::UnknownShard { shard, shards: width }),
+        };
+        let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
+        let budget = Arc::new(Semaphore::new(self.buffer_bytes as usize));
+        let first = route.growth.first().map_or(width, |growth| growth.from);
+        let order = Order::new(if self.shards == Shards::All { first } else { width });
+        let mut opening = JoinSet::new();
+        let gate = Arc::new(Semaphore::new(OPENING_MAX));
+        for shard in wanted {
+            let (leaders, queue, budget, order) =
+                (leaders.clone(), queue.clone(), budget.clone(), order.clone());
+            let open = move |mut cursor: Cursor| {
+                let (queue, budget, order) = (queue.clone(), budget.clone(), order.clone());
+                let outlet = Outlet { queue, budget, budget_bytes: self.buffer_bytes, order };
+                cursor.enter(self.incarnation);
+                Reader::new(leaders.clone(), shard, cursor, outlet).open()
+            };
+            let (gate, log, cursor) = (gate.clone(), log.clone(), cursor_for(shard, &self.start));
+            opening.spawn(async move {
+                let _turn = gate.acquire().await;
+                let Some(lookup) = self.lookup else { return open(cursor).await };
+                match open(Cursor::new(shard, StartPosition::Offset(lookup.offset(&log, shard).await?))).await
+                {
+                    // The offset was removed after the lookup, so everything that is left is wanted.
+                    Err(SubscribeError::Cursor { reason: CursorReason::TooOld, .. }) => {
+                        open(Cursor::new(shard, StartPosition::Earliest)).await
+                    }
+                    opened => opened,
+                }
+            });
+        }
+        let mut subscription = Subscription::start(rx, opening).await?;
+        if self.shards == Shards::All {
+            let (queue, budget_bytes, incarnation) =
+                (queue.downgrade(), self.buffer_bytes, subscription.incarnation);
+            let follower = Follower { leaders, log, order, queue, budget, budget_bytes, incarnation };
+            subscription.follower.spawn(follower.run(width));
+        }
+        Ok(subscription)
+    }
+}
+
+fn cursor_for(shard: u32, start: &Start) -> Cursor {
+    match start {
+        Start::Latest => Cursor::new(shard, StartPosition::Latest),
+        Start::Earliest => Cursor::new(shard, StartPosition::Earliest),
+        Start::Offset(offset) => Cursor::new(shard, StartPosition::Offset(*offset)),
+        Start::Positions(positions) => match positions.0.get(&shard) {
+            Some(position) => Cursor::at(shard, *position),
+            None => Cursor::new(shard, StartPosition::Earliest),
+        },
+    }
+}
+
+/// What a reader hands to the application.
+struct Parcel {
+    shard: u32,
+    content: Content,
+}
+
+enum Content {
+    Batch(Batch),
+    Notice(Notice),
+    Error(SubscribeError),
+    /// The reader of a shard that the stream has gained.
+    Added(Box<Reader>),
+}
+
+/// Events of one frame.
+struct Batch {
+    events: EventBatch,
+    /// Leading events that were already delivered.
+    duplicates: u32,
+    /// The position after this batch.
+    after: Option<Position>,
+    /// Released once all its events are delivered.
+    budget: OwnedSemaphorePermit,
+}
+
+/// The batch being delivered.
+struct Current {
+    shard: u32,
+    events: std::vec::IntoIter<WireEvent>,
+    annotated: bool,
+    skipped: u64,
+    after: Option<Position>,
+    _budget: OwnedSemaphorePermit,
+}
+
+/// A stream of events, which ends when every shard has ended. Use [`SubscribeError::ends_shard`] to tell whether an
+/// error is final. Dropping it unsubscribes.
+pub struct Subscription {
+    rx: mpsc::Receiver<Parcel>,
+    /// Aborted when the subscription is dropped.
+    readers: JoinSet<()>,
+    follower: JoinSet<()>,
+    current: Option<Current>,
+    /// The entry of the event that was returned last, if it has metadata.
+    entry: Option<Bytes>,
+    progress: BTreeMap<u32, ShardProgress>,
+    incarnation: Option<u64>,
+}
+
+debug_fields!(Subscription { progress });
+
+impl Subscription {
+    /// Waits for every shard to accept, then starts their readers.
+    async fn start(
+        rx: mpsc::Receiver<Parcel>,
+        mut opening: JoinSet<Result<(Reader, Source), SubscribeError>>,
+    ) -> Result<Self, SubscribeError> {
+        let mut progress = BTreeMap::new();
+        let mut opened = Vec::new();
+        while let Some(joined) = opening.join_next().await {
+            let (reader, source) = joined.map_err(Error::lost)??;
+            let (start, live) = source.offsets();
+            progress
+                .insert(reader.shard(), ShardProgress::new(reader.shard(), start, live, reader.position()));
+            opened.push((reader, source));
+        }
+        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation());
+        let mut readers = JoinSet::new();
+        for (reader, source) in opened {
+            readers.spawn(reader.run(Some(source)));
+        }
+        Ok(Self { rx, readers, follower: JoinSet::new(), current: None, entry: None, progress, incarnation })
+    }
+
+    /// Returns the next event or error, or `None` once every shard has ended. Cancel-safe.
+    pub async fn next(&mut self) -> Option<Result<Event, SubscribeError>> {
+        poll_fn(|cx| self.poll_result(cx)).await
+    }
+
+    /// Like [`Subscription::next`], but also returns notices, such as a lost connection.
+    pub async fn next_item(&mut self) -> Option<Item> {
+        poll_fn(|cx| self.poll_item(cx)).await
+    }
+
+    /// Like [`Subscription::next`], but also returns the event's key, headers and other metadata.
+    pub async fn next_record(&mut self) -> Option<Result<(Event, Record), SubscribeError>> {
+        poll_fn(|cx| self.poll_record(cx)).await
+    }
+
+    /// Turns the subscription into a `Stream` of the items of [`Subscription::next_record`].
+    pub fn records(self) -> SubscriptionRecords {
+        SubscriptionRecords(self)
+    }
+
+    /// The metadata of `event`, which must be the one that was returned last.
+    #[doc(hidden)]
+    pub fn record_of(&self, event: &Event) -> Record {
+        Record::received(&event.payload, self.entry.as_ref())
+    }
+
+    /// Like [`Subscription::record_of`], without copying anything.
+    #[doc(hidden)]
+    pub fn entry_of<'a>(&'a self, event: &'a Event) -> Entry<'a> {
+        Entry::stored(self.entry.as_ref().unwrap_or(&event.payload), self.entry.is_some())
+    }
+
+    /// The positions to resume from after the events returned so far.
+    pub fn positions(&self) -> Positions {
+        let known = self.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.next?)));
+        Positions(known.collect())
+    }
+
+    /// Distinguishes a durable stream from earlier and later streams of the same name. Save it with
+    /// [`Subscription::positions`] and pass it to [`SubscribeBuilder::incarnation`]. `None` for older brokers and for
+    /// in-memory streams, whose positions carry [`Position::boot`] instead.
+    pub fn incarnation(&self) -> Option<u64> {
+        self.incarnation
+    }
+
+    /// Each shard's progress as of the items returned so far, in shard order.
+    pub fn progress(&self) -> impl Iterator<Item = &ShardProgress> {
+        self.progress.values()
+    }
+
+    /// Shards that have not ended.
+    pub fn live_shards(&self) -> usize {
+        self.readers.len()
+    }
+
+    fn poll_record(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(Event, Record), SubscribeError>>> {
+        self.poll_result(cx).map_ok(|event| {
+            let record = self.record_of(&event);
+            (event, record)
+        })
+    }
+
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Event, SubscribeError>>> {
+        loop {
+            return Poll::Ready(match ready!(self.poll_item(cx)) {
+                Some(Item::Event(event)) => Some(Ok(event)),
+                Some(Item::Error(error)) => Some(Err(error)),
+                Some(Item::Notice(_)) => continue,
+                None => None,
+            });
+        }
+    }
+
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+        loop {
+            if let Some(event) = self.next_of_current() {
+                return Poll::Ready(Some(Item::Event(event)));
+            }
+            while let Poll::Ready(Some(_)) = self.readers.poll_join_next(cx) {}
+            let Some(parcel) = ready!(self.rx.poll_recv(cx)) else { return Poll::Ready(None) };
+            let progress = self.progress.get_mut(&parcel.shard);
+            match parcel.content {
+                Content::Batch(batch) => self.current = Some(Current::new(parcel.shard, batch)),
+                Content::Added(reader) => {
+                    // The shard had no records when the subscription started.
+                    let (shard, start) = (parcel.shard, Some(Offset(0)));
+                    self.progress.insert(shard, ShardProgress::new(shard, start, start, None));
+                    self.readers.spawn(reader.run(None));
+                    return Poll::Ready(Some(Item::Notice(Notice::Added { shard })));
+                }
+                Content::Notice(notice) => {
+                    progress.into_iter().for_each(|progress| progress.note(&notice));
+                    return Poll::Ready(Some(Item::Notice(notice)));
+                }
+                Content::Error(error) => {
+                    progress.into_iter().for_each(|progress| progress.failed(&error));
+                    return Poll::Ready(Some(Item::Error(error)));
+                }
+            }
+        }
+    }
+
+    /// The next event of the current batch. When the batch is exhausted, the shard's position is the batch's end.
+    fn next_of_current(&mut self) -> Option<Event> {
+        let current = self.current.as_mut()?;
+        let shard = current.shard;
+        let skipped = std::mem::take(&mut current.skipped);
+        let event = current.events.next();
+        let progress = self.progress.get_mut(&shard);
+        if let Some(progress) = progress {
+            let boot = current.after.and_then(|after| after.boot);
+            let offset = event.as_ref().and_then(|event| event.offset);
+            let next = offset.map(|offset| Position { next: Offset(offset.get().saturating_add(1)), boot });
+            progress.next = next.or(current.after).or(progress.next);
+            progress.skipped += skipped;
+        }
+        let Some(event) = event else {
+            self.current = None;
+            return None;
+        };
+        let (payload, entry) = Entry::split(event.payload, current.annotated);
+        self.entry = entry;
+        if current.events.as_slice().is_empty() {
+            self.current = None;
+        }
+        Some(Event { shard, offset: event.offset, payload, skipped })
+    }
+}
+
+impl Current {
+    fn new(shard: u32, batch: Batch) -> Self {
+        let duplicates = batch.duplicates as usize;
+        let skipped = if duplicates == 0 { batch.events.skipped_before } else { 0 };
+        let events: Vec<_> = batch.events.iter().skip(duplicates).collect();
+        Self {
+            shard,
+            events: events.into_iter(),
+            annotated: batch.events.annotated,
+            skipped,
+            after: batch.after,
+            _budget: batch.budget,
+        }
+    }
+}
+
+impl futures_core::Stream for Subscription {
+    type Item = Result<Event, SubscribeError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_result(cx)
+    }
+}
+
+/// A stream of events with their keys, headers and other metadata. See [`Subscription::records`].
+#[derive(Debug)]
+#[must_use = "dropping it unsubscribes"]
+pub struct SubscriptionRecords(Subscription);
+
+impl SubscriptionRecords {
+    /// The subscription, for its positions and progress.
+    pub fn subscription(&self) -> &Subscription {
+        &self.0
+    }
+}
+
+impl futures_core::Stream for SubscriptionRecords {
+    type Item = Result<(Event, Record), SubscribeError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_record(cx)
+    }
+}

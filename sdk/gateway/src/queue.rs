@@ -1,0 +1,159 @@
+//! Long polls over all shards of a group. Scope: per caller and group.
+//! Invariants: a poll at a broker is never cancelled, and records that no request takes are released without using an
+//! attempt; however many requests wait, each shard has one waiting poll.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use felix_sdk_client::internal::{Order, Polled, jitter_seed, original_shard_count};
+use felix_sdk_client::{Delivery, Group, Poll, Record, RequestError};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+/// How long one shard may keep a request from trying the next.
+const SHARD_PATIENCE: Duration = Duration::from_millis(250);
+/// How long a poll waits at its broker. It may outlive the requests by as much.
+const BROKER_WAIT: Duration = Duration::from_secs(2);
+/// How long claimed records wait for a request.
+const HOLD: Duration = Duration::from_millis(250);
+
+pub type Claimed = Result<Vec<(Delivery, Record)>, RequestError>;
+
+pub struct Queue {
+    pub group: Group,
+    order: Arc<Order>,
+    /// The shards that `order` has allowed.
+    opened: Mutex<HashSet<u32>>,
+    next_shard: AtomicU32,
+    /// The request that has waited longest holds the lock.
+    watch: tokio::sync::Mutex<Watch>,
+}
+
+#[derive(Default)]
+struct Watch {
+    polls: FuturesUnordered<BoxFuture<'static, Offer>>,
+    shards: HashSet<u32>,
+}
+
+/// The result of one poll, until it is taken or has been held for too long.
+#[derive(Clone)]
+struct Offer {
+    shard: u32,
+    claimed: Arc<Mutex<Option<Claimed>>>,
+}
+
+impl Offer {
+    /// `None` if there are no records and no error.
+    fn take(&self) -> Option<Claimed> {
+        self.claimed.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+impl Queue {
+    pub async fn open(group: Group) -> Result<Arc<Queue>, RequestError> {
+        let order = Order::new(original_shard_count(&group).await?, false);
+        let next_shard = AtomicU32::new(jitter_seed() as u32);
+        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), next_shard, watch: Default::default() }))
+    }
+
+    /// Claims up to `max` records of one shard. If all are empty, waits for one record until `deadline` or `stop`.
+    pub async fn poll(
+        self: &Arc<Self>,
+        max: u32,
+        deadline: Instant,
+        stop: impl Future<Output = ()>,
+    ) -> Claimed {
+        let shards = self.group.shard_count().await?;
+        let mut slow = FuturesUnordered::new();
+        let first = self.next_shard.fetch_add(1, Ordering::Relaxed) % shards;
+        for shard in (first..shards).chain(0..first) {
+            slow.push(self.claim(shard, max, Duration::ZERO));
+            if let Some(claimed) =
+                timeout(SHARD_PATIENCE, slow.next()).await.ok().flatten().and_then(|own| own.take())
+            {
+                return claimed;
+            }
+        }
+        let mut slow = slow.filter_map(|offer| std::future::ready(offer.take()));
+        tokio::select! {
+            biased;
+            Some(claimed) = slow.next() => return claimed,
+            () = stop => return Ok(Vec::new()),
+            watched = timeout_at(deadline, self.watch(deadline)) => if let Ok(Some(claimed)) = watched {
+                return claimed;
+            },
+        }
+        // A shard that has not responded must not pass for an empty one.
+        slow.next().await.unwrap_or(Ok(Vec::new()))
+    }
+
+    async fn watch(self: &Arc<Self>, deadline: Instant) -> Option<Claimed> {
+        let mut watch = self.watch.lock().await;
+        loop {
+            let shards = self.group.shard_count().await.ok().filter(|_| Instant::now() < deadline);
+            for shard in 0..shards.unwrap_or(0) {
+                if watch.shards.insert(shard) {
+                    watch.polls.push(self.claim(shard, 1, BROKER_WAIT));
+                }
+            }
+            // Every finished poll is handled before the next round, which visits all shards.
+            let mut next = watch.polls.next().await;
+            next.as_ref()?;
+            while let Some(offer) = next {
+                watch.shards.remove(&offer.shard);
+                if let Some(claimed) = offer.take() {
+                    return Some(claimed);
+                }
+                next = watch.polls.next().now_or_never().flatten();
+            }
+        }
+    }
+
+    /// Polls one shard in a task of its own.
+    fn claim(self: &Arc<Self>, shard: u32, max_records: u32, wait: Duration) -> BoxFuture<'static, Offer> {
+        let (this, offer) = (self.clone(), Offer { shard, claimed: Arc::default() });
+        let ((done, finished), own) = (oneshot::channel(), offer.clone());
+        tokio::spawn(async move {
+            let next_poll = Instant::now() + wait.min(SHARD_PATIENCE);
+            let claimed = this.poll_shard(shard, Poll { max_records, wait, reclaim: false }).await;
+            if claimed.as_ref().is_ok_and(Vec::is_empty) {
+                // A broker may end a wait at once, which must not cause a busy loop.
+                if Instant::now() < next_poll {
+                    sleep_until(next_poll).await;
+                }
+                return;
+            }
+            *own.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Some(claimed);
+            if done.send(()).is_ok() {
+                sleep(HOLD).await;
+            }
+            let unwanted = own.take().and_then(Result::ok).unwrap_or_default();
+            // A claim that cannot be released expires.
+            futures::future::join_all(
+                unwanted.iter().map(|(delivery, _)| this.group.release(delivery.claim)),
+            )
+            .await;
+        });
+        finished.map(|_| offer).boxed()
+    }
+
+    async fn poll_shard(&self, shard: u32, poll: Poll) -> Claimed {
+        let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        if !opened().contains(&shard) {
+            // In an ordered group, a shard that was added waits for the older records.
+            let Ok(allowed) = timeout(BROKER_WAIT, Box::pin(self.order.opened(&self.group, shard))).await
+            else {
+                return Ok(Vec::new());
+            };
+            allowed?;
+            opened().insert(shard);
+        }
+        // Unlike `Group::poll`, this never follows a recreated stream, so all claims are from one incarnation.
+        Ok(self.group.poll_under(None, shard, poll).await?.into_iter().map(Polled::decode).collect())
+    }
+}

@@ -1,0 +1,235 @@
+//! `GET streams/{name}/records`: pages and event streams. Scope: per request.
+//! Invariants: a cursor names the stream's incarnation and the next offset of each shard, so resuming neither skips nor
+//! repeats a record, or else fails.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use felix_sdk_client::{
+    Offset, PageLimits, Position, Positions, Record, Shards, Start, SubscribeBuilder, SubscribeError,
+    Subscription,
+};
+use felix_sdk_tools::moment::{self, Point};
+use felix_sdk_tools::record::Fields;
+use futures::StreamExt;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::call::{Call, JSON, Reply, encode};
+use super::events::{self, event};
+use super::limits::{PAGE_BYTES, READ_AHEAD_BYTES, RECORDS_MAX};
+use super::problem::Problem;
+
+const PAGE_RECORDS: usize = 100;
+/// How long a page of an in-memory stream waits for records that exist.
+const MEMORY_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReadQuery {
+    /// `earliest`, `latest`, an offset, or a time such as `10m` (ago) or `2026-03-01T14:30:00Z`. A page starts at `earliest`
+    /// by default, and an event stream at `latest`.
+    from: Option<String>,
+    /// Start with this many of each shard's last records.
+    last: Option<u64>,
+    /// Continue after a page or an event. It overrides `from` and `last`, and `Last-Event-ID` overrides it.
+    cursor: Option<String>,
+    /// Read only this shard.
+    shard: Option<u32>,
+    /// The most records in a page; 100 by default.
+    #[schemars(range(min = 1, max = RECORDS_MAX))]
+    limit: Option<usize>,
+    /// Send server-sent events, as `Accept: text/event-stream` does.
+    #[serde(default)]
+    follow: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct StoredRecord {
+    pub shard: u32,
+    pub offset: Option<u64>,
+    /// Milliseconds since 1970. Event streams and in-memory streams lack it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub appended_at_ms: Option<u64>,
+    #[serde(flatten, serialize_with = "fields")]
+    #[schemars(with = "Fields")]
+    pub record: Record,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Page {
+    records: Vec<StoredRecord>,
+    /// Where the next page or an event stream continues.
+    cursor: String,
+    /// Whether more records may follow already.
+    more: bool,
+}
+
+fn fields<S: serde::Serializer>(record: &Record, serializer: S) -> Result<S::Ok, S::Error> {
+    Fields(record).serialize(serializer)
+}
+
+pub fn unix_ms(at: Option<SystemTime>) -> Option<u64> {
+    at?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+}
+
+pub async fn read(call: Call, query: ReadQuery) -> Reply {
+    let (follows, limit) = (query.follow || call.wants_events(), query.limit.unwrap_or(PAGE_RECORDS));
+    if !(1..=RECORDS_MAX).contains(&limit) {
+        return Err(Problem::invalid(format!("`limit` must be 1 to {RECORDS_MAX}")));
+    }
+    let resumed = call.header("last-event-id")?.filter(|id| !id.is_empty()).or(query.cursor.as_deref());
+    let resumed = resumed.map(Cursor::parse).transpose()?;
+    let subscription =
+        start(&call, &query, resumed.as_ref(), follows)?.open().await.map_err(|error| match error {
+            // A cursor is past the end only if its stream was recreated or restored.
+            SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
+            SubscribeError::StreamDeleted { .. } => {
+                Problem::gone("the cursor is from another stream, or from before this one was recreated")
+            }
+            _ => error.into(),
+        })?;
+    if follows {
+        let id = cursor(subscription.incarnation(), &subscription.positions());
+        return Ok(events::respond(call.seat, Some(&id), follow(subscription)));
+    }
+    let page = match subscription.incarnation() {
+        Some(_) => read_log(&call, subscription, limit).await?,
+        None if resumed.is_some_and(|own| !own.is_start_of(&subscription)) => {
+            return Err(Problem::gone("the records after the cursor are no longer in memory"));
+        }
+        None => read_memory(subscription, limit).await?,
+    };
+    call.reply_to_read(JSON, encode(&page))
+}
+
+/// A subscription resolves every kind of start, and checks a cursor, for pages too.
+fn start(
+    call: &Call,
+    query: &ReadQuery,
+    resumed: Option<&Cursor>,
+    follows: bool,
+) -> Result<SubscribeBuilder, Problem> {
+    let builder = call.seat.caller.client.subscribe(&call.name).buffer_bytes(READ_AHEAD_BYTES);
+    let builder = builder.shards(query.shard.map_or(Shards::All, Shards::One));
+    if let Some(Cursor { incarnation, positions }) = resumed {
+        return Ok(builder.from(Start::Positions(positions.clone())).incarnation(*incarnation));
+    }
+    Ok(match (query.from.as_deref(), query.last) {
+        (Some(_), Some(_)) => return Err(Problem::invalid("give only one of `from` and `last`")),
+        (None, Some(records)) => builder.last(records),
+        (None, None) if follows => builder,
+        (Some("latest"), _) => builder,
+        (Some("earliest") | None, _) => builder.from(Start::Earliest),
+        (Some(text), _) => {
+            match moment::point(text).map_err(|why| {
+                Problem::invalid(format!("`from` takes earliest, latest, an offset or a time: {why}"))
+            })? {
+                Point::Offset(offset) => builder.from(Start::Offset(offset)),
+                Point::Time(at) => builder.since(at),
+            }
+        }
+    })
+}
+
+struct Cursor {
+    incarnation: Option<u64>,
+    positions: Positions,
+}
+
+impl Cursor {
+    fn parse(text: &str) -> Result<Cursor, Problem> {
+        let parsed = text.split_once(':').and_then(|(incarnation, positions)| {
+            let incarnation = if incarnation.is_empty() { None } else { Some(incarnation.parse().ok()?) };
+            Some(Cursor { incarnation, positions: positions.parse().ok()? })
+        });
+        parsed.ok_or_else(|| Problem::invalid("the cursor is not from a page or an event of a gateway"))
+    }
+
+    /// Whether the subscription continues exactly here. One of an in-memory stream starts later if records are gone.
+    fn is_start_of(&self, subscription: &Subscription) -> bool {
+        subscription
+            .progress()
+            .all(|own| self.positions.0.get(&own.shard).is_none_or(|at| Some(*at) == own.next))
+    }
+}
+
+fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
+    format!("{}:{positions}", incarnation.map(|own| own.to_string()).unwrap_or_default())
+}
+
+fn follow(subscription: Subscription) -> events::Source {
+    let next = async |mut subscription: Subscription| {
+        let encoded = match next_record(&mut subscription).await? {
+            Ok(record) => {
+                Ok(event(None, Some(&cursor(subscription.incarnation(), &subscription.positions())), &record))
+            }
+            Err(SubscribeError::Gap(gap)) => {
+                let [from, to] = [gap.from, gap.to].map(|offset| offset.map(Offset::get));
+                Ok(event(Some("gap"), None, &serde_json::json!({"shard": gap.shard, "from": from, "to": to})))
+            }
+            Err(error) => Err(error.into()),
+        };
+        Some((encoded, subscription))
+    };
+    futures::stream::unfold(subscription, next).boxed()
+}
+
+async fn next_record(subscription: &mut Subscription) -> Option<Result<StoredRecord, SubscribeError>> {
+    Some(subscription.next_record().await?.map(|(event, record)| StoredRecord {
+        shard: event.shard,
+        offset: event.offset.map(Offset::get),
+        appended_at_ms: None,
+        record,
+    }))
+}
+
+/// Reads the shards in order, which keeps each key's records in order when a stream has gained shards.
+async fn read_log(call: &Call, subscription: Subscription, limit: usize) -> Result<Page, Problem> {
+    let (incarnation, mut positions) = (subscription.incarnation(), subscription.positions());
+    let shards = Vec::from_iter(subscription.progress().copied());
+    drop(subscription);
+    let log = call.seat.caller.client.log(&call.name)?;
+    let (mut records, mut bytes, mut more) = (Vec::new(), 0, false);
+    for progress in shards {
+        let (shard, end) = (progress.shard, progress.live_offset);
+        let Some(Position { next, .. }) = positions.0.get_mut(&shard) else { continue };
+        while Some(*next) < end && !more {
+            more = records.len() >= limit || bytes >= PAGE_BYTES;
+            if more {
+                break;
+            }
+            let max_records = u32::try_from(limit - records.len()).ok();
+            let limits = PageLimits { end, max_records, max_bytes: Some(PAGE_BYTES - bytes) };
+            let page = log.read_records(shard, *next, limits).await?;
+            for (stored, record) in page.records {
+                bytes += size(&record);
+                let (offset, appended_at_ms) = (Some(stored.offset.get()), unix_ms(stored.appended_at));
+                records.push(StoredRecord { shard, offset, appended_at_ms, record });
+            }
+            if std::mem::replace(next, page.next) == page.next {
+                break;
+            }
+        }
+    }
+    Ok(Page { records, cursor: cursor(incarnation, &positions), more })
+}
+
+/// In-memory streams can only be subscribed to.
+async fn read_memory(mut subscription: Subscription, limit: usize) -> Result<Page, Problem> {
+    let is_behind = |own: &Subscription| own.progress().any(|shard| shard.is_caught_up() == Some(false));
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    while is_behind(&subscription) && records.len() < limit && bytes < PAGE_BYTES {
+        let Ok(Some(next)) = tokio::time::timeout(MEMORY_WAIT, next_record(&mut subscription)).await else {
+            break;
+        };
+        let stored = next?;
+        bytes += size(&stored.record);
+        records.push(stored);
+    }
+    Ok(Page { records, cursor: cursor(None, &subscription.positions()), more: is_behind(&subscription) })
+}
+
+fn size(record: &Record) -> u64 {
+    let headers = record.headers.iter().flat_map(|(name, value)| [Some(name), value.as_ref()]);
+    headers.chain([record.key.as_ref(), record.value.as_ref()]).flatten().map(|part| part.len() as u64).sum()
+}

@@ -1,0 +1,90 @@
+//! Handles Ctrl-C and SIGTERM. Scope: per command that runs until interrupted.
+//! Invariants: the command handles the first signal; the process exits on a second signal, or if the command has not
+//! finished within `PATIENCE` (as when it is blocked writing to a pipe that is not read).
+
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::failure::{Failure, Outcome};
+
+/// How long a command has to finish after the first signal.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// How long a command that listens for [`Interrupt::overdue`] then has to report its outcome.
+const REPORT_TIME: Duration = Duration::from_secs(2);
+/// The status of a forced exit (128 + SIGINT).
+const FORCED_STATUS: i32 = 130;
+
+/// Reports the first signal.
+#[derive(Clone)]
+pub struct Interrupt {
+    happened: watch::Receiver<bool>,
+    overdue: watch::Sender<bool>,
+}
+
+impl Interrupt {
+    /// Returns once the first signal has arrived.
+    pub async fn wait(&mut self) {
+        // The sender lives in a task that ends with the process.
+        let _ = self.happened.wait_for(|happened| *happened).await;
+    }
+
+    /// Returns when the process is about to be ended. Awaiting it delays the end by up to two seconds.
+    pub async fn overdue(&self) {
+        let _ = self.overdue.subscribe().wait_for(|overdue| *overdue).await;
+    }
+
+    pub fn happened(&self) -> bool {
+        *self.happened.borrow()
+    }
+}
+
+/// Starts listening for signals on the caller's runtime.
+///
+/// # Errors
+/// When signals cannot be handled.
+pub fn first() -> Outcome<Interrupt> {
+    let mut signals = Signals::listen()?;
+    let (happening, happened) = watch::channel(false);
+    let interrupt = Interrupt { happened, overdue: watch::Sender::new(false) };
+    let overdue = interrupt.overdue.clone();
+    tokio::spawn(async move {
+        signals.next().await;
+        happening.send_replace(true);
+        // Wait for a second signal or the timeout.
+        let _ = tokio::time::timeout(PATIENCE, signals.next()).await;
+        if overdue.send(true).is_ok() {
+            tokio::time::sleep(REPORT_TIME).await;
+        }
+        std::process::exit(FORCED_STATUS);
+    });
+    Ok(interrupt)
+}
+
+/// SIGINT and SIGTERM.
+pub struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// # Errors
+    /// When signals cannot be handled.
+    pub fn listen() -> Outcome<Signals> {
+        let listen =
+            |kind| signal(kind).map_err(|error| Failure::other(format!("cannot handle signals: {error}")));
+        Ok(Signals {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+        })
+    }
+
+    /// Waits for the next signal. Cancel-safe.
+    pub async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}
