@@ -36,6 +36,7 @@ mod recovery;
 pub(crate) mod request;
 mod resources;
 mod retention;
+mod served;
 mod snapshots;
 mod stream_backups;
 mod streams;
@@ -128,8 +129,8 @@ fn catalog_routes(routes: &mut Routes) {
         resources::create,
     );
     routes.add(&format!("GET {namespace}/streams?limit&cursor"), "List streams", streams::list);
-    routes.add(&format!("POST {namespace}/streams"), "Create a stream", streams::create);
-    routes.add(&format!("GET {namespace}/streams/{{stream}}"), "Get a stream", streams::get);
+    routes.add(&format!("POST {namespace}/streams?wait_ms"), "Create a stream", streams::create);
+    routes.add(&format!("GET {namespace}/streams/{{stream}}?wait_ms"), "Get a stream", streams::get);
     routes.add(
         &format!("GET {namespace}/streams/{{stream}}/layout"),
         "Get a stream that you may read",
@@ -143,8 +144,8 @@ fn catalog_routes(routes: &mut Routes) {
     routes.add(&format!("PATCH {namespace}/streams/{{stream}}"), "Change a stream", streams::patch);
     routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
     routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);
-    routes.add(&format!("POST {namespace}/caches"), "Create a cache", caches::create);
-    routes.add(&format!("GET {namespace}/caches/{{cache}}"), "Get a cache", caches::get);
+    routes.add(&format!("POST {namespace}/caches?wait_ms"), "Create a cache", caches::create);
+    routes.add(&format!("GET {namespace}/caches/{{cache}}?wait_ms"), "Get a cache", caches::get);
     routes.add(&format!("PATCH {namespace}/caches/{{cache}}"), "Change a cache", caches::patch);
     routes.add(&format!("DELETE {namespace}/caches/{{cache}}"), "Delete a cache", caches::delete);
 }

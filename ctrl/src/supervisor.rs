@@ -14,6 +14,7 @@ mod planner;
 mod progress;
 mod promotion;
 mod recovery;
+mod served;
 mod status;
 mod storage;
 #[cfg(test)]
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 use felix_wire::control::{
     Assignment, BrokerReport, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase,
-    ReplicaStatus, Salted, ShardRef, Stream, Suspect, Voter,
+    ReplicaStatus, RoutesReport, Salted, ShardRef, Stream, Suspect, Voter,
 };
 
 pub use self::change::Change;
@@ -118,6 +119,7 @@ pub struct Spec {
 struct Broker {
     node: Node,
     contact: Option<Contact>,
+    routes: Option<RoutesReport>,
     storage: Option<Storage>,
     /// One for each volume of `storage`.
     trends: Vec<Trend>,
@@ -189,6 +191,7 @@ impl Supervisor {
                 None => Broker {
                     node,
                     contact: None,
+                    routes: None,
                     storage: None,
                     trends: Vec::new(),
                     queue: VolumeQueue::default(),

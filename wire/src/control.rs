@@ -98,7 +98,8 @@ pub use recovery::{
 pub use region::RegionBridges;
 pub use replication::{
     BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX,
-    RandomId, ReplicaPhase, ReplicaStatus, ReportAck, Salvage, ShardRef, Suspect,
+    ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus, ReportAck, RoutesReport, Salvage, ShardRef,
+    Suspect,
 };
 pub use retention::StreamView;
 pub use snapshot::{

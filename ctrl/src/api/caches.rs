@@ -13,6 +13,7 @@ use super::auth::{Caller, TenantCaller};
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::served::Wait;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::plane::Plane;
@@ -42,9 +43,11 @@ pub async fn create(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
+    params: Params,
     Document(body): Document<CacheCreate>,
 ) -> Result<(StatusCode, Json<CacheView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.cache)?;
+    let wait = Wait::of(&params)?;
     let creation =
         caller.author.write(&plane, move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
@@ -52,9 +55,9 @@ pub async fn create(
     match creation {
         Creation::Created(cache) => {
             plane.wake_placement();
-            Ok((StatusCode::CREATED, Json(view(&plane, cache)?)))
+            Ok((StatusCode::CREATED, view_when_served(&plane, cache, wait).await?))
         }
-        Creation::Unchanged(cache) => Ok((StatusCode::OK, Json(view(&plane, cache)?))),
+        Creation::Unchanged(cache) => Ok((StatusCode::OK, view_when_served(&plane, cache, wait).await?)),
     }
 }
 
@@ -62,10 +65,17 @@ pub async fn get(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
+    params: Params,
 ) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Cache> = plane.ledger.get(row::cache(&tenant, &namespace, &name))?;
-    view(&plane, found.ok_or_else(|| ApiError::not_found("the cache does not exist"))?).map(Json)
+    let cache = found.ok_or_else(|| ApiError::not_found("the cache does not exist"))?;
+    view_when_served(&plane, cache, Wait::of(&params)?).await
+}
+
+async fn view_when_served(plane: &Plane, cache: Cache, wait: Wait) -> Result<Json<CacheView>, ApiError> {
+    let served = wait.until_served(plane, cache.incarnation, cache.shards).await;
+    Ok(Json(CacheView { served, ..view(plane, cache)? }))
 }
 
 pub async fn patch(
@@ -104,7 +114,7 @@ pub async fn delete(
 }
 
 fn view(plane: &Plane, cache: Cache) -> Result<CacheView, ApiError> {
-    Ok(CacheView { copies: Redundancy::from(&cache).copies(&plane.ledger)?, cache })
+    Ok(CacheView { copies: Redundancy::from(&cache).copies(&plane.ledger)?, cache, served: None })
 }
 
 fn may_manage(caller: &Caller, tenant: &str, namespace: &str, cache: &str) -> Result<(), ApiError> {

@@ -35,6 +35,11 @@ const PATH_BYTES_MAX: usize = 4_096;
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/load", "Report the load of a broker's cores and shards", report);
     routes.add(
+        "POST /v1/nodes/{node_id}/routes",
+        "Report the assignments that a broker routes by",
+        super::served::report,
+    );
+    routes.add(
         "GET /v1/cluster/load?top&tenant&namespace&name",
         "Show the load of brokers, shards, streams and groups",
         view,

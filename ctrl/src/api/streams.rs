@@ -15,6 +15,7 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use super::retention::BrokerDefaults;
+use super::served::Wait;
 use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
@@ -47,9 +48,11 @@ pub async fn create(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
+    params: Params,
     Document(body): Document<StreamCreate>,
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
+    let wait = Wait::of(&params)?;
     let stores =
         Stores::for_tiers(&plane, &caller, [&tenant, &namespace], std::slice::from_ref(&body)).await?;
     let creation =
@@ -59,9 +62,9 @@ pub async fn create(
     match creation {
         Creation::Created(stream) => {
             plane.wake_placement();
-            Ok((StatusCode::CREATED, view(&plane, stream)?))
+            Ok((StatusCode::CREATED, view_when_served(&plane, stream, wait).await?))
         }
-        Creation::Unchanged(stream) => Ok((StatusCode::OK, view(&plane, stream)?)),
+        Creation::Unchanged(stream) => Ok((StatusCode::OK, view_when_served(&plane, stream, wait).await?)),
     }
 }
 
@@ -84,10 +87,19 @@ pub async fn get(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
+    params: Params,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
-    view(&plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
+    let stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+    view_when_served(&plane, stream, Wait::of(&params)?).await
+}
+
+async fn view_when_served(plane: &Plane, stream: Stream, wait: Wait) -> Result<Json<StreamView>, ApiError> {
+    let served = wait.until_served(plane, stream.incarnation, stream.routed_shards()).await;
+    let mut view = view(plane, stream)?;
+    view.served = served;
+    Ok(view)
 }
 
 /// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.

@@ -238,7 +238,9 @@ impl Front {
         let request =
             http.request(parts.method.clone(), target).headers(headers).header(ORIGIN_HEADER, origin);
         let (mut serving, mut draining) = (self.serving.subscribe(), self.draining.subscribe());
-        let is_long_poll = parts.uri.query().is_some_and(|query| query.contains("wait_ms="));
+        // A write may already have been applied, so it is not refused.
+        let is_long_poll =
+            parts.method.is_safe() && parts.uri.query().is_some_and(|query| query.contains("wait_ms="));
         let sent = tokio::select! {
             sent = request.body(body).timeout(REQUEST_TIMEOUT).send() => sent.map_err(|error| error.is_connect() || error.is_builder()),
             _ = serving.wait_for(|serving| matches!(serving, Serving::Here(_)) || matches!(serving, Serving::There(new) if new != url)) => Err(false),

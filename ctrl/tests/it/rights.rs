@@ -232,6 +232,13 @@ fn load_routes() -> Vec<Route> {
     let pin = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0});
     vec![
         route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
+        route(
+            "POST",
+            "/v1/nodes/b/routes",
+            Some(json!({"process": "0000000000000001", "next_seq": 1})),
+            NODE,
+            NO_NODE,
+        ),
         route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
         route("GET", "/v1/cluster/load/history", None, VIEW, NO_VIEW),
         route("POST", "/v1/nodes/b/tiers", Some(json!({})), NODE, NO_NODE),

@@ -9,14 +9,17 @@ use std::time::{Duration, Instant};
 use felix_sdk_client::{Client, Error, ShardOwner, StreamName};
 use felix_wire::client::ShardKind;
 
+use crate::api::Api;
 use crate::connect::{connect, connect_to};
 use crate::failure::{Failure, Kind, Outcome};
 use crate::output::remark;
 use crate::runtime::on_runtime;
-use crate::settings::Settings;
+use crate::settings::{Settings, spare_pipe};
 
 /// Longest wait.
 const SERVED_WAIT: Duration = Duration::from_secs(5);
+/// The further wait for the remaining brokers.
+const ROUTED_WAIT: Duration = Duration::from_secs(2);
 /// A broker rejects the tokens of a tenant that it has not heard of yet.
 const NEW_TENANT_WAIT: Duration = Duration::from_secs(2);
 /// The interval between checks.
@@ -25,12 +28,12 @@ const LOOK_PAUSE: Duration = Duration::from_millis(20);
 /// Waits until every shard is served by its leader, and reports a timeout. Does nothing unless the settings have a
 /// broker and a token for it.
 pub fn wait_until_served(settings: &Settings, stream: &str, shards: u32) {
-    wait(settings, async |last| look(settings, stream, shards, last).await);
+    wait(settings, ["streams", stream], async |last| look(settings, stream, shards, last).await);
 }
 
 /// Waits until the broker in use knows a leader for each shard of a cache.
 pub fn wait_until_known(settings: &Settings, cache: &str) {
-    wait(settings, async |last| {
+    wait(settings, ["caches", cache], async |last| {
         let client = connected(settings, last).await?;
         loop {
             let missing = match client.known_owners(StreamName::from(cache), ShardKind::Cache).await? {
@@ -47,7 +50,8 @@ pub fn wait_until_known(settings: &Settings, cache: &str) {
 }
 
 /// Runs `look` until it succeeds or times out. `look` stores its latest observation in the string that it gets.
-fn wait(settings: &Settings, look: impl AsyncFnOnce(&mut String) -> Outcome) {
+/// That shows that these credentials work, also with older servers. The control plane then confirms every other core.
+fn wait(settings: &Settings, resource: [&str; 2], look: impl AsyncFnOnce(&mut String) -> Outcome) {
     if settings.brokers().is_err() || settings.token().is_err() || settings.tenant().is_err() {
         return;
     }
@@ -58,9 +62,21 @@ fn wait(settings: &Settings, look: impl AsyncFnOnce(&mut String) -> Outcome) {
             Err(_) => Err(Failure::other(format!("after {} s {last}", SERVED_WAIT.as_secs()))),
         }
     });
-    if let Err(failure) = waited {
-        remark(&format!("it may not be served yet: {failure}"));
+    match waited {
+        Err(failure) => remark(&format!("it may not be served yet: {failure}")),
+        Ok(()) if routed_view(settings, resource).is_ok_and(|view| view["served"] == false) => {
+            remark("it may not be served by every broker yet; see `felix cluster health`");
+        }
+        Ok(()) => {}
     }
+}
+
+fn routed_view(settings: &Settings, [kind, name]: [&str; 2]) -> Outcome<serde_json::Value> {
+    let (namespace, name) = name.split_once('/').unwrap_or((settings.namespace(), name));
+    let (api, path) =
+        (Api::of(settings)?, ["v1", "tenants", settings.tenant()?, "namespaces", namespace, kind, name]);
+    spare_pipe(api.token())?;
+    api.query(&path, &format!("wait_ms={}", ROUTED_WAIT.as_millis()))
 }
 
 async fn connected(settings: &Settings, last: &mut String) -> Outcome<Client> {

@@ -538,6 +538,16 @@ fn has_ended(data_dir: &Path) -> Failure {
     Failure::new(Kind::Unreachable, message)
 }
 
+/// Fails if the token comes from a pipe, so that an optional request neither uses it up nor waits for it.
+pub fn spare_pipe(token: Option<&Secret>) -> Outcome {
+    match token {
+        Some(Secret::File(path)) if path.exists() && !path.is_file() => {
+            Err(Failure::other("a token from a pipe can be read only once"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// An environment variable of this process.
 pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()

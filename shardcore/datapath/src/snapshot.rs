@@ -656,6 +656,11 @@ pub enum FromCore {
         core: CoreId,
         addr: SocketAddr,
     },
+    /// The core has applied the routes of this version.
+    Routed {
+        core: CoreId,
+        version: u64,
+    },
     /// The volumes can be written, or the reason why not. From the first core only, once.
     Recovered(Result<Vec<RecoveredVolume>, String>),
     /// A core cannot use its volumes.

@@ -203,6 +203,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 tracing::debug!(%core, %addr, "core is serving");
                 self.status.core_ready();
             }
+            Event::Core(FromCore::Routed { core, version }) => self.agent.routed.applied(core, version),
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
             Event::Core(FromCore::NeedGroupsCache { tenant }) => {
                 self.kafka.create_groups_cache(self.agent.api(), tenant);
@@ -257,15 +258,17 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::CatalogChanged => self.agent.refresh_catalog(),
             Event::CoresGone => self.shutdown.cores_ended(),
             Event::CertificateTouched => self.reload(),
-            Event::PeerCertificateTouched => {
-                if let Some(tls) = self.peer_certificate.as_mut().and_then(PeerCertificate::reload) {
-                    self.links.peer_tls(&tls);
-                }
-            }
+            Event::PeerCertificateTouched => self.reload_peer_certificate(),
             Event::Signal(name) => self.begin_shutdown(name, now),
             Event::Time => {}
         }
         Ok(())
+    }
+
+    fn reload_peer_certificate(&mut self) {
+        if let Some(tls) = self.peer_certificate.as_mut().and_then(PeerCertificate::reload) {
+            self.links.peer_tls(&tls);
+        }
     }
 
     fn begin_shutdown(&mut self, signal: &str, now: Tick) {

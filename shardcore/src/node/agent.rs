@@ -21,6 +21,7 @@ mod membership;
 mod memberships;
 mod orphans;
 mod reports;
+mod routed;
 mod routes;
 mod tenure;
 #[cfg(test)]
@@ -37,7 +38,7 @@ use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
     Allowance, AuthSnapshot, Heartbeat, Jwks, LoadAck, NodeProcess, NodeStorage, OrphanOrders, PerCore,
-    RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention,
+    RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention, RoutesReport,
 };
 use felix_wire::id::{CoreId, Incarnation, NodeId};
 use tokio::task::JoinSet;
@@ -50,6 +51,7 @@ use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
 use self::orphans::Orphans;
 use self::reports::Reporter;
+use self::routed::Routed;
 use self::routes::RouteMaker;
 use super::NodeError;
 use super::links::Links;
@@ -101,6 +103,7 @@ pub enum Done {
     Orphans(Result<OrphanOrders, ApiError>),
     Report(Result<ReportAck, ApiError>),
     Load(Result<LoadAck, ApiError>),
+    Routes,
     Heartbeat(Result<Said, ApiError>, Option<u64>),
     Memberships(std::io::Result<()>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
@@ -123,6 +126,7 @@ pub struct Agent {
     pub reporter: Reporter,
     report_trouble: Trouble,
     pub load: LoadReporter,
+    pub routed: Routed,
     sync_interval: Duration,
     api: Arc<ControlPlane>,
     clock: Clock,
@@ -182,6 +186,7 @@ impl Agent {
             },
             reporter: Reporter::new(settings.process),
             load: LoadReporter::new(settings.process, settings.stream_metrics_max),
+            routed: Routed::new(settings.cores),
             report_trouble: Trouble::new("reporting replicas"),
             sync_interval: settings.sync_interval,
             api: Arc::new(api),
@@ -313,7 +318,19 @@ impl Agent {
             let (api, fetch) = (Arc::clone(&self.api), self.routes.tenure.request(fetch));
             self.calls.spawn(async move { Done::Catalog(fetch.kind(), api.fetch(fetch).await) });
         }
+        self.report_routes();
         self.poll_auth(now);
+    }
+
+    fn report_routes(&mut self) {
+        let Some(next_seq) = self.routed.next_report() else { return };
+        let (api, node) = (Arc::clone(&self.api), self.node.clone());
+        let report = RoutesReport { process: self.process.id, next_seq };
+        self.calls.spawn(async move {
+            // The heartbeat logs an outage, and an older control plane lacks the route.
+            let _ = api.report_routes(node.as_str(), &report).await;
+            Done::Routes
+        });
     }
 
     fn poll_auth(&mut self, now: Tick) {
@@ -378,6 +395,7 @@ impl Agent {
             }
             // The heartbeat logs an outage, and an older control plane lacks the route.
             Done::Load(outcome) => self.take_load_ack(outcome.ok()),
+            Done::Routes => self.routed.completed(),
             Done::Orphans(outcome) => {
                 match &outcome {
                     Ok(_) => self.orphans_trouble.over(),
@@ -516,6 +534,7 @@ impl Agent {
             self.calls = JoinSet::new();
             self.reporter.answered(None, self.clock.now());
             self.load.answered(None);
+            self.routed = Routed::new(self.process.cores);
             self.routes.memberships.written(Err(std::io::ErrorKind::Interrupted.into()), self.clock.now());
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
@@ -553,6 +572,7 @@ impl Agent {
             }
             Said::Heard(_) => {
                 self.status.heartbeats.fetch_add(1, Relaxed);
+                self.routed.repeat();
             }
             Said::Unknown => {
                 tracing::warn!("the control plane does not know this registration; registering again")
@@ -641,6 +661,9 @@ impl Agent {
             let reports = self.routes.memberships.obey(&self.node, self.catalog.assignments(), logs, links);
             self.reporter.set_memberships(reports);
         }
+        if let Some(next_seq) = self.catalog.routed_seq() {
+            self.routed.sent(self.routes.last.version, next_seq);
+        }
         self.names.write();
         if let Some(shares) = self.auth.shares.take() {
             links.allowances(&shares);
@@ -678,6 +701,7 @@ impl Agent {
             self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
             self.load.next_due().filter(|_| self.routes.last.is_known()),
             keys_due,
+            self.routed.is_due().then_some(Tick::ZERO),
         ]
         .into_iter()
         .flatten()

@@ -76,6 +76,18 @@ pub struct Membership {
     pub deleted: Vec<u64>,
 }
 
+/// A broker with this feature sends [`RoutesReport`]s.
+pub const ROUTES_REPORT_FEATURE: &str = "routes_report";
+
+/// Body of `POST /v1/nodes/{id}/routes`, sent when it changes and after each heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RoutesReport {
+    pub process: RandomId,
+    /// Every core routes by the assignment changes below this sequence number.
+    pub next_seq: u64,
+}
+
 /// Response to a [`BrokerReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

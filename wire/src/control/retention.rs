@@ -45,6 +45,9 @@ pub struct StreamView {
     /// The replicas that a shard really has. Present if more than one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
+    /// Whether every live broker routes to it, and its shards are served. Present if the request had `wait_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served: Option<bool>,
     /// The bytes copied so far. Present while the stream is being restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_bytes: Option<u64>,
@@ -72,6 +75,7 @@ impl StreamView {
             default_retention: strictest(Retention::default()),
             stream,
             copies: None,
+            served: None,
             restored_bytes: None,
             moved_bytes: None,
             tier_problem: None,

@@ -206,7 +206,7 @@ impl Verb {
             Verb::Ls(_) => {
                 let headers = ["CACHE", "SHARDS", "COPIES", "CONSISTENCY"];
                 let caches = api.list::<CacheView>(&all, "").map_err(no_namespace)?;
-                context.format.rows(&caches, &headers, |CacheView { cache, copies: actual }| {
+                context.format.rows(&caches, &headers, |CacheView { cache, copies: actual, .. }| {
                     vec![
                         cache.cache.clone(),
                         cache.shards.to_string(),

@@ -9,7 +9,7 @@ use felix_sdk_client::ShardStats;
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
-use felix_sdk_tools::settings::{Secret, Settings};
+use felix_sdk_tools::settings::{Settings, spare_pipe};
 use felix_wire::control::{ClusterLoad, ResourceKind, StreamLoad};
 
 use super::{Api, Failure, Outcome, confirm, remark};
@@ -118,16 +118,6 @@ fn total(loads: &[StreamLoad]) -> String {
         (true, _) => unknown(&format!("no broker reports its {silent} shard(s)")),
         (false, 0) => format!("{counts} at the last report"),
         (false, _) => format!("{counts} plus those of {silent} shard(s) that no broker reports"),
-    }
-}
-
-/// Fails if the token comes from a pipe, because the command itself may need to read it.
-fn spare_pipe(token: Option<&Secret>) -> Outcome {
-    match token {
-        Some(Secret::File(path)) if path.exists() && !path.is_file() => {
-            Err(Failure::other("a token from a pipe can be read only once"))
-        }
-        _ => Ok(()),
     }
 }
 

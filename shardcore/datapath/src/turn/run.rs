@@ -141,6 +141,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         core: args.core,
         tier: args.tier,
         unsent_to_tier: None,
+        routed: None,
         ready: Some(FromCore::Ready { core: args.core, addr }),
     };
     let core = args.core;
@@ -186,6 +187,8 @@ struct Links {
     unsent_to_tier: Option<ToTier>,
     /// Sent once the core has loaded its shards.
     ready: Option<FromCore>,
+    /// The version of the routes in use, until it has been reported.
+    routed: Option<u64>,
 }
 
 impl Links {
@@ -220,6 +223,9 @@ impl Links {
             if let (ToCore::Tls(tls), Some(kafka)) = (&message, io.tcp()) {
                 kafka.replace_tls(tls);
             }
+            if let ToCore::Routes(routes) = &message {
+                self.routed = Some(routes.version);
+            }
             if !core.handle_admin(now, message) {
                 return false;
             }
@@ -252,6 +258,9 @@ impl Links {
             }
         }
         self.unsent.extend(self.ready.take_if(|_| core.is_loaded()));
+        if let Some(version) = self.routed.take_if(|_| self.unsent.is_empty()) {
+            self.unsent.push_back(FromCore::Routed { core: self.core, version });
+        }
         self.flush();
         while self.unsent.is_empty() {
             let Some(message) = core.poll_admin() else { break };

@@ -44,6 +44,7 @@ impl Broker {
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
                 FromCore::Ready { .. }
+                | FromCore::Routed { .. }
                 | FromCore::Topic { .. }
                 | FromCore::Login { .. }
                 | FromCore::NeedGroupsCache { .. }

@@ -12,8 +12,8 @@ use felix_wire::control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
     HeartbeatAnswer, Instance, IssuedToken, JoinRequest, Jwks, KafkaGroupsRequest, KeyLogin, LoadAck,
     LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection,
-    ReportAck, Snapshot, StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest, Usage,
-    percent_encode,
+    ReportAck, RoutesReport, Snapshot, StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest,
+    Usage, percent_encode,
 };
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
@@ -268,6 +268,18 @@ impl ControlPlane {
     /// As `report`.
     pub async fn report_load(&self, node_id: &str, report: &LoadReport) -> Result<LoadAck, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/load"), report)).await
+    }
+
+    /// `POST /v1/nodes/{id}/routes`.
+    ///
+    /// # Errors
+    /// As `report`.
+    pub async fn report_routes(
+        &self,
+        node_id: &str,
+        report: &RoutesReport,
+    ) -> Result<RoutesReport, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/routes"), report)).await
     }
 
     /// `POST /v1/nodes/{id}/tiers`, which waits for tasks.

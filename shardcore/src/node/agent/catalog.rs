@@ -242,6 +242,12 @@ impl Catalog {
         !(failing(Kind::Streams) || failing(Kind::Caches) || behind || older || self.changed)
     }
 
+    /// How far the assignment feed has been read, if the routes have all of it and what it refers to.
+    pub fn routed_seq(&self) -> Option<u64> {
+        let has_tenants = !self.paces[Kind::Tenants as usize].in_flight;
+        self.assignments.since().filter(|_| self.is_synced() && self.is_current() && has_tenants)
+    }
+
     /// Makes `take_changed` true, so that the routes are rebuilt.
     pub fn touch(&mut self) {
         self.changed = true;

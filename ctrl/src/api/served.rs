@@ -1,0 +1,63 @@
+//! `wait_ms` on a stream or cache: delays the response until clients can use it.
+//! Invariants: the wait is bounded and never fails a request, because the resource exists either way.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use felix_wire::control::{RoutesReport, ShardRef};
+use tokio::time::Instant;
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::page::Params;
+use super::request::Document;
+use crate::feed::{Feed, WAIT_MAX};
+use crate::plane::Plane;
+use crate::supervisor::Supervisor;
+
+/// The pause between checks grows with the wait, so that long waits cost little.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+
+/// How long a request may wait.
+pub struct Wait(Option<Duration>);
+
+impl Wait {
+    pub fn of(params: &Params) -> Result<Wait, ApiError> {
+        Ok(Wait(params.number("wait_ms")?.map(|ms| Duration::from_millis(ms).min(WAIT_MAX))))
+    }
+
+    /// Whether every shard was served and routed in time. `None` if the request did not ask.
+    pub async fn until_served(self, plane: &Plane, incarnation: u64, shards: u32) -> Option<bool> {
+        let (limit, began) = (self.0?, Instant::now());
+        // Each check resumes at the first shard that was not served, to hold the supervisor only briefly.
+        let (mut serving, mut awaited_seq) = (0, None);
+        let mut is_served = |supervisor: &mut Supervisor, now| {
+            let is_pending =
+                |index: &u32| !supervisor.is_serving(ShardRef { incarnation, index: *index }, now);
+            serving = (serving..shards).find(is_pending).unwrap_or(shards);
+            let next_seq = || *plane.ledger.watch(Feed::Assignments).borrow();
+            serving == shards && supervisor.is_routed(*awaited_seq.get_or_insert_with(next_seq), now)
+        };
+        while !plane.supervise(&mut is_served).unwrap_or(false) {
+            let waited = began.elapsed();
+            if waited >= limit || plane.is_draining() {
+                return Some(false);
+            }
+            tokio::time::sleep((waited / 16).max(PAUSE_MIN).min(limit - waited)).await;
+        }
+        Some(true)
+    }
+}
+
+pub async fn report(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    Document(report): Document<RoutesReport>,
+) -> Result<Json<RoutesReport>, ApiError> {
+    caller.require_node(&node_id)?;
+    plane.supervise(|supervisor, _| supervisor.report_routes(&node_id, report))?;
+    Ok(Json(report))
+}

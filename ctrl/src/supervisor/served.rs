@@ -1,0 +1,35 @@
+//! Whether clients can use a new stream or cache through any broker. Pure.
+
+use std::time::Duration;
+
+use felix_wire::control::{ROUTES_REPORT_FEATURE, RoutesReport, ShardRef};
+
+use super::{Broker, ShardState, Supervisor};
+
+impl Supervisor {
+    /// Takes a report, unless it is from a process that has been replaced.
+    pub fn report_routes(&mut self, node_id: &str, report: RoutesReport) {
+        if let Some(broker) =
+            self.brokers.get_mut(node_id).filter(|broker| broker.process() == Some(report.process))
+        {
+            broker.routes = Some(report);
+        }
+    }
+
+    pub fn is_serving(&self, shard: ShardRef, now: Duration) -> bool {
+        self.condition(shard, now).is_some_and(|condition| condition.state == ShardState::Serving)
+    }
+
+    /// Whether every running broker routes by the assignment changes below `next_seq`. Older brokers do not report it.
+    pub fn is_routed(&self, next_seq: u64, now: Duration) -> bool {
+        let is_awaited = |broker: &&Broker| {
+            self.is_up(&broker.node.node_id, now)
+                && broker.node.status.features.iter().any(|feature| feature == ROUTES_REPORT_FEATURE)
+        };
+        self.brokers.values().filter(is_awaited).all(|broker| {
+            broker
+                .routes
+                .is_some_and(|report| Some(report.process) == broker.process() && report.next_seq >= next_seq)
+        })
+    }
+}
