@@ -27,6 +27,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("sdk/bridge", &["wire", "sdk-client", "sdk-tools"]),
     ("sdk/cli", &["wire", "sdk-client", "sdk-tools", "sdk-gateway", "sdk-bridge"]),
     ("sdk", &["sdk-client", "sdk-cli"]),
+    ("bench/harness", &[]),
     ("bench", &["sdk", "wire", "runtime"]),
 ];
 

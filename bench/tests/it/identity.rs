@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use felix_harness::Signal;
 use felix_sdk::Client;
 use felix_wire::control::StreamCreate;
 
@@ -13,11 +14,7 @@ const LIVE: &str = "felix_broker_membership_live";
 
 #[track_caller]
 fn until(broker: &Broker, condition: impl Fn(&Broker) -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition(broker) {
-        assert!(Instant::now() < end, "{}", broker.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    felix_harness::wait_for("the broker's next state", || condition(broker));
 }
 
 /// Replaces the control plane with an empty one at the same address, and gives the broker a token for it.
@@ -64,10 +61,10 @@ async fn tokens_of_a_tenant_that_was_recreated_between_two_polls_stop_working() 
     let mut world = World::start(&[]);
     world.client_of("s").await;
     assert!(accepts(&world, &world.token).await);
-    world.broker.signal("-STOP");
+    world.broker.signal(Signal::STOP);
     as_operator(&world, "DELETE", &format!("/v1/tenants/{TENANT}"));
     let new = world.plane.tenant(TENANT, NAMESPACE);
-    world.broker.signal("-CONT");
+    world.broker.signal(Signal::CONT);
     let end = Instant::now() + DEADLINE;
     while accepts(&world, &world.token).await {
         assert!(Instant::now() < end, "the old token still works");

@@ -12,6 +12,7 @@ use crate::support::plane::Plane;
 use crate::support::raw::{Event, Raw, application_close, publish};
 use crate::support::until;
 use crate::support::world::{Broker, NAMESPACE, NODE, TENANT, World, broker_command};
+use felix_harness::Signal;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use serde_json::json;
 
@@ -90,7 +91,7 @@ async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
     }
     let written = || world.broker.metric("felix_publish_written_total").unwrap();
     until("load", async || (written() > 3_000).then_some(())).await;
-    world.broker.signal("-TERM");
+    world.broker.signal(Signal::TERM);
     let status = world.broker.ended();
     assert!(status.success(), "{status:?}: {}", world.broker.log());
     let mut acked = 0;
@@ -128,7 +129,7 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
     let writing = tokio::spawn(async move { while line.send.write_all(&frame).await.is_ok() {} });
     let parked = || world.broker.metric("felix_broker_ingress_queue_depth");
     until("parked publishes", async || (parked()? > 20).then_some(())).await;
-    world.broker.signal("-TERM");
+    world.broker.signal(Signal::TERM);
     let status = world.broker.ended();
     assert!(status.success(), "{status:?}: {}", world.broker.log());
     writing.abort();
@@ -142,7 +143,7 @@ async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it(
     let client = world.client_of("s").await;
     let mut line = client.authed(TENANT, &world.token).await;
     assert_eq!(line.publish(name("s"), 1, &[b"x"]).await.code, None);
-    world.broker.signal("-KILL");
+    world.broker.signal(Signal::KILL);
     world.broker.ended();
     let again = Broker::start(&world.folder, &world.plane.url, &world.plane.node_token(NODE), &[&bind]);
     assert_eq!(again.addr, world.broker.addr);

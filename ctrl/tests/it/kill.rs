@@ -11,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::program::{Program, Start};
+use felix_harness::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -189,11 +190,11 @@ fn kills_during_writes_lose_nothing_acknowledged() {
             .collect();
         // The time of the kill is the random input.
         thread::sleep(Duration::from_millis(rng.random_range(UPTIME_MS)));
-        running.signal("KILL");
+        running.server.signal(Signal::KILL);
         stop.store(true, Ordering::Relaxed);
         models = writers.into_iter().map(|writer| writer.join().unwrap()).collect();
         program = Arc::into_inner(running).expect("the writers are gone");
-        program.kill();
+        program.server.kill();
         drop(program);
 
         program = Program::start(folder.path(), Start::default());

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::program::{BINARY, Program, Start, wait_for};
+use felix_harness::Signal;
 use serde_json::json;
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -20,7 +21,7 @@ fn it_starts_on_free_ports_and_reports_them() {
         ready_file.metadata().unwrap().permissions().mode()
     };
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(program.ready["pid"], program.pid());
+    assert_eq!(program.server.ready["pid"], program.server.id());
     for (base, path) in [
         ("controlplane_url", "/v1/system/health"),
         ("controlplane_url", "/v1/system/ready"),
@@ -89,7 +90,7 @@ fn a_second_signal_ends_it_at_once() {
     let folder = tempfile::tempdir().unwrap();
     let slow = Start { environment: &[("FELIX_SHUTDOWN_PREDRAIN_MS", "600000")] };
     let mut program = Program::start(folder.path(), slow);
-    program.signal("TERM");
+    program.server.signal(Signal::TERM);
     wait_for("readiness to go", || {
         program.get("metrics_url", "/ready", "").is_ok_and(|(status, _)| status == 503)
     });

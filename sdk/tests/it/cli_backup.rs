@@ -7,11 +7,11 @@ use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
-use crate::cli::{Done, own_address, run};
+use crate::cli::{Done, private_address, run};
 
 /// Runs `felix stream` and returns its requests, without the namespace's path, and their bodies.
 fn scripted(line: &str, responses: Vec<(u16, Value)>) -> (Done, Vec<(String, Value)>) {
-    let listener = TcpListener::bind(own_address()).unwrap();
+    let listener = TcpListener::bind(private_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (seen, requests) = mpsc::channel();
     std::thread::spawn(move || {

@@ -4,7 +4,7 @@ use crate::cli;
 
 use std::io::{BufReader, Read, Write};
 
-use crate::cli::Ended;
+use crate::cli::Process;
 use crate::fake::{Answers, Trick};
 use crate::rig::{Rig, ended, line, lines};
 use felix_sdk::{Bytes, ErrorCode};
@@ -90,7 +90,7 @@ async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
     let mut child = rig.felix(&["sub", "s", "--from", "earliest", "--count", "60"]);
     let out = BufReader::new(child.stdout.take().unwrap());
     let messages = BufReader::new(child.stderr.take().unwrap());
-    let mut child = Ended(child);
+    let mut child = Process(child);
     let all = tokio::task::spawn_blocking(move || {
         let mut text = String::new();
         let mut out = out;

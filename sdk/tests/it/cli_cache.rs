@@ -2,7 +2,7 @@
 
 use std::io::{BufReader, Read};
 
-use crate::cli::Ended;
+use crate::cli::Process;
 use crate::fake::requests::RequestTrick;
 use crate::rig::{Rig, line};
 use felix_sdk::ErrorCode;
@@ -83,7 +83,7 @@ async fn watch_prints_current_values_then_changes_and_goes_on_through_a_restart(
     let mut rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.caches.put("k1", "one"));
     let arguments = ["cache", "watch", "c", "--prefix", "k", "--from", "current", "--count", "4"];
-    let mut child = Ended(rig.felix(&arguments));
+    let mut child = Process(rig.felix(&arguments));
     let out = BufReader::new(child.0.stdout.take().unwrap());
     let messages = BufReader::new(child.0.stderr.take().unwrap());
     let (messages, first) = line(messages).await;

@@ -2,6 +2,8 @@
 
 mod identity;
 
+use felix_harness::Signal;
+
 use crate::cli;
 
 use std::collections::BTreeMap;
@@ -9,7 +11,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use crate::cli::{Done, Ended, Place, is_running, wait_for};
+use crate::cli::{Done, Place, Process, is_running, wait_for};
 
 /// Lines whose first column is one of 101 keys.
 fn keyed(numbers: std::ops::Range<u32>) -> Vec<String> {
@@ -84,7 +86,7 @@ fn with_two_clusters_commands_find_the_last_one_and_then_the_one_that_still_runs
     publish("to the second\n");
     // A restarted server of the first cluster does not take over the second's context.
     let killed = dev_1.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("another broker", || (dev_1.pid("broker") != killed).then_some(()));
     publish("to the second\n");
     assert_eq!(in_first(), "");
@@ -126,11 +128,11 @@ fn a_stream_is_served_when_its_creation_returns() {
     }
     // If the broker does not respond, the stream is still created, and the command reports what it could not confirm.
     let broker = dev.pid("broker");
-    cli::signal(broker, "STOP");
+    cli::signal(broker, Signal::STOP);
     let create = ["stream", "create", "later"];
     let done = place.run(&create);
     let quick = place.run(&[&create[..], &["--no-wait"]].concat());
-    cli::signal(broker, "CONT");
+    cli::signal(broker, Signal::CONT);
     assert!(done.stderr.contains("it may not be served yet: after 5 s no broker responded"), "{done:?}");
     done.ok();
     assert!(quick.stderr.contains("already exists") && !quick.stderr.contains("served"), "{quick:?}");
@@ -205,7 +207,7 @@ fn a_server_that_is_killed_is_back_on_the_same_ports_and_the_file_says_so() {
     }
     for server in ["broker", "ctrl"] {
         let killed = dev.pid(server);
-        cli::signal(killed, "KILL");
+        cli::signal(killed, Signal::KILL);
         wait_for("a new process in the ready file", || (dev.pid(server) != killed).then_some(()));
         let after = dev.file();
         for member in members {
@@ -232,7 +234,7 @@ fn a_durable_stream_keeps_its_records_over_a_stop_and_a_killed_broker() {
     // Killed when everything is acknowledged.
     place.run_with_input(&publish, text(2_000, 4_000).as_bytes()).ok();
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
     in_order_per_key(&lines[..4_000], &read());
     // Killed while a publisher is in the middle.
@@ -241,7 +243,7 @@ fn a_durable_stream_keeps_its_records_over_a_stop_and_a_killed_broker() {
     input.write_all(text(4_000, 5_000).as_bytes()).unwrap();
     wait_for("records of that publisher", || (read().lines().count() > 4_000).then_some(()));
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     input.write_all(text(5_000, 6_000).as_bytes()).unwrap();
     drop(input);
     Done::from(publisher.wait_with_output().unwrap()).ok();
@@ -266,10 +268,10 @@ fn a_second_signal_ends_at_once_what_does_not_drain() {
     let place = Place::new();
     let mut dev = place.start(&[]);
     let broker = dev.pid("broker");
-    cli::signal(broker, "STOP");
-    dev.process.signal("INT");
+    cli::signal(broker, Signal::STOP);
+    dev.process.signal(Signal::INT);
     wait_for("the beginning of the end", || (!place.ready_file().exists()).then_some(()));
-    dev.process.signal("INT");
+    dev.process.signal(Signal::INT);
     assert_eq!(dev.process.status(), 1);
     wait_for("the end of the broker", || (!is_running(broker)).then_some(()));
 }
@@ -418,12 +420,12 @@ fn a_minted_token_may_what_it_says_and_nothing_else() {
 fn a_reader_that_goes_away_and_an_interrupt_end_sub_quietly() {
     let place = Place::new();
     let dev = place.start(&[]);
-    let mut reader = Ended(place.subscribe(&["events"]));
+    let mut reader = Process(place.subscribe(&["events"]));
     drop(reader.0.stdout.take());
     // It exits although no record arrives to cause a failed write.
     assert_eq!(reader.status(), 0);
     let reader = place.subscribe(&["events"]);
-    cli::signal(u64::from(reader.id()), "INT");
+    cli::signal(u64::from(reader.id()), Signal::INT);
     let done = Done::from(reader.wait_with_output().unwrap());
     assert_eq!((done.status, done.stdout.as_str(), done.stderr.as_str()), (0, "", ""));
     dev.stop();
@@ -435,11 +437,11 @@ fn an_interrupted_pub_settles_what_it_has_sent() {
     let dev = place.start(&[]);
     let reader = place.subscribe(&["events", "--count", "1"]);
     let mut publisher =
-        Ended(cli::felix(&place.contexts(), &["pub", "events"]).stdin(Stdio::piped()).spawn().unwrap());
+        Process(cli::felix(&place.contexts(), &["pub", "events"]).stdin(Stdio::piped()).spawn().unwrap());
     let mut input = publisher.0.stdin.take().unwrap();
     std::io::Write::write_all(&mut input, b"typed\n").unwrap();
     assert_eq!(Done::from(reader.wait_with_output().unwrap()).ok(), "typed\n");
-    publisher.signal("INT");
+    publisher.signal(Signal::INT);
     assert_eq!(publisher.status(), 1);
     drop(input);
     dev.stop();

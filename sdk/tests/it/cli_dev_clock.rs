@@ -2,6 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use felix_harness::Signal;
+
 use crate::cli::{self, Dev, Place, wait_for};
 
 /// Shorter than the lifetime of the development token.
@@ -15,7 +17,7 @@ fn set_clock(place: &Place, error_ms: i64) {
 
 fn crash(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("a new broker", || (dev.pid("broker") != killed).then_some(()));
 }
 

@@ -3,12 +3,13 @@
 use crate::cli;
 
 use crate::cli::{Dev, Done, Place, wait_for};
+use felix_harness::Signal;
 use serde_json::json;
 
 /// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
 }
 

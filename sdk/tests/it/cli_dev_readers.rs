@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use felix_harness::Signal;
 use felix_sdk::{
     Client, ClientBuilder, Deadlines, Item, Offset, PageLimits, Poll, Record, Refusal, Settle, Start,
     SubscribeError, Target, WatchError, WatchItem,
@@ -71,7 +72,7 @@ async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
     let mut changes = client.cache("c").unwrap().watch_prefix("").open().await.unwrap();
 
     let killed = dev.pid("broker");
-    crate::cli::signal(killed, "KILL");
+    crate::cli::signal(killed, Signal::KILL);
     place.run(&["stream", "rm", "s", "--yes"]).ok();
     place.run(&["cache", "rm", "c", "--yes"]).ok();
     wait_for("a new broker", || (dev.pid("broker") != killed).then_some(()));

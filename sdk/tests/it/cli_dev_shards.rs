@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 
 use crate::cli::{Dev, Done, Place, wait_for};
+use felix_harness::Signal;
 use serde_json::{Value, json};
 
 /// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
 }
 
@@ -209,7 +210,7 @@ fn members_of_a_group_share_its_shards_and_the_rest_gets_those_of_one_that_is_ki
         let lines = std::thread::spawn(move || {
             BufReader::new(out).lines().map(Result::unwrap).collect::<Vec<String>>()
         });
-        (cli::Ended(child), lines)
+        (cli::Process(child), lines)
     };
     let described = || {
         let shown = place.run(&["group", "describe", "orders", "g", "--output", "json"]);
@@ -236,11 +237,11 @@ fn members_of_a_group_share_its_shards_and_the_rest_gets_those_of_one_that_is_ki
         (shown.as_array().unwrap().iter().map(committed).sum::<u64>() == records).then_some(())
     };
     wait_for("half of the records", || finished(u64::from(RECORDS) / 2));
-    second.signal("KILL");
+    second.signal(Signal::KILL);
     held_by(&["first"; 4]);
     publish(RECORDS / 2..RECORDS);
     wait_for("all records", || finished(u64::from(RECORDS)));
-    first.signal("INT");
+    first.signal(Signal::INT);
     assert_eq!(first.status(), 0);
     assert_eq!(described(), ["-"; 4], "it has left");
     drop(second);

@@ -5,19 +5,20 @@ use crate::cli;
 use std::io::{BufRead, BufReader, Lines};
 use std::process::ChildStdout;
 
-use crate::cli::{Dev, Ended, Place, wait_for};
+use crate::cli::{Dev, Place, Process, wait_for};
+use felix_harness::Signal;
 use serde_json::{Value, json};
 
 /// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
-    cli::signal(killed, "KILL");
+    cli::signal(killed, Signal::KILL);
     wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
 }
 
 /// A `felix cache watch` that has begun, and what it prints.
 struct Watching {
-    process: Ended,
+    process: Process,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -31,7 +32,7 @@ impl Watching {
         // Drain its standard error, or it would block.
         std::thread::spawn(move || said.for_each(drop));
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Watching { process: Ended(child), lines }
+        Watching { process: Process(child), lines }
     }
 
     fn next(&mut self) -> Value {
@@ -47,7 +48,7 @@ impl Watching {
     }
 
     fn end(mut self) {
-        self.process.signal("INT");
+        self.process.signal(Signal::INT);
         assert_eq!(self.process.status(), 0);
     }
 }

@@ -4,9 +4,10 @@ use crate::cli;
 
 use std::io::{BufReader, Read};
 
-use crate::cli::Ended;
+use crate::cli::Process;
 use crate::fake::requests::RequestTrick;
 use crate::rig::{Rig, ended, line, lines};
+use felix_harness::Signal;
 use felix_sdk::ErrorCode;
 use felix_wire::features::Features;
 
@@ -78,7 +79,7 @@ async fn poll_with_ack_is_a_consumer_that_finishes_what_it_has_printed() {
     assert_eq!(some, lines(0..10));
     let (finished, held, _, dead) = counts(&rig);
     assert_eq!((finished, held, dead), (10, 0, 0), "what was claimed and not printed is given back");
-    let mut child = Ended(rig.felix(&[&consume[..], &["--count", "60"]].concat()));
+    let mut child = Process(rig.felix(&[&consume[..], &["--count", "60"]].concat()));
     let mut out = BufReader::new(child.0.stdout.take().unwrap());
     let all = tokio::task::spawn_blocking(move || {
         let mut all = String::new();
@@ -101,13 +102,13 @@ async fn poll_with_ack_is_a_consumer_that_finishes_what_it_has_printed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_that_is_stopped_leaves_nothing_claimed() {
     let rig = Rig::start(1).await;
-    let mut child = Ended(rig.felix(&["group", "poll", "s", "g", "--ack", "--wait", "50ms"]));
+    let mut child = Process(rig.felix(&["group", "poll", "s", "g", "--ack", "--wait", "50ms"]));
     let messages = BufReader::new(child.0.stderr.take().unwrap());
     let (_messages, begun) = line(messages).await;
     assert_eq!(begun, "consuming `s` as `g`\n");
     rig.put(0..3);
     rig.broker.state.when("three acks", |s| (s.groups.acked.len() == 3).then_some(())).await;
-    child.signal("INT");
+    child.signal(Signal::INT);
     assert_eq!(child.status(), 0);
     assert_eq!(counts(&rig), (3, 0, 0, 0));
 }

@@ -4,11 +4,11 @@ use crate::cli;
 
 use std::path::Path;
 
-use crate::cli::{Place, felix, own_address, run, run_with_input};
+use crate::cli::{Place, felix, private_address, run, run_with_input};
 
 /// An address where nobody listens: bound, and closed again.
 fn closed_url() -> String {
-    let listener = std::net::TcpListener::bind(own_address()).unwrap();
+    let listener = std::net::TcpListener::bind(private_address()).unwrap();
     format!("http://{}", listener.local_addr().unwrap())
 }
 
@@ -124,7 +124,7 @@ fn nobody_listening_is_status_3_also_as_json() {
 #[test]
 fn where_no_cluster_runs_is_status_3_with_how_to_start_one() {
     let (nowhere, url) = (Path::new("/nowhere"), closed_url());
-    let port = std::net::UdpSocket::bind(own_address()).unwrap().local_addr().unwrap().to_string();
+    let port = std::net::UdpSocket::bind(private_address()).unwrap().local_addr().unwrap().to_string();
     let folder = tempfile::tempdir().unwrap();
     let ca = folder.path().join("ca.pem");
     let certificate = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

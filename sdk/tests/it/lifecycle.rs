@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use felix_harness::until;
 use felix_sdk::{AckMode, ConnectionEvent, ConnectionState, Deadlines, Error, ErrorCode, PublishError};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -10,15 +11,6 @@ use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT};
 
 async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
-}
-
-async fn until(condition: impl Fn() -> bool) {
-    soon(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -55,10 +47,11 @@ async fn idle_clients_report_an_outage_and_reconnect() {
 
     broker.stop().await;
     assert!(matches!(soon(events.recv()).await, Some(ConnectionEvent::Disconnected(Error::Lost { .. }))));
-    until(|| probed.connection_state() == ConnectionState::Disconnected).await;
+    until("the client's next state", async || probed.connection_state() == ConnectionState::Disconnected)
+        .await;
     broker.restart().await;
     assert_eq!(soon(events.recv()).await, Some(ConnectionEvent::Connected));
-    until(|| probed.connection_state() == ConnectionState::Connected).await;
+    until("the client's next state", async || probed.connection_state() == ConnectionState::Connected).await;
 
     listening.close().await;
     listening.close().await;
@@ -150,6 +143,6 @@ async fn connections_are_traced_without_the_token() {
     let mut broker = FakeBroker::start(1).await;
     let _client = broker.connect().await;
     broker.stop().await;
-    until(|| log().contains("connection lost")).await;
+    until("the client's next state", async || log().contains("connection lost")).await;
     assert!(log().contains(&broker.addr.to_string()) && !log().contains(crate::fake::TOKEN), "{}", log());
 }

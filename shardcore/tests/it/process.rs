@@ -1,18 +1,14 @@
 //! Tests the broker process's startup, listeners and shutdown against a small in-test control plane.
 
-use std::io::Read;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
 
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use felix_harness::{Server, Signal, call, wait_for};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
-use tempfile::TempDir;
-
-const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A control plane that knows one tenant and accepts any node.
 async fn control_plane() -> SocketAddr {
@@ -34,25 +30,10 @@ async fn control_plane() -> SocketAddr {
         .route("/v1/{kind}/changes", get(nothing))
         .route("/v1/nodes", get(nothing).post(register))
         .route("/v1/nodes/{id}/heartbeat", post(heartbeat));
-    // No other process uses this loopback address, so no broker of another test calls a reused port here.
-    let host = std::net::Ipv4Addr::from(0x7f40_0000 | std::process::id());
-    let listener = tokio::net::TcpListener::bind((host, 0)).await.unwrap();
+    let listener = tokio::net::TcpListener::bind(felix_harness::private_address()).await.unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     addr
-}
-
-/// A broker under test; killed if the test ends before it does.
-struct Broker {
-    child: Child,
-    folder: TempDir,
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 fn command(arguments: &[&str]) -> Command {
@@ -61,136 +42,87 @@ fn command(arguments: &[&str]) -> Command {
     command
 }
 
-impl Broker {
-    fn start(plane: SocketAddr, more: &[&str]) -> Broker {
-        let folder = tempfile::tempdir().unwrap();
-        let token = folder.path().join("token");
-        std::fs::write(&token, "token").unwrap();
-        let url = format!("http://{plane}");
-        let ready = folder.path().join("ready.json");
-        let data = folder.path().join("data");
-        let mut arguments = vec![
-            "--cores=0",
-            "--pin=false",
-            "--spin-us=0",
-            "--metrics-bind=127.0.0.1:0",
-            "--node-id=b",
-            "--controlplane-url",
-            &url,
-            "--node-token-file",
-            text(&token),
-            "--ready-file",
-            text(&ready),
-            "--data-dir",
-            text(&data),
-        ];
-        if !more.iter().any(|flag| flag.starts_with("--quic-bind")) {
-            arguments.push("--quic-bind=127.0.0.1:0");
-        }
-        arguments.extend(more);
-        Broker { child: command(&arguments).spawn().unwrap(), folder }
+/// It blocks, so the control plane needs a thread of its own.
+fn start(folder: &tempfile::TempDir, plane: SocketAddr, more: &[&str]) -> Result<Server, ExitStatus> {
+    let token = folder.path().join("token");
+    std::fs::write(&token, "token").unwrap();
+    let url = format!("http://{plane}");
+    let ready = folder.path().join("ready.json");
+    let data = folder.path().join("data");
+    let mut arguments = vec![
+        "--cores=0",
+        "--pin=false",
+        "--spin-us=0",
+        "--metrics-bind=127.0.0.1:0",
+        "--node-id=b",
+        "--controlplane-url",
+        &url,
+        "--node-token-file",
+        text(&token),
+        "--ready-file",
+        text(&ready),
+        "--data-dir",
+        text(&data),
+    ];
+    if !more.iter().any(|flag| flag.starts_with("--quic-bind")) {
+        arguments.push("--quic-bind=127.0.0.1:0");
     }
+    arguments.extend(more);
+    Server::try_start(&mut command(&arguments), &ready, &folder.path().join("log"))
+}
 
-    fn ready_file(&self) -> PathBuf {
-        self.folder.path().join("ready.json")
-    }
-
-    /// Waits until the broker serves, and returns the contents of its ready file.
-    async fn ready(&mut self) -> Value {
-        let path = self.ready_file();
-        until("ready", async || {
-            std::fs::read(&path).ok().map(|bytes| serde_json::from_slice(&bytes).unwrap())
-        })
-        .await
-    }
-
-    fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
-    }
-
-    async fn ended(&mut self) -> ExitStatus {
-        let child = &mut self.child;
-        let mut ended = || child.try_wait().unwrap();
-        until("ended", async || ended()).await
-    }
-
-    /// The broker's standard error. The broker must have exited.
-    fn errors(&mut self) -> String {
-        let mut text = String::new();
-        self.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();
-        text
-    }
+fn fetch(broker: &Server, path: &str) -> (u16, String) {
+    let (status, body) = call("GET", &format!("{}{path}", broker.field("metrics_url")), None, None);
+    (status, body.as_str().unwrap().to_owned())
 }
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + DEADLINE;
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(Instant::now() < end, "never {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-async fn fetch(ready: &Value, path: &str) -> Option<(u16, String)> {
-    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
-    let url = format!("{}{path}", ready["metrics_url"].as_str().unwrap());
-    let answer = client.get(url).send().await.ok()?;
-    Some((answer.status().as_u16(), answer.text().await.ok()?))
-}
-
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_broker_becomes_ready_is_measured_and_ends_in_order() {
-    let mut broker = Broker::start(control_plane().await, &[]);
-    let ready = broker.ready().await;
+    let folder = tempfile::tempdir().unwrap();
+    let mut broker = start(&folder, control_plane().await, &[]).unwrap();
     assert_eq!(
-        (ready["node_id"].as_str(), ready["pid"].as_u64()),
-        (Some("b"), Some(broker.child.id().into()))
+        (broker.ready["node_id"].as_str(), broker.ready["pid"].as_u64()),
+        (Some("b"), Some(broker.id().into()))
     );
-    assert!(ready["broker_addr"].as_str().unwrap().parse::<SocketAddr>().unwrap().port() != 0);
-    assert_eq!(fetch(&ready, "/live").await.unwrap().0, 200);
-    assert_eq!(fetch(&ready, "/ready").await.unwrap().0, 200);
-    let metrics = fetch(&ready, "/metrics").await.unwrap().1;
+    assert!(broker.field("broker_addr").parse::<SocketAddr>().unwrap().port() != 0);
+    assert_eq!(fetch(&broker, "/live").0, 200);
+    assert_eq!(fetch(&broker, "/ready").0, 200);
+    let metrics = fetch(&broker, "/metrics").1;
     assert!(
         metrics.contains("felix_broker_membership_live 1\n") && metrics.ends_with("# EOF\n"),
         "{metrics}"
     );
-    broker.signal("-TERM");
-    assert!(broker.ended().await.success(), "{}", broker.errors());
-    assert!(!broker.ready_file().exists());
+    broker.stop();
+    assert!(!folder.path().join("ready.json").exists());
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn readiness_goes_off_before_the_end_and_a_second_signal_does_not_wait() {
-    let mut broker = Broker::start(control_plane().await, &["--shutdown-predrain-ms=60000"]);
-    let ready = broker.ready().await;
-    broker.signal("-INT");
-    until("draining", async || fetch(&ready, "/ready").await.filter(|(status, _)| *status == 503)).await;
-    assert_eq!(fetch(&ready, "/ready").await.unwrap().1, "draining\n");
-    broker.signal("-TERM");
-    assert!(broker.ended().await.success(), "{}", broker.errors());
+    let folder = tempfile::tempdir().unwrap();
+    let mut broker = start(&folder, control_plane().await, &["--shutdown-predrain-ms=60000"]).unwrap();
+    broker.signal(Signal::INT);
+    wait_for("the drain", || fetch(&broker, "/ready").0 == 503);
+    assert_eq!(fetch(&broker, "/ready").1, "draining\n");
+    broker.stop();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_second_broker_on_the_port_is_refused_by_name() {
     let plane = control_plane().await;
-    let mut first = Broker::start(plane, &[]);
-    let ready = first.ready().await;
-    let bind = format!("--quic-bind={}", ready["broker_addr"].as_str().unwrap());
-    let mut second = Broker::start(plane, &[&bind]);
-    assert_eq!(second.ended().await.code(), Some(1));
-    let errors = second.errors();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = start(&folders[0], plane, &[]).unwrap();
+    let bind = format!("--quic-bind={}", first.field("broker_addr"));
+    assert_eq!(start(&folders[1], plane, &[&bind]).err().and_then(|status| status.code()), Some(1));
+    let errors = std::fs::read_to_string(folders[1].path().join("log")).unwrap();
     assert!(errors.contains("quic_bind") && errors.contains("in use"), "{errors}");
-    assert!(!second.ready_file().exists());
+    assert!(!folders[1].path().join("ready.json").exists());
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_certificate_is_taken_while_running() {
     let folder = tempfile::tempdir().unwrap();
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
@@ -203,17 +135,15 @@ async fn a_replaced_certificate_is_taken_while_running() {
     };
     renew();
     let flags = ["--tls-cert", text(&cert), "--tls-key", text(&key)];
-    let mut broker = Broker::start(control_plane().await, &flags);
-    let ready = broker.ready().await;
+    let mut broker = start(&folder, control_plane().await, &flags).unwrap();
     renew();
-    let taken = async || {
-        let metrics = fetch(&ready, "/metrics").await?.1;
+    let taken = || {
+        let metrics = fetch(&broker, "/metrics").1;
         assert!(metrics.contains("\nfelix_broker_certificate_expires_in_seconds "), "{metrics}");
         metrics.contains("felix_broker_certificate_reloads_total 1\n").then_some(())
     };
-    until("certificate taken", taken).await;
-    broker.signal("-TERM");
-    assert!(broker.ended().await.success(), "{}", broker.errors());
+    wait_for("the new certificate", taken);
+    broker.stop();
 }
 
 #[test]

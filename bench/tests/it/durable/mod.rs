@@ -8,24 +8,22 @@ pub mod places;
 pub mod reading;
 pub mod writing;
 
-use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
+pub use felix_harness::{DEADLINE, Server};
 use felix_sdk::Client;
 use felix_wire::control::{Retention, StreamCreate};
-use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use tempfile::TempDir;
 
-use crate::support::plane::{Plane, call, stream_row};
+use crate::support::plane::{Plane, stream_row};
 use crate::support::port::Port;
 use crate::support::world::{NAMESPACE, NODE, TENANT, broker_command};
 
-/// Whatever is waited for takes less than this on a busy machine.
-pub const DEADLINE: Duration = Duration::from_secs(60);
-/// The interval for polling a process.
+/// The pause of readers and writers between attempts.
 const LOOK: Duration = Duration::from_millis(2);
 /// Logged by a broker that starts while the kernel, or another process, still holds its predecessor's port.
 const PORT_IN_USE: &str = "is in use by another process";
@@ -74,7 +72,7 @@ impl Stage {
     ///
     /// # Errors
     /// The broker exited before it served.
-    pub fn start(&mut self, failpoint: Option<&str>) -> Result<Running, ExitStatus> {
+    pub fn start(&mut self, failpoint: Option<&str>) -> Result<Server, ExitStatus> {
         let end = Instant::now() + DEADLINE;
         loop {
             let said = self.log().len();
@@ -86,9 +84,7 @@ impl Stage {
         }
     }
 
-    fn start_once(&mut self, failpoint: Option<&str>) -> Result<Running, ExitStatus> {
-        let ready = self.path("broker.json");
-        let _ = std::fs::remove_file(&ready);
+    fn start_once(&mut self, failpoint: Option<&str>) -> Result<Server, ExitStatus> {
         let bind = format!("--quic-bind={}", self.port.address());
         let args: Vec<&str> = self.args.iter().map(String::as_str).chain([bind.as_str()]).collect();
         let mut command = broker_command(&self.folder, &self.plane.url, &self.plane.node_token(NODE), &args);
@@ -100,25 +96,11 @@ impl Stage {
         if let Some(failpoint) = failpoint {
             command.env("FELIX_FAILPOINT", failpoint);
         }
-        let log = File::options().create(true).append(true).open(self.path("broker.log")).unwrap();
-        let mut running = Running { child: command.stderr(log).spawn().unwrap(), metrics_url: String::new() };
-        let end = Instant::now() + DEADLINE;
-        loop {
-            if let Some(status) = running.child.try_wait().unwrap() {
-                return Err(status);
-            }
-            if let Ok(text) = std::fs::read(&ready) {
-                let said: serde_json::Value = serde_json::from_slice(&text).unwrap();
-                running.metrics_url = said["metrics_url"].as_str().unwrap().to_owned();
-                return Ok(running);
-            }
-            assert!(Instant::now() < end, "the broker never served\n{}", self.log());
-            std::thread::sleep(LOOK);
-        }
+        Server::try_start(&mut command, &self.path("broker.json"), &self.path("broker.log"))
     }
 
     /// Starts the broker without a failpoint.
-    pub fn start_well(&mut self) -> Running {
+    pub fn start_well(&mut self) -> Server {
         let started = self.start(None);
         started.unwrap_or_else(|status| panic!("the broker ended with {status}\n{}", self.log()))
     }
@@ -215,82 +197,10 @@ impl Drop for Stage {
     }
 }
 
-/// A broker that serves. Killed when dropped.
-pub struct Running {
-    child: Child,
-    pub metrics_url: String,
-}
-
-impl Running {
-    /// Kills the broker and waits for it to exit.
-    pub fn kill(&mut self) {
-        let _ = self.child.kill();
-        self.child.wait().unwrap();
-    }
-
-    /// Sends SIGTERM.
-    pub fn terminate(&self) {
-        let pid = Pid::from_raw(self.child.id().cast_signed()).unwrap();
-        kill_process(pid, Signal::TERM).unwrap();
-    }
-
-    /// Changes its limits on open files while it runs.
-    pub fn set_descriptor_limit(&self, soft: u64, hard: u64) {
-        let limit = Rlimit { current: Some(soft), maximum: Some(hard) };
-        prlimit(Pid::from_raw(self.child.id().cast_signed()), Resource::Nofile, limit).unwrap();
-    }
-
-    /// Its exit status, if it has exited.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().unwrap()
-    }
-
-    /// Its exit status, if it exits within `longest`.
-    pub fn wait_for(&mut self, longest: Duration) -> Option<ExitStatus> {
-        let end = Instant::now() + longest;
-        loop {
-            let status = self.ended();
-            if status.is_some() || Instant::now() >= end {
-                return status;
-            }
-            std::thread::sleep(LOOK);
-        }
-    }
-
-    /// Waits for it to exit.
-    pub fn wait(&mut self) -> ExitStatus {
-        let end = Instant::now() + DEADLINE;
-        loop {
-            if let Some(status) = self.ended() {
-                return status;
-            }
-            assert!(Instant::now() < end, "the broker did not end");
-            std::thread::sleep(LOOK);
-        }
-    }
-
-    /// Shuts it down gracefully and waits for it to exit.
-    pub fn stop(&mut self) {
-        self.terminate();
-        let status = self.wait();
-        assert!(status.success(), "{status}");
-    }
-
-    /// The sum over all cores of a metric, by its name without labels.
-    pub fn metric(&self, name: &str) -> f64 {
-        let (status, text) = call("GET", &format!("{}/metrics", self.metrics_url), None, None);
-        assert_eq!(status, 200);
-        let of = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
-        let lines = text.as_str().unwrap_or_default().lines().filter(of);
-        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Changes a running broker's limits on open files.
+pub fn set_descriptor_limit(broker: &Server, soft: u64, hard: u64) {
+    let limit = Rlimit { current: Some(soft), maximum: Some(hard) };
+    prlimit(Pid::from_raw(broker.id().cast_signed()), Resource::Nofile, limit).unwrap();
 }
 
 /// Whether SIGKILL ended it.

@@ -1,11 +1,12 @@
 //! A real broker with more files than descriptors, and with more data than its size limit.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use felix_harness::until;
 use felix_sdk::{BatchLimits, Bytes, Client, Start};
 
-use super::{LOOK, health, plain, publish_in, read};
+use super::{health, plain, publish_in, read};
 use crate::durable::ledger::{key_bytes, shard_of};
 use crate::durable::{DEADLINE, SMALL_FILES, Stage};
 
@@ -34,14 +35,6 @@ async fn publish_to_each(client: &Client, keys: &[Bytes], offset: u64) {
     }
     for receipt in receipts {
         assert_eq!(receipt.await.unwrap().offset.unwrap().get(), offset);
-    }
-}
-
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !holds() {
-        assert!(Instant::now() < end, "{what}");
-        tokio::time::sleep(10 * LOOK).await;
     }
 }
 
@@ -100,22 +93,22 @@ async fn running_out_of_descriptors_is_logged_once_shown_in_the_gauge_and_passes
     stage.stream("wide", 32);
     stage.stream("first", 1);
     let broker = stage.start_well();
-    eventually("all logs exist", || stage.log_folders().len() == 33).await;
+    until("all logs exist", async || stage.log_folders().len() == 33).await;
     let (client, keys) = (stage.client().await, keys(32));
     plain(&client, "first").await.send("ready", None).await.unwrap().await.unwrap();
     let publisher = plain(&client, "wide").await;
-    broker.set_descriptor_limit(8, 512);
+    crate::durable::set_descriptor_limit(&broker, 8, 512);
     for key in &keys {
         let refused = publisher.send("lost", key.clone()).await.unwrap().await.unwrap_err().to_string();
         assert!(refused.contains("ulimit -n"), "{refused}");
     }
     // The metrics endpoint needs a descriptor too. The gauge stays down for a few seconds.
-    broker.set_descriptor_limit(512, 512);
-    eventually("the gauge falls", || broker.metric("felix_log_writable") == 0.0).await;
+    crate::durable::set_descriptor_limit(&broker, 512, 512);
+    until("the gauge falls", async || broker.metric("felix_log_writable") == 0.0).await;
     let log = stage.log();
     let errors: Vec<&str> = log.lines().filter(|line| line.contains("no file descriptor left")).collect();
     assert!((1..=6).contains(&errors.len()) && errors[0].contains("LimitNOFILE"), "{log}");
-    eventually("the gauge recovers", || broker.metric("felix_log_writable") == 1.0).await;
+    until("the gauge recovers", async || broker.metric("felix_log_writable") == 1.0).await;
     publish_to_each(&client, &keys, 0).await;
     health(&stage).recovers().await;
 }
@@ -128,7 +121,7 @@ async fn a_size_limit_is_enforced_without_waiting_for_the_retention_check() {
     let broker = stage.start_well();
     let records = std::iter::repeat_n(Bytes::from(vec![7; 100_000]), 100);
     publish_in(&stage.client().await, "kept", BatchLimits::one_send_per_frame(), records).await;
-    eventually("the log shrinks", || {
+    until("the log shrinks", async || {
         broker.metric("felix_log_segments_retired_bytes_total") > 7e6
             && broker.metric("felix_log_disk_bytes") < 3e6
     })

@@ -13,6 +13,7 @@ use crate::support::good::Good;
 use crate::support::raw::{Line, Raw, auth, client_config, frame, publish, usual_transport};
 use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{until, within};
+use felix_harness::Observation;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller, VarInt};
@@ -143,7 +144,8 @@ async fn a_thousand_strangers_that_leave_a_hole_at_offset_zero_stay_inside_their
         socket.leaking.store(true, Ordering::Relaxed);
         let sent = Arc::clone(&socket);
         let writing = tokio::spawn(async move { send.write_all(&[0x46; 300 << 10]).await.map(|()| send) });
-        until("the burst", async || (sent.sent.load(Ordering::Relaxed) >= BURST - 15).then_some(())).await;
+        until("the burst", async || Observation::towards(BURST - 15, sent.sent.load(Ordering::Relaxed)))
+            .await;
         held.push((conn, endpoint, recv, writing));
     }
     let during = world.broker.memory_mib();

@@ -11,7 +11,8 @@ use crate::durable::ledger::{Content, Ledger};
 use crate::durable::places::{DELETING, PLACES, Place};
 use crate::durable::reading::{Live, read};
 use crate::durable::writing::Writer;
-use crate::durable::{DEADLINE, Running, SMALL_FILES, Stage, was_killed};
+use crate::durable::{DEADLINE, SMALL_FILES, Server, Stage, was_killed};
+use felix_harness::Signal;
 use felix_sdk::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -48,7 +49,7 @@ struct Run {
     /// The position in the rotation of failpoints.
     turn: usize,
     deletions: usize,
-    broker: Option<Running>,
+    broker: Option<Server>,
     verbose: bool,
 }
 
@@ -241,7 +242,7 @@ impl Run {
         let Some(mut broker) = self.broker.take() else { return Ok(()) };
         let wait = tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..200)));
         incarnation.writer.write_until(&mut self.rng, wait).await?;
-        broker.terminate();
+        broker.signal(Signal::TERM);
         let waiting = tokio::task::spawn_blocking(move || broker.wait());
         let mut ended = None;
         incarnation.writer.write_until(&mut self.rng, async { ended = Some(waiting.await) }).await?;

@@ -112,9 +112,7 @@ async fn serve(jwks: Jwks, key_fetches: Arc<AtomicU64>) -> String {
         .route("/v1/nodes", get(async || Json(json!({"items": []}))).post(register))
         .route("/v1/nodes/{id}/heartbeat", post(heartbeat))
         .route("/v1/tenants/{tenant}/.well-known/jwks.json", get(keys));
-    // No other process uses this loopback address, so no broker of another test calls a reused port here.
-    let host = std::net::Ipv4Addr::from(0x7f40_0000 | std::process::id());
-    let listener = tokio::net::TcpListener::bind((host, 0)).await.unwrap();
+    let listener = tokio::net::TcpListener::bind(felix_harness::private_address()).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     url

@@ -4,20 +4,20 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use felix_bench::cluster::{Process, binary};
+use felix_bench::cluster::binary;
+pub use felix_harness::call;
+use felix_harness::{BOOTSTRAP_TOKEN, Server, Signal, UNTIL_SERVED};
 use felix_wire::control::{Consistency, Delivery, Retention, StreamCreate, StreamKind};
 use serde_json::{Value, json};
 
-use super::DEADLINE;
 use super::port::Port;
 
-const SECRET: &str = "a-secret-of-the-tests";
 /// The tenant that owns the operator's token.
 pub const OPERATOR: &str = "operator";
 
 /// A running `felix-ctrl`.
 pub struct Plane {
-    process: Process,
+    process: Server,
     pub port: Arc<Port>,
     pub url: String,
     bootstrap: String,
@@ -34,10 +34,7 @@ impl Plane {
     pub fn start_at(folder: &Path, port: Arc<Port>) -> Plane {
         let ready = folder.join("plane.json");
         let mut command = Command::new(binary("felix-ctrl").unwrap());
-        command.env_clear().env("FELIX_BOOTSTRAP_TOKEN", SECRET);
-        command
-            .env("FELIX_SHARD_RECONCILE_INTERVAL_MS", "100")
-            .env("FELIX_NODE_HEARTBEAT_INTERVAL_MS", "500");
+        command.env_clear().env("FELIX_BOOTSTRAP_TOKEN", BOOTSTRAP_TOKEN);
         command.args([
             "--dev",
             "--storage-backend",
@@ -50,15 +47,14 @@ impl Plane {
             command.args([bind, "127.0.0.1:0"]);
         }
         command.arg("--ready-file").arg(&ready);
-        let process = Process::start("felix-ctrl", command, &folder.join("plane.log")).unwrap();
-        let said = wait_for_json(&ready, || process.log());
-        let text = |name: &str| said[name].as_str().unwrap().to_owned();
+        let process = Server::start(&mut command, &ready, &folder.join("plane.log"));
+        let text = |name: &str| process.field(name).to_owned();
         let mut plane = Plane {
-            process,
             port,
             url: text("controlplane_url"),
             bootstrap: text("bootstrap_url"),
             operator_token: String::new(),
+            process,
         };
         plane.initialize(OPERATOR);
         plane.operator_token = plane.token(
@@ -123,6 +119,14 @@ impl Plane {
         call("POST", &path, Some(&admin), Some(&serde_json::to_value(row).unwrap()))
     }
 
+    /// Waits until every core of every live broker routes a stream.
+    pub fn until_served(&self, tenant: &str, namespace: &str, stream: &str) {
+        let path =
+            format!("{}/v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}{UNTIL_SERVED}", self.url);
+        let (status, body) = call("GET", &path, Some(&self.admin(tenant)), None);
+        assert_eq!(body["served"], true, "{status} {body}");
+    }
+
     /// Deletes a stream. Returns the status and body.
     pub fn delete_stream(&self, tenant: &str, namespace: &str, stream: &str) -> (u16, Value) {
         let path = format!("{}/v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}", self.url);
@@ -142,7 +146,8 @@ impl Plane {
 
     /// Shuts it down gracefully and returns its exit status.
     pub fn end(mut self) -> Option<i32> {
-        self.process.end(DEADLINE)
+        self.process.signal(Signal::TERM);
+        self.process.wait().code()
     }
 
     /// A credential for a broker.
@@ -170,34 +175,5 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
-    }
-}
-
-/// One HTTP call: status, and the body as JSON (null if it is not JSON).
-pub fn call(method: &str, url: &str, bearer: Option<&str>, body: Option<&Value>) -> (u16, Value) {
-    let config =
-        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(DEADLINE)).build();
-    let agent = ureq::Agent::new_with_config(config);
-    let mut request = ureq::http::Request::builder().method(method).uri(url);
-    request = request.header("x-felix-bootstrap-token", SECRET);
-    if let Some(bearer) = bearer {
-        request = request.header("authorization", format!("Bearer {bearer}"));
-    }
-    let body = body.map_or_else(Vec::new, |b| serde_json::to_vec(b).unwrap());
-    let request = request.header("content-type", "application/json").body(body).unwrap();
-    let mut response = agent.run(request).unwrap_or_else(|e| panic!("{method} {url}: {e}"));
-    let text = response.body_mut().read_to_string().unwrap_or_default();
-    (response.status().as_u16(), serde_json::from_str(&text).unwrap_or(Value::String(text)))
-}
-
-/// Waits for a ready file and returns it. Shows `log` if it never appears.
-pub fn wait_for_json(path: &Path, log: impl Fn() -> String) -> Value {
-    let end = std::time::Instant::now() + DEADLINE;
-    loop {
-        if let Ok(bytes) = std::fs::read(path) {
-            return serde_json::from_slice(&bytes).unwrap();
-        }
-        assert!(std::time::Instant::now() < end, "{} was never written: {}", path.display(), log());
-        std::thread::sleep(std::time::Duration::from_millis(20));
     }
 }

@@ -3,14 +3,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Instant;
+use std::process::{Command, ExitStatus, Stdio};
 
 use felix_bench::cluster::binary;
+use felix_harness::{Server, Signal};
 use tempfile::TempDir;
 
-use super::DEADLINE;
-use super::plane::{Plane, wait_for_json};
+use super::plane::Plane;
 use super::raw::Raw;
 
 pub const NODE: &str = "b";
@@ -40,10 +39,11 @@ impl World {
         world
     }
 
-    /// Creates a stream of the tenant.
+    /// Creates a stream of the tenant, and waits until it is served.
     pub fn stream(&self, name: &str, shards: u32) {
         let (status, body) = self.plane.try_stream(TENANT, NAMESPACE, name, shards);
         assert!(status < 300, "{status} {body}");
+        self.plane.until_served(TENANT, NAMESPACE, name);
     }
 
     /// A client with one connection.
@@ -61,10 +61,9 @@ impl World {
 
 /// The broker's process.
 pub struct Broker {
-    child: Child,
+    server: Server,
     pub addr: SocketAddr,
     pub metrics_url: String,
-    log: PathBuf,
     certificate: PathBuf,
     /// The test ended it, or expects it to end.
     pub may_end: bool,
@@ -73,24 +72,16 @@ pub struct Broker {
 impl Broker {
     /// Starts it and waits until it serves.
     pub fn start(folder: &TempDir, plane_url: &str, node_token: &str, args: &[&str]) -> Broker {
-        let ready = folder.path().join("broker.json");
-        let _ = std::fs::remove_file(&ready);
+        let path = |name: &str| folder.path().join(name);
         let mut command = broker_command(folder, plane_url, node_token, args);
-        let log = folder.path().join("broker.log");
-        let file = std::fs::File::options().create(true).append(true).open(&log).unwrap();
-        let child = command.stderr(file).spawn().unwrap();
-        let mut broker = Broker {
-            child,
-            addr: SocketAddr::from(([0, 0, 0, 0], 0)),
-            metrics_url: String::new(),
-            log,
-            certificate: folder.path().join("broker.pem"),
+        let server = Server::start(&mut command, &path("broker.json"), &path("broker.log"));
+        Broker {
+            addr: server.field("broker_addr").parse().unwrap(),
+            metrics_url: server.field("metrics_url").to_owned(),
+            server,
+            certificate: path("broker.pem"),
             may_end: false,
-        };
-        let said = wait_for_json(&ready, || broker.log());
-        broker.addr = said["broker_addr"].as_str().unwrap().parse().unwrap();
-        broker.metrics_url = said["metrics_url"].as_str().unwrap().to_owned();
-        broker
+        }
     }
 
     /// The certificate that clients trust.
@@ -98,56 +89,36 @@ impl Broker {
         std::fs::read_to_string(&self.certificate).unwrap()
     }
 
-    pub fn id(&self) -> u32 {
-        self.child.id()
-    }
-
     /// Memory it uses now, in MiB.
     pub fn memory_mib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.server.id())).unwrap();
         let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1_024
     }
 
     /// The sum over all cores of a metric, by its name without labels; `None` if it is missing.
     pub fn metric(&self, name: &str) -> Option<u64> {
-        let (status, text) = super::plane::call("GET", &format!("{}/metrics", self.metrics_url), None, None);
-        assert_eq!(status, 200);
-        let text = text.as_str().unwrap_or_default().to_owned();
-        let values: Vec<u64> = text
-            .lines()
-            .filter(|l| l.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{'])))
-            .filter_map(|l| l.rsplit(' ').next()?.parse::<f64>().ok())
-            .map(|v| v as u64)
-            .collect();
-        (!values.is_empty()).then(|| values.iter().sum())
+        self.server.find_metric(name).map(|sum| sum as u64)
     }
 
-    pub fn signal(&mut self, name: &str) {
+    pub fn signal(&mut self, signal: Signal) {
         self.may_end = true;
-        assert!(Command::new("kill").args([name, &self.id().to_string()]).status().unwrap().success());
+        self.server.signal(signal);
     }
 
     /// Waits for it to exit.
     pub fn ended(&mut self) -> ExitStatus {
         self.may_end = true;
-        let end = Instant::now() + DEADLINE;
-        loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status;
-            }
-            assert!(Instant::now() < end, "the broker did not end");
-            std::thread::sleep(std::time::Duration::from_millis(10));
-        }
+        self.server.wait()
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+        self.server.log()
     }
 
     /// Asserts that it is running and has not panicked.
     pub fn assert_well(&mut self) {
-        let ended = self.child.try_wait().unwrap();
+        let ended = self.server.ended();
         let log = self.log();
         assert!(ended.is_none() && !log.contains("panicked"), "{ended:?}: {log}");
     }
@@ -155,14 +126,11 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        let well = self.may_end || matches!(self.child.try_wait(), Ok(None));
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let well = self.may_end || self.server.ended().is_none();
+        self.server.kill();
         let log = self.log();
         if !std::thread::panicking() {
             assert!(well && !log.contains("panicked"), "the broker died: {log}");
-        } else if !well || log.contains("panicked") {
-            eprintln!("the broker's log: {log}");
         }
     }
 }
@@ -179,7 +147,6 @@ pub fn broker_command(folder: &TempDir, plane_url: &str, node_token: &str, args:
         "--spin-us=0",
         "--quic-bind=127.0.0.1:0",
         "--metrics-bind=127.0.0.1:0",
-        "--controlplane-sync-interval-ms=100",
         "--max-connections-per-ip=100000",
     ];
     let flag_of = |flag: &str| flag.split('=').next().unwrap().to_owned();

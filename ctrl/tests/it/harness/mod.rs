@@ -1,7 +1,6 @@
 //! A control plane in this process, driven through its routers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -162,16 +161,8 @@ pub async fn call(router: &Router, request: Request<Body>) -> Answer {
 }
 
 /// Polls until there is a result, for at most ten seconds.
-pub async fn eventually<T>(mut probe: impl AsyncFnMut() -> Option<T>) -> T {
-    let polling = async {
-        loop {
-            if let Some(answer) = probe().await {
-                return answer;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), polling).await.expect("it never came to be")
+pub async fn eventually<T>(probe: impl AsyncFnMut() -> Option<T>) -> T {
+    felix_harness::until("the control plane to catch up", probe).await
 }
 
 /// A stream as felixctl would create it.

@@ -2,19 +2,13 @@
 //! the test fails; nothing touches the home directory.
 
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use felix_harness::Server;
+pub use felix_harness::{DEADLINE, Process, is_running, private_address, signal, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
-
-/// Whatever a test waits for takes less than this on a busy machine.
-pub const DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of a command.
 #[derive(Debug)]
@@ -56,11 +50,6 @@ impl Done {
     }
 }
 
-/// A loopback address that only this process uses. On 127.0.0.1, another test may still be calling a port that was reused.
-pub fn own_address() -> SocketAddr {
-    (Ipv4Addr::from(0x7f40_0000 | std::process::id()), 0).into()
-}
-
 /// `felix` with an environment of its own.
 pub fn felix(contexts: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_felix"));
@@ -89,56 +78,6 @@ pub fn run_with_input(contexts: &Path, arguments: &[&str], input: &[u8]) -> Done
     let done = child.wait_with_output().unwrap().into();
     writing.join().unwrap();
     done
-}
-
-/// Waits until `condition` returns a value.
-#[track_caller]
-pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        if let Some(found) = condition() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "{what} did not happen within {DEADLINE:?}");
-        std::thread::sleep(LOOK_PAUSE);
-    }
-}
-
-/// A process that is killed when the test is over.
-pub struct Ended(pub Child);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl Ended {
-    /// Sends a signal by name.
-    pub fn signal(&self, name: &str) {
-        signal(u64::from(self.0.id()), name);
-    }
-
-    /// Waits for it to exit by itself.
-    #[track_caller]
-    pub fn status(&mut self) -> i32 {
-        wait_for("the end of the process", || self.0.try_wait().unwrap()).code().unwrap_or(-1)
-    }
-}
-
-pub fn signal(pid: u64, name: &str) {
-    let sent = Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap();
-    assert!(sent.success(), "kill -{name} {pid}");
-}
-
-/// Whether the process exists and is not a zombie. Avoids `/proc`, which may belong to another PID namespace.
-pub fn is_running(pid: u64) -> bool {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");
-    let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
-    // The descriptor is readable once the process exits, whether or not it was reaped.
-    let mut fds = [PollFd::new(&process, PollFlags::IN)];
-    poll(&mut fds, Some(&Timespec::default())).expect("it can be asked") == 0
 }
 
 /// A directory for one development cluster and the contexts of its commands.
@@ -192,21 +131,10 @@ impl Place {
 
     /// Like `start`, but saves the context in a shared directory.
     pub fn start_in(&self, contexts: &Path, more: &[&str]) -> Dev<'_> {
-        // A killed cluster may have left one.
-        let _ = std::fs::remove_file(self.ready_file());
-        let log = std::fs::File::create(self.0.path().join("dev.log")).unwrap();
         let mut command = self.dev(more);
         command.env("FELIX_FAILPOINT_CLOCK", self.clock_file());
-        command.env("FELIX_CONTEXT_DIR", contexts).stdout(Stdio::null()).stderr(log);
-        let child = command.spawn().unwrap();
-        let mut process = Ended(child);
-        wait_for("the ready file", || {
-            let log = std::fs::read_to_string(self.0.path().join("dev.log")).unwrap_or_default();
-            if let Some(status) = process.0.try_wait().unwrap() {
-                panic!("felix dev ended with {status}: {log}");
-            }
-            self.ready_file().exists().then_some(())
-        });
+        command.env("FELIX_CONTEXT_DIR", contexts);
+        let process = Server::start(&mut command, &self.ready_file(), &self.0.path().join("dev.log"));
         Dev { place: self, process }
     }
 
@@ -244,7 +172,7 @@ impl Place {
 /// A running `felix dev`.
 pub struct Dev<'a> {
     place: &'a Place,
-    pub process: Ended,
+    pub process: Server,
 }
 
 impl Dev<'_> {
@@ -261,7 +189,6 @@ impl Dev<'_> {
     /// Shuts it down gracefully.
     #[track_caller]
     pub fn stop(mut self) {
-        self.process.signal("TERM");
-        assert_eq!(self.process.status(), 0);
+        self.process.stop();
     }
 }

@@ -5,7 +5,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cli::{Dev, Ended, Place, signal, wait_for};
+use felix_harness::Signal;
+
+use crate::cli::{Dev, Place, Process, signal, wait_for};
 
 /// A cluster with one record in `orders`, whose retention is set, and one key in the cache `c`.
 fn filled(place: &Place) -> Dev<'_> {
@@ -36,7 +38,7 @@ fn create(place: &Place, stream: &str) {
 /// What a start that must fail prints.
 #[track_caller]
 fn refusal(place: &Place) -> String {
-    let mut dev = Ended(place.dev(&[]).spawn().unwrap());
+    let mut dev = Process(place.dev(&[]).spawn().unwrap());
     let status = wait_for("the refusal", || {
         assert!(!place.ready_file().exists(), "it started");
         dev.0.try_wait().unwrap()
@@ -62,7 +64,7 @@ fn replace(place: &Place, from: &str, to: &str) {
 /// Kills a server and waits until `felix dev` has replaced it.
 fn restart(dev: &Dev<'_>, server: &str) {
     let pid = dev.pid(server);
-    signal(pid, "KILL");
+    signal(pid, Signal::KILL);
     wait_for("the restart", || (dev.pid(server) != pid).then_some(()));
 }
 
@@ -139,7 +141,7 @@ fn a_missing_log_directory_is_not_recreated() {
     let dev = filled(&place);
     let before = logs(&place);
     create(&place, "s");
-    signal(dev.pid("broker"), "STOP");
+    signal(dev.pid("broker"), Signal::STOP);
     for log in logs(&place).iter().filter(|log| !before.contains(log)) {
         fs::remove_dir_all(log).unwrap();
     }
@@ -161,7 +163,7 @@ fn a_deletion_that_the_broker_missed_is_carried_out_on_its_return() {
     place.run(&["cache", "put", "d", "key", "value"]).ok();
     let names = place.data().join("broker/log/.stream-names");
     wait_for("the names", || fs::read_to_string(&names).ok().filter(|text| text.contains("/d ")));
-    signal(dev.pid("broker"), "STOP");
+    signal(dev.pid("broker"), Signal::STOP);
     place.run(&["stream", "rm", "s", "--yes"]).ok();
     place.run(&["cache", "rm", "d", "--yes"]).ok();
     restart(&dev, "broker");

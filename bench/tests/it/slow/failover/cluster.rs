@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use felix_bench::cluster::{DevBroker, binary};
 use felix_bench::target::{Node, Ready};
+pub use felix_harness::{until, within};
 use felix_sdk::Client;
 use felix_wire::control::Finding;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -232,13 +233,7 @@ impl Cluster {
             Signal::CONT => self.paused.borrow_mut().retain(|paused| *paused != pid),
             _ => self.ended.borrow_mut().push(pid),
         }
-        kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
-        // Threads stop one by one, and on a busy machine the last one may still acknowledge a write.
-        let end = Instant::now() + Duration::from_secs(60);
-        while signal == Signal::STOP && has_running_thread(pid) {
-            assert!(Instant::now() < end, "process {pid} does not stop");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        felix_harness::signal(pid, signal);
     }
 
     fn resume(&self) {
@@ -265,27 +260,4 @@ impl Drop for Cluster {
             Ok(()) => {}
         }
     }
-}
-
-pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
-}
-
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    within(what, waiting).await;
-}
-
-/// Whether a thread of the process is neither stopped nor dead.
-fn has_running_thread(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    threads
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
-        // The kernel's io_uring threads run none of the process's code.
-        .filter(|stat| !stat.contains("(iou-"))
-        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['T', 'Z', 'X'])))
 }

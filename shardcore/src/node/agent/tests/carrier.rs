@@ -165,9 +165,7 @@ impl World {
             .route("/v1/nodes/{id}/heartbeat", post(heartbeat))
             .route("/v1/tenants/{tenant}/.well-known/jwks.json", get(jwks))
             .with_state(Arc::clone(&plane));
-        // No other process uses this loopback address, so no broker of another test calls a reused port here.
-        let host = std::net::Ipv4Addr::from(0x7f40_0000 | std::process::id());
-        let listener = TcpListener::bind((host, 0)).await.unwrap();
+        let listener = TcpListener::bind(felix_harness::private_address()).await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         let server = tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
         let status = Arc::new(NodeStatus::new(1));
