@@ -14,6 +14,7 @@ from processes import end, program, start
 from secured import Secured
 from waiting import until
 
+SMALL = ["--commit-slot-bytes=4MiB", "--segment-bytes=1MiB"]
 WAIT_S = 90
 _NUMBERS = itertools.count()
 
@@ -90,3 +91,7 @@ class Bridge:
             promoted: list[dict[str, Any]] = self("promote", f"--wait={WAIT_S}s")
         self("verify")
         return promoted
+
+
+def lines(items):
+    return "".join(f"{item}\n" for item in items)

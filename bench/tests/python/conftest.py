@@ -7,6 +7,8 @@ import itertools
 import pytest
 
 from cluster import Cluster
+from doctors import shim  # A fixture.
+from everyday import three  # A fixture.
 from faces import FACES
 from health_watch import health_agrees
 from processes import NAMESPACE, TENANT, Broker, ControlPlane

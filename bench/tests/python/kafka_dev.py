@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from dev import Dev
 from processes import program
-from test_dev import Dev
 from waiting import DEADLINE_S, until
 
 _NUMBERS = itertools.count()

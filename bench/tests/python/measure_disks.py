@@ -15,11 +15,11 @@ import threading
 import time
 from collections.abc import Callable
 
+from drives import Drives
 from measure_tiering import load, p99_us, plain_gets, started, timed
 from object_stores import Bucket, Directory, LimitedS3, SeaweedFS
 from processes import ControlPlane
 from tenants import POOLS, Shared
-from test_volumes import Drives
 from tiered import MIB, Stream
 from waiting import until
 

@@ -14,8 +14,7 @@ import time
 import felix
 
 from processes import end
-from test_tuning import KINDS, repeating
-from tuned import Tuned
+from tuned import KINDS, Tuned, repeating
 
 ROUNDS = 20
 WINDOW_S = 0.5

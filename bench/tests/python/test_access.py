@@ -12,9 +12,9 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from certificates import write_authority_and_leaf
+from kafka_frames import call, frame
 from processes import stream_definition
 from secured import Secured, granting
-from test_kafka import call, frame
 from waiting import DEADLINE_S, Job, until
 
 _NUMBERS = itertools.count()

@@ -8,8 +8,8 @@ import pytest
 
 from conftest import ALL_RIGHTS
 from processes import NAMESPACE, TENANT
-from test_publish import payloads
-from test_watches import RIGHTS
+from text import payloads
+from tokens import CACHE_RIGHTS
 from waiting import in_time, until
 
 SCOPE = (TENANT, NAMESPACE)
@@ -26,7 +26,7 @@ def own_broker(make_broker):
 
 
 def new_client(broker):
-    token = broker.plane.mint(ALL_RIGHTS + RIGHTS)
+    token = broker.plane.mint(ALL_RIGHTS + CACHE_RIGHTS)
     return felix.Client(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file)
 
 

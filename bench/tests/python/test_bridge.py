@@ -10,14 +10,12 @@ import urllib.request
 import pytest
 from confluent_kafka import TopicPartition
 
-from bridged import WAIT_S, Bridge, Region
+from bridged import SMALL, WAIT_S, Bridge, Region, lines
 from kafka_dev import take, values
+from monitoring import FILES, prometheus_program
 from object_stores import Directory
 from ports import free_block
-from test_monitoring import FILES, prometheus_program
 from waiting import suspend, until
-
-SMALL = ["--commit-slot-bytes=4MiB", "--segment-bytes=1MiB"]
 
 
 @pytest.fixture(scope="module")
@@ -30,10 +28,6 @@ def eu(tmp_path_factory):
 def us(tmp_path_factory):
     with Region(tmp_path_factory.mktemp("bridge"), "us", *SMALL) as region:
         yield region
-
-
-def lines(items):
-    return "".join(f"{item}\n" for item in items)
 
 
 def recreate(region, stream, records):

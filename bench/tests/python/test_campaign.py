@@ -7,8 +7,8 @@ import signal
 import pytest
 
 from machines import as_root, sh
+from manual import commands
 from ssh_hosts import HOME, SshHosts
-from test_manual import commands
 from waiting import until
 
 pytestmark = as_root

@@ -11,6 +11,7 @@ import threading
 import pytest
 
 import health_watch
+from catalogs import NUMBERS, beside, replace_catalog, restore
 from deployment import Deployment
 from instances import WAIT_S
 from kafka_dev import take, values
@@ -18,29 +19,11 @@ from processes import program, start
 from production import NAMES, Production
 from waiting import in_time, until
 
-NUMBERS = "".join(f"{n}\n" for n in range(1_000))
-
 
 @pytest.fixture
 def cluster(tmp_path):
     with Production(tmp_path) as made:
         yield made.start(1)
-
-
-def replace_catalog(cluster, fill):
-    """Stops the control plane, has `fill` replace its directory, and starts it again."""
-    ctrl = cluster.instances[0]
-    ctrl.stop()
-    shutil.rmtree(cluster.files / "ctrl")
-    fill(cluster.files / "ctrl")
-    ctrl.start()
-
-
-def restore(cluster, backup):
-    def fill(directory):
-        assert cluster.offline("restore", backup, f"--data-dir={directory}").returncode == 0
-
-    replace_catalog(cluster, fill)
 
 
 def start_of(cluster, stream):
@@ -132,21 +115,6 @@ def test_a_broker_that_missed_the_confirmation_still_keeps_its_records(cluster, 
     cluster.run("cluster", "recovery", "confirm", "--settings=catalog", "--yes")
     until("the catalog's limit applies", lambda: start_of(cluster, "keep"), WAIT_S)
     assert "catalog_unconfirmed" not in cluster.findings()
-
-
-def beside(live, directory, backup, *flags):
-    """A second control plane from the backup, with its own context and one empty broker on the same store."""
-    directory.mkdir()
-    other = Production(directory)
-    other.history = live.history
-    shutil.rmtree(other.files / "ctrl")
-    (other.files / "broker.toml").unlink()
-    for name in ["store.key", "admin.key", "ca.pem", "controlplane-ca.pem"]:
-        shutil.copy(live.files / name, other.files)
-    other._tls = live._tls
-    done = other.offline(f"--config={other.files / 'ctrl.toml'}", "restore", backup, *flags)
-    assert done.returncode == 0, done.stderr
-    return other
 
 
 def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(cluster, tmp_path):

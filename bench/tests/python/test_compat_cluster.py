@@ -29,7 +29,7 @@ from kafka_dev import take
 from ports import free_block
 from processes import ROOT, end, program
 from production import Production
-from test_compat import LINES, differences, flags, kind, metrics, observe, stable
+from recordings import LINES, differences, flags, kind, metrics, observe, stable
 from waiting import in_time, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"

@@ -6,9 +6,8 @@ import pytest
 from confluent_kafka import TopicPartition
 
 import jobs
-from bridged import WAIT_S, Bridge, Region
+from bridged import SMALL, WAIT_S, Bridge, Region, lines
 from kafka_dev import take
-from test_bridge import SMALL, lines
 from waiting import until
 
 FLAGS, DAY_S = [*SMALL, "--retention-check-ms=100"], 86_400

@@ -7,7 +7,7 @@ import time
 import felix
 import pytest
 
-from test_dev import Dev
+from dev import Dev
 
 _NUMBERS = itertools.count()
 

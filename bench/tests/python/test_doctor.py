@@ -1,6 +1,5 @@
 """`felix doctor` on configurations and certificates. `test_hosts` runs it on imitated hosts."""
 
-import json
 import os
 import shutil
 import subprocess
@@ -10,27 +9,8 @@ import pytest
 
 from certificates import write_authority_and_leaf, write_peer_certificates
 from deployment import Deployment
+from doctors import checks, doctor, statuses
 from processes import ROOT, program
-
-
-def doctor(*flags, env=()):
-    command = [program("felix"), "doctor", *map(str, flags)]
-    return subprocess.run(command, env=dict(env), text=True, capture_output=True, timeout=60)
-
-
-def checks(*flags, env=()):
-    """The worst row of each check."""
-    done = doctor("-o", "json", *flags, env=env)
-    assert done.stdout, done.stderr
-    report = json.loads(done.stdout)
-    assert done.returncode == (report["status"] != "ok")
-    assert all(bool(row["remedy"]) == (row["status"] not in ("ok", "skipped")) for row in report["checks"])
-    order = ["ok", "skipped", "note", "warning", "error"]
-    return {row["check"]: row for row in sorted(report["checks"], key=lambda row: order.index(row["status"]))}
-
-
-def statuses(*flags, env=()):
-    return {name: row["status"] for name, row in checks(*flags, env=env).items()}
 
 
 def test_a_new_cluster_passes_before_and_after_its_first_start(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 
 from conftest import ALL_RIGHTS, Scoped, connect
 from faces import SyncFace
-from test_publish import payloads
+from text import payloads
 from waiting import Job, until
 
 pytestmark = pytest.mark.long_when_async

@@ -6,8 +6,8 @@ import signal
 import felix
 import pytest
 
+from dev import Dev
 from health_watch import health_agrees
-from test_dev import Dev
 from waiting import suspend, until
 
 S = ("demo", "default")

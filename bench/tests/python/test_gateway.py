@@ -15,9 +15,9 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from gateways import WAIT_S, Gateway, finish
+from monitoring import FILES, prometheus_program
 from processes import ROOT
 from secured import Secured, granting
-from test_monitoring import FILES, prometheus_program
 from waiting import suspend, until
 
 ORIGIN = "https://app.example.com"

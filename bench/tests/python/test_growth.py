@@ -12,11 +12,11 @@ import threading
 import felix
 import pytest
 
+from catalogs import restore
 from instances import STREAMS, WAIT_S
 from processes import program, start
 from production import Production
-from test_catalog_recovery import restore
-from test_rolling_upgrade import RELEASED, by_key
+from releases import RELEASED, by_key
 from waiting import Job, until
 
 S = ("main", "default")

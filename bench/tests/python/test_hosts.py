@@ -11,9 +11,9 @@ import subprocess
 import pytest
 
 from certificates import write_authority_and_leaf
+from doctors import checks, doctor, statuses
 from machines import as_root, network, sh
-from processes import ROOT, program
-from test_doctor import checks, doctor, statuses
+from processes import program
 from waiting import until
 
 BTRFS, TMPFS, ZFS = "9123683e", "01021994", "2fc12fc1"
@@ -22,14 +22,6 @@ HYBRID = {
     "proc/self/cgroup": "4:memory:/pod/app\n0::/other",
     "proc/self/mountinfo": "1 1 0:1 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory",
 }
-
-
-@pytest.fixture(scope="module")
-def shim(tmp_path_factory):
-    library = tmp_path_factory.mktemp("shim") / "host_shim.so"
-    source = ROOT / "bench/tests/python/host_shim.c"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    return library
 
 
 @pytest.fixture

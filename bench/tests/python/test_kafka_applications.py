@@ -9,8 +9,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, Ne
 
 from bridged import Region
 from kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
+from kafka_frames import call, connect, frame
 from secured import PUBLISH, granting
-from test_kafka import call, connect, frame
 from waiting import DEADLINE_S, until
 
 

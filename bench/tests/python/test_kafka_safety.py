@@ -10,11 +10,11 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
+from drives import VOLUMES, Drives
 from instances import WAIT_S
 from kafka_dev import KafkaDev, fails_with, kafka_dev, result, values  # noqa: F401
 from processes import end
 from production import Production
-from test_volumes import VOLUMES, Drives
 from waiting import DEADLINE_S, until
 
 

@@ -1,15 +1,22 @@
 """A command that discards records first says how many."""
-# ruff: noqa: F811
 
 import json
 import re
 import signal
 
+import pytest
+
 from cluster import NODES
+from dev_operator import Operator
 from processes import TENANT, Broker
-from test_everyday import three  # noqa: F401
-from test_operator import cluster  # noqa: F401
 from waiting import suspend, until
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = Operator(tmp_path)
+    yield cluster
+    cluster.stop()
 
 
 def until_says(cluster, command, pattern):

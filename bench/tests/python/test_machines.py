@@ -9,8 +9,7 @@ import pytest
 
 from fleet import Fleet
 from machines import sh
-from test_hosts import shim  # noqa: F401
-from test_manual import commands
+from manual import commands
 from waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -126,7 +125,7 @@ def test_a_join_checks_that_the_offload_directory_is_shared():
         assert "/mnt/empty has no felix-store-id" in fleet.run(3, f"{JOIN} --set offload_dir=/mnt/empty 2>&1")
 
 
-def test_a_join_that_cannot_work_names_the_cause_and_leaves_nothing(shim):  # noqa: F811
+def test_a_join_that_cannot_work_names_the_cause_and_leaves_nothing(shim):
     with Fleet(3) as fleet:
         set_up(fleet, lines=1)
 

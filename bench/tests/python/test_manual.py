@@ -8,18 +8,16 @@ import contextlib
 import json
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
-import sys
 
 import pytest
 
+from manual import PAGES, commands
 from ports import free_block
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
-PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "deduplication", "clients"]
 # The sections of the manual setup that come before any broker.
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
@@ -113,24 +111,6 @@ until publish 127.0.0.1:5002; do sleep 0.1; done
 [[ $(publish 127.0.0.1:5004 2>&1) =~ \\ ([0-9]+)\\ refused,\\ 0\\ unanswered\\ of\\ ([0-9]+) ]]
 [ "${BASH_REMATCH[1]}" = "${BASH_REMATCH[2]}" ]
 """
-
-
-def commands(page, *headings):
-    """The runnable blocks of a page, or of its sections with these `##` headings, as shell scripts."""
-    text = PAGES[page].read_text()
-    if headings:
-        sections = {section.partition("\n")[0]: section for section in text.split("\n## ")}
-        text = "\n".join(sections[heading] for heading in headings)
-
-    def checked(line):
-        return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'
-
-    return [
-        re.sub(r"^(.*?) +# prints: (.*)$", checked, code, flags=re.M)
-        if language == "sh"
-        else shlex.join([sys.executable, "-c", code])
-        for language, code in re.findall(r"^```(sh|python)\n(.*?)\n```", text, re.M | re.S)
-    ]
 
 
 def free_ports(documented):

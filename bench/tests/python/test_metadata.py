@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from test_dev import Dev
+from dev import Dev
 from waiting import until
 
 

@@ -19,14 +19,14 @@ import yaml
 from playwright.sync_api import expect
 
 from instances import Instances
+from monitoring import FILES, prometheus_program
 from ports import free_block
-from processes import ROOT, end, http, program, start
+from processes import end, http, program, start
 from secured import granting
 from tuned import Tuned
 from viewers import WAIT_S, Console, Top, chromium
 from waiting import in_time, suspend, until
 
-FILES = ROOT / "docs/deploy/monitoring"
 MARKUP = '<img src=x onerror="alert(1)">'
 RECORDS = 12_000
 VIEW = "node.view:cluster:*"
@@ -51,12 +51,6 @@ def cluster(tmp_path_factory):
 def browser():
     with chromium() as browser:
         yield browser
-
-
-def prometheus_program(name):
-    found = shutil.which(name, path=f"{os.environ['PATH']}:{ROOT}/target/prometheus/usr/bin")
-    assert found, f"{name} is missing; run .ci/tools"
-    return found
 
 
 def rules():

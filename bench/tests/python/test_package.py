@@ -18,9 +18,9 @@ import pytest
 from certificates import write_authority_and_leaf
 from deployment import Deployment
 from machines import ENV, Machine, as_root, build_package, debian_root, need, network, sh
+from manual import commands
 from processes import program
 from seccomp import compile_profile
-from test_manual import commands
 from waiting import until
 
 BINARIES = ["felix", "felix-broker", "felix-ctrl", "felix-bench"]

@@ -8,6 +8,7 @@ import pytest
 from conftest import Scoped, connect
 from processes import NAMESPACE, OTHER_TENANT, TENANT
 from waiting import until
+from text import payloads
 
 pytestmark = pytest.mark.cluster
 MIB = 1 << 20
@@ -16,16 +17,6 @@ LARGEST = 16 * MIB - 1024
 
 ACKS = ["none", "per_message", "per_batch"]
 KEYS = {"no key": None, "empty key": b"", "key": b"customer-0", "binary key": bytes(range(256))}
-
-
-def payloads(subscription, count, within=15.0):
-    """The payloads of the next `count` events."""
-    got = []
-    while len(got) < count:
-        event = subscription.next_event(within)
-        assert event is not None, f"{len(got)} of {count} events came"
-        got.append(event.payload)
-    return got
 
 
 @pytest.mark.parametrize("ack", ACKS)

@@ -4,7 +4,6 @@ It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` 
 """
 
 import itertools
-import os
 import pathlib
 import subprocess
 import threading
@@ -15,9 +14,9 @@ import deployment
 from instances import STREAMS, WAIT_S
 from processes import ROOT, program, start
 from production import Production
+from releases import RELEASED, by_key
 from waiting import Job, until
 
-RELEASED = os.environ.get("FELIX_RELEASED_BIN_DIR")
 pytestmark = [pytest.mark.long, pytest.mark.upgrade]
 
 
@@ -72,10 +71,6 @@ def use_queue(cluster, number):
     jobs = [f'{{"job": {job}}}\n' for job in range(number + 1)]
     assert cluster.json("pub", "jobs", "--id-field=job", stdin="".join(jobs))["duplicates"] == number
     assert cluster.run("group", "poll", "jobs", "workers", "--ack", "--count=1").stdout == jobs[-1]
-
-
-def by_key(lines):
-    return sorted(lines, key=lambda line: line.split("\t")[0])
 
 
 @pytest.mark.parametrize("first", ["control plane", "brokers"])

@@ -5,7 +5,7 @@ import pytest
 
 from conftest import ALL_RIGHTS, Scoped, connect
 from processes import NAMESPACE, OTHER_TENANT, TENANT
-from test_publish import payloads
+from text import payloads
 from waiting import until
 
 

@@ -9,8 +9,8 @@ import felix
 import pytest
 
 from conftest import Brokers
+from kafka_frames import call, frame
 from tenants import POOLS, Shared
-from test_kafka import call, frame
 from tiered import MIB, Stream
 from waiting import until
 

@@ -7,11 +7,11 @@ import subprocess
 
 import pytest
 
+from catalogs import NUMBERS, beside
 from object_stores import Directory, LimitedS3
 from processes import program
 from production import NAMES, Production
-from test_catalog_recovery import NUMBERS, beside
-from test_tiering import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
+from tier_checks import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
 from tiered import MIB, RECOVERY_S, Stream, TieredBroker
 from waiting import until
 

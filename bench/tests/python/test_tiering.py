@@ -12,17 +12,25 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from cluster import NODES
-from conftest import Brokers
 from health_watch import health_agrees
 from kafka_dev import take
 from object_stores import Bucket, Directory, SeaweedFS
 from processes import NAMESPACE, OTHER_TENANT, Broker, stream_definition
+from tier_checks import (
+    CONFLICT,
+    NOT_FOUND,
+    UNREACHABLE,
+    check_follower,
+    first_warning,
+    running,
+    until_no_problem,
+    until_problem,
+)
 from tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster, define
-from waiting import DEADLINE_S, Job, in_time, until
+from waiting import DEADLINE_S, Job, until
 
 LONG = "FELIX_TEST_LONG" in os.environ
 pytestmark = pytest.mark.stores
-UNREACHABLE, CONFLICT, NOT_FOUND = 3, 4, 5
 # The position of a native and a Kafka group in each shard of `history`.
 POSITIONS = [7, 11]
 
@@ -36,15 +44,6 @@ def new_store(request, make_folder):
     if server:
         server.kill()
     shutil.rmtree(folder)
-
-
-@contextlib.contextmanager
-def running(make_folder, kind, store, **settings):
-    brokers = Brokers(make_folder, kind)
-    try:
-        yield brokers(store=store, **settings)
-    finally:
-        brokers.end()
 
 
 @pytest.fixture(scope="module")
@@ -90,33 +89,9 @@ def segment_bytes(broker):
             return sum(path.stat().st_size for path in broker.folder.glob("data/log/shards/*/*.seg"))
 
 
-def until_problem(stream, code):
-    """Returns the text of the finding."""
-
-    def look():
-        found = stream.broker.problem(stream, code)
-        return found and str(found)
-
-    return until(f"health reports {code}", look, RECOVERY_S)
-
-
-def until_no_problem(stream):
-    until("health reports no problem", lambda: not stream.broker.problem(stream), RECOVERY_S)
-
-
 def follow(stream):
     """Starts a subscriber that ends after the records that were sent so far."""
     return stream.broker.spawn(f"sub {stream.name} --from earliest --count {sum(map(len, stream.sent))} --show-offsets")
-
-
-def first_warning(follower):
-    return in_time(lambda: next(line for line in follower.stderr if not line.startswith("reading")), RECOVERY_S)
-
-
-def check_follower(stream, follower):
-    output, errors = follower.communicate(timeout=RECOVERY_S)
-    assert follower.returncode == 0, errors
-    stream.check(stream.parse(output))
 
 
 def test_ten_times_the_local_retention_replays_byte_for_byte(broker, history):

@@ -8,11 +8,10 @@ import threading
 import pytest
 
 from processes import end
-from tuned import S, Tuned
+from tuned import KINDS, S, Tuned, repeating
 from waiting import Job, until
 
 MOVES = 8
-KINDS = {"memory": [], "durable": ["--durable", "--replication-factor=1"], "replicated": ["--durable"]}
 
 
 @pytest.fixture(scope="module")
@@ -25,23 +24,6 @@ def three(tmp_path_factory):
 def one(tmp_path):
     with Tuned(tmp_path) as cluster:
         yield cluster
-
-
-@contextlib.contextmanager
-def repeating(step):
-    """Calls `step` with 0, 1, ... on another thread. Yields the list of its results."""
-    stop, results = threading.Event(), []
-
-    def run():
-        while not stop.is_set():
-            results.append(step(len(results)))
-
-    job = Job(run)
-    try:
-        yield results
-    finally:
-        stop.set()
-        job.result(60)
 
 
 def move_back_and_forth(cluster, name, progress, **how):

@@ -11,10 +11,10 @@ import pytest
 from conftest import connect
 from processes import NAMESPACE, TENANT
 from waiting import until
+from tokens import CACHE_RIGHTS
 
 pytestmark = pytest.mark.long_when_async
 S = (TENANT, NAMESPACE)
-RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 KEY, PREFIX = felix.CacheWatchFilter.key, felix.CacheWatchFilter.prefix
 
 
@@ -30,7 +30,7 @@ def watch_broker(kept, make_broker):
 
 @pytest.fixture(scope="module")
 def watch_token(watch_broker):
-    return watch_broker.plane.mint(RIGHTS, ttl=3600)
+    return watch_broker.plane.mint(CACHE_RIGHTS, ttl=3600)
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ def test_a_deleted_cache_ends_its_watches(client, watch_broker, cache):
 @pytest.mark.slow
 def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
-    token = broker.plane.mint(RIGHTS, ttl=3600)
+    token = broker.plane.mint(CACHE_RIGHTS, ttl=3600)
     cache = broker.create_cache("killed")
     watch_health(broker, cache)
     client = connect(face, broker, token)

@@ -44,3 +44,13 @@ def numbers_by_key(records):
         name, number, _ = record.split(b"\t", 2)
         keys.setdefault(name, []).append(int(number))
     return keys
+
+
+def payloads(subscription, count, within=15.0):
+    """The payloads of the next `count` events."""
+    got = []
+    while len(got) < count:
+        event = subscription.next_event(within)
+        assert event is not None, f"{len(got)} of {count} events came"
+        got.append(event.payload)
+    return got

@@ -1,12 +1,15 @@
 """Brokers with two cores each, for the tests and the benchmark of moves between cores."""
 
+import contextlib
+import threading
 import urllib.request
 
 import felix
 
 from secured import Secured
-from waiting import until
+from waiting import Job, until
 
+KINDS = {"memory": [], "durable": ["--durable", "--replication-factor=1"], "replicated": ["--durable"]}
 S = ("main", "default")
 
 
@@ -53,3 +56,20 @@ class Tuned(Secured):
         body = {"tenant_id": S[0], "namespace": S[1], "kind": kind, "stream": name, "shard": 0, "core": core}
         until("the pin is accepted", lambda: self.http("POST", "/v1/shard-pins", body, self.admin)[0] == 200)
         until("the shard has moved", lambda: self.metric("felix_broker_core_moves_total") == before + replicas)
+
+
+@contextlib.contextmanager
+def repeating(step):
+    """Calls `step` with 0, 1, ... on another thread. Yields the list of its results."""
+    stop, results = threading.Event(), []
+
+    def run():
+        while not stop.is_set():
+            results.append(step(len(results)))
+
+    job = Job(run)
+    try:
+        yield results
+    finally:
+        stop.set()
+        job.result(60)
