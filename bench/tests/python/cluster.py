@@ -3,7 +3,7 @@
 import shutil
 
 from certificates import write_peer_certificates
-from processes import TENANT, Broker
+from processes import Broker
 from waiting import until
 
 NODES = ["node-1", "node-2", "node-3"]
@@ -42,23 +42,6 @@ class Cluster(Broker):
         super().start()
         for other in self._others:
             other.start()
-
-    def create_stream(self, name, shards=1, routing=None, tenant=TENANT, **options):
-        super().create_stream(name, shards, routing, tenant, **options)
-        if not (options.get("durable") and self.replication):
-            self._until_routed(f"sub {name} --from latest --until-end", f"stream.subscribe:stream:{tenant}/*/*", tenant)
-        return name
-
-    def create_cache(self, name, shards=1):
-        super().create_cache(name, shards)
-        if not self.replication:
-            self._until_routed(f"cache keys {name}", f"cache.read:cache:{TENANT}/*/*", TENANT)
-        return name
-
-    def _until_routed(self, probe, permission, tenant):
-        """The first broker may hold no replica, and learn of new shards later than their owners."""
-        env = {"FELIX_AUTH_TENANT": tenant, "FELIX_AUTH_TOKEN": self.plane.mint([permission], tenant)}
-        until(f"`{probe}` works", lambda: Broker.run(self, probe, env=env, check=False).returncode == 0)
 
     def serves_all(self):
         self._until_healthy()

@@ -6,38 +6,9 @@ import os
 import shutil
 import ssl
 import subprocess
-import urllib.error
-import urllib.request
 
 from ports import free_block
-from processes import ReadyFile, end, program, start
-
-
-class Server:
-    """One felix-ctrl or felix-broker process, which can be restarted."""
-
-    def __init__(self, directory, name, arguments, env=()):
-        self.env = dict(env)
-        self.arguments, self.log, self.ready_file = arguments, directory / f"{name}.log", directory / f"{name}.json"
-
-    def spawn(self):
-        self.ready_file.unlink(missing_ok=True)
-        self.process = start([*self.arguments, f"--ready-file={self.ready_file}"], self.log, env=self.env)
-        return self
-
-    def wait(self):
-        self.ready = ReadyFile(self.ready_file).wait(self.process, self.log)
-        return self
-
-    def start(self):
-        return self.spawn().wait()
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def stop(self):
-        return end(self.process)
+from processes import Server, http, program, start
 
 
 class Deployment(contextlib.AbstractContextManager):
@@ -94,15 +65,8 @@ class Deployment(contextlib.AbstractContextManager):
 
     def http(self, method, path, body=None, token=None, url=None):
         """Returns the status and the JSON body, if there is one."""
-        headers = {"content-type": "application/json"} | ({"authorization": f"Bearer {token}"} if token else {})
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request((url or self.url) + path, data, headers, method=method)
-        try:
-            with urllib.request.urlopen(request, timeout=20, context=self._tls) as response:
-                status, text = response.status, response.read()
-        except urllib.error.HTTPError as error:
-            status, text = error.code, error.read()
-        return status, json.loads(text) if text else None
+        headers = {"authorization": f"Bearer {token}"} if token else {}
+        return http(method, (url or self.url) + path, body, headers, self._tls)
 
     def admin_token(self, audience="felix-controlplane", url=None):
         body = {"refresh_token": (self.files / "admin.key").read_text().strip(), "audience": audience}

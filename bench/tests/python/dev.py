@@ -9,7 +9,7 @@ import urllib.request
 
 from conftest import Scoped
 from faces import SyncFace
-from processes import ReadyFile, end, program, start
+from processes import Server, end, program, start
 
 
 class Dev:
@@ -18,22 +18,14 @@ class Dev:
     def __init__(self, folder, *options, **more):
         self.folder = pathlib.Path(folder)
         self._commands = itertools.count()
-        self.log = self.folder / "dev.log"
-        self.ready_file = self.folder / "ready.json"
         self.environment = {
             "FELIX_CONTEXT_DIR": str(self.folder / "context"),
             "FELIX_BIN_DIR": os.path.dirname(program("felix")),
         }
-        arguments = [
-            "dev",
-            f"--data-dir={self.folder / 'data'}",
-            "--cores=0,1,2,3",
-            "--port=0",
-            f"--ready-file={self.ready_file}",
-        ]
+        arguments = [program("felix"), "dev", f"--data-dir={self.folder / 'data'}", "--cores=0,1,2,3", "--port=0"]
         arguments += ["--set=pin=false", "--set=spin_us=0", *options]
-        self.process = start([program("felix"), *arguments], self.log, env=self.environment, **more)
-        ReadyFile(self.ready_file).wait(self.process, self.log)
+        server = Server(self.folder, "dev", arguments, self.environment).spawn(**more).wait()
+        self.process, self.log, self.ready_file = server.process, server.log, server.ready_file
 
     @property
     def ready(self):

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from certificates import write_authority_and_leaf
-from deployment import Deployment, Server
+from deployment import Deployment
 from ports import free_block
-from processes import program
+from processes import Server, program
 
 WAIT_S = 60
 ROOT = "/v1/namespaces/default/"

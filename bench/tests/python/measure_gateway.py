@@ -14,9 +14,8 @@ import statistics
 import subprocess
 import tempfile
 
-from deployment import Server
 from gateways import ROOT, Gateway
-from processes import program
+from processes import Server, program
 from secured import Secured
 
 ROUNDS, SECONDS = 5, 2

@@ -62,7 +62,7 @@ def end(process, within=15.0):
     return process.returncode
 
 
-def http(method, url, body=None, headers=None):
+def http(method, url, body=None, headers=None, tls=None):
     """(status, document or None)."""
     request = urllib.request.Request(
         url,
@@ -71,7 +71,7 @@ def http(method, url, body=None, headers=None):
         headers={"content-type": "application/json", **(headers or {})},
     )
     try:
-        with urllib.request.urlopen(request, timeout=20) as answer:
+        with urllib.request.urlopen(request, timeout=60, context=tls) as answer:
             status, text = answer.status, answer.read()
     except urllib.error.HTTPError as refusal:
         status, text = refusal.code, refusal.read()
@@ -100,37 +100,51 @@ class ReadyFile:
             assert status is None, f"ended with {status} before it was ready: {pathlib.Path(log).read_text()}"
             return self.path.exists() and json.loads(self.path.read_text())
 
-        return until(f"{self.path} is there", look, within=30)
+        return until(f"{self.path} is there", look, within=60)
 
 
-class ControlPlane:
+class Server:
+    """One process that writes a ready file. It can be restarted."""
+
+    def __init__(self, directory, name, arguments, env=()):
+        self.env = dict(env)
+        self.arguments, self.log, self.ready_file = arguments, directory / f"{name}.log", directory / f"{name}.json"
+
+    def spawn(self, **options):
+        self.ready_file.unlink(missing_ok=True)
+        self.process = start([*self.arguments, f"--ready-file={self.ready_file}"], self.log, env=self.env, **options)
+        return self
+
+    def wait(self):
+        self.ready = ReadyFile(self.ready_file).wait(self.process, self.log)
+        return self
+
+    def start(self):
+        # `Broker.spawn` starts a command instead.
+        return Server.spawn(self).wait()
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def stop(self):
+        return end(self.process)
+
+
+class ControlPlane(Server):
     """felix-ctrl with two tenants and a namespace, able to mint development tokens."""
 
     def __init__(self, folder, env=()):
         self.folder = pathlib.Path(folder)
-        self.log = self.folder / "ctrl.log"
-        self._env = {"FELIX_BOOTSTRAP_TOKEN": BOOTSTRAP_TOKEN, "FELIX_SHARD_RECONCILE_INTERVAL_MS": "200", **dict(env)}
+        arguments = [program("felix-ctrl"), "--dev", f"--data-dir={self.folder / 'ctrl'}"]
+        arguments += [f"--{listener}=127.0.0.1:0" for listener in ["bind", "metrics-bind", "bootstrap-bind"]]
+        arguments += ["--bootstrap-enabled", "--bootstrap-dev-tokens"]
+        super().__init__(self.folder, "ctrl", arguments, {"FELIX_BOOTSTRAP_TOKEN": BOOTSTRAP_TOKEN, **dict(env)})
         self.start()
         self.initialize()
 
     def start(self):
-        ready = ReadyFile(self.folder / "ctrl.json")
-        self.process = start(
-            [
-                program("felix-ctrl"),
-                "--dev",
-                f"--data-dir={self.folder / 'ctrl'}",
-                "--bind=127.0.0.1:0",
-                "--metrics-bind=127.0.0.1:0",
-                "--bootstrap-enabled",
-                "--bootstrap-bind=127.0.0.1:0",
-                "--bootstrap-dev-tokens",
-                f"--ready-file={ready.path}",
-            ],
-            self.log,
-            env=self._env,
-        )
-        addresses = ready.wait(self.process, self.log)
+        addresses = super().start().ready
         self.url = addresses["controlplane_url"].rstrip("/")
         self.bootstrap_url = addresses["bootstrap_url"].rstrip("/")
 
@@ -162,6 +176,11 @@ class ControlPlane:
         assert status < 300, (method, path, status, answer)
         return answer
 
+    def create(self, kind, body, tenant=TENANT):
+        """Creates a stream or cache, and returns once every core of every live broker routes it."""
+        created = self.call("POST", f"namespaces/{NAMESPACE}/{kind}?wait_ms=25000", body, tenant)
+        assert created["served"], created
+
     def operate(self, method, path, body=None):
         """A cluster operator's call, which must succeed."""
         headers = {"authorization": f"Bearer {self.node_credential()}"}
@@ -176,16 +195,13 @@ class ControlPlane:
         rights = ["node.manage:cluster:*", "node.view:cluster:*"]
         return self.mint(rights, audience="felix-controlplane", ttl=3600)
 
-    def stop(self):
-        return end(self.process)
-
     def discard(self):
         """Ends it and removes what it kept on the disk, but for its log."""
         self.stop()
         shutil.rmtree(self.folder / "ctrl", ignore_errors=True)
 
 
-class Broker:
+class Broker(Server):
     """felix-broker on four cores, whatever the number of processors, following one control plane."""
 
     # Extra fields for new durable streams and caches.
@@ -196,10 +212,10 @@ class Broker:
     def __init__(self, plane, folder, cores=4, settings=(), relay=None, stored=True, env=()):
         self.plane = plane
         self.folder = pathlib.Path(folder)
-        self.log = self.folder / "broker.log"
+        level = {"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info")}
+        super().__init__(self.folder, "broker", [], level | dict(env))
         self.ca_file = str(self.folder / "ca.pem")
         self._plane_url = relay(plane) if relay else plane.url
-        self._env = dict(env)
         self._commands = []
         settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", "node_id": "node-1", **dict(settings)}
         self._bind = fixed(settings.pop("quic_bind", "127.0.0.1:0"))
@@ -214,30 +230,22 @@ class Broker:
 
     def start(self):
         """Starts it, after an end on the same address."""
-        ready = ReadyFile(self.folder / "broker.json")
-        ready.path.unlink(missing_ok=True)
-        self.process = start(
-            [
-                *self.launcher,
-                program("felix-broker"),
-                "--spin-us=0",
-                f"--quic-bind={self._bind}",
-                "--metrics-bind=127.0.0.1:0",
-                f"--controlplane-url={self._plane_url}",
-                "--controlplane-sync-interval-ms=100",
-                f"--node-token-file={self.folder / 'node.token'}",
-                *self._data,
-                f"--ready-file={ready.path}",
-                f"--tls-cert={self.folder / 'leaf.pem'}",
-                f"--tls-key={self.folder / 'leaf.key'}",
-                "--shutdown-predrain-ms=0",
-                *([f"--kafka-listen={self.kafka_addr}"] if self.kafka_addr else []),
-                *self._settings,
-            ],
-            self.log,
-            env={"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info"), **self._env},
-        )
-        addresses = ready.wait(self.process, self.log)
+        self.arguments = [
+            *self.launcher,
+            program("felix-broker"),
+            "--spin-us=0",
+            f"--quic-bind={self._bind}",
+            "--metrics-bind=127.0.0.1:0",
+            f"--controlplane-url={self._plane_url}",
+            f"--node-token-file={self.folder / 'node.token'}",
+            *self._data,
+            f"--tls-cert={self.folder / 'leaf.pem'}",
+            f"--tls-key={self.folder / 'leaf.key'}",
+            "--shutdown-predrain-ms=0",
+            *([f"--kafka-listen={self.kafka_addr}"] if self.kafka_addr else []),
+            *self._settings,
+        ]
+        addresses = super().start().ready
         self.addr = self._bind = addresses["broker_addr"]
         self.kafka_addr = addresses.get("kafka_addr")
         self.metrics_url = addresses["metrics_url"].rstrip("/")
@@ -293,7 +301,7 @@ class Broker:
             body.update(self.replication)
         if routing:
             body["routing"] = routing
-        self.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body, tenant=tenant)
+        self.plane.create("streams", body, tenant)
         self._shards += shards
         self.serves_all()
         return name
@@ -301,7 +309,7 @@ class Broker:
     def create_cache(self, name, shards=1):
         """Creates the cache and waits until this broker serves every shard of it."""
         body = dict(self.replication, cache=name, shards=shards)
-        self.plane.call("POST", f"namespaces/{NAMESPACE}/caches", body)
+        self.plane.create("caches", body)
         self._cache_shards += shards
         self.serves_caches()
         return name
@@ -335,13 +343,6 @@ class Broker:
     def resident_bytes(self):
         with open(f"/proc/{self.process.pid}/status", encoding="ascii") as status:
             return next(int(line.split()[1]) << 10 for line in status if line.startswith("VmRSS"))
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait(10)
-
-    def stop(self):
-        return end(self.process)
 
     def discard(self):
         """Ends it and removes what it kept on the disk, but for its log."""

@@ -6,11 +6,11 @@ import pathlib
 import uuid
 from typing import Any
 
-from deployment import Server
 from health_watch import RISKS
 from instances import WAIT_S, Instances
 from kafka_dev import Clients
 from ports import free_block
+from processes import Server
 from waiting import until
 
 NAMES = ["broker-1", "broker-2", "broker-3"]

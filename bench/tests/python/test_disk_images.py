@@ -11,13 +11,13 @@ import pytest
 
 from instances import NAMESPACES, WAIT_S, url_of
 from production import Production
-from waiting import until
+from waiting import suspend, until
 
 TIMERS = {"FELIX_NODE_HEARTBEAT_INTERVAL_MS": "300", "FELIX_NODE_EXPIRY_TIMEOUT_MS": "6000"}
 
 
 def copy_while_running(server, source, target):
-    server.process.send_signal(signal.SIGSTOP)
+    suspend(server.process.pid)
     shutil.copytree(source, target)
     server.process.send_signal(signal.SIGCONT)
 

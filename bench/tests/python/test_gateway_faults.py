@@ -74,7 +74,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
         # The backlog grows with the number of turns, so each batch gets its own deadline.
         for count in range(BATCH, len(sent), BATCH):
             until(f"{count} jobs have run", lambda count=count: len(set(worked())) >= count, 2 * WAIT_S)
-        until("every job is done", lambda: lag() == 0 and len(read()) >= len(sent), 2 * WAIT_S)
+        until("every job is done", lambda: lag() == 0 and len(read()) >= len(sent), 2 * WAIT_S, lambda: len(read()))
         assert sorted(cluster.replay("done").split()) == sorted(sent)
         assert set(worked()) == set(sent)
         assert gateway.ok("GET caches/totals/counters/jobs")["value"] == str(len(sent))

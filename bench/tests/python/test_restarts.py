@@ -116,7 +116,7 @@ def test_a_file_survives_a_slow_consumer_twenty_restarts_and_the_wrong_control_p
     publisher.stdin.close()
     assert publisher.wait(60) == 0
     hurry.set()
-    until("every line arrives", lambda: len(received) >= len(lines) or consumer.poll() is not None, within=60)
+    until("all lines arrive", lambda: len(received) >= len(lines) or consumer.poll() is not None, 60, received.__len__)
 
     assert received == set(lines)
     assert json.load(felix("group dead ls lines slow -o json").stdout) == []

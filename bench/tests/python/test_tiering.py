@@ -414,7 +414,7 @@ def test_a_shard_that_lost_its_volume_continues_after_its_history(spare):
     shutil.rmtree(spare.folder / "data/log")
     with pytest.raises(AssertionError, match="--accept-lost-volume") as refusal:
         spare.start()
-    spare._env["FELIX_ACCEPT_LOST_VOLUME"] = re.search(r"--accept-lost-volume ([\w-]+)", str(refusal.value))[1]
+    spare.env["FELIX_ACCEPT_LOST_VOLUME"] = re.search(r"--accept-lost-volume ([\w-]+)", str(refusal.value))[1]
     spare.start()
     stream.offload(MIB // 4)
     stream.check()
@@ -471,15 +471,15 @@ def survive(cluster, failpoint, action, stream):
     """
     cluster.kill()
     for member in cluster.members:
-        member._env["FELIX_FAILPOINT"] = f"run.tier.{failpoint}"
+        member.env["FELIX_FAILPOINT"] = f"run.tier.{failpoint}"
     cluster.start()
     job, dead = Job(action), []
 
     def is_done():
         for member in cluster.members:
-            if "FELIX_FAILPOINT" in member._env and member.process.poll() is not None:
+            if "FELIX_FAILPOINT" in member.env and member.process.poll() is not None:
                 assert member.process.returncode == -signal.SIGKILL, member.log.read_text()
-                del member._env["FELIX_FAILPOINT"]
+                del member.env["FELIX_FAILPOINT"]
                 if dead:
                     Broker.start(dead[-1])
                 dead.append(member)
@@ -491,7 +491,7 @@ def survive(cluster, failpoint, action, stream):
         until(f"the action ends, and a broker has died at {failpoint}", is_done, 3 * RECOVERY_S)
         for member in cluster.members:
             # One that has not reached the failpoint still could.
-            if member._env.pop("FELIX_FAILPOINT", None) or member is dead[-1]:
+            if member.env.pop("FELIX_FAILPOINT", None) or member is dead[-1]:
                 Broker.kill(member)
                 Broker.start(member)
 
@@ -645,7 +645,7 @@ def test_kills_during_a_backup_lose_and_repeat_nothing(cluster, failpoint):
 
     survive(cluster, failpoint, back_up, stream)
     for member in cluster.members:
-        member._env.clear()
+        member.env.clear()
     cluster.restart()
     cluster.run("stream restore saved --store archive --as copy")
     assert Stream(cluster, "copy", stream.sent).read() == stream.check()

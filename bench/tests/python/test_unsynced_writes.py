@@ -13,7 +13,7 @@ import time
 import pytest
 
 from production import Production
-from waiting import until
+from waiting import suspend, until
 
 FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
 
@@ -81,7 +81,7 @@ def test_a_copy_of_a_running_brokers_volume_skips_the_offsets_that_followed(tmp_
     volume, copy = tmp_path / "volume", tmp_path / "copy"
     with broker_on(tmp_path, volume) as (broker, publish):
         publish()
-        broker.process.send_signal(signal.SIGSTOP)
+        suspend(broker.process.pid)
         shutil.copytree(volume, copy)
         broker.process.send_signal(signal.SIGCONT)
         delivered = publish()

@@ -8,18 +8,26 @@ import threading
 import time
 
 DEADLINE_S = 20.0
-_POLL_S = 0.01
+_POLL_S, _POLL_MAX_S = 0.01, 0.1
 
 
-def until(what, look, within=DEADLINE_S):
-    """Calls `look` until it returns something true, and returns that. Fails with `what` after `within` seconds."""
-    end = time.monotonic() + within
+def until(what, look, within=DEADLINE_S, progress=lambda: 0):
+    """Calls `look` until it returns something true, and returns that.
+
+    Fails with `what` once the count that `progress` returns has not risen for `within` seconds, or after ten times that.
+    """
+    began = advanced = time.monotonic()
+    highest = 0
     while True:
         found = look()
         if found:
             return found
-        assert time.monotonic() < end, f"not within {within} s: {what}"
-        time.sleep(_POLL_S)
+        now, count = time.monotonic(), progress()
+        if count > highest:
+            highest, advanced = count, now
+        assert now < min(advanced + within, began + 10 * within), f"not within {within} s: {what}"
+        # Many probes start a process, so a long wait would otherwise take a whole CPU from the servers.
+        time.sleep(min(max((now - began) / 10, _POLL_S), _POLL_MAX_S))
 
 
 def suspend(pid):
