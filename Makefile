@@ -1,6 +1,8 @@
 # `make test` installs what the tests need and runs them; `.ci/run` adds the lints. See docs/internals/testing.md.
 
 CARGO ?= cargo
+# `.ci/tools` installs cargo-nextest there if it is missing.
+export PATH := $(PATH):$(CURDIR)/target/nextest-install/bin
 # Where `make demo` and `make deb` find the binaries. Only the default directory is built first.
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
@@ -8,7 +10,7 @@ ALL := --workspace --features admin,cli,otel,peers,serde,sim,tracing
 # A test declares its tier with an enclosing module in Rust, and with a marker in Python.
 SLOW := test(/(^|::)slow::/)
 LONG := test(/(^|::)long::/)
-# Runs the Rust tests that match a filter, except those that need privileges which this user lacks.
+# Runs the Rust tests that match a filter, except those that need a tool or a permission which is missing.
 nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 

@@ -11,6 +11,7 @@ from doctors import shim  # A fixture.
 from everyday import three  # A fixture.
 from faces import FACES
 from health_watch import health_agrees
+from needs import need_root
 from processes import NAMESPACE, TENANT, Broker, ControlPlane
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
@@ -42,6 +43,11 @@ def pytest_collection_modifyitems(config, items):
     if on_cluster:
         config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
         items[:] = filter(applies, items)
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("root"):
+        need_root()
 
 
 @pytest.fixture(scope="session")

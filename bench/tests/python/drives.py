@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 from instances import WAIT_S
+from needs import need_namespaces, need_root
 from production import NAMES, Production
 from waiting import until
 
@@ -18,6 +19,7 @@ class Drives(Production):
     """Each broker mounts its volumes in a namespace of its own, so they end with it."""
 
     def start_on(self, file_system):
+        (need_root if file_system == "ext4" else need_namespaces)()
         self.start(1).offloads = False
         for name in NAMES:
             paths = [self.files / f"{name}-{volume}" for volume in VOLUMES]

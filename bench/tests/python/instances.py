@@ -15,6 +15,7 @@ import threading
 
 from certificates import write_authority_and_leaf
 from deployment import Deployment
+from needs import find_tool
 from ports import free_block
 from processes import program, start, stream_definition
 from waiting import Job, until
@@ -28,8 +29,7 @@ class Postgres(contextlib.AbstractContextManager):
     """A server on loopback with its own temporary directory. It refuses to run as root, so root uses `nobody`."""
 
     def __init__(self):
-        found = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
-        assert found, "PostgreSQL is not installed"
+        found = find_tool("initdb", *sorted(glob.glob("/usr/lib/postgresql/*/bin"), reverse=True))
         self._bin, self.port, self._databases = pathlib.Path(found).resolve().parent, free_block(1), 0
         self._home = pathlib.Path(tempfile.mkdtemp(prefix="felix-postgres-"))
         self._options = {"cwd": self._home}

@@ -12,6 +12,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from dev import Dev
+from needs import find_tool
 from processes import program
 from waiting import DEADLINE_S, until
 
@@ -37,7 +38,8 @@ class Clients:
 
     def kcat(self, *arguments, stdin="", settings=None, fails=False):
         """Returns its output, or its errors if it `fails` as expected."""
-        command = ["kcat", *(f"-X{key}={value}" for key, value in self.config(settings).items()), *arguments]
+        options = [f"-X{key}={value}" for key, value in self.config(settings).items()]
+        command = [find_tool("kcat"), *options, *arguments]
         done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=DEADLINE_S)
         assert (done.returncode != 0) == fails, done.stderr
         return done.stderr if fails else done.stdout

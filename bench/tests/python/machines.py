@@ -6,23 +6,14 @@ FELIX_DEBIAN_ROOT names a root to reuse.
 import contextlib
 import os
 import pathlib
-import shutil
 import signal
 import subprocess
 
-import pytest
-
+from needs import need
 from processes import BIN_DIR, ROOT, start
 from waiting import until
 
 ENV = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-
-
-def need(*tools):
-    for tool in tools:
-        if not shutil.which(tool):
-            pytest.skip(f"needs {tool}")
 
 
 def sh(*command, **options):
@@ -52,6 +43,7 @@ def debian_root(directory):
 @contextlib.contextmanager
 def network(hosts):
     """Yields the paths of network namespaces on one bridge. The first has the address 10.0.0.1."""
+    need("ip")
     switch, *names = (f"felix-{os.getpid()}-{number}" for number in range(hosts + 1))
     with contextlib.ExitStack() as cleanup:
         for name in [switch, *names]:

@@ -9,6 +9,7 @@ from typing import Any
 from health_watch import RISKS
 from instances import WAIT_S, Instances
 from kafka_dev import Clients
+from needs import need_namespaces
 from ports import free_block
 from processes import Server
 from waiting import until
@@ -74,6 +75,7 @@ class Production(Instances, Clients):
 
     def reboot(self, node: Server) -> Server:
         """Starts a broker that was killed under a new boot id, as after a power cut."""
+        need_namespaces()
         boot_id = self.directory / f"boot-{uuid.uuid4()}"
         boot_id.write_text(f"{uuid.uuid4()}\n")
         mount = f'mount --bind {boot_id} /proc/sys/kernel/random/boot_id && exec "$@"'

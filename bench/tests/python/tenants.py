@@ -7,6 +7,7 @@ from typing import Any
 
 import felix
 
+from needs import need_namespaces
 from object_stores import Directory
 from processes import NAMESPACE, OTHER_TENANT, TENANT, ControlPlane
 from tiered import TieredBroker
@@ -81,6 +82,7 @@ class Shared(TieredBroker):
     """Its volume is a tmpfs that ends with it."""
 
     def __init__(self, plane: ControlPlane, folder: pathlib.Path, **settings: object) -> None:
+        need_namespaces()
         mount = f'mkdir {folder}/data && mount -t tmpfs -o size=256m felix-test {folder}/data && exec "$@"'
         self.launcher = ["unshare", "-rm", "sh", "-c", mount, "sh"]
         super().__init__(plane, folder, Directory(folder / "store"), **SETTINGS | settings)

@@ -8,7 +8,6 @@ import time
 import pytest
 
 from fleet import Fleet
-from machines import as_root
 from text import write_text
 from waiting import until
 
@@ -47,7 +46,7 @@ def kill_leader(fleet, region, stream):
     fleet.run(machine, "systemctl kill -s KILL felix-broker; systemctl restart felix-broker")
 
 
-@as_root
+@pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.deadline(400 + 30 * KILLS)
 def test_a_file_crosses_once_and_in_order_through_kills_and_a_partition():

@@ -6,12 +6,12 @@ import signal
 
 import pytest
 
-from machines import as_root, sh
+from machines import sh
 from manual import commands
 from ssh_hosts import HOME, SshHosts
 from waiting import until
 
-pytestmark = as_root
+pytestmark = pytest.mark.root
 (GUIDE,) = commands("campaign")
 ALL = f"{GUIDE} --nats-server nats-server"
 TWO = "--broker-hosts vm1 --load-hosts vm2 --storage-dir /mnt/nvme"

@@ -161,8 +161,6 @@ def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(clust
 
 
 def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(cluster, watch_health, tmp_path):
-    if subprocess.run(["unshare", "-rm", "true"], check=False).returncode != 0:
-        pytest.skip("a new boot id needs a mount namespace")
     with open(program("felix"), "rb") as binary:
         content = binary.read(6 << 20)
     size, half = 50_000, 3_000_000

@@ -17,6 +17,7 @@ import types
 import pytest
 from playwright.sync_api import expect
 
+from needs import need
 from ports import free_block
 from processes import ROOT, ReadyFile, end, program, start
 from viewers import WAIT_S, Console, chromium
@@ -79,6 +80,7 @@ def test_the_printed_curl_works_and_a_killed_gateway_returns(dev):
     until(
         "the gateway restarts", lambda: dev.file.wait(dev.process, dev.home / "log")["pids"]["gateway"] != pid, WAIT_S
     )
+    need("curl")
     curl = re.search(r"^  (curl .*?)\n\n", dev.welcome, re.M | re.S)[1]
     subprocess.run(curl, shell=True, check=True, env={"no_proxy": "*"}, capture_output=True)
     assert dev.run("sub", "orders", "--from=earliest", "--until-end") == "hello"

@@ -90,7 +90,7 @@ def test_the_fix_script_quotes_paths_and_is_only_printed(tmp_path):
     assert "private_key" not in checks(*flags) and not (tmp_path / "oops").exists()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.root
 def test_the_fix_script_creates_a_directory_that_an_ordinary_user_cannot():
     with tempfile.TemporaryDirectory() as directory:
         os.chmod(directory, 0o755)

@@ -8,6 +8,7 @@ import socket
 import pytest
 
 from gateways import ROOT, WAIT_S, Gateway
+from needs import find_tool
 from processes import ROOT as REPOSITORY
 from processes import end, start
 from production import Production
@@ -31,7 +32,7 @@ def test_a_node_worker_and_a_reader_lose_nothing_across_kills(tmp_path):
             """Returns a function that reads what the example has printed."""
             env = {"FELIX_URL": gateway.url + ROOT.rstrip("/"), "FELIX_KEY": gateway.secret}
             output = tmp_path / f"{script}.out"
-            command = ["node", REPOSITORY / f"docs/examples/{script}.mjs", *arguments]
+            command = [find_tool("node"), REPOSITORY / f"docs/examples/{script}.mjs", *arguments]
             env |= {"NODE_EXTRA_CA_CERTS": str(gateway.ca_file)}
             stack.callback(
                 end, start(command, tmp_path / "node.log", env=env, stdout=stack.enter_context(output.open("w")))
@@ -88,7 +89,7 @@ def test_a_node_example_retries_when_its_first_connection_closes_or_stays_silent
         for server in (closing, silent):
             server.settimeout(WAIT_S)
             env = {"FELIX_URL": f"http://127.0.0.1:{server.getsockname()[1]}", "FELIX_KEY": "key"}
-            command = ["node", REPOSITORY / "docs/examples/follow.mjs", "jobs"]
+            command = [find_tool("node"), REPOSITORY / "docs/examples/follow.mjs", "jobs"]
             stack.callback(end, start(command, tmp_path / "node.log", env=env))
         closing.accept()[0].close()
         stack.enter_context(silent.accept()[0])

@@ -12,7 +12,8 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from doctors import checks, doctor, statuses
-from machines import as_root, network, sh
+from machines import network, sh
+from needs import find_tool
 from processes import program
 from waiting import until
 
@@ -192,10 +193,10 @@ def test_the_doctor_checks_the_queues_and_interrupts_of_an_interface(host):
     assert found("auto", **{f"{nic}/device/numa_node": "7"})[2] == "set `cores` to CPUs of node 7"
 
 
-@as_root
+@pytest.mark.root
 def test_the_doctor_names_the_offloads_that_are_off():
     def offloads(namespace, flags):
-        sh("nsenter", f"--net={namespace}", "ethtool", "-K", "eth0", *flags.split())
+        sh("nsenter", f"--net={namespace}", find_tool("ethtool"), "-K", "eth0", *flags.split())
         command = ["nsenter", f"--net={namespace}", program("felix"), "doctor", "-o", "json"]
         rows = json.loads(subprocess.run(command, capture_output=True).stdout)["checks"]
         return next(row["remedy"] for row in rows if row["check"] == "offloads")

@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
 from kafka_frames import call, connect, frame
+from needs import find_tool, need
 from processes import NAMESPACE, TENANT
 from waiting import DEADLINE_S, until
 
@@ -19,6 +20,7 @@ VALUES = [b"%d %s" % (number, b"x" * number) for number in range(300)]
 
 
 def test_the_printed_kcat_command_produces_and_consumes(dev):
+    need("kcat")
     printed = until("the command is printed", lambda: re.search(r"  (kcat .*?)\n\n", dev.output.read_text(), re.S))[1]
 
     def shell(command, stdin=""):
@@ -135,7 +137,7 @@ def test_an_anonymous_plaintext_listener_needs_only_its_address_and_changes_no_t
     settings = {"kafka_tls": "false", "kafka_anonymous_tenant": TENANT, "kafka_default_namespace": NAMESPACE}
     broker = small_broker(kafka_listen="127.0.0.1:0", **settings)
     topic = broker.create_stream("shop.orders", durable=True)
-    kcat = ["kcat", "-b", broker.kafka_addr]
+    kcat = [find_tool("kcat"), "-b", broker.kafka_addr]
     subprocess.run([*kcat, "-P", "-t", topic], input=b"v\n", check=True, timeout=DEADLINE_S)
     read = subprocess.check_output([*kcat, "-G", "g", "-c1", "-Xauto.offset.reset=earliest", topic], timeout=DEADLINE_S)
     assert read == b"v\n"

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import json
-import os
 import time
 
 import pytest
@@ -113,7 +112,7 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="this user may not mount a loop device")
+@pytest.mark.root
 def test_a_stalled_disk_does_not_reorder_a_producer(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("ext4")

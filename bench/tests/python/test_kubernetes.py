@@ -17,12 +17,13 @@ import pytest
 import yaml
 
 from certificates import write_authority_and_leaf
-from machines import ENV, as_root, build_package, debian_root, need, network, sh
+from machines import ENV, build_package, debian_root, network, sh
+from needs import need
 from processes import ROOT, end, start
 from seccomp import compile_profile
 from waiting import until
 
-pytestmark = [pytest.mark.install, pytest.mark.long, as_root]
+pytestmark = [pytest.mark.install, pytest.mark.long, pytest.mark.root]
 
 CHART = ROOT / "docs/deploy/helm"
 GUIDE = (ROOT / "docs/operate/install.md").read_text()

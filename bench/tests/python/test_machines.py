@@ -1,7 +1,6 @@
 """Clusters of several machines, set up and repaired by following the manual."""
 
 import json
-import os
 import re
 import time
 
@@ -12,7 +11,7 @@ from machines import sh
 from manual import commands
 from waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 (SETUP,) = commands("cluster", "Three machines")
 HEALTHY = "until felix cluster health; do sleep 0.3; done"
 JOIN = "felix join /etc/felix --token-file /mnt/token --start"

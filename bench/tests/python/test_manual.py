@@ -15,6 +15,7 @@ import subprocess
 import pytest
 
 from manual import PAGES, commands
+from needs import need, need_namespaces
 from ports import free_block
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
@@ -132,6 +133,7 @@ def terminal(tmp_path):
 def run(blocks, ports, terminal, wrapper=()):
     script = ADDRESS.sub(lambda address: f"{address[1]}:{ports.get(address[2], address[2])}", "\n".join(blocks))
     script = PORT_FLAG.sub(lambda flag: f"{flag[1]} {ports.get(flag[2], flag[2])}", script)
+    need(*re.findall(r"(?<![\w-])(curl|ip|kcat|openssl|node(?= \S+\.mjs)) ", script))
     log = terminal["cwd"] / "shell.log"
     shell = start([*wrapper, "bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
     with contextlib.suppress(subprocess.TimeoutExpired):
@@ -256,8 +258,7 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
 
 def test_a_campaign_loads_a_running_broker_from_agents_in_another_network_namespace(terminal):
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
-    if subprocess.run([*unshare, "true"], check=False).returncode:
-        pytest.skip("this user may not create a network namespace")
+    need_namespaces()
     setup = "\n".join(commands("manual-setup", *ONE_BROKER)).partition("felix stream create")[0]
     # The agents serve until `run` kills the process group.
     run([TWO_MACHINES, setup, RUNNING_BROKER_CAMPAIGN], {}, terminal, unshare)

@@ -15,6 +15,7 @@ from jwt.algorithms import RSAAlgorithm
 
 from deployment import Deployment
 from gateways import Gateway
+from needs import find_tool, missing
 from ports import free_block
 from processes import end, start
 from secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
@@ -36,7 +37,9 @@ class Provider:
         keys, log = self.directory / f"{self.port}.json", self.directory / f"{self.port}.log"
         keys.write_text(json.dumps({"keys": [key]}))
         script = Path(__file__).parent / "oidc/provider.mjs"
-        self.process = start(["node", script, str(self.port), keys], log, stdout=subprocess.PIPE)
+        if not (script.parent / "node_modules").exists():
+            missing("the npm package oidc-provider", "run `apt-get install npm`, and then `.ci/tools`")
+        self.process = start([find_tool("node"), script, str(self.port), keys], log, stdout=subprocess.PIPE)
         assert in_time(lambda: b"ready\n" in self.process.stdout, 60), log.read_text()
         return self
 

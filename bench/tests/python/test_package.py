@@ -17,8 +17,9 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from deployment import Deployment
-from machines import ENV, Machine, as_root, build_package, debian_root, need, network, sh
+from machines import ENV, Machine, build_package, debian_root, network, sh
 from manual import commands
+from needs import need
 from processes import program
 from seccomp import compile_profile
 from waiting import until
@@ -153,7 +154,7 @@ def test_the_servers_report_readiness_and_shutdown_to_systemd(tmp_path, monkeypa
             assert server.process.wait(60) == 0
 
 
-@as_root
+@pytest.mark.root
 def test_init_gives_the_servers_files_to_the_owner_of_the_data_directory(scratch):
     data, nobody = scratch / "data", 65534
     data.mkdir()
@@ -170,7 +171,7 @@ def test_init_gives_the_servers_files_to_the_owner_of_the_data_directory(scratch
     assert b"data of another cluster" in subprocess.run(again, env=env, capture_output=True).stderr
 
 
-@as_root
+@pytest.mark.root
 def test_the_demo_runs_under_the_seccomp_profile(scratch):
     need("bwrap")
     with open(compile_profile()) as bpf:
@@ -180,7 +181,7 @@ def test_the_demo_runs_under_the_seccomp_profile(scratch):
 
 
 @pytest.mark.long
-@as_root
+@pytest.mark.root
 def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratch):
     need("systemd-nspawn")
     with network(3) as namespaces, contextlib.ExitStack() as running:

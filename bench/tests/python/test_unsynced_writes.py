@@ -12,6 +12,7 @@ import time
 
 import pytest
 
+from needs import missing, need, need_root
 from production import Production
 from waiting import suspend, until
 
@@ -41,13 +42,13 @@ def broker_on(directory, volume):
 @pytest.fixture(params=["ext4", *(pytest.param(name, marks=pytest.mark.long) for name in ["xfs", "btrfs"])])
 def drive(request, tmp_path):
     image, mount, mkfs = tmp_path / "drive.img", tmp_path / request.param, f"mkfs.{request.param}"
-    if not shutil.which(mkfs):
-        pytest.skip(f"needs {mkfs}")
+    need_root()
+    need(mkfs)
     mount.mkdir()
     sh("truncate", "--size=8G", image)
     sh(mkfs, "-q", image)
     if subprocess.run(["mount", "-o", "loop", image, mount], check=False).returncode != 0:
-        pytest.skip("needs to mount a loop device")
+        missing("a loop device", "run `modprobe loop`")
     yield image, mount
     sh("umount", "--lazy", mount)
     image.unlink()

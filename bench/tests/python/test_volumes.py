@@ -96,8 +96,6 @@ def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "file_system"), [("full", "tmpfs"), ("stalled", "ext4")])
 def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, fault, file_system):
-    if file_system == "ext4" and os.geteuid() != 0:
-        pytest.skip("this user may not mount a loop device")
     with Drives(tmp_path) as cluster:
         cluster.start_on(file_system).run("stream", "create", "orders", "--durable", "--shards=12")
         cluster.publish("orders")
@@ -113,7 +111,7 @@ def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, faul
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0, reason="this user may not mount a loop device")
+@pytest.mark.root
 def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_path):
     with Drives(tmp_path) as cluster:
         cluster.start_on("ext4").run("stream", "create", "orders", "--durable", "--shards=12")

@@ -3,11 +3,11 @@
 import contextlib
 import os
 import shlex
-import shutil
 import subprocess
 
 from playwright.sync_api import expect, sync_playwright
 
+from needs import find_tool
 from processes import end, program, start
 from waiting import until
 
@@ -19,8 +19,7 @@ FLAGS = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOU
 
 @contextlib.contextmanager
 def chromium():
-    path = shutil.which("chromium")
-    assert path, "chromium is not on the PATH"
+    path = find_tool("chromium")
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=path, args=FLAGS) as browser:
         yield browser
 
@@ -61,7 +60,7 @@ class Top(contextlib.AbstractContextManager):
     def __init__(self, cluster, *flags):
         socket = cluster.directory / "tmux"
         socket.unlink(missing_ok=True)
-        self._tmux = ["tmux", "-S", socket, "-f", os.devnull]
+        self._tmux = [find_tool("tmux"), "-S", socket, "-f", os.devnull]
         env = cluster.env | {"SHELL": "/bin/sh"}
         self._server = start([*self._tmux, "-D"], cluster.directory / "tmux.log", env=env)
         until("tmux listens", socket.exists)
