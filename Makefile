@@ -3,7 +3,7 @@
 CARGO ?= cargo
 # `.ci/tools` installs cargo-nextest there if it is missing.
 export PATH := $(PATH):$(CURDIR)/target/nextest-install/bin
-# Where `make demo` and `make deb` find the binaries. Only the default directory is built first.
+# Where `make demo` and `make deb` find the binaries. Without it they build their own, the demo in target/demo.
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
 ALL := --workspace --features admin,cli,otel,peers,serde,sim,tracing
@@ -14,12 +14,15 @@ LONG := test(/(^|::)long::/)
 nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
-.PHONY: demo deb build build-servers test test-slow test-long test-upgrade soak
+.PHONY: demo deb build build-demo build-servers check test test-slow test-long test-upgrade soak
 .PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 
-demo:
+.DEFAULT_GOAL := demo
+ifeq ($(origin BIN),file)
+demo: BIN := target/demo
+demo: build-demo
+endif
 ifeq ($(BIN),target/release)
-demo: build-servers
 deb: build
 endif
 demo:
@@ -30,7 +33,10 @@ DEB_DIR ?= target/deb
 deb:
 	docs/deploy/deb/build $(BIN) $(DEB_DIR)
 
-RELEASE = $(CARGO) build --release --features cli -p felix-sdk -p felix-ctrl -p felix-shardcore
+SERVERS := --features cli -p felix-sdk -p felix-ctrl -p felix-shardcore
+RELEASE = $(CARGO) build --release $(SERVERS)
+build-demo:
+	$(CARGO) build --profile demo $(SERVERS)
 build-servers:
 	$(RELEASE)
 build:

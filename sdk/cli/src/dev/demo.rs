@@ -12,6 +12,7 @@ use felix_sdk_client::{Client, Subscription};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::dev_file::DevFile;
 use felix_sdk_tools::failure::{Failure, Outcome};
+use felix_sdk_tools::output::remark;
 use felix_sdk_tools::settings::Secret;
 
 use super::cluster::{BrokerKiller, connect};
@@ -58,6 +59,9 @@ pub fn run(path: &Path, file: &DevFile, killer: &BrokerKiller) -> Outcome {
     seed::stream(&api, Seed { name: durable::STREAM, shards: SHARDS, durable: true }, nodes)?;
     print(&runtime.block_on(durable::run(&client, &content, &file.nodes, killer))?.to_string());
     runtime.block_on(client.close());
+    remark(
+        "This is not a benchmark, and `make demo` builds without optimization. For speed, run `felix-bench`.",
+    );
     Ok(())
 }
 
