@@ -12,9 +12,9 @@ SLOW := test(/(^|::)slow::/)
 LONG := test(/(^|::)long::/)
 # Runs the Rust tests that match a filter, except those that need a tool or a permission which is missing.
 nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
-PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
+PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider --durations 20 -n 4 --dist loadfile bench/tests/python
 
-.PHONY: demo deb build build-demo build-servers check test test-slow test-long test-upgrade soak
+.PHONY: demo deb build build-demo build-servers check test test-slow test-fallback test-long test-upgrade soak
 .PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 
 .DEFAULT_GOAL := demo
@@ -42,6 +42,17 @@ build-servers:
 build:
 	$(RELEASE) -p felix-bench
 
+# The formatter, the linters and the type checkers.
+JS := bench/tests/python/oidc
+check:
+	.ci/tools
+	$(CARGO) fmt --all --check
+	.venv/bin/ruff check --no-cache --config .ci/ruff.toml .
+	.venv/bin/mypy --strict --cache-dir target/mypy .ci/*.py docs/deploy/deb/licenses.py
+	$(JS)/node_modules/.bin/eslint --config $(JS)/eslint.config.mjs $(JS) $(JS)/../kafkajs ctrl/src/api/console docs/examples
+	$(JS)/node_modules/.bin/tsc --noEmit --strict --checkJs --target es2022 --module es2022 ctrl/src/api/console/console.js
+	$(CARGO) clippy -q --profile ci $(ALL) --all-targets -- -D warnings
+
 # Building the tests also builds the binaries and examples that they start.
 test:
 	.ci/tools
@@ -54,6 +65,10 @@ test-slow:
 	$(PYTEST) -n 7 --dist load -m 'slow and not exclusive'
 	$(PYTEST) -n 0 -m 'slow and exclusive'
 	$(PYTEST) --cluster -m 'cluster and not long'
+
+# The disk, crash and kill tests again, with the helper threads that replace io_uring.
+test-fallback:
+	FELIX_KILLS=10 .ci/without_io_uring.py $(call nextest,(test(/^(files|real|slow::kill_durable)::/) and not $(LONG)))
 
 test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
