@@ -1,6 +1,7 @@
 """Damaged batches on three brokers. The scrub is off, so readers and copies are the first to meet the damage."""
 
 import base64
+import glob
 import itertools
 import pathlib
 import shutil
@@ -46,7 +47,8 @@ class Site(Production):
     def find(self, node, text):
         """The segments of a broker that hold the text, with its position in each."""
         found = {}
-        for path in self.data_dir(node).glob("log/shards/*/*.seg"):
+        # Unlike `Path.glob`, this tolerates a directory that is being deleted.
+        for path in map(pathlib.Path, glob.glob(f"{glob.escape(str(self.data_dir(node)))}/log/shards/*/*.seg")):
             try:
                 found[path] = path.read_bytes().find(text.encode())
             except FileNotFoundError:
