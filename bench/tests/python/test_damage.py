@@ -11,6 +11,7 @@ import pytest
 
 from bridged import Bridge, Region
 from instances import WAIT_S
+from ports import free_block
 from processes import program
 from production import NAMES, Production
 from waiting import in_time, until
@@ -78,6 +79,20 @@ class Site(Production):
     def events(self, kind):
         return [event["message"] for event in self.get("/v1/cluster/events")["items"] if event["kind"] == kind]
 
+    def start_wiped(self, node):
+        shutil.rmtree(self.data_dir(node))
+        (self.files / f"{node}.token").write_text(self.run("node", "invite", node).stdout)
+        self.nodes[node].start()
+
+    def salvage(self, node):
+        """Repairs a broker's logs offline, and restarts the stream `file` from there."""
+        self.nodes[node].stop()
+        subprocess.run([program("felix-broker"), "repair", "log", self.data_dir(node) / "log"], check=True)
+        self.nodes[node].start()
+        promote = ["shard", "promote", "file", "0", "--accept-loss"]
+        until("it is offered", lambda: "repaired log" in self.run(*promote, "--dry-run", check=False).stderr, WAIT_S)
+        assert f"the repaired log on {node}" in self.run(*promote, "--yes").stderr
+
     def until_repaired(self, node, text):
         until(f"{node} has replaced its damaged segment", lambda: self.find(node, text), WAIT_S)
 
@@ -127,9 +142,7 @@ def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migrat
     damage_every_replica(1)
     wiped = next(node for node in site.roles("file")[1:] if node != NAMES[0])
     site.nodes[wiped].kill()
-    shutil.rmtree(site.data_dir(wiped))
-    (site.files / f"{wiped}.token").write_text(site.run("node", "invite", wiped).stdout)
-    site.nodes[wiped].start()
+    site.start_wiped(wiped)
     until("the wiped broker votes again", lambda: site.events("voters_changed"), WAIT_S)
     site.until_findings()
     assert_whole(site.replay("file").splitlines(), original)
@@ -225,15 +238,33 @@ def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(
     site.restart(erase_headers, ["no_majority", "replica_damaged"])
     until("health advises a repair", lambda: "repair log" in site.findings()["no_majority"]["action"], WAIT_S)
     repaired = NAMES[1]
-    site.nodes[repaired].stop()
-    subprocess.run([program("felix-broker"), "repair", "log", site.data_dir(repaired) / "log"], check=True)
-    site.nodes[repaired].start()
-    promote = ["shard", "promote", "file", "0", "--accept-loss"]
-    until("the log is offered", lambda: site.run(*promote, "--dry-run", check=False).returncode == 0, WAIT_S)
-    assert f"the repaired log on {repaired}" in site.run(*promote, "--yes").stderr
+    site.salvage(repaired)
     site.run("placement", "resume")
     site.until_findings()
     site.nodes[repaired].kill()
+    assert site.replay("file").splitlines() == lines
+
+
+def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+    survivor, *wiped = NAMES
+    site.run("shard", "move", "file", "0", "--to", wiped[0], check=False)
+    until("a broker that will be wiped leads", lambda: site.roles("file")[0] == wiped[0], WAIT_S)
+    site.until_findings()
+    site.nodes[survivor].stop()
+    (path,) = site.find(survivor, lines[10])
+    overwrite(path, 0, BLANK_SECTOR)
+    # The rebuild starts, but its sources cannot reach it.
+    site.nodes[survivor].arguments.append(f"--node-advertise-addr=127.0.0.1:{free_block(1)}")
+    site.nodes[survivor].start()
+    until("a rebuild starts", lambda: site.events("rebuild_started"), WAIT_S)
+    for node in wiped:
+        site.nodes[node].kill()
+    for node in wiped:
+        site.start_wiped(node)
+    until("health advises a repair", lambda: "repair log" in str(site.findings().get("no_majority")), WAIT_S)
+    site.nodes[survivor].arguments.pop()
+    site.salvage(survivor)
     assert site.replay("file").splitlines() == lines
 
 

@@ -62,9 +62,9 @@ const LOGS_REFUSED: Kind = Kind {
     ..NO_MAJORITY
 };
 const ALL_LOGS_REFUSED: Kind = Kind {
-    problem: "unavailable; the replicas on {nodes} are down, or too damaged to be opened",
-    action: "start any that are down; otherwise stop each broker, run `felix-broker repair log` on its volume and start \
-             it, then run `felix shard promote {shards} --accept-loss`",
+    problem: "unavailable; the replicas on {nodes} are down, lost or too damaged to vote",
+    action: "start any that are down; otherwise stop each damaged broker, run `felix-broker repair log` once on its volume \
+             and start it, then run `felix shard promote {shards} --accept-loss`",
     ..NO_MAJORITY
 };
 const FROZEN: Kind = Kind {
@@ -264,7 +264,11 @@ impl<'a> Found<'a> {
             [ReplicaCondition { state: ReplicaState::Impaired(_) | ReplicaState::Damaged, .. }] => return,
             [ReplicaCondition { state: ReplicaState::Lost, .. }] => LOG_LOST,
             [_] => LEADER_UNAVAILABLE,
-            _ if !has_survivor && replicas.iter().any(is_refused) => ALL_LOGS_REFUSED,
+            _ if replicas.iter().any(is_refused)
+                && !replicas.iter().any(|replica| replica.state.can_vote() || is_stale(replica)) =>
+            {
+                ALL_LOGS_REFUSED
+            }
             _ if !has_survivor => NO_SURVIVOR,
             _ if replicas.iter().any(is_stale) => NO_INTACT_MAJORITY,
             _ if replicas.iter().all(|replica| replica.state.can_vote() || is_refused(replica))

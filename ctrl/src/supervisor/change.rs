@@ -93,6 +93,15 @@ impl<'a> Edit<'a> {
         self.salt(node_id);
     }
 
+    /// Gives a member the files back that its rebuild set aside, and deletes the new ones.
+    pub fn reinstate(&mut self, old: &Salted) {
+        let quorum = &mut self.quorum;
+        quorum.deletions.push(quorum.current(&old.node_id));
+        quorum.set_aside.retain(|kept| kept != old);
+        quorum.salts.retain(|salted| salted.node_id != old.node_id);
+        quorum.salts.extend(Some(old.clone()).filter(|old| old.salt != 0));
+    }
+
     fn salt(&mut self, node_id: &str) {
         self.quorum.salts.retain(|salted| salted.node_id != node_id);
         self.quorum.salts.push(Salted { node_id: node_id.to_owned(), salt: self.row.generation });

@@ -2,7 +2,7 @@
 //! Invariants: none does while a restored catalog is unconfirmed; a replica that conflicts with its leader may hold the
 //! last copy of acknowledged records, and is deleted only after an operator has accepted that loss.
 
-use felix_wire::control::{Quorum, ReplicaPhase, Salted};
+use felix_wire::control::{Lifecycle, Quorum, ReplicaPhase, Salted};
 
 use super::change::Edit;
 use super::{Cause, Decision, Shard, Supervisor};
@@ -46,6 +46,25 @@ impl Supervisor {
         let mut edit = Edit::new(&shard.row);
         edit.quorum.conflicts.push(replica.clone());
         Some(edit.finish(Cause::Conflict, &replica.node_id, ""))
+    }
+
+    /// Undoes a rebuild that has copied nothing and has no source left, because its old files are now the last copy.
+    pub(super) fn undo_stranded_rebuild(&self, shard: &Shard, quorum: &Quorum) -> Option<Decision> {
+        let old = quorum.set_aside.iter().find(|old| !quorum.conflicts.contains(old))?;
+        let is_empty = |node_id: &String| {
+            self.replica(shard, node_id).is_some_and(|status| {
+                status.end == 0 && status.replica.is_some() && shard.is_lost(node_id, status)
+            })
+        };
+        let has_left = |node_id| {
+            self.brokers.get(node_id).is_none_or(|broker| broker.node.status.lifecycle == Lifecycle::Left)
+        };
+        (is_empty(&old.node_id) && shard.row.members().all(|member| is_empty(member) || has_left(member)))
+            .then(|| {
+                let mut edit = Edit::new(&shard.row);
+                edit.reinstate(old);
+                edit.finish(Cause::Aborted, &shard.row.leader, &old.node_id)
+            })
     }
 
     /// Drops the deletion orders that were carried out, or whose broker was removed, and issues those that were withheld.

@@ -96,7 +96,7 @@ impl Shard {
         parts.extend(halted.filter_map(|report| {
             let records = excess(&report.node_id).filter(|records| *records > 0)?;
             Some(format!(
-                "the halted replica on {} holds up to {records} of them, so try to recover it first",
+                "the halted replica on {} holds up to {records} of them, so try to recover it first with `felix-broker repair log`",
                 report.node_id
             ))
         }));

@@ -475,6 +475,10 @@ impl Supervisor {
         (edit.quorum.voters, edit.quorum.takeover) = (voters, Takeover::Lossy);
         let learners = edit.row.replicas.iter().filter(|member| !edit.quorum.has_voter(member));
         edit.quorum.forfeited = learners.map(|member| edit.quorum.current(member)).collect();
+        // The operator's count does not cover the files that an unfinished rebuild has set aside.
+        let Quorum { set_aside, conflicts, .. } = &mut edit.quorum;
+        conflicts.retain(|replica| !set_aside.contains(replica));
+        conflicts.extend_from_slice(set_aside);
         edit.finish(Cause::Forced, &old.leader, &leader)
     }
 

@@ -39,6 +39,7 @@ impl Supervisor {
             let urgent = self
                 .freeze_if_outdated(shard)
                 .or_else(|| Supervisor::record_conflict(shard))
+                .or_else(|| self.undo_stranded_rebuild(shard, quorum))
                 .or_else(|| self.keep_sole_survivor(shard, quorum, now));
             decisions.extend(urgent.or_else(|| {
                 match self.cause(shard, quorum, now) {

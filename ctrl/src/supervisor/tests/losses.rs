@@ -42,7 +42,7 @@ fn a_promotion_names_a_halted_replica_that_holds_more() {
     let mut world = World::with_ends([200, 150, 150]);
     world.brokers[..2].iter_mut().for_each(|broker| broker.halted = true);
     world.assert_promotion_says(
-        "since; the halted replica on 0 holds up to 50 of them, so try to recover it first)",
+        "since; the halted replica on 0 holds up to 50 of them, so try to recover it first with `felix-broker repair log`)",
     );
 }
 
