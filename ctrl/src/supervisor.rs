@@ -508,6 +508,9 @@ impl Shard {
         {
             report.since = old.since;
         }
+        if report.status.lost_records > 0 {
+            self.contents.gap_reporters.insert(report.node_id.clone(), report.process);
+        }
         self.note_tails(&report.node_id, &report.status);
         self.reports.push(report);
         progress

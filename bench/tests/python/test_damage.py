@@ -283,6 +283,16 @@ def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes
     assert site.replay("file").splitlines() == [lines[0], lines[2], "after"]
 
 
+def test_a_gap_that_a_drain_finds_stays_in_health(site, lines):
+    site.fill("file", lines, "--replication-factor=1")
+    site.restart()
+    drained = site.roles("file")[0]
+    site.damage(drained, lines[50])
+    site.run("placement", "resume")
+    site.run("node", "drain", drained, "--wait")
+    assert "records_lost" in site.findings()
+
+
 def test_caches_and_compacted_streams_are_repaired(site):
     values = [f"value-{index}-" + "v" * 20_000 for index in range(3)]
     site.run("cache", "create", "settings", "--replication-factor=3")

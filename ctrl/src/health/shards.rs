@@ -237,6 +237,9 @@ pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, heal
             _ => {}
         }
         found.note_replicas(&condition);
+        for node_id in supervisor.gap_reporters(shard) {
+            found.note(RECORDS_LOST).nodes.insert(node_id);
+        }
         if let [replica] = replicas[..] {
             found.note_sole_damage(replica, supervisor.volumes(replica.node_id));
         }
@@ -303,10 +306,7 @@ impl<'a> Found<'a> {
             matches!(replica.state, ReplicaState::Degraded | ReplicaState::Damaged | ReplicaState::Rebuilding)
         };
         let is_repairing = replicas.iter().any(|replica| replica.state == ReplicaState::Repairing);
-        for &ReplicaCondition { node_id, state, fault, lost_records, .. } in replicas {
-            if lost_records > 0 {
-                self.note(RECORDS_LOST).nodes.insert(node_id);
-            }
+        for &ReplicaCondition { node_id, state, fault, .. } in replicas {
             if is_repairing && matches!(state, ReplicaState::Down | ReplicaState::Damaged) {
                 self.note(REPAIR_BLOCKED).nodes.insert(node_id);
             }

@@ -2,7 +2,9 @@
 //! Invariants: a figure outlasts the broker and the disk that it describes, but not this process; a missing figure is
 //! reported as unknown, never as zero; no decision depends on a figure.
 
-use felix_wire::control::{ReplicaStatus, ResourceKind, Salted};
+use std::collections::BTreeMap;
+
+use felix_wire::control::{RandomId, ReplicaStatus, ResourceKind, Salted};
 use felix_wire::storage::LogTail;
 
 use super::{Shard, fault};
@@ -12,6 +14,8 @@ use super::{Shard, fault};
 pub(super) struct Contents {
     count: Option<Count>,
     extents: Vec<Extent>,
+    /// The process of each broker that has reported a gap. It outlasts that broker's replica.
+    pub gap_reporters: BTreeMap<String, RandomId>,
 }
 
 /// A leader's count of its records or keys.

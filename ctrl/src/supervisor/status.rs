@@ -64,11 +64,21 @@ pub struct ReplicaCondition<'a> {
     pub lag: Option<u64>,
     /// Absent while its broker is down.
     pub fault: Option<Fault<'a>>,
-    /// The records that it has found damaged on every replica.
-    pub lost_records: u64,
 }
 
 impl Supervisor {
+    /// The brokers that have found records of the shard damaged on every replica, and have not restarted since.
+    pub fn gap_reporters(&self, shard: ShardRef) -> impl Iterator<Item = &str> {
+        let reporters = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.contents.gap_reporters);
+        let is_current =
+            |broker: &super::Broker, process| broker.node.is_serving() && broker.process() == Some(process);
+        reporters
+            .filter(move |(node_id, process)| {
+                self.brokers.get(*node_id).is_some_and(|broker| is_current(broker, **process))
+            })
+            .map(|(node_id, _)| node_id.as_str())
+    }
+
     /// Describes the lost records in a broker's report that its earlier reports did not count.
     pub fn new_losses(&self, node_id: &str, replicas: &[ReplicaStatus]) -> Vec<String> {
         let describe = |status: &ReplicaStatus| {
@@ -157,10 +167,7 @@ impl Supervisor {
             Some(fault) => (ShardState::Serving, ReplicaState::Impaired(fault.kind)),
             None => (ShardState::Serving, ReplicaState::InSync),
         };
-        Condition {
-            state,
-            replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault, lost_records: 0 }],
-        }
+        Condition { state, replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault }] }
     }
 
     /// Whether the only log of an unreplicated shard was on a volume that its broker lacks.
@@ -202,8 +209,7 @@ impl Supervisor {
             }),
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };
-        let lost_records = self.replica(shard, node_id).map_or(0, |status| status.lost_records);
-        ReplicaCondition { node_id, state, lag, fault: storage, lost_records }
+        ReplicaCondition { node_id, state, lag, fault: storage }
     }
 }
 
