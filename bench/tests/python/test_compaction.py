@@ -213,3 +213,18 @@ def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluste
     assert latest(until("it is served", lambda: records(cluster, "restored-twice"))) == latest(expected)
     cluster.run("stream", "set", "restored", "--tier-retention-age=1s", "--yes")
     until("restored and new records expire", lambda: records(cluster, "restored") == [], WAIT_S)
+
+
+def test_superseded_records_in_a_backup_do_not_count_towards_the_size_limit(cluster):
+    cluster.run("stream", "create", "limited", *SOON, "--retention-bytes=3MiB")
+    written = write(cluster, "limited", [("cold", "kept")])
+    # Retention removes whole objects, so the backup must exceed the limit by more than 4 MiB.
+    for _ in range(9):
+        written += write(cluster, "limited", [("hot", "v" * 900_000)])
+        until_compacted(cluster, "limited", written)
+        cluster.run("stream", "backup", "limited")
+    cluster.run("stream", "restore", "limited", "--as=limited-copy", "--keep-retention")
+    # This gives retention the time of a compaction pass.
+    newest = write(cluster, "limited-copy", [("new", "superseded"), ("new", "kept")])
+    until("a pass", lambda: newest[0] not in (records(cluster, "limited-copy") or newest), WAIT_S)
+    assert latest(records(cluster, "limited-copy")) == latest(written + newest)

@@ -205,7 +205,10 @@ impl Offload {
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
         // Right after an upload, the status still counts the uploaded bytes as lag.
         let lag_bytes = if status.lag_from.0 == manifest.end { status.lag_bytes } else { 0 };
-        let start = archive.retention_start(route.tier.retention, lag_bytes, status.retention_ms).await;
+        // A compacted stream's history has superseded records, which must not push live keys over the size limit.
+        let mut limits = route.tier.retention;
+        limits.max_size_bytes.take_if(|limit| route.stream.cleanup.policy.compacts() && lag_bytes < *limit);
+        let start = archive.retention_start(limits, lag_bytes, status.retention_ms).await;
         let wanted = status.trim_to.0.max(*start.as_ref().unwrap_or(&0));
         if manifest.version == 0 {
             archive.trim(status.local_start.0).await?;

@@ -315,7 +315,8 @@ impl RestoreArgs {
         }));
         if origin.backup.stream.cleanup.policy.compacts() && !stream.cleanup.policy.compacts() {
             notes.push(format!(
-                "`{name}` is not compacted, but its original was; once the cluster is upgraded, run `felix stream set {name} --compact`"
+                "`{name}` is not compacted, but its original was; once the cluster is upgraded, \
+                 run `felix stream set {name} --compact`"
             ));
         }
         let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();

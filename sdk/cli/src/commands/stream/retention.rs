@@ -7,6 +7,7 @@ use felix_sdk_client::Log;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Outcome};
+use felix_sdk_tools::output::remark;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
 use felix_wire::control::{Retention, StreamPatch, StreamView};
@@ -36,6 +37,11 @@ pub fn review(context: &Context, api: &Api, held: &StreamView, patch: &StreamPat
         let total = loss::in_stream(&context.settings, api, name);
         let count = format!("only compaction can count those; in the whole stream, {total}");
         warn(&format!("{summary} from `{name}`, even if it is delayed or unread ({count})"), yes)?;
+    }
+    if patch.retention.is_some() && held.stream.compacted_tier().is_some() {
+        remark(
+            "warning: a restored compacted stream is limited only by --tier-retention-age and --tier-retention-bytes",
+        );
     }
     if lower == Retention::default() {
         return Ok(());
