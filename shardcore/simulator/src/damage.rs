@@ -98,6 +98,8 @@ struct Hit {
     log: Log,
     epoch: Epoch,
     head: BatchHead,
+    /// Its file is gone. A wiped broker repeats its random numbers, so a new segment can have the same epoch.
+    is_wiped: bool,
 }
 
 impl Damage {
@@ -119,6 +121,10 @@ impl Damage {
         self.replicas.insert((broker.machine.index, step.shard), replica);
     }
 
+    pub fn note_wipe(&mut self, broker: usize) {
+        self.hits.iter_mut().for_each(|hit| hit.is_wiped |= hit.broker == broker);
+    }
+
     /// Damages one log, if a strike is due.
     pub fn strike(&mut self, brokers: &mut [Broker], now: Tick, trace: &mut Trace) {
         if self.strikes.pop_front_if(|at| *at <= now).is_none() {
@@ -134,7 +140,13 @@ impl Damage {
                 let (segment, batch) = self.choose(index, log, &files)?;
                 let byte = self.flip(&mut brokers[index], segment, batch)?;
                 trace.note(now, event_of(log.role), [index as u64, batch.head.base.0, byte]);
-                self.hits.push(Hit { broker: index, log, epoch: segment.epoch, head: batch.head });
+                self.hits.push(Hit {
+                    broker: index,
+                    log,
+                    epoch: segment.epoch,
+                    head: batch.head,
+                    is_wiped: false,
+                });
                 Some(())
             };
             let damaged = (first..count).chain(0..first).filter_map(damage).take(wanted).count();
@@ -153,6 +165,7 @@ impl Damage {
             let (files, base) = (self.files(&brokers[hit.broker], hit.log), hit.head.base);
             let lacks_it = |segment: &Segment| {
                 self.scrubs
+                    && !hit.is_wiped
                     && segment.epoch == hit.epoch
                     && segment.offsets.contains(&base)
                     && !segment.batches.iter().any(|batch| overlap(&batch.head, &hit.head))

@@ -194,7 +194,10 @@ impl Scenario {
         let (now, machine) = (self.now, usual(&self.brokers[index]));
         match fault {
             ClusterFault::Restart { how, down } => self.restart(index, how, down),
-            ClusterFault::Wipe => self.brokers[index].replace_disks(now, None),
+            ClusterFault::Wipe => {
+                self.brokers[index].replace_disks(now, None);
+                self.damage.iter_mut().for_each(|damage| damage.note_wipe(index));
+            }
             ClusterFault::Snapshot => {
                 self.snapshot = self.brokers[index].storage.as_mut().map(Storage::snapshot)
             }
