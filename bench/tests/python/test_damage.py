@@ -254,16 +254,20 @@ def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
     site.nodes[survivor].stop()
     (path,) = site.find(survivor, lines[10])
     overwrite(path, 0, BLANK_SECTOR)
-    # The rebuild starts, but its sources cannot reach it.
+    # The rebuild starts but copies nothing, because the broker advertises a closed port and cannot dial IPv4.
+    arguments = site.nodes[survivor].arguments
+    site.nodes[survivor].arguments = [str(flag).replace("peer-bind=127.0.0.1", "peer-bind=[::1]") for flag in arguments]
     site.nodes[survivor].arguments.append(f"--node-advertise-addr=127.0.0.1:{free_block(1)}")
     site.nodes[survivor].start()
     until("a rebuild starts", lambda: site.events("rebuild_started"), WAIT_S)
     for node in wiped:
         site.nodes[node].kill()
+    site.nodes[survivor].stop()
+    site.nodes[survivor].arguments = arguments
+    site.nodes[survivor].start()
     for node in wiped:
         site.start_wiped(node)
     until("health advises a repair", lambda: "repair log" in str(site.findings().get("no_majority")), WAIT_S)
-    site.nodes[survivor].arguments.pop()
     site.salvage(survivor)
     assert site.replay("file").splitlines() == lines
 
