@@ -12,11 +12,62 @@ pub const LANES: usize = 3;
 #[inline]
 pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
-    if bytes.len() < x86::SHORT_BYTES && is_x86_feature_detected!("sse4.2") {
+    if is_x86_feature_detected!("sse4.2") {
         // SAFETY: the processor has SSE 4.2.
         return unsafe { x86::extend(crc, bytes) };
     }
     crc32c::crc32c_append(crc, bytes)
+}
+
+/// What `seed` contributes to the checksum of any input of this length. A CRC is linear, so
+/// `extend(seed, input) == extend(0, input) ^ shift(seed, input.len())`.
+#[must_use]
+#[inline]
+pub fn shift(seed: u32, length: u32) -> u32 {
+    let (mut shifted, mut rest, mut place) = (seed, length, 0);
+    while rest != 0 {
+        shifted = multiply(shifted, POWERS[place][usize::from(rest as u8)]);
+        (rest, place) = (rest >> 8, place + 1);
+    }
+    shifted
+}
+
+/// `POWERS[place][digit]` shifts by `digit << 8 * place` bytes.
+static POWERS: [[u32; 256]; 4] = {
+    // Polynomials are bit-reversed, so these are 1 and x^8.
+    let (mut powers, mut step, mut place) = ([[1 << 31; 256]; 4], 1 << 23, 0);
+    while place < 4 {
+        let mut digit = 1;
+        while digit < 256 {
+            powers[place][digit] = multiply_portable(powers[place][digit - 1], step);
+            digit += 1;
+        }
+        step = multiply_portable(powers[place][255], step);
+        place += 1;
+    }
+    powers
+};
+
+/// The product of two polynomials, modulo that of CRC-32C.
+#[inline]
+fn multiply(a: u32, b: u32) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
+        // SAFETY: the processor has both features.
+        return unsafe { x86::multiply(a, b) };
+    }
+    multiply_portable(a, b)
+}
+
+const fn multiply_portable(mut a: u32, mut b: u32) -> u32 {
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut product = 0;
+    while a != 0 {
+        product ^= b * (a >> 31);
+        b = (b >> 1) ^ (POLYNOMIAL * (b & 1));
+        a <<= 1;
+    }
+    product
 }
 
 /// Bytes to checksum: eight of a header, then the payload.
@@ -73,19 +124,52 @@ fn append_portable<const GAP: usize>(
 /// because they inherit the target feature and so are not inlined into their generic callers.
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
+    use std::arch::x86_64::{
+        _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64, _mm_cvtsi32_si128,
+        _mm_cvtsi128_si64,
+    };
     use std::mem::MaybeUninit;
 
-    use super::{Input, LANES};
+    use super::{Input, LANES, shift};
 
-    /// From this length on, the `crc32c` crate splits an input into three.
-    pub const SHORT_BYTES: usize = 768;
+    /// From this length on, splitting an input into lanes saves more time than combining their checksums takes.
+    const LONG_BYTES: usize = 384;
+    /// Keeps the length of a lane within 32 bits.
+    const LANE_STEPS_MAX: usize = 1 << 20;
     const STEP: usize = 32;
     type Step = [u8; STEP];
 
     #[inline]
     #[target_feature(enable = "sse4.2")]
-    pub fn extend(crc: u32, mut bytes: &[u8]) -> u32 {
+    pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
+        if bytes.len() < LONG_BYTES { extend_short(crc, bytes) } else { extend_long(crc, bytes) }
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2,pclmulqdq")]
+    pub fn multiply(a: u32, b: u32) -> u32 {
+        let (a, b) = (_mm_cvtsi32_si128(a.cast_signed()), _mm_cvtsi32_si128(b.cast_signed()));
+        let product = _mm_cvtsi128_si64(_mm_clmulepi64_si128::<0>(a, b)).cast_unsigned() << 1;
+        _mm_crc32_u32(0, product as u32) ^ (product >> 32) as u32
+    }
+
+    #[target_feature(enable = "sse4.2")]
+    fn extend_long(crc: u32, bytes: &[u8]) -> u32 {
+        let steps = bytes.as_chunks::<STEP>().0;
+        let count = (steps.len() / LANES).min(LANE_STEPS_MAX);
+        let (a, b, c) = (&steps[..count], &steps[count..][..count], &steps[2 * count..][..count]);
+        let (mut x, mut y, mut z) = (u64::from(!crc), 0, 0);
+        for at in 0..count {
+            (x, y, z) = (step(x, &a[at]), step(y, &b[at]), step(z, &c[at]));
+        }
+        let lane_bytes = (count * STEP) as u32;
+        let state = shift(x as u32, 2 * lane_bytes) ^ shift(y as u32, lane_bytes) ^ z as u32;
+        extend(!state, &bytes[LANES * count * STEP..])
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn extend_short(crc: u32, mut bytes: &[u8]) -> u32 {
         let mut state = u64::from(!crc);
         while let Some((word, rest)) = bytes.split_first_chunk() {
             (state, bytes) = (_mm_crc32_u64(state, u64::from_le_bytes(*word)), rest);
@@ -180,9 +264,7 @@ mod x86 {
     fn finish(states: [u64; LANES], inputs: &[Input<'_>; LANES], done: usize) -> [u32; LANES] {
         let mut crcs = [0; LANES];
         for lane in 0..LANES {
-            let (crc, rest) = (!(states[lane] as u32), &inputs[lane].payload[done..]);
-            crcs[lane] =
-                if rest.len() < SHORT_BYTES { extend(crc, rest) } else { crc32c::crc32c_append(crc, rest) };
+            crcs[lane] = extend(!(states[lane] as u32), &inputs[lane].payload[done..]);
         }
         crcs
     }
@@ -202,6 +284,13 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn a_shift_agrees_with_the_reference(seed: u32, bits: u32, dropped_bits in 0..32) {
+            let length = bits >> dropped_bits;
+            prop_assert_eq!(shift(seed, length), crc32c::crc32c_combine(seed, 0, length as usize));
+            prop_assert_eq!(multiply(seed, bits), multiply_portable(seed, bits));
+        }
+
         #[test]
         fn every_path_agrees_with_the_reference(
             seed: u32,

@@ -5,17 +5,13 @@
 //! that depends only on the length of the input.
 
 use bytes::Bytes;
+use felix_runtime::crc::shift;
 use felix_runtime::file::BLOCK_BYTES;
 
 use super::encode::seal;
 use super::{BATCH_HEAD_BYTES, Batch, BatchHead, EPOCH_AT, RECORD_HEAD_BYTES};
-use crate::checksum::{Epoch, extend};
+use crate::checksum::Epoch;
 use crate::limits::DIRECT_BYTES;
-
-/// The distance between the lengths whose change is kept.
-const STEP: usize = 32;
-/// A longer record is checksummed again, which costs less than finding the change.
-const DERIVED_BYTES_MAX: usize = 16 << 10;
 
 /// A batch, and the aligned, zero-padded blocks that hold it.
 pub(crate) struct Resealed {
@@ -34,18 +30,12 @@ impl Batch {
             return Err(self);
         }
         let mut bytes = self.bytes.try_into_mut().map_err(|bytes| Batch { bytes, ..self })?;
-        let seed = epoch.seed();
-        let mut changes = Changes(vec![seed ^ Epoch(u64::from_le_bytes(field(&bytes, EPOCH_AT))).seed()]);
+        let seed_change = epoch.seed() ^ seed_of(&bytes);
         let (mut checksums, mut end) = (Vec::with_capacity(head.stored_count() as usize), BATCH_HEAD_BYTES);
         for _ in 0..head.stored_count() {
             let payload_bytes = u32::from_le_bytes(field(&bytes, end)) as usize;
             let record = &mut bytes[end..][..RECORD_HEAD_BYTES + payload_bytes];
-            let checksum = match payload_bytes {
-                ..=DERIVED_BYTES_MAX => {
-                    u32::from_le_bytes(field(record, 4)) ^ changes.after(record.len() - 4)
-                }
-                _ => extend(extend(seed, &record[..4]), &record[8..]),
-            };
+            let checksum = reseeded(record, seed_change);
             record[4..8].copy_from_slice(&checksum.to_le_bytes());
             checksums.push(checksum.to_le_bytes());
             end += record.len();
@@ -57,17 +47,14 @@ impl Batch {
     }
 }
 
-/// The XOR of the checksums that two seeds give, for inputs of each multiple of [`STEP`] bytes.
-struct Changes(Vec<u32>);
+fn seed_of(batch: &[u8]) -> u32 {
+    Epoch(u64::from_le_bytes(field(batch, EPOCH_AT))).seed()
+}
 
-impl Changes {
-    fn after(&mut self, bytes: usize) -> u32 {
-        let advance = |change: u32, bytes: usize| !extend(!change, &[0; STEP][..bytes]);
-        for step in self.0.len()..=bytes / STEP {
-            self.0.push(advance(self.0[step - 1], STEP));
-        }
-        advance(self.0[bytes / STEP], bytes % STEP)
-    }
+/// The checksum of a stored record under a seed that differs by `seed_change`. It covers all fields but itself.
+#[inline]
+fn reseeded(record: &[u8], seed_change: u32) -> u32 {
+    u32::from_le_bytes(field(record, 4)) ^ shift(seed_change, record.len() as u32 - 4)
 }
 
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
