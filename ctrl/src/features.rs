@@ -3,8 +3,9 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE,
-    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, CHECKSUM_DIGESTS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node,
+    PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
+    SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -34,6 +35,8 @@ pub enum Feature {
     Compaction,
     /// A new cluster enables it when its first broker registers.
     BatchRepair,
+    /// A new cluster enables it when its first broker registers.
+    ChecksumDigests,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -53,7 +56,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 10] = [
+    pub const ALL: [Feature; 11] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -64,6 +67,7 @@ impl Feature {
         Feature::Queues,
         Feature::Compaction,
         Feature::BatchRepair,
+        Feature::ChecksumDigests,
     ];
 
     pub fn name(self) -> &'static str {
@@ -77,6 +81,7 @@ impl Feature {
             Feature::Queues => QUEUES_FEATURE,
             Feature::Compaction => COMPACTION_FEATURE,
             Feature::BatchRepair => BATCH_REPAIR_FEATURE,
+            Feature::ChecksumDigests => CHECKSUM_DIGESTS_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -131,7 +136,7 @@ impl Feature {
             | Feature::ShardScaling
             | Feature::Queues
             | Feature::Compaction => row::automatic_storage_features(),
-            Feature::BatchRepair => row::automatic_repair_features(),
+            Feature::BatchRepair | Feature::ChecksumDigests => row::automatic_repair_features(),
             _ => row::automatic_features(),
         }
     }

@@ -115,12 +115,13 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 5] = [
+const FIRST_FEATURES: [Feature; 6] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
     Feature::Compaction,
     Feature::BatchRepair,
+    Feature::ChecksumDigests,
 ];
 
 /// Marks a serving node as draining.

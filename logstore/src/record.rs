@@ -54,6 +54,7 @@ use crate::limits::BATCH_ALIGN;
 
 pub use decode::{BatchFault, Found, RecordRefs, Records, decode};
 pub use encode::Encoder;
+pub use reseal::unseeded_checksum;
 pub use sparse::{SparseBatch, Trace};
 
 /// First bytes of a batch.

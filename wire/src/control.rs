@@ -97,9 +97,9 @@ pub use recovery::{
 };
 pub use region::RegionBridges;
 pub use replication::{
-    BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX,
-    ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus, ReportAck, RoutesReport, Salvage, ShardRef,
-    Suspect,
+    BATCH_REPAIR_FEATURE, BrokerReport, CHECKSUM_DIGESTS_FEATURE, FollowerStatus, Membership,
+    REPLICATION_FEATURE, REPORT_REPLICAS_MAX, ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus,
+    ReportAck, RoutesReport, Salvage, ShardRef, Suspect,
 };
 pub use retention::StreamView;
 pub use snapshot::{

@@ -1,4 +1,4 @@
-//! Turns another replica's batch into this log's, without copying its records. Scope: functions.
+//! Changes the seed of a batch's checksums without reading its payloads, as a follower does. Scope: functions.
 //! Invariants: the result has exactly the bytes that encoding the records again would give.
 //!
 //! Record checksums are seeded with their segment's epoch. A CRC is linear, so another seed changes it by an amount
@@ -9,8 +9,8 @@ use felix_runtime::crc::shift;
 use felix_runtime::file::BLOCK_BYTES;
 
 use super::encode::seal;
-use super::{BATCH_HEAD_BYTES, Batch, BatchHead, EPOCH_AT, RECORD_HEAD_BYTES};
-use crate::checksum::Epoch;
+use super::{BATCH_HEAD_BYTES, Batch, BatchHead, EPOCH_AT, RECORD_HEAD_BYTES, checksummed};
+use crate::checksum::{Epoch, extend};
 use crate::limits::DIRECT_BYTES;
 
 /// A batch, and the aligned, zero-padded blocks that hold it.
@@ -19,7 +19,24 @@ pub(crate) struct Resealed {
     pub blocks: Bytes,
 }
 
+/// The checksum that a record with this payload has without a seed, if it has the time of its batch.
+#[must_use]
+pub fn unseeded_checksum(payload: &[u8]) -> u32 {
+    extend(extend(0, &checksummed(0, payload).header), payload)
+}
+
 impl Batch {
+    /// Each stored payload with its [`unseeded_checksum`], which is the same on every replica.
+    pub fn unseeded_checksums(&self) -> impl Iterator<Item = (&[u8], u32)> {
+        let (seed, mut rest) = (seed_of(&self.bytes), &self.bytes[BATCH_HEAD_BYTES..]);
+        (0..self.head.stored_count()).map(move |_| {
+            let record;
+            (record, rest) = rest.split_at(RECORD_HEAD_BYTES + u32::from_le_bytes(field(rest, 0)) as usize);
+            let (payload, has_batch_time) = (&record[RECORD_HEAD_BYTES..], field(record, 8) == [0; 4]);
+            (payload, if has_batch_time { reseeded(record, seed) } else { unseeded_checksum(payload) })
+        })
+    }
+
     /// Rewrites the header and the checksums in place. `head` must describe the same records.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
 use crate::projection::compact::Rules;
+use crate::projection::producer::DigestKind;
 
 pub use felix_replica::{FollowerReport, Phase};
 
@@ -49,6 +50,8 @@ pub struct Cluster {
     pub compaction: bool,
     /// Every broker can lend batches to a damaged replica.
     pub batch_repair: bool,
+    /// The cheapest kind of digest that every broker knows.
+    pub digests: DigestKind,
     /// The streams that have a cleanup policy or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// Streams record the subject of each publisher's token.

@@ -28,6 +28,7 @@ use slab::Slab;
 
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
+use crate::projection::producer::DigestKind;
 use history::{Filter, Remote};
 pub use parked::ParkedRead;
 use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
@@ -229,6 +230,8 @@ pub struct Store {
     pub refused: BTreeMap<ShardKey, Arc<str>>,
     /// Starts that replicated logs are to move to, once their replicas agree.
     pub trims: Vec<(LogAt, Offset)>,
+    /// The kind of digest that the producers' snapshots may hold.
+    pub digests: DigestKind,
     reads: Slab<PageWanted>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
@@ -277,6 +280,7 @@ impl Store {
         }
         Ok(Store {
             settings,
+            digests: DigestKind::default(),
             troubles: vec![None; engines.len()],
             engines,
             serving: BTreeMap::new(),

@@ -116,6 +116,13 @@ impl<'a> Entry<'a> {
         bytes.first().is_some_and(|attributes| attributes & HEADERS != 0)
     }
 
+    /// Whether an encoded entry names its publisher.
+    #[must_use]
+    #[inline]
+    pub fn has_publisher(bytes: &[u8]) -> bool {
+        bytes.first().is_some_and(|attributes| attributes & PUBLISHER != 0)
+    }
+
     /// The bytes that `encode` writes.
     #[must_use]
     #[inline]

@@ -32,6 +32,9 @@ const OFFSETS_PER_MS: u64 = 1 << 12;
 impl Hosts {
     /// Closes the hosts that the new routes no longer name, and opens those that they add.
     pub fn apply_routes(&mut self, env: &Env) {
+        if let Some(store) = self.store_mut() {
+            store.digests = env.routes.cluster.digests;
+        }
         let stays = |host: &Host| {
             env.routes.owner(host.id) == Some(&Owner::Here { core: env.core, generation: host.generation })
         };

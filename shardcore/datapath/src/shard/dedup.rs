@@ -92,10 +92,9 @@ impl Shard {
                 stored.end,
                 cx,
             );
-        } else if let Checked::Append(idempotent) = self.check_sequence(writer, sent, job.routed_by, cx) {
+        } else if let Checked::Append = self.check_sequence(writer, sent, job.routed_by, cx) {
             let base =
                 self.append_to_log(writer, &Write { records, commit: None, producer: job.producer }, cx)?;
-            idempotent.iter().for_each(|idempotent| self.numbers.claimed(idempotent, base));
             self.numbers.ids.appended(&ids, base, cx.unix_ms);
             self.numbers
                 .unstarted

@@ -18,7 +18,7 @@ use super::{Shard, ShardCx};
 use crate::count::load::append_work;
 use crate::logging::log;
 use crate::projection::commit::record::event_of;
-use crate::projection::producer::OwnIds;
+use crate::projection::producer::{Digest, OwnIds};
 use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
 use crate::store::history::Summary;
 use crate::store::{PageFor, PageReader, Store};
@@ -133,6 +133,12 @@ impl Shard {
         };
         let offsets = base..Offset(base.0 + count as u64);
         log.ack_after(offsets.clone(), writer, cx);
+        if let Some(producer) = *producer {
+            self.numbers.claimed(producer, base, records.count(), || match &batch {
+                Some(batch) => Digest::of_stored(batch, cx.digests()),
+                None => Digest::of_records(records, cx.digests()),
+            });
+        }
         let kept =
             batch.filter(|_| !self.has_readers(cx)).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
         self.appended += append_work(records);

@@ -38,7 +38,7 @@ use smallvec::SmallVec;
 use crate::count::load::append_work;
 use crate::growth::Gate;
 use crate::id::{Requester, ShardId, SubToken};
-use crate::projection::producer::IdempotentBatch;
+use crate::projection::producer::{Digest, DigestKind};
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use durable::{Claimed, Gap};
@@ -83,7 +83,7 @@ struct Sender {
 
 /// The result of checking a publish's sequence number.
 enum Checked {
-    Append(Option<IdempotentBatch>),
+    Append,
     /// The producer state is not loaded yet.
     Wait,
     Answered,
@@ -103,6 +103,12 @@ pub struct ShardCx<'a> {
     pub unix_ms: u64,
     pub now: Tick,
     pub out: &'a mut Outputs,
+}
+
+impl ShardCx<'_> {
+    fn digests(&self) -> DigestKind {
+        self.store.as_ref().map(|store| store.digests).unwrap_or_default()
+    }
 }
 
 /// One shard of a stream, in memory or with a log.
@@ -239,21 +245,17 @@ impl Shard {
             return self.publish_with_ids(from, job, cx);
         }
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
-        let idempotent = match self.check_sequence(Writer::Publish(from, job.token), sent, job.routed_by, cx)
-        {
-            Checked::Append(idempotent) => idempotent,
+        match self.check_sequence(Writer::Publish(from, job.token), sent, job.routed_by, cx) {
+            Checked::Append => {}
             Checked::Wait => return self.bounce(from, job, cx.out),
             Checked::Answered => return,
-        };
+        }
         let joined = u64::from(job.publishes - 1);
         let base = match self.log.is_some() {
             true => self.append_logged(from, job, cx),
             false => self.append(from, job, cx),
         };
         self.appended.requests += base.map_or(0, |_| joined);
-        if let Some((idempotent, base)) = idempotent.zip(base) {
-            self.numbers.claimed(&idempotent, base);
-        }
     }
 
     /// Appends the records of the plain publishes at the lane positions `run`, if the shard is in memory and has room.
@@ -315,16 +317,16 @@ impl Shard {
     ) -> Checked {
         let is_outdated = routed_by < self.gate.routed;
         if sent.producer.is_none() || is_outdated && planted::is(Defect::RetryRefusedUnchecked) {
-            return if is_outdated { self.refuse_outdated(writer, cx) } else { Checked::Append(None) };
+            return if is_outdated { self.refuse_outdated(writer, cx) } else { Checked::Append };
         }
         let readable = self.local_start(cx.store.as_deref())..self.ring.end();
         match self.numbers.check(cx.now, sent, readable) {
-            Numbering::Append(_) | Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { .. }))
+            Numbering::Append | Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { .. }))
                 if is_outdated =>
             {
                 return self.refuse_outdated(writer, cx);
             }
-            Numbering::Append(idempotent) => return Checked::Append(Some(idempotent)),
+            Numbering::Append => return Checked::Append,
             waits @ (Numbering::Read | Numbering::Wait) => {
                 self.wait_for_producers(&waits, cx);
                 return Checked::Wait;
@@ -340,9 +342,13 @@ impl Shard {
 
     /// Appends to the ring and returns the first offset, if there was room.
     fn append(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
-        let token = job.token;
+        let (token, count) = (job.token, job.records.count());
+        let digest = job.producer.map(|_| Digest::of_records(&job.records, DigestKind::Checksums));
         match self.append_records(job.records, cx.free_bytes) {
             Ok(base) => {
+                if let Some((producer, digest)) = job.producer.zip(digest) {
+                    self.numbers.claimed(producer, base, count, || digest);
+                }
                 self.instance.send(from, ShardOutput::Published { token, base, logged: false }, cx.out);
                 Some(base)
             }

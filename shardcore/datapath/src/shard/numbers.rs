@@ -18,7 +18,9 @@ use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use crate::projection::dedup::{IdWindow, STORED_ID_BYTES};
-use crate::projection::producer::{Digest, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict};
+use crate::projection::producer::{
+    Digest, DigestKind, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict,
+};
 use crate::store::{NotWritten, NumberRefusal};
 
 /// How far a shard's producer state has loaded.
@@ -82,11 +84,10 @@ impl Content<'_> {
         }
     }
 
-    fn digest(self) -> Digest {
+    fn matches(self, original: Digest) -> bool {
         match self {
-            Content::Records(records) if records.is_annotated() => Digest::of_entries(records.entries()),
-            Content::Records(records) => Digest::of(records),
-            Content::Commit(record) => Digest::of([record]),
+            Content::Records(records) => original.matches(records),
+            Content::Commit(record) => original == Digest::of([record]),
         }
     }
 }
@@ -101,8 +102,8 @@ pub struct Sent<'a> {
 /// What to do with a publish.
 #[derive(Debug)]
 pub enum Numbering {
-    /// Append it as this batch of its producer.
-    Append(IdempotentBatch),
+    /// Append it as the next batch of its producer.
+    Append,
     /// The log has to be read first, starting with its snapshot.
     Read,
     /// The log is still being read.
@@ -164,7 +165,13 @@ impl Numbers {
         let State::Known(producers) = &self.state else {
             return self.load(now, readable.clone()).unwrap_or_else(|| self.check(now, job, readable));
         };
-        let sent = IdempotentBatch::new((producer, sequence), count, || job.content.digest());
+        // Only a retry is digested here. A new batch gets its digest when it is stored.
+        let digest = || match producers.digest_of(producer, sequence) {
+            Some(original) if job.content.matches(original) => original,
+            Some(original) => Digest(!original.0),
+            None => Digest(0),
+        };
+        let sent = IdempotentBatch::new((producer, sequence), count, digest);
         let mut verdict = producers.check(&sent, readable.end);
         if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
             verdict = Verdict::Append;
@@ -177,7 +184,7 @@ impl Numbers {
             return Numbering::Refused(NotWritten::Damaged { next: damage.end });
         }
         match verdict {
-            Verdict::Append => Numbering::Append(sent),
+            Verdict::Append => Numbering::Append,
             Verdict::Duplicate { base, settled: true, .. } => Numbering::Settled(base),
             Verdict::Duplicate { base, end, .. } => Numbering::InFlight(base..end),
             Verdict::Gap { expected } => {
@@ -212,7 +219,7 @@ impl Numbers {
             self.ids = IdWindow::default();
             self.state = State::Reading { producers: Box::default(), at: start, until: end };
         }
-        self.take_page(&[], start).is_some()
+        self.advance(start).is_some()
     }
 
     /// Whether idempotent publishes are waiting for the log to be read.
@@ -240,13 +247,21 @@ impl Numbers {
             (*producers, *at, damage.end) = (restored, snapshot.end, damage_end);
             self.forget_below(start);
         }
-        self.take_page(&[], start)
+        self.advance(start)
     }
 
-    /// Records that the batch was claimed at `base`.
-    pub fn claimed(&mut self, sent: &IdempotentBatch, base: Offset) {
+    /// Records that a producer's batch of `count` records was claimed at `base`.
+    pub fn claimed(
+        &mut self,
+        producer: (ProducerId, Sequence),
+        base: Offset,
+        count: u32,
+        digest: impl FnOnce() -> Digest,
+    ) {
+        let Some(count) = NonZeroU32::new(count) else { return };
+        let sent = IdempotentBatch::new(producer, count, digest);
         if let State::Known(producers) = &mut self.state {
-            producers.claimed(sent, base);
+            producers.claimed(&sent, base);
         }
         if sent.is_kafka() {
             self.strangers.forget(sent.producer);
@@ -254,14 +269,24 @@ impl Numbers {
     }
 
     /// Replays a page that ends at `next`. Returns the range left to read, or `None` once the producers are loaded.
-    pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
-        let State::Reading { producers, at, until } = &mut self.state else { return None };
+    pub fn take_page(
+        &mut self,
+        batches: &[Batch],
+        next: Offset,
+        digests: DigestKind,
+    ) -> Option<(Offset, Offset)> {
+        let State::Reading { producers, until, .. } = &mut self.state else { return None };
         for batch in batches.iter().filter(|batch| batch.head().base < *until) {
             self.ids.replay(batch);
-            if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
+            if let Some((idempotent, base)) = IdempotentBatch::from_log_as(batch, digests) {
                 producers.replay(&idempotent, base);
             }
         }
+        self.advance(next)
+    }
+
+    fn advance(&mut self, next: Offset) -> Option<(Offset, Offset)> {
+        let State::Reading { producers, at, until } = &mut self.state else { return None };
         *at = (*at).max(next);
         if *at < *until {
             return Some((*at, *until));
@@ -273,7 +298,7 @@ impl Numbers {
 
     /// Skips to `start`, because retention removed the page being read. Returns the range left to read, if any.
     pub fn lost_until(&mut self, start: Offset) -> Option<(Offset, Offset)> {
-        self.take_page(&[], start)
+        self.advance(start)
     }
 
     /// Skips damage that ends at `next`. Returns the range left to read, if any.
@@ -281,7 +306,7 @@ impl Numbers {
         if let (State::Reading { .. }, Some(damage)) = (&self.state, &mut self.damage) {
             damage.end = damage.end.max(next);
         }
-        self.take_page(&[], next)
+        self.advance(next)
     }
 
     /// Records a failed read. Idempotent publishes are refused until a later retry; other publishes continue.

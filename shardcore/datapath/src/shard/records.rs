@@ -189,12 +189,11 @@ impl Shard {
             }
         }
         let content = write.commit.as_ref().map_or(Content::Records(&write.records), Content::Commit);
-        let idempotent =
-            match self.check_sequence(writer, Sent { producer: write.producer, content }, routed_by, cx) {
-                Checked::Append(idempotent) => idempotent,
-                Checked::Wait => return Some(parked),
-                Checked::Answered => return None,
-            };
+        match self.check_sequence(writer, Sent { producer: write.producer, content }, routed_by, cx) {
+            Checked::Append => {}
+            Checked::Wait => return Some(parked),
+            Checked::Answered => return None,
+        }
         let log = self.log.as_mut()?;
         let tail = log.next(cx.store.as_deref()?);
         let held = &mut self.requests.get_or_insert_default().claim;
@@ -219,7 +218,6 @@ impl Shard {
                     self.numbers.ids.appended(&[id], base, cx.unix_ms);
                     self.track_state(cx);
                 }
-                idempotent.iter().for_each(|idempotent| self.numbers.claimed(idempotent, base));
                 exclusive.inspect(|own| self.advance_writer(*own, &write.records, base, cx.unix_ms));
             }
             Err(NoClaim::Full) => return Some(parked),

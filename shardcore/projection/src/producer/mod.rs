@@ -20,7 +20,7 @@ use std::ops::Range;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
 
-pub use digest::Digest;
+pub use digest::{Digest, DigestKind};
 use history::{History, Remembered};
 pub use kafka::{Strangers, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
@@ -142,14 +142,16 @@ impl IdempotentBatch {
 
     /// The identity and base offset of a logged batch, or `None` if it names no producer. Reads every payload.
     pub fn from_log(batch: &Batch) -> Option<(IdempotentBatch, Offset)> {
+        IdempotentBatch::from_log_as(batch, DigestKind::Payloads)
+    }
+
+    /// The same with a digest of this kind.
+    pub fn from_log_as(batch: &Batch, kind: DigestKind) -> Option<(IdempotentBatch, Offset)> {
         let head = batch.head();
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
-        let digest = || match batch.trace() {
-            Some(trace) => Digest(trace.digest),
-            None => Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record))),
-        };
+        let digest = || Digest::of_stored(batch, kind);
         Some((IdempotentBatch::new((producer, sequence), count, digest), head.base))
     }
 }
@@ -237,6 +239,11 @@ impl ProducerCore {
     /// The offsets of a producer's batch, if it is remembered.
     pub fn offsets_of(&self, producer: ProducerId, sequence: Sequence) -> Option<Range<Offset>> {
         self.producers.get(&producer)?.find(sequence).map(|batch| batch.base..batch.end())
+    }
+
+    /// The digest of a producer's batch, if it is remembered.
+    pub fn digest_of(&self, producer: ProducerId, sequence: Sequence) -> Option<Digest> {
+        self.producers.get(&producer)?.find(sequence).map(|batch| batch.digest)
     }
 
     /// The sequence of a producer's next batch, if the producer is remembered.

@@ -17,7 +17,7 @@ use super::history::{History, Remembered};
 use super::{BATCHES_PER_PRODUCER_MAX, Digest, PRODUCERS_MAX, ProducerCore};
 
 const MAGIC: [u8; 4] = *b"FLXP";
-/// The version that is written and read. Changing the digest needs a new version too.
+/// The version that is written and read.
 const VERSION: u32 = 1;
 const HEAD_BYTES: usize = 28;
 const PRODUCER_BYTES: usize = 20;

@@ -6,6 +6,7 @@ mod snapshot;
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{BatchHead, Encoder};
+use felix_wire::client::{Entry, Records};
 use felix_wire::id::Generation;
 
 use super::*;
@@ -271,6 +272,12 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         "as the client's own batch"
     );
     assert_eq!(base, Offset(40));
+    let checksums = Digest::of_records(&Records::from_payloads(payloads), DigestKind::Checksums);
+    assert_eq!(format!("{:016x}", checksums.0), "3c0615ee4f39d107", "snapshots store it");
+    for (epoch, timestamp_ms) in [(4, 5), (77, 5), (77, 3)] {
+        let replica = batch(head).encoded_again(BatchHead { timestamp_ms, ..head }, Epoch(epoch));
+        assert_eq!(Digest::of_stored(&replica, DigestKind::Checksums), checksums);
+    }
     let commit = batch(BatchHead { kind: BatchKind::Commit, ..head });
     assert_eq!(IdempotentBatch::from_log(&commit), Some((found, base)), "a commit is numbered like records");
     assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { producer: None, ..head })), None);
@@ -278,6 +285,29 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         IdempotentBatch::from_log(&batch(BatchHead { kind: BatchKind::GenerationStart, ..head })),
         None
     );
+}
+
+#[test]
+fn a_retry_matches_either_kind_of_digest_whichever_attempt_names_its_publisher() {
+    let attempts = |key: Option<&'static [u8]>, value: &'static [u8]| {
+        let publishers = [None, Some(&b"a"[..]), Some(&b"b"[..])];
+        let entries = publishers
+            .map(|publisher| Records::from_entries([Entry { key, publisher, ..Entry::plain(value) }]));
+        Vec::from_iter(entries.into_iter().chain(key.is_none().then(|| Records::from_payloads([value]))))
+    };
+    let batches =
+        [attempts(None, b"x"), attempts(None, b"y"), attempts(None, b"\0x"), attempts(Some(b"k"), b"x")];
+    for kind in [DigestKind::Payloads, DigestKind::Checksums] {
+        for attempts in &batches {
+            for first in attempts {
+                let digest = Digest::of_records(first, kind);
+                assert!(
+                    batches.iter().flatten().filter(|retry| digest.matches(retry)).eq(attempts),
+                    "{kind:?} {first:?}"
+                );
+            }
+        }
+    }
 }
 
 #[test]

@@ -26,6 +26,7 @@ use crate::admin::moves::CoreMoves;
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
 use crate::growth::RouteGrowth;
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
+use crate::projection::producer::DigestKind;
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
@@ -209,6 +210,10 @@ impl RouteMaker {
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
+            digests: match catalog.has_feature(control::CHECKSUM_DIGESTS_FEATURE) {
+                true => DigestKind::Checksums,
+                false => DigestKind::Payloads,
+            },
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
