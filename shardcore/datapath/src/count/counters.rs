@@ -79,6 +79,7 @@ counters! {
     Watches Gauge "cache_watches" "Active cache watches.";
     WatchesLagged Counter "cache_watches_lagged" "Watches that ended because they did not keep up.";
     EventFrames Counter "delivered_frames" "Event frames written.";
+    EventChunks Counter "delivered_chunks" "Buffers of event frames handed to QUIC.";
     EventBytes Counter "delivered_bytes" "Bytes of event frames written.";
     SubscribeDropped Counter "subscribe_dropped" "Records skipped for subscribers that did not keep up.";
     Subscriptions Gauge "sub_active" "Live subscriptions.";

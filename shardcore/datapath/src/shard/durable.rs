@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 
 use bytes::Bytes;
-use felix_logstore::record::{Batch, BatchKind, Record};
+use felix_logstore::record::{BATCH_HEAD_BYTES, Batch, BatchHead, BatchKind, Record};
 use felix_wire::client::{Records, RecordsBuilder};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
@@ -194,7 +194,7 @@ impl Shard {
             } else {
                 let records = match kept {
                     Kept::Sent(records) => records,
-                    Kept::Stored(batch) => records_of(&batch),
+                    Kept::Stored(batch) => records_of(&[batch]),
                 };
                 let (bytes, pin) = (records.encoded_len(), self.pin());
                 self.ring.make_room(bytes, pin);
@@ -246,25 +246,24 @@ impl Shard {
     }
 }
 
-/// Converts batches to a page that ends where the last batch does, or at `from` if there are none.
+/// Converts batches to a page that ends where the last batch does, or at `from` if there are none. Adjacent batches share
+/// a slot, which has the time of the first, so that small batches do not become small frames.
 pub fn page_of(batches: &[Batch], from: Offset) -> Page {
-    let mut page = Page { slots: Vec::with_capacity(batches.len()), next: from };
-    for batch in batches {
-        let head = batch.head();
-        page.next = page.next.max(head.end());
-        if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
-            continue;
-        }
-        match head.kept {
-            Some(_) => page.slots.extend(runs_of(batch)),
-            None => page.slots.push(Slot {
-                base: head.base,
-                appended_ms: head.timestamp_ms,
-                records: records_of(batch),
-            }),
+    let has_records = |head: &BatchHead| matches!(head.kind, BatchKind::Data | BatchKind::Commit);
+    let is_dense = |head: &BatchHead| has_records(head) && head.kept.is_none();
+    let joins = |a: &BatchHead, b: &BatchHead| {
+        is_dense(a) && is_dense(b) && a.end() == b.base && a.annotated == b.annotated
+    };
+    let mut slots = Vec::new();
+    for run in batches.chunk_by(|a, b| joins(a.head(), b.head())) {
+        let head = run[0].head();
+        if is_dense(head) {
+            slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records: records_of(run) });
+        } else if has_records(head) {
+            slots.extend(runs_of(&run[0]));
         }
     }
-    page
+    Page { slots, next: batches.last().map_or(from, |batch| batch.head().end().max(from)) }
 }
 
 /// The runs of consecutive records in a sparse batch.
@@ -280,16 +279,17 @@ fn runs_of(batch: &Batch) -> impl Iterator<Item = Slot> {
     })
 }
 
-/// What readers see of a data or commit batch.
-fn records_of(batch: &Batch) -> Records {
-    let mut run = RecordsBuilder::with_capacity(batch.bytes().len());
-    for record in batch.records() {
+/// What readers see of data or commit batches, which are either all annotated or all bare.
+fn records_of(batches: &[Batch]) -> Records {
+    let bytes = batches.iter().map(|batch| batch.bytes().len() - BATCH_HEAD_BYTES).sum();
+    let mut run = RecordsBuilder::with_capacity(bytes);
+    for batch in batches {
         match batch.head().kind {
-            BatchKind::Commit => run.push(&event_seen(&record)),
-            _ => run.push(&record.payload),
+            BatchKind::Commit => batch.records().for_each(|record| run.push(&event_seen(&record))),
+            _ => batch.record_refs().for_each(|record| run.push(record.payload)),
         }
     }
-    if batch.head().annotated { run.finish_annotated() } else { run.finish() }
+    if batches[0].head().annotated { run.finish_annotated() } else { run.finish() }
 }
 
 /// A commit's event. A commit that passes its checksum but cannot be decoded keeps its offset and appears empty.

@@ -12,6 +12,7 @@ use felix_runtime::quic::{ConnKey, StreamId, WriteState};
 use felix_wire::client::{EventStreamHello, Message, ShardMoved, SubscribeCursorError};
 use felix_wire::id::{Offset, SubscriptionId};
 use slab::Slab;
+use smallvec::SmallVec;
 
 use super::context::Context;
 use crate::budgets::Budget;
@@ -35,6 +36,8 @@ use watches::Watch;
 
 /// Bytes written to one reader before the next has its turn.
 const WRITE_QUANTUM_BYTES: usize = 1 << 20;
+/// Smaller chunks are copied together, because quinn searches all unacknowledged chunks for each one that it sends.
+const SMALL_CHUNK_BYTES: usize = 16 << 10;
 /// A token is a serial number above a slab key. Its top bit marks a watch.
 const KEY_BITS: u32 = 20;
 const WATCH_BIT: u64 = 1 << 63;
@@ -70,6 +73,8 @@ struct Outlet {
     reply_to: ReplyTo,
     /// The event stream, once the shard has confirmed.
     stream: Option<StreamId>,
+    /// Bytes that the stream has not accepted yet.
+    unwritten: Bytes,
     reads_moved: bool,
     reads_codes: bool,
 }
@@ -80,8 +85,9 @@ struct Table<T>(Slab<(Outlet, T)>);
 /// Why writing to an event stream stopped.
 #[derive(PartialEq, Eq)]
 enum Wrote {
-    /// There is nothing left, or no flow-control credit.
-    Enough,
+    Everything,
+    /// There is no flow-control credit.
+    Blocked,
     Quantum,
     Closed,
 }
@@ -254,20 +260,28 @@ impl Outlet {
 
     /// Writes the chunks of `source` to the event stream.
     fn write<S>(
-        &self,
+        &mut self,
         source: &mut S,
         next: impl Fn(&mut S) -> Option<&mut Bytes>,
         cx: &mut Context,
     ) -> Wrote {
-        let mut written = 0;
+        let Some(stream) = self.stream else { return Wrote::Everything };
+        let (mut written, mut chunks, was_blocked) = (0, 0, !self.unwritten.is_empty());
         while written < WRITE_QUANTUM_BYTES {
-            let Some((stream, chunk)) = self.stream.zip(next(source)) else { return Wrote::Enough };
-            let outcome = cx.clients.quic().write(self.conn, stream, chunk);
+            if self.unwritten.is_empty() {
+                let Some(chunk) = next(source).map(std::mem::take) else { return Wrote::Everything };
+                // The two chunks of a lone frame stay shared between its subscribers.
+                self.unwritten =
+                    if chunks < 2 && !was_blocked { chunk } else { join_small(chunk, source, &next) };
+                chunks += 1;
+            }
+            let outcome = cx.clients.quic().write(self.conn, stream, &mut self.unwritten);
+            cx.env.counters.add(Counter::EventChunks, u64::from(outcome.written > 0));
             written += outcome.written;
             cx.env.counters.add(Counter::EventBytes, outcome.written as u64);
             match outcome.state {
                 WriteState::All => {}
-                WriteState::Blocked => return Wrote::Enough,
+                WriteState::Blocked => return Wrote::Blocked,
                 WriteState::Stopped(_) | WriteState::Gone => return Wrote::Closed,
             }
         }
@@ -333,6 +347,18 @@ impl<T> Table<T> {
     fn iter(&self) -> impl Iterator<Item = &(Outlet, T)> {
         self.0.iter().map(|(_, entry)| entry)
     }
+}
+
+/// Extends a small chunk with the small chunks that follow it in `source`.
+fn join_small<S>(first: Bytes, source: &mut S, next: impl Fn(&mut S) -> Option<&mut Bytes>) -> Bytes {
+    let (mut bytes, mut parts) = (first.len(), SmallVec::<[Bytes; 16]>::from_iter([first]));
+    while bytes < SMALL_CHUNK_BYTES
+        && let Some(chunk) = next(source).filter(|chunk| chunk.len() < SMALL_CHUNK_BYTES)
+    {
+        bytes += chunk.len();
+        parts.push(std::mem::take(chunk));
+    }
+    if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() }
 }
 
 fn key_of(token: SubToken) -> usize {

@@ -46,7 +46,7 @@ pub struct Frame {
 #[derive(Debug)]
 struct Stripped {
     skipped: u64,
-    value_bytes: usize,
+    value_bytes: OnceLock<usize>,
     /// Whole frames, built on first use and indexed by whether they have publishers and offsets.
     frames: [[OnceLock<Bytes>; 2]; 2],
 }
@@ -66,8 +66,7 @@ impl Frame {
         };
         let (plain_head, offset_head) = (head(None, 0), head(Some(base), skipped));
         let stripped = run.is_annotated().then(|| {
-            let value_bytes = run.entries().map(|entry| entry.payload().len()).sum();
-            Box::new(Stripped { skipped, value_bytes, frames: Default::default() })
+            Box::new(Stripped { skipped, value_bytes: OnceLock::new(), frames: Default::default() })
         });
         Frame { base, count, run, plain_head, offset_head, stripped }
     }
@@ -85,7 +84,9 @@ impl Frame {
     /// Bytes of the records alone, as a client with this view gets them.
     pub fn payload_bytes(&self, view: View) -> usize {
         match &self.stripped {
-            Some(stripped) if view != View::Entries => stripped.value_bytes,
+            Some(stripped) if view != View::Entries => *stripped
+                .value_bytes
+                .get_or_init(|| self.run.entries().map(|entry| entry.payload().len()).sum()),
             _ => self.run.payload_bytes(),
         }
     }

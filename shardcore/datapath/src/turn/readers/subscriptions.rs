@@ -37,6 +37,9 @@ use crate::turn::listing::ListRow;
 
 /// The minimum capacity of a subscriber's queue.
 const QUEUE_BYTES_MIN: usize = 256 << 10;
+/// The readers of a connection share its send window, so their pages share this size. Larger pages would only wait.
+const CONNECTION_PAGE_BYTES: usize = 4 << 20;
+const PAGE_BYTES_MIN: usize = 256 << 10;
 
 /// A moved shard has two feeds until its old owner has closed it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,7 +115,18 @@ impl Readers {
         };
         let token = self.next_token(self.subs.0.vacant_key());
         self.subs.0.insert((
-            Outlet { token, conn, identity, tenant, place, reply_to, stream: None, reads_moved, reads_codes },
+            Outlet {
+                token,
+                conn,
+                identity,
+                tenant,
+                place,
+                reply_to,
+                stream: None,
+                unwritten: Bytes::new(),
+                reads_moved,
+                reads_codes,
+            },
             Sub {
                 request,
                 since,
@@ -204,12 +218,16 @@ impl Readers {
         match wrote {
             Wrote::Closed => return self.end(token, cx),
             Wrote::Quantum => self.wake(token),
-            Wrote::Enough if cursor.is_done() => {
+            Wrote::Everything if cursor.is_done() => {
                 outlet.finish(cx);
                 return self.end(token, cx);
             }
-            Wrote::Enough => {
+            Wrote::Everything | Wrote::Blocked => {
                 if let Some((from, bytes_max)) = cursor.wants_page() {
+                    let readers =
+                        cx.clients.get(outlet.conn).map_or(1, |session| session.subscriptions.max(1));
+                    let bytes_max =
+                        bytes_max.min((CONNECTION_PAGE_BYTES / readers as usize).max(PAGE_BYTES_MIN));
                     self.send(key, ShardInput::Pull { reader: Reader::CatchUp(token), from, bytes_max }, cx);
                 }
             }

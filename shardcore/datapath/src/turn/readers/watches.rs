@@ -65,8 +65,18 @@ impl Readers {
         let token = SubToken(WATCH_BIT | self.next_token(self.watches.0.vacant_key()).0);
         let requested = if let WatchFrom::Offset(offset) = from { offset } else { Offset(0) };
         let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
-        let outlet =
-            Outlet { token, conn, identity, tenant, place, reply_to, stream: None, reads_moved, reads_codes };
+        let outlet = Outlet {
+            token,
+            conn,
+            identity,
+            tenant,
+            place,
+            reply_to,
+            stream: None,
+            unwritten: Bytes::new(),
+            reads_moved,
+            reads_codes,
+        };
         send(&outlet, WatchRequest::Begin { interest, from }, cx);
         self.watches.0.insert((outlet, Watch { watched_bytes, requested, deadline, delivery: None }));
     }
@@ -135,11 +145,11 @@ impl Readers {
         match wrote {
             Wrote::Closed => return self.end(token, cx),
             Wrote::Quantum => self.active.push_back(token),
-            Wrote::Enough if delivery.is_done() => {
+            Wrote::Everything if delivery.is_done() => {
                 outlet.finish(cx);
                 return self.end(token, cx);
             }
-            Wrote::Enough => {}
+            Wrote::Everything | Wrote::Blocked => {}
         }
         if delivery.wants_pull(bytes_max) {
             send(outlet, WatchRequest::Pull { bytes_max }, cx);
