@@ -200,7 +200,9 @@ impl Shard {
                 self.ring.make_room(bytes, pin);
                 while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
                 let claim = self.ring.claim(count);
-                let base = self.ring.append(claim, records, pin).base();
+                // Only the byte limits evict what a feed has not been sent, or each subscriber would read it from the log.
+                let unsent = self.first_unsent();
+                let base = self.ring.append(claim, records, unsent).base();
                 self.ring.stamp(appended_ms);
                 base
             };

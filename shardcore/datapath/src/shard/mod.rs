@@ -556,9 +556,11 @@ impl Shard {
 
     /// Nothing at or above this offset may be evicted.
     fn pin(&self) -> Offset {
-        if self.log.is_some() {
-            return Offset(u64::MAX);
-        }
+        if self.log.is_some() { Offset(u64::MAX) } else { self.first_unsent() }
+    }
+
+    /// The lowest offset that a linked core still needs.
+    fn first_unsent(&self) -> Offset {
         self.links.iter().map(Link::pin).min().unwrap_or(Offset(u64::MAX))
     }
 
