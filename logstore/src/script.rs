@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use felix_runtime::file::{
     AlignedBuf, BufPool, DiskError, DiskPath, Done, Entry, FileId, LockKind, Op, OpenFlags, OpenMode,
     Outcome, ReadBuf, ReadRoom, SharedBuf, Token,
@@ -251,7 +252,26 @@ impl DiskQueue {
 
     /// Reads `bytes` from `at`, or up to the end of the file. Both must be block-aligned.
     pub async fn read_all(&self, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
-        let mut out: Vec<u8> = Vec::with_capacity(bytes);
+        self.read_rest(file, at, bytes, Vec::new()).await
+    }
+
+    /// Like [`DiskQueue::read_all`], without a copy if one read is enough.
+    pub async fn read_shared(&self, file: FileId, at: u64, bytes: usize) -> Result<Bytes, DiskError> {
+        let first = self.read(file, at, bytes.min(READ_BYTES_MAX)).await?.into_bytes();
+        if first.len() == bytes || first.is_empty() {
+            return Ok(first);
+        }
+        self.read_rest(file, at, bytes, first.into()).await.map(Bytes::from)
+    }
+
+    async fn read_rest(
+        &self,
+        file: FileId,
+        at: u64,
+        bytes: usize,
+        mut out: Vec<u8>,
+    ) -> Result<Vec<u8>, DiskError> {
+        out.reserve_exact(bytes.saturating_sub(out.len()));
         while out.len() < bytes {
             // After a short read that ended inside a block, read again from the start of that block.
             let whole = out.len() - out.len() % felix_runtime::file::BLOCK_BYTES;

@@ -28,6 +28,8 @@ pub struct Counts {
     pub retired: u64,
     /// Bytes of their files.
     pub retired_bytes: u64,
+    /// Bytes read from segments for pages.
+    pub read_bytes: u64,
     /// Operations that failed.
     pub troubles: u64,
     /// Operations that did not complete within 5 s. They may have completed later.

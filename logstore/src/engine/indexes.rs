@@ -19,7 +19,7 @@ use super::sidecars::Finished;
 use super::stop::Closing;
 use super::{Engine, LogId, seek};
 use crate::id::SegmentSeq;
-use crate::limits::{BLOCK, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
+use crate::limits::{BLOCK, INDEX_SPACING, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
 use crate::log::{Extent, FilePlan};
 use crate::names;
 use crate::script::DiskQueue;
@@ -125,6 +125,26 @@ fn narrow(plan: &mut FilePlan, entries: Entries<'_>) {
     plan.behind = plan.behind.min(entries.behind(plan.wanted).unwrap_or(u64::MAX));
 }
 
+/// Whether the read starts at a known batch, spans several index entries and leaves more to read.
+fn needs_page_end(plan: &FilePlan, page_bytes: usize) -> bool {
+    plan.hint.0 == plan.wanted
+        && (4 * INDEX_SPACING..plan.limit_byte.saturating_sub(plan.hint.1)).contains(&(page_bytes as u64))
+}
+
+/// Ends the page at the last indexed batch boundary that fits it or, after a large batch, at the next one.
+fn choose_page_end(plan: &mut FilePlan, entries: Entries<'_>, page_bytes: usize) {
+    let first = plan.hint.1;
+    if needs_page_end(plan, page_bytes)
+        && let Some(around) = entries.around_byte(first - first % BLOCK + page_bytes as u64)
+    {
+        if around.start > first + BLOCK {
+            plan.page_end = around.start;
+        } else if around.end <= first + 2 * page_bytes as u64 {
+            plan.page_end = around.end;
+        }
+    }
+}
+
 /// A scan of a whole segment that recreates its index.
 #[derive(Debug)]
 pub(super) struct Rebuild {
@@ -187,9 +207,14 @@ impl Engine {
     }
 
     /// Narrows `plan` with a mapped index, or returns the file that the read should map first.
-    pub(super) fn consult_index(&mut self, log: LogId, plan: &mut FilePlan) -> Option<IndexFile> {
+    pub(super) fn consult_index(
+        &mut self,
+        log: LogId,
+        plan: &mut FilePlan,
+        page_bytes: usize,
+    ) -> Option<IndexFile> {
         let by_time = self.indexes.wanted.remove(&(log, plan.segment));
-        if plan.hint.0 == plan.wanted && !by_time {
+        if plan.hint.0 == plan.wanted && !by_time && !needs_page_end(plan, page_bytes) {
             return None;
         }
         let (indexes, segment) = (&mut self.indexes, plan.segment);
@@ -197,9 +222,13 @@ impl Engine {
             indexes.clock += 1;
             mapped.used = indexes.clock;
             narrow(plan, Entries::from_bytes(&mapped.entries));
+            choose_page_end(plan, Entries::from_bytes(&mapped.entries), page_bytes);
             return None;
         }
         let machine = &mut self.logs.get_mut(&log)?.log;
+        if let Some(index) = machine.index_mut(segment).filter(|index| index.is_complete()) {
+            choose_page_end(plan, index.entries(), page_bytes);
+        }
         let sealed = machine.sealed_mut(segment).filter(|sealed| !sealed.index.is_complete())?;
         let (base, end) = (sealed.base, sealed.end);
         if machine.has_index_file(segment) && !indexes.unusable.contains(&(log, segment)) {
@@ -208,7 +237,7 @@ impl Engine {
             return Some(IndexFile { path, end: end.offset });
         }
         let free = indexes.rebuild.is_none() && !indexes.scanning;
-        let searches = by_time || !seek::is_near(plan);
+        let searches = by_time || plan.hint.0 != plan.wanted && !seek::is_near(plan);
         let wanted = end.byte >= INDEXED_BYTES_MIN && searches && !machine.has_runs_of(segment);
         if free && wanted && indexes.attempted.insert((log, segment)) {
             let plan = FilePlan { hint: (base, BLOCK), wanted: base, limit: end.offset, file: None, ..*plan };

@@ -11,7 +11,7 @@ use felix_wire::id::Offset;
 
 use super::seek::seek;
 use crate::id::SegmentSeq;
-use crate::limits::BLOCK;
+use crate::limits::{BATCH_BYTES_MAX, BLOCK};
 use crate::log::{CutError, CutPoint, FilePlan};
 use crate::record::{Batch, BatchFault};
 use crate::script::DiskQueue;
@@ -26,6 +26,7 @@ pub(super) struct Page {
     pub segment: SegmentSeq,
     pub batches: Vec<Batch>,
     pub error: Option<PageError>,
+    pub read_bytes: u64,
     /// The base offset and position of each batch encountered, for the index.
     pub seen: Vec<(Offset, u64)>,
     /// Where the next batch, or the padding before it, begins.
@@ -68,6 +69,7 @@ pub(super) async fn read_page(
         segment: plan.segment,
         batches: Vec::new(),
         error: None,
+        read_bytes: 0,
         seen: Vec::new(),
         next: None,
         bad_hint: false,
@@ -98,9 +100,19 @@ async fn fill_page(
     let found = seek(disk_queue, &plan, file).await?;
     plan.hint = found.last().copied().unwrap_or(plan.hint);
     page.seen.extend(found);
-    let mut reader =
-        Reader { disk_queue, plan, file, begun: false, left: bytes_max, window: Bytes::new(), window_at: 0 };
-    reader.read(page).await
+    let mut reader = Reader {
+        disk_queue,
+        plan,
+        file,
+        begun: false,
+        left: bytes_max,
+        window: Bytes::new(),
+        window_at: 0,
+        read_bytes: 0,
+    };
+    let result = reader.read(page).await;
+    page.read_bytes = reader.read_bytes;
+    result
 }
 
 /// The result of one step of a walk.
@@ -124,6 +136,7 @@ struct Reader<'a> {
     left: usize,
     window: Bytes,
     window_at: u64,
+    read_bytes: u64,
 }
 
 impl Reader<'_> {
@@ -198,9 +211,15 @@ impl Reader<'_> {
                 Step::Batch { batch, byte } => return Ok(Next::Batch(batch, byte)),
                 Step::End { byte, fault } => return Ok(Next::Stop(byte, fault)),
                 Step::Need(need) if self.begun && need > self.left => return Ok(Next::Full),
+                Step::Need(_) if self.begun && walk.byte + BLOCK > self.plan.page_end => {
+                    return Ok(Next::Full);
+                }
                 Step::Need(need) => {
                     let ahead =
                         if walk.due < self.plan.wanted { WINDOW_BYTES.min(self.left) } else { self.left };
+                    let to_page_end = self.plan.page_end.checked_sub(walk.byte - walk.byte % BLOCK);
+                    let to_page_end = to_page_end.filter(|bytes| *bytes <= BATCH_BYTES_MAX.into());
+                    let ahead = to_page_end.map_or(ahead, |bytes| bytes as usize);
                     if !self.fill(walk.byte, need, ahead).await? {
                         return Ok(Next::Stop(walk.byte, BatchFault::NotABatch));
                     }
@@ -234,7 +253,8 @@ impl Reader<'_> {
         let before = (self.window_at, self.window.len());
         // Two windows are never in memory at once.
         self.window = Bytes::new();
-        self.window = Bytes::from(self.disk_queue.read_all(self.file, from, want).await?);
+        self.window = self.disk_queue.read_shared(self.file, from, want).await?;
+        self.read_bytes += self.window.len() as u64;
         self.window_at = from;
         Ok(from != before.0 || self.window.len() > before.1)
     }

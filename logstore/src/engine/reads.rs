@@ -37,7 +37,7 @@ struct PageEnd {
 }
 
 /// The number of page ends to keep; the oldest is dropped first.
-const PAGE_ENDS_MAX: usize = 64;
+const PAGE_ENDS_MAX: usize = 1_024;
 
 impl Reads {
     pub fn is_read(&self, log: LogId, segment: SegmentSeq) -> bool {
@@ -145,7 +145,7 @@ impl Engine {
                 }
                 self.reads.under_way += 1;
                 *self.reads.users.entry(key).or_default() += 1;
-                let index = self.consult_index(log, &mut plan);
+                let index = self.consult_index(log, &mut plan, bytes_max);
                 let disk_queue = self.disk_queue.clone();
                 self.scripts.start(async move {
                     let mapped = match index {
@@ -165,7 +165,8 @@ impl Engine {
     }
 
     pub(super) fn page_read(&mut self, read: ReadId, log: LogId, page: Page) {
-        let Page { segment, batches, error, seen, next, bad_hint, opened, mapped } = page;
+        let Page { segment, batches, error, read_bytes, seen, next, bad_hint, opened, mapped } = page;
+        self.counts.read_bytes += read_bytes;
         self.reads.release(log, segment);
         self.due.insert(log);
         if let Some(file) = opened {

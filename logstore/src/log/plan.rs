@@ -46,6 +46,8 @@ pub struct FilePlan {
     /// The offset at `limit_byte`, where the readable range ends. At least `limit`.
     pub end: Offset,
     pub wanted: Offset,
+    /// A batch boundary at which the page should end, so that no batch is read twice; `u64::MAX` if none is known.
+    pub page_end: u64,
     /// The handle, if one is open.
     pub file: Option<FileId>,
 }
@@ -162,6 +164,7 @@ impl Stretch {
             limit: self.limit.0.min(until),
             end: self.limit.0,
             wanted,
+            page_end: u64::MAX,
             file,
         }
     }

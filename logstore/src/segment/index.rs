@@ -73,6 +73,13 @@ impl<'a> Entries<'a> {
         self.around(|entry| base_of(entry) <= offset).1.map(byte_of)
     }
 
+    /// The positions of the indexed batches on either side of `byte`. The first may start there.
+    #[must_use]
+    pub fn around_byte(self, byte: u64) -> Option<Range<u64>> {
+        let (before, after) = self.around(|entry| byte_of(entry) <= byte);
+        Some(byte_of(before?)..byte_of(after?))
+    }
+
     /// The batch at which to start looking for `offset`, in a segment that starts at `base`.
     #[must_use]
     pub fn locate(self, offset: Offset, base: Offset) -> (Offset, u64) {

@@ -18,6 +18,8 @@ use bytes::Bytes;
 pub const BLOCK_BYTES: usize = 4096;
 /// Allocations have `BLOCK_BYTES << class` bytes; larger ones are not kept for reuse.
 const CLASSES: usize = 14;
+/// Copying less than this is cheaper than replacing an aligned allocation.
+const DETACHED_BYTES_MIN: usize = 32 << 10;
 
 /// The pool has too few bytes left. Nothing was allocated; retry after buffers have been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +82,8 @@ impl Drop for Lease {
 struct Piece {
     memory: NonNull<u8>,
     lease: Lease,
+    /// The memory now belongs to a [`Detached`].
+    is_detached: Cell<bool>,
 }
 
 /// The size class that fits `bytes`, if any, and the size to allocate.
@@ -104,7 +108,7 @@ impl Piece {
             NonNull::new(fresh).unwrap_or_else(|| alloc::handle_alloc_error(layout_of(bytes)))
         });
         drop(kept);
-        Piece { memory, lease }
+        Piece { memory, lease, is_detached: Cell::new(false) }
     }
 
     /// The first `len` bytes.
@@ -119,6 +123,9 @@ impl Piece {
 
 impl Drop for Piece {
     fn drop(&mut self) {
+        if self.is_detached.get() {
+            return;
+        }
         let (class, bytes) = class_of(self.lease.bytes);
         let shared = &self.lease.shared;
         let mut kept = shared.kept.borrow_mut();
@@ -377,6 +384,42 @@ impl fmt::Debug for Filling {
 pub struct ReadBuf {
     piece: Rc<Piece>,
     len: usize,
+}
+
+impl ReadBuf {
+    /// Moves the bytes out of the pool. They are copied only if they are few, shared, or would pin much unused memory.
+    pub fn into_bytes(self) -> Bytes {
+        let (len, (_, capacity)) = (self.len, class_of(self.piece.lease.bytes));
+        if len < DETACHED_BYTES_MIN.max(capacity / 2) || Rc::strong_count(&self.piece) > 1 {
+            return Bytes::copy_from_slice(&self);
+        }
+        self.piece.is_detached.set(true);
+        Bytes::from_owner(Detached { memory: self.piece.memory, capacity, len })
+    }
+}
+
+/// The memory of a read, after it has left its pool.
+struct Detached {
+    memory: NonNull<u8>,
+    capacity: usize,
+    len: usize,
+}
+
+// SAFETY: it is the only owner of memory from the global allocator.
+unsafe impl Send for Detached {}
+
+impl AsRef<[u8]> for Detached {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: the first `len` bytes were read.
+        unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.len) }
+    }
+}
+
+impl Drop for Detached {
+    fn drop(&mut self) {
+        // SAFETY: the memory was allocated with this layout, and its piece has given it up.
+        unsafe { alloc::dealloc(self.memory.as_ptr(), layout_of(self.capacity)) };
+    }
 }
 
 impl Deref for ReadBuf {

@@ -139,6 +139,7 @@ counters! {
     LogsCompacting Gauge "log_compacting" "Logs that need compaction.";
     LogUnansweredEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
     LogUnanswered Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";
+    LogReadBytes Counter "log_read_bytes" "Bytes read from segments.";
     LogTroubles Counter "log_disk_errors" "Disk operations that failed.";
     LogMemoryBytes Gauge "log_waiting_bytes" "Bytes waiting to reach their segments.";
     LogSettleP50 Gauge "log_settle_p50_microseconds" "Median time from append to settlement.";

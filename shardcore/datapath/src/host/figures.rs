@@ -21,7 +21,7 @@ const LOG_QUANTILES: [(Counter, Quantile); 7] = [
 ];
 
 /// The engines' metrics, in the order in which they are summed.
-const LOG_FIGURES: [Counter; 24] = [
+const LOG_FIGURES: [Counter; 25] = [
     Counter::LogRounds,
     Counter::LogRoundBytes,
     Counter::LogRoundPieces,
@@ -33,6 +33,7 @@ const LOG_FIGURES: [Counter; 24] = [
     Counter::LogFlushes,
     Counter::LogRetired,
     Counter::LogRetiredBytes,
+    Counter::LogReadBytes,
     Counter::LogTroubles,
     Counter::LogUnansweredEver,
     Counter::LogUnanswered,
@@ -71,6 +72,7 @@ pub(super) fn set_log_figures(store: &Store, counters: &CoreCounters) {
             counts.flushes,
             counts.retired,
             counts.retired_bytes,
+            counts.read_bytes,
             counts.troubles,
             counts.unanswered,
             gauges.unanswered as u64,

@@ -19,7 +19,9 @@ impl Core {
         pool: &BufPool,
         now: Tick,
     ) -> Result<(), &'static str> {
-        self.cx.hosts.open_store(Store::open(settings, self.cx.env.core, volumes, pool, now)?, now);
+        let mut store = Store::open(settings, self.cx.env.core, volumes, pool, now)?;
+        store.digests = self.cx.env.routes.cluster.digests;
+        self.cx.hosts.open_store(store, now);
         Ok(())
     }
 
