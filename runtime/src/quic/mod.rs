@@ -6,6 +6,7 @@
 mod admission;
 mod alpn;
 mod cid;
+mod cipher;
 mod event;
 mod hello;
 mod machine;
