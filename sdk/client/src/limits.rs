@@ -150,6 +150,10 @@ pub const PUBLISH_IN_FLIGHT_MAX: usize = 1_024;
 pub const BATCH_RECORDS_MAX: usize = 1_024;
 /// Default maximum bytes per batch.
 pub const BATCH_BYTES_MAX: usize = 256 << 10;
+/// While a core has a backlog, frames below this size wait for more records.
+pub(crate) const GATHER_BYTES: usize = 64 << 10;
+/// They wait at most this long after the shard's previous frame, in case another shard has stalled.
+pub(crate) const GATHER_TIME: Duration = Duration::from_millis(20);
 /// Maximum record bytes per frame, leaving room for the longest names and key.
 pub const FRAME_RUN_BYTES_MAX: usize = FRAME_PAYLOAD_MAX as usize - 3 * NAME_LEN_MAX - KEY_LEN_MAX - 64;
 /// Encoded bytes waiting for the transport; beyond it records stay unmerged in the lane's queue.

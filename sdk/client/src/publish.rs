@@ -5,6 +5,7 @@
 //! Not here: what happens per shard (`lane`, `driver`) and which shards there are (`table`).
 
 mod answer;
+mod backlog;
 mod driver;
 mod encode;
 mod inbox;
@@ -60,8 +61,8 @@ pub struct BatchLimits {
     /// Maximum bytes per frame, counting 4 extra bytes per record, up to 16 MiB less the names and key. A larger send
     /// gets its own frame.
     pub max_bytes: usize,
-    /// How long a partial frame waits for more records. Zero merges only sends that are already queued. A frame does
-    /// not wait if it is full or the byte budget is used up.
+    /// How long a partial frame waits for more records. A frame does not wait if it is full or the byte budget
+    /// is used up. Even with zero, a busy shard gathers records for up to 20 ms while its broker has a backlog of them.
     pub linger: Duration,
 }
 

@@ -308,6 +308,7 @@ impl Driver {
     ) -> Leave {
         let granted = stream.granted;
         self.lane.stream_opened(grant(&granted, self.core.options()));
+        self.lane.set_backlog(self.core.backlog(link));
         let mut encoder = self.encoder(&granted);
         let leaders = self.core.leaders.clone();
         let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
@@ -380,6 +381,7 @@ impl Driver {
             if let Some(due) = self.lane.next_timeout().filter(|due| *due < timer.deadline()) {
                 timer.as_mut().reset(due);
             }
+            let gathering = self.lane.gathering();
             let AuthedStream { send, recv, .. } = &mut *stream;
             tokio::select! {
                 biased;
@@ -407,6 +409,7 @@ impl Driver {
                     Err(e) => return Leave::Lost(Error::lost(e)),
                 },
                 () = self.inbox.bell.notified() => {}
+                Some(()) = async { gathering?.changed().await.ok() } => {}
                 () = &mut succeeded, if leads => {
                     leads = false;
                     self.lane.request_relook();

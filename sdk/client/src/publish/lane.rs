@@ -8,16 +8,19 @@
 mod returns;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::client::{Duplicate, Duplicates};
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::error::{Error, ProducerEnd, PublishError, Refusal};
-use crate::limits::ATTEMPT_MIN;
+use crate::limits::{ATTEMPT_MIN, GATHER_BYTES, GATHER_TIME};
 use crate::publish::BatchLimits;
+use crate::publish::backlog::{Backlog, InFlight};
 use crate::publish::item::{Item, Items};
 use crate::publish::numbers::{Batch, Numbering, Numbers};
 use crate::record::METADATA;
@@ -96,6 +99,7 @@ struct Flight {
     /// Position in the stream after the frame's last byte; `u64::MAX` until encoded.
     end: u64,
     answer_due: Instant,
+    _counted: Option<InFlight>,
 }
 
 /// The queued and in-flight publishes of one shard.
@@ -129,6 +133,13 @@ pub(crate) struct Lane {
     /// Why plain batches were returned, if the shard had no leader.
     leaderless: Option<Refusal>,
     backoff: Backoff,
+    backlog: Option<Arc<Backlog>>,
+    /// Set while a small frame is held back for the backlog.
+    gathering: Option<watch::Receiver<()>>,
+    /// No frame is held back beyond this time.
+    gathers_until: Option<Instant>,
+    /// The last frame merged several sends.
+    has_merged: bool,
     /// Send without lingering.
     hurried: bool,
     /// Unacknowledged frames handed to the current stream since the last confirmation.
@@ -166,6 +177,10 @@ impl Lane {
             resume_at: None,
             leaderless: None,
             backoff: Backoff::default(),
+            backlog: None,
+            gathering: None,
+            gathers_until: None,
+            has_merged: false,
             hurried: false,
             unconfirmed: 0,
             lost: 0,
@@ -231,6 +246,16 @@ impl Lane {
         self.relook = false;
     }
 
+    /// Counts the following frames in the backlog of their core.
+    pub(crate) fn set_backlog(&mut self, backlog: Arc<Backlog>) {
+        (self.backlog, self.gathering) = (self.rules.acked.then_some(backlog), None);
+    }
+
+    /// If a frame is held back, this changes when it may be sent.
+    pub(crate) fn gathering(&self) -> Option<watch::Receiver<()>> {
+        self.gathering.clone()
+    }
+
     /// While set, nothing lingers.
     pub(crate) fn hurry(&mut self, hurried: bool) {
         self.hurried = hurried;
@@ -239,10 +264,23 @@ impl Lane {
     /// The next frame, if one may be sent now. The caller encodes it and calls [`Lane::frame_encoded`] before
     /// anything else.
     pub(crate) fn start_frame(&mut self, now: Instant) -> Option<NewFrame<'_>> {
+        let gathering = self.gathering.take();
         if !self.may_send(now) {
             return None;
         }
+        if let Some(backlog) =
+            self.backlog.as_ref().filter(|backlog| backlog.is_busy() && self.may_gather(now))
+        {
+            let caught_up = gathering.unwrap_or_else(|| backlog.watch());
+            // The core may have caught up just before the watch began.
+            if backlog.is_busy() && caught_up.has_changed().is_ok_and(|changed| !changed) {
+                self.gathering = Some(caught_up);
+                return None;
+            }
+        }
         let batch = self.next_batch()?;
+        (self.gathers_until, self.has_merged) = (Some(now + GATHER_TIME), batch.items.as_slice().len() > 1);
+        let counted = self.backlog.as_ref().map(|backlog| backlog.add(batch.items.records()));
         let request = RequestId(self.next_request);
         self.next_request += 1;
         if self.rules.acked {
@@ -254,7 +292,13 @@ impl Lane {
             answer_due = answer_due.min(last.max(now + ATTEMPT_MIN));
         }
         let producer = self.numbers.numbering().map(Numbering::producer).zip(batch.number);
-        self.flights.push_back(Flight { request, batch: Some(batch), end: u64::MAX, answer_due });
+        self.flights.push_back(Flight {
+            request,
+            batch: Some(batch),
+            end: u64::MAX,
+            answer_due,
+            _counted: counted,
+        });
         let batch = self.flights.back().and_then(|flight| flight.batch.as_ref())?;
         Some(NewFrame { request, producer, items: batch.items.as_slice() })
     }
@@ -478,7 +522,10 @@ impl Lane {
         let answer =
             if self.rules.acked { self.flights.front().map(|flight| flight.answer_due) } else { None };
         let send = self.waiting.front().filter(|_| self.is_lingering()).map(|item| self.linger_end(item));
-        [answer, self.paused_until().or(send)].into_iter().flatten().min()
+        [answer, self.paused_until().or(self.gathering.as_ref().and(self.gathers_until)).or(send)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The timeout that `is_overdue` applies: a short retry time also shortens the wait for an ack.
@@ -521,6 +568,16 @@ impl Lane {
                 numbering.has_room(oldest.and_then(|batch| batch.number))
             }
         }
+    }
+
+    /// Whether the next frame is small and likely to grow. A caller that awaits each send would add nothing to it.
+    fn may_gather(&self, now: Instant) -> bool {
+        (self.has_merged || self.has_flights() || self.waiting.len() > 1)
+            && self.gathers_until.is_some_and(|until| now < until)
+            && self.waiting_bytes < self.rules.batch.max_bytes.min(GATHER_BYTES)
+            && self.waiting_records < self.rules.batch.max_records
+            && !self.hurried
+            && !self.numbers.has_again()
     }
 
     fn is_lingering(&self) -> bool {

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use felix_wire::client::ShardKind;
 use felix_wire::id::ProducerId;
@@ -15,10 +15,12 @@ use tokio::time::Instant;
 
 use crate::backoff::jitter_seed;
 use crate::client::Shared;
+use crate::connection::Link;
 use crate::debug::debug_fields;
 use crate::error::{Error, PublishError};
 use crate::leaders::Leaders;
 use crate::name::StreamName;
+use crate::publish::backlog::Backlog;
 use crate::publish::driver::Driver;
 use crate::publish::inbox::{Inbox, Look, Mode, Pushed};
 use crate::publish::item::Item;
@@ -46,6 +48,12 @@ pub(crate) struct Core {
     /// A non-blocking send found the byte budget used up.
     full: AtomicBool,
     spreader: Mutex<Spreader>,
+    backlogs: Mutex<Vec<LinkBacklog>>,
+}
+
+struct LinkBacklog {
+    link: Weak<Link>,
+    backlog: Arc<Backlog>,
 }
 
 debug_fields!(Core { name });
@@ -99,6 +107,7 @@ impl Core {
             idempotent: AtomicBool::new(false),
             hurrying: AtomicUsize::new(0),
             full: AtomicBool::new(false),
+            backlogs: Mutex::default(),
             spreader: Mutex::new(Spreader::new(jitter_seed() as u32, Instant::now())),
         }))
     }
@@ -127,6 +136,19 @@ impl Core {
 
     pub(crate) fn shard_count(&self) -> u32 {
         self.table().shards.shards
+    }
+
+    /// The backlog of the core that `link` leads to.
+    pub(crate) fn backlog(&self, link: &Arc<Link>) -> Arc<Backlog> {
+        let mut backlogs = self.backlogs.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = Arc::downgrade(link);
+        if let Some(known) = backlogs.iter().find(|known| known.link.ptr_eq(&link)) {
+            return known.backlog.clone();
+        }
+        backlogs.retain(|known| known.link.strong_count() > 0);
+        let backlog = Arc::<Backlog>::default();
+        backlogs.push(LinkBacklog { link, backlog: backlog.clone() });
+        backlog
     }
 
     /// Hands an item to the lane of its key, starting the lane if it is its first.
