@@ -120,6 +120,8 @@ pub const NEW_PRODUCERS_MAX: u32 = 3;
 pub const GROUP_NAME_LEN_MAX: usize = 255;
 /// Default number of records that a consumer prefetches.
 pub const GROUP_PREFETCH: usize = 32;
+/// What that default grows to for a fast consumer: one full poll to work on, and one in flight.
+pub(crate) const GROUP_PREFETCH_MAX: usize = 2_000;
 /// Default time that a poll waits at the broker. Stopping waits for polls in flight.
 pub const GROUP_POLL_WAIT: Duration = Duration::from_secs(2);
 /// Timeout for leaving a group.

@@ -13,7 +13,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::group::prefetch::{CHECKS_PER_TIMEOUT, Held, Prefetch, Taker, Ticket};
+use crate::group::limit::Limit;
+use crate::group::prefetch::{CHECKS_PER_TIMEOUT, Held, Prefetch, SURPLUS_AGE, Taker, Ticket};
+use crate::group::room::Room;
 use crate::group::{Claim, Group};
 use crate::limits::WORKER_VISIBILITY;
 
@@ -31,6 +33,7 @@ struct State {
 pub(crate) struct Buffer {
     group: Group,
     taker: Taker,
+    pub(super) room: Room,
     state: Mutex<State>,
     /// Wakes tasks that wait for a ticket or for releases.
     changed: Notify,
@@ -41,15 +44,21 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    pub(super) fn new(group: Group, taker: Taker) -> Arc<Self> {
+    pub(super) fn new(group: Group, taker: Taker, limit: Limit) -> Arc<Self> {
         let state = Mutex::new(State { prefetch: Prefetch::new(taker), taker: None, polled: false });
         let (changed, check) = (Notify::new(), Notify::new());
-        Arc::new(Self { group, taker, state, changed, check, runtime: Handle::current() })
+        let room = Room::new(limit, group.worker.iter().any(|worker| worker.reserves_handlers));
+        Arc::new(Self { group, taker, room, state, changed, check, runtime: Handle::current() })
     }
 
     /// Waits until a poll may start.
     pub(super) async fn ticket(&self) -> Ticket {
         self.until(Prefetch::ticket).await
+    }
+
+    /// A ticket, if a poll may start now.
+    pub(super) fn try_ticket(&self) -> Option<Ticket> {
+        self.lock().prefetch.ticket()
     }
 
     /// Adds the result of a poll.
@@ -98,6 +107,9 @@ impl Buffer {
                 self.check.notified().await;
                 continue;
             };
+            if let Some(base) = self.room.growing_base() {
+                self.change(|prefetch| prefetch.release_surplus(base, Instant::now()));
+            }
             let due = self.change(|prefetch| prefetch.due(visibility, Instant::now()));
             if !due.is_empty() {
                 // The extra half leaves a whole timeout for the work, whenever the record is taken.
@@ -105,7 +117,7 @@ impl Buffer {
                 self.change(|prefetch| prefetch.extended(lost));
             }
             tokio::select! {
-                () = tokio::time::sleep((visibility / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN)) => {}
+                () = tokio::time::sleep((visibility / CHECKS_PER_TIMEOUT).clamp(CHECK_INTERVAL_MIN, SURPLUS_AGE)) => {}
                 () = self.check.notified() => {}
                 _ = stale.changed() => self.change(Prefetch::doubt),
             }

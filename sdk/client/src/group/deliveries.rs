@@ -1,8 +1,7 @@
 //! A continuous stream of a group's records, from all shards or from those leased to this consumer. Scope: per
 //! consumer.
 //! Owns: one poller per shard, and the prefetch limit.
-//! Invariants: each shard has its own share of the limit, so an idle shard blocks no other; stopping releases
-//! undelivered records; a record whose lease has ended is not delivered.
+//! Invariants: stopping releases undelivered records; a record whose lease has ended is not delivered.
 //! Not here: polling one shard (`poller`), group membership (`keeper`), settling (the application, or `worker`).
 
 use std::future::poll_fn;
@@ -13,18 +12,20 @@ use std::task::{Context, Poll as Polled, ready};
 use std::time::Duration;
 
 use felix_wire::features::Features;
-use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
+use felix_wire::limits::{GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
 
 use crate::debug::debug_fields;
 use crate::group::buffer::Buffer;
 use crate::group::keeper::Keeper;
+use crate::group::limit::Limit;
 use crate::group::order::Order;
 use crate::group::poller::Poller;
 use crate::group::prefetch::{Held, Prefetch, Taker};
 use crate::group::{Delivery, Group};
-use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH};
+use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH, GROUP_PREFETCH_MAX};
 use crate::record::Record;
 use crate::request::RequestError;
 
@@ -52,6 +53,8 @@ impl PollError {
 pub struct DeliveriesBuilder {
     group: Group,
     prefetch: usize,
+    /// What the prefetch limit may grow to.
+    prefetch_max: usize,
     wait: Duration,
     reclaim: bool,
     shards: Option<Vec<u32>>,
@@ -70,6 +73,7 @@ impl DeliveriesBuilder {
         Self {
             group,
             prefetch,
+            prefetch_max: GROUP_PREFETCH_MAX,
             wait,
             reclaim,
             shards: None,
@@ -87,12 +91,22 @@ impl DeliveriesBuilder {
         self
     }
 
-    /// How many records to claim ahead over all shards, at least one per shard; 32 by default.
+    /// How many records to claim ahead over all shards, at least one per shard. By default the limit starts at 32,
+    /// and grows to 2,000 records or 4 MiB while the application takes that many within about 50 ms.
     ///
     /// Time in this buffer does not count as an attempt: the client extends the claims, and releases the records if the
     /// application takes none for a whole visibility timeout. With older brokers this needs [`Group::visibility`].
     pub fn prefetch(mut self, records: usize) -> Self {
-        self.prefetch = records.max(1);
+        self.prefetch = records.clamp(1, Semaphore::MAX_PERMITS);
+        self.prefetch_max = self.prefetch;
+        self
+    }
+
+    /// Lowers the prefetch limit, and what it may grow to.
+    #[doc(hidden)]
+    pub fn prefetch_at_most(mut self, records: usize) -> Self {
+        self.prefetch_max = self.prefetch_max.min(records.max(1));
+        self.prefetch = self.prefetch.min(self.prefetch_max);
         self
     }
 
@@ -164,7 +178,7 @@ impl DeliveriesBuilder {
             return Err(RequestError::invalid(format!("choose at least one shard from 0 to {}", count - 1)));
         }
         let (errors, failed) = mpsc::channel(shards.len());
-        let buffer = Buffer::new(self.group.clone(), self.taker);
+        let buffer = self.buffer();
         let (stopping, stopped) = watch::channel(false);
         let polled = Arc::new(AtomicUsize::new(shards.len()));
         let follows = self.shards.is_none();
@@ -184,14 +198,22 @@ impl DeliveriesBuilder {
         Ok(deliveries)
     }
 
+    fn buffer(&self) -> Arc<Buffer> {
+        Buffer::new(
+            self.group.clone(),
+            self.taker,
+            Limit::new(self.prefetch, self.prefetch_max, Instant::now()),
+        )
+    }
+
     fn open_leased(self, shards: u32, order: Arc<Order>) -> Deliveries {
         let (errors, failed) = mpsc::channel(shards as usize);
-        let buffer = Buffer::new(self.group.clone(), self.taker);
+        let buffer = self.buffer();
         let (stopping, stopped) = watch::channel(false);
         let (leaving, left) = watch::channel(false);
         let keeper = Keeper::new(
             self.group,
-            (self.prefetch, self.wait, self.term),
+            (self.wait, self.term),
             Arc::clone(&buffer),
             errors,
             (stopped, left),
@@ -215,16 +237,14 @@ struct Unleased {
 
 impl Unleased {
     fn poll(&self, shard: u32, errors: mpsc::Sender<PollError>) {
-        let DeliveriesBuilder { group, prefetch, wait, reclaim, .. } = &self.options;
-        let share =
-            (prefetch / self.polled.load(Ordering::Acquire)).clamp(1, GROUP_POLL_RECORDS_MAX as usize);
+        let DeliveriesBuilder { group, wait, reclaim, .. } = &self.options;
+        self.buffer.room.set_shards(self.polled.load(Ordering::Acquire));
         let poller = Poller {
             group: group.clone(),
             shard,
             lease: None,
             wait: *wait,
             reclaim: *reclaim && group.member.is_some(),
-            room: Arc::new(Semaphore::new(share)),
             buffer: Arc::clone(&self.buffer),
             errors,
             stopped: self.stopped.clone(),

@@ -1,6 +1,6 @@
 //! Maintains a group membership: joins, sends heartbeats, polls the assigned shards and releases those that must move.
 //! Scope: per consumer with leases.
-//! Owns: the membership, its pollers, and each poller's share of the prefetch limit.
+//! Owns: the membership and its pollers.
 //! Invariants: a shard is polled only while its lease is valid; it is released once it has no polls or unsettled
 //! records; after losing its membership the consumer rejoins, unless another instance of the member replaced it.
 //! Not here: interpreting responses (`holdings`), polling one shard (`poller`).
@@ -13,8 +13,8 @@ use std::time::Duration;
 use felix_wire::client::{GroupLeases, ShardLease};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{LeaseId, MembershipId};
-use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, GROUP_TERM_MS_DEFAULT};
-use tokio::sync::{Semaphore, mpsc, watch};
+use felix_wire::limits::GROUP_TERM_MS_DEFAULT;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -37,9 +37,6 @@ const REPLACED: &str = "member_replaced";
 /// A shard that is polled.
 struct Polled {
     of: ShardLease,
-    room: Arc<Semaphore>,
-    /// Its share of the prefetch limit, in records.
-    share: usize,
     stop: watch::Sender<bool>,
     task: AbortHandle,
     ended: Option<Ended>,
@@ -77,7 +74,6 @@ pub(crate) struct Keeper {
     group: Group,
     member: Arc<str>,
     instance: u64,
-    prefetch: usize,
     wait: Duration,
     /// The requested term, and the granted one.
     requested_term: Option<Duration>,
@@ -99,7 +95,7 @@ pub(crate) struct Keeper {
 impl Keeper {
     pub(crate) fn new(
         group: Group,
-        (prefetch, wait, term): (usize, Duration, Option<Duration>),
+        (wait, term): (Duration, Option<Duration>),
         buffer: Arc<Buffer>,
         errors: mpsc::Sender<PollError>,
         (stopped, left): (watch::Receiver<bool>, watch::Receiver<bool>),
@@ -113,7 +109,6 @@ impl Keeper {
             group,
             member,
             instance: jitter_seed(),
-            prefetch,
             wait,
             requested_term: term,
             term: term.unwrap_or(Duration::from_millis(GROUP_TERM_MS_DEFAULT)),
@@ -246,6 +241,9 @@ impl Keeper {
         if steps.is_empty() {
             return;
         }
+        // A new poller may start at once, and must already see its share.
+        let added = steps.iter().filter(|step| matches!(step, Step::Begin(_))).count();
+        self.buffer.room.set_shards(self.polled.len() + added);
         for step in steps {
             match step {
                 Step::Begin(of) => self.begin(of),
@@ -264,7 +262,6 @@ impl Keeper {
         let Some(errors) = self.errors.clone() else { return };
         self.group.unsettled.begin(of.lease);
         let (stop, stopped) = watch::channel(false);
-        let room = Arc::new(Semaphore::new(0));
         let poller = Poller {
             group: self.group.clone(),
             shard: of.shard.get(),
@@ -273,14 +270,13 @@ impl Keeper {
             wait: self.wait.min(self.term / 4),
             // The first poll under a new lease already redelivers the claims of earlier leases.
             reclaim: false,
-            room: Arc::clone(&room),
             errors,
             stopped,
             order: self.order.clone(),
         };
         let lease = of.lease;
         let task = self.pollers.spawn(async move { (lease, poller.run().await) });
-        self.polled.insert(lease, Polled { of, room, share: 0, stop, task, ended: None });
+        self.polled.insert(lease, Polled { of, stop, task, ended: None });
     }
 
     /// Stops polling and delivering records under a lease.
@@ -292,19 +288,9 @@ impl Keeper {
         self.buffer.release_lease(lease);
     }
 
-    /// Divides the prefetch limit evenly among the held shards.
-    fn share(&mut self) {
-        let even = self.prefetch / self.polled.len().max(1);
-        let even = even.clamp(1, GROUP_POLL_RECORDS_MAX as usize);
-        for polled in self.polled.values_mut() {
-            if even > polled.share {
-                polled.room.add_permits(even - polled.share);
-                polled.share = even;
-            } else {
-                // Permits in use remain until the next call.
-                polled.share -= polled.room.forget_permits(polled.share - even);
-            }
-        }
+    /// Shares the prefetch limit among the held shards.
+    fn share(&self) {
+        self.buffer.room.set_shards(self.polled.len());
     }
 
     fn ended(&mut self, lease: LeaseId, ended: Ended) {

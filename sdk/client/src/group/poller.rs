@@ -3,14 +3,15 @@
 //! Invariants: a poll requests no more records than there is room for; transient errors are retried.
 //! Not here: which shards are polled (`deliveries`, `keeper`).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::id::LeaseId;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::time::{Instant, timeout};
 
 use crate::backoff::{Backoff, jitter_seed};
 use crate::connection::Deadlines;
@@ -19,30 +20,24 @@ use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
 use crate::group::order::Order;
 use crate::group::prefetch::{Held, Ticket};
+use crate::group::room::Batch;
 use crate::group::worker::job::WorkerEvent;
-use crate::group::{Group, Poll, Polled};
+use crate::group::{Delivery, Group, Poll, Polled};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
 use crate::request::RequestError;
 
-/// How long a claimed record waits for a free handler.
-const HANDLER_WAIT: Duration = Duration::from_millis(20);
+/// How long claimed records wait for room that their poll had not reserved.
+const ROOM_WAIT: Duration = Duration::from_millis(20);
+/// After a full response, the next poll asks for this many times as much.
+const BATCH_GROWTH: usize = 4;
+/// With fewer attempts, one or two crashes would dead-letter everything that is prefetched.
+const ATTEMPTS_TO_GROW: u32 = 3;
 
-/// A worker's handlers, which the shards that have records share. Their polls reserve handlers and never wait.
-pub(super) struct Capacity {
-    room: Arc<Semaphore>,
-    handlers: usize,
-    /// Each of those shards holds a clone.
-    busy: Arc<()>,
-}
-
-impl Capacity {
-    pub(super) fn new(handlers: usize) -> Self {
-        Self { room: Arc::new(Semaphore::new(handlers)), handlers, busy: Arc::default() }
-    }
-
-    fn share(&self) -> usize {
-        self.handlers.div_ceil((Arc::strong_count(&self.busy) - 1).max(1))
-    }
+/// The room for a poll's records.
+enum Reserved {
+    /// The shard seems to have few records or none, so the poll waits for them.
+    Share(OwnedSemaphorePermit),
+    Batch(Batch),
 }
 
 /// Why a poller ended.
@@ -64,7 +59,6 @@ pub(crate) struct Poller {
     pub(crate) wait: Duration,
     /// Cleared after the first successful poll.
     pub(crate) reclaim: bool,
-    pub(crate) room: Arc<Semaphore>,
     pub(crate) buffer: Arc<Buffer>,
     pub(crate) errors: mpsc::Sender<PollError>,
     pub(crate) stopped: watch::Receiver<bool>,
@@ -100,17 +94,14 @@ impl Poller {
         let mut backoff = Backoff::default();
         let mut failing: Option<Instant> = None;
         let mut stopped = self.stopped.clone();
-        let worker = self.group.worker.clone();
-        let capacity = worker.as_ref().and_then(|worker| worker.capacity.as_ref());
-        let room = capacity.map_or(&self.room, |capacity| &capacity.room).clone();
-        let (mut busy, mut opened) = (None, false);
+        let (mut expected, mut opened) = (0, false);
         loop {
             let ready = async {
                 if !opened {
                     Box::pin(self.order.opened(&self.group, self.shard)).await?;
                     opened = true;
                 }
-                Ok((room.clone().acquire_owned().await, self.buffer.ticket().await))
+                Ok(self.reserve(expected).await)
             };
             let ready = tokio::select! {
                 biased;
@@ -118,16 +109,11 @@ impl Poller {
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
                 ready = ready => ready,
             };
-            let polled = match (ready, capacity) {
-                (Err(error), _) => Err(error),
-                (Ok((Err(_), _)), _) => return Ended::Stopped,
-                (Ok((Ok(place), ticket)), None) => self.poll(place, ticket, usize::MAX, self.wait).await,
-                (Ok((Ok(place), ticket)), Some(_)) if busy.is_none() => self.watch(place, ticket).await,
-                (Ok((Ok(place), ticket)), Some(own)) => {
-                    self.poll(place, ticket, own.share(), Duration::ZERO).await
-                }
+            let polled = match ready {
+                Ok((reserved, ticket)) => self.poll(reserved, ticket, expected).await,
+                Err(error) => Err(error),
             };
-            busy = capacity.filter(|_| matches!(polled, Ok(true))).map(|capacity| capacity.busy.clone());
+            expected = *polled.as_ref().unwrap_or(&0);
             let Err(error) = polled else {
                 (self.reclaim, failing) = (false, None);
                 backoff.reset();
@@ -154,41 +140,121 @@ impl Poller {
         }
     }
 
-    /// Claims up to `most` records that there is room for. Returns whether there were any.
-    async fn poll(
-        &self,
-        mut places: OwnedSemaphorePermit,
-        ticket: Ticket,
-        most: usize,
-        wait: Duration,
-    ) -> Result<bool, RequestError> {
-        while !ticket.single
-            && places.num_permits() < most.min(GROUP_POLL_RECORDS_MAX as usize)
-            && let Ok(more) = places.semaphore().clone().try_acquire_owned()
-        {
-            places.merge(more);
+    /// Waits until a poll may start on a shard that probably has `expected` records.
+    async fn reserve(&self, expected: usize) -> (Reserved, Ticket) {
+        let room = &self.buffer.room;
+        loop {
+            self.buffer.ticket().await;
+            let reserved = match expected > room.share() {
+                true => Reserved::Batch(room.reserve_batch(expected).await),
+                false => Reserved::Share(room.reserve(room.share()).await),
+            };
+            // The limit may shrink during a pause, so a reservation does not outlast one.
+            if let Some(ticket) = self.buffer.try_ticket() {
+                return (reserved, ticket);
+            }
         }
-        let poll = Poll { max_records: places.num_permits() as u32, wait, reclaim: self.reclaim };
-        let records = self.group.poll_under(self.lease, self.shard, poll).await?;
-        let found = !records.is_empty();
-        self.buffer.push(ticket, self.shard, hold(records, &mut places));
-        Ok(found)
     }
 
-    /// Waits for one record without keeping a handler from the other shards. If none is free by then, the record goes back for
-    /// another worker. Returns whether there was a record.
-    async fn watch(&self, place: OwnedSemaphorePermit, ticket: Ticket) -> Result<bool, RequestError> {
-        let room = place.semaphore().clone();
-        drop(place);
-        let poll = Poll { max_records: 1, wait: self.wait, reclaim: self.reclaim };
-        let records = self.group.poll_under(self.lease, self.shard, poll).await?;
-        let Some(claim) = records.first().map(|polled| polled.delivery.claim) else { return Ok(false) };
-        match tokio::time::timeout(HANDLER_WAIT, room.acquire_owned()).await {
-            Ok(Ok(mut place)) => self.buffer.push(ticket, self.shard, hold(records, &mut place)),
-            _ => self.group.decline(claim).await,
+    /// Claims records, and returns how many the next poll should expect.
+    async fn poll(
+        &self,
+        mut reserved: Reserved,
+        ticket: Ticket,
+        expected: usize,
+    ) -> Result<usize, RequestError> {
+        let (room, started) = (&self.buffer.room, Instant::now());
+        let (places, wait) = match &mut reserved {
+            Reserved::Share(places) => (places, self.wait),
+            Reserved::Batch(batch) => (&mut batch.places, Duration::ZERO),
+        };
+        if ticket.single {
+            drop(places.split(places.num_permits() - 1));
         }
-        Ok(true)
+        let (requested, is_batch) = (places.num_permits(), matches!(reserved, Reserved::Batch(_)));
+        let poll = Poll { max_records: requested as u32, wait, reclaim: self.reclaim };
+        let mut response = pin!(self.group.poll_under(self.lease, self.shard, poll));
+        let covered = match reserved {
+            Reserved::Share(places) if !room.is_handlers => Some(((&mut response).await?, places)),
+            Reserved::Share(places) => {
+                drop(places);
+                None
+            }
+            Reserved::Batch(batch) => {
+                // A shard that does not respond must not keep the room from the others.
+                let patience = if room.is_shared() { room.horizon() } else { Duration::MAX };
+                timeout(patience, &mut response).await.ok().transpose()?.zip(Some(batch.places))
+            }
+        };
+        let (mut records, places) = match covered {
+            Some((records, places)) => (records, Some(places)),
+            None => (response.await?, None),
+        };
+        let (found, elapsed) = (records.len(), started.elapsed());
+        // In an ordered group, larger polls would then only make the broker set more records aside.
+        let is_scattered =
+            4 * records.windows(2).filter(|pair| !follows(&pair[0].delivery, &pair[1].delivery)).count()
+                > found;
+        self.update_limit(&records, is_scattered, is_batch.then_some(elapsed));
+        let mut places = match places {
+            Some(places) => places,
+            None => self.find_room(&mut records).await,
+        };
+        // Only a poll that has waited shows that its shard is drained.
+        if !records.is_empty() || found == 0 && !is_batch {
+            self.buffer.push(ticket, self.shard, hold(records, &mut places));
+        }
+        let has_more = found >= requested && (is_batch || room.is_handlers || elapsed < room.horizon());
+        let next = match (has_more, is_scattered) {
+            (true, false) => expected.max(BATCH_GROWTH * found),
+            (true, true) => expected,
+            (false, _) => found,
+        };
+        Ok(next.max(if found > 0 { room.batch_min() } else { 0 }).min(GROUP_POLL_RECORDS_MAX as usize))
     }
+
+    fn update_limit(&self, records: &[Polled], is_scattered: bool, round_trip: Option<Duration>) {
+        // A redelivered record may be crashing the application, and each crash costs every prefetched record an attempt.
+        let may_grow = records.iter().all(|polled| polled.delivery.claim.attempts == 1)
+            && self.group.pinned().iter().any(|pinned| pinned.attempts_max >= ATTEMPTS_TO_GROW);
+        let bytes = records
+            .iter()
+            .map(|polled| polled.entry.as_ref().unwrap_or(&polled.delivery.payload).len())
+            .sum();
+        self.buffer.room.update(|limit| {
+            round_trip.into_iter().for_each(|round_trip| limit.timed(round_trip));
+            if !may_grow {
+                limit.reset(Instant::now());
+            } else if is_scattered {
+                limit.hold(records.len(), bytes);
+            } else {
+                limit.arrived(records.len(), bytes);
+            }
+        });
+    }
+
+    /// Reserves room for records that have arrived without any. Those that get none go back, for other consumers.
+    async fn find_room(&self, records: &mut Vec<Polled>) -> OwnedSemaphorePermit {
+        let room = &self.buffer.room;
+        if records.is_empty() {
+            return room.take_free(0);
+        }
+        if let Ok(places) = timeout(ROOM_WAIT, room.acquire(records.len())).await {
+            return places;
+        }
+        let places = room.take_free(records.len());
+        self.group
+            .decline(
+                self.shard,
+                records.drain(places.num_permits()..).map(|polled| polled.delivery.claim).collect(),
+            )
+            .await;
+        places
+    }
+}
+
+fn follows(before: &Delivery, after: &Delivery) -> bool {
+    after.claim.offset.get().checked_sub(before.claim.offset.get()) == after.skipped.checked_add(1)
 }
 
 /// Gives each record one permit. Records beyond the requested number get an empty permit.

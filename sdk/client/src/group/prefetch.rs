@@ -18,6 +18,8 @@ use crate::record::Record;
 
 /// How often the buffer is checked per visibility timeout. A claim is first extended after one such interval.
 pub(super) const CHECKS_PER_TIMEOUT: u32 = 32;
+/// How long records may wait in a buffer that has grown.
+pub(super) const SURPLUS_AGE: Duration = Duration::from_secs(2);
 
 /// Who takes records from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -225,6 +227,14 @@ impl Prefetch {
             matches!(age, Age::Claimed(_)) || stale.binary_search(&held.delivery.claim).is_err()
         });
         if self.waiting.len() < before {
+            self.release_waiting();
+        }
+    }
+
+    /// Starts over if the taker has slowed down after the buffer grew beyond `base`, so that others can have the records.
+    pub(super) fn release_surplus(&mut self, base: usize, now: Instant) {
+        let is_old = |(_, age): &(Held, Age)| !matches!(age, Age::Claimed(at) if now < *at + SURPLUS_AGE);
+        if self.waiting.len() > base && self.waiting.front().is_some_and(is_old) {
             self.release_waiting();
         }
     }

@@ -22,7 +22,6 @@ use self::run::Handled;
 pub(super) use self::run::wait_until;
 use crate::backoff::jitter_seed;
 use crate::debug::debug_fields;
-use crate::group::poller::Capacity;
 use crate::group::{Delivery, Group};
 use crate::limits::{GROUP_POLL_WAIT, WORKER_CONCURRENCY, WORKER_STOP_PATIENCE, WORKER_VISIBILITY};
 use crate::record::Record;
@@ -266,14 +265,15 @@ impl WorkerBuilder {
         };
         self.group.worker = Some(Arc::new(Worker {
             holder: HolderId(jitter_seed()),
-            capacity: has_queues.then(|| Capacity::new(self.concurrency.min(CLAIMS_MAX))),
+            reserves_handlers: has_queues,
             on_event: self.on_event.take(),
             stopping: AtomicBool::new(false),
         }));
         let (handler, mut stop) = (Arc::new(handler), std::pin::pin!(stop));
         let mut report = WorkerReport::default();
         loop {
-            let mut builder = self.group.deliveries().managed().prefetch(self.concurrency).wait(self.wait);
+            let mut builder =
+                self.group.deliveries().managed().prefetch(self.concurrency.min(CLAIMS_MAX)).wait(self.wait);
             builder = builder.leased(leased).keep_order(self.concurrency == 1);
             if let Some(term) = self.term {
                 builder = builder.term(term);
@@ -296,8 +296,8 @@ async fn infallible(handler: impl Future<Output = Settle>) -> Handled {
 /// What the tasks of a running worker share, through their group handle.
 pub(super) struct Worker {
     pub holder: HolderId,
-    /// `None` on older brokers, where each shard has a fixed share of the handlers.
-    pub capacity: Option<Capacity>,
+    /// False on older brokers, where the worker prefetches like any other consumer.
+    pub reserves_handlers: bool,
     on_event: Option<Callback>,
     stopping: AtomicBool,
 }

@@ -56,9 +56,9 @@ pub struct PollArgs {
     /// Acknowledge each record after printing it, and continue until --count, --until-empty or Ctrl-C
     #[arg(long)]
     ack: bool,
-    /// Maximum records per poll
-    #[arg(long, value_name = "RECORDS", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    max: u32,
+    /// Maximum records to claim at a time, up to 1000. With --ack, the default grows while the output keeps up [default: 32]
+    #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    max: Option<u32>,
     /// How long a poll waits for records, for example 5s or 250ms
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = input::positive_duration)]
     wait: Duration,
@@ -163,13 +163,14 @@ impl PollArgs {
         let mut out = BufWriter::new(io::stdout());
         let shards = self.shards(group).await?;
         Losses::default().check(group, &shards).await;
-        let mut left = self.max;
+        let max = self.max.unwrap_or(Poll::default().max_records);
+        let mut left = max;
         for shard in shards {
             if left == 0 {
                 break;
             }
             // Waiting for more records would use up the claims that are already held.
-            let wait = if left == self.max { self.wait } else { Duration::ZERO };
+            let wait = if left == max { self.wait } else { Duration::ZERO };
             let poll = Poll { max_records: left, wait, reclaim: self.member.is_some() };
             for delivery in group.poll_records(shard, poll).await? {
                 left = left.saturating_sub(1);
@@ -180,9 +181,13 @@ impl PollArgs {
     }
 
     async fn open(&self, group: &Group) -> Outcome<Deliveries> {
+        let mut builder = group.deliveries().managed().wait(self.wait);
+        if let Some(max) = self.max {
+            builder = builder.prefetch(max as usize);
+        }
         // Claiming more than --count would keep records from other consumers.
-        let most = self.count.map_or(self.max as usize, |count| count.clamp(1, self.max.into()) as usize);
-        let mut builder = group.deliveries().managed().prefetch(most).wait(self.wait);
+        builder = builder
+            .prefetch_at_most(self.count.and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX));
         // --until-empty has to look at every shard.
         builder = builder.leased(self.member.is_some() && !self.until_empty).keep_order(self.shard.is_none());
         if let Some(term) = self.term {

@@ -61,12 +61,16 @@ impl Group {
             .unwrap_or(WORKER_VISIBILITY)
     }
 
-    /// Returns a record that a worker has no room for.
-    pub(crate) async fn decline(&self, claim: Claim) {
-        let updates = vec![Update { claim, action: ClaimAction::Release }];
-        // The broker ignores `leave` while the worker holds other claims. If the request fails, this one expires.
-        self.report(&Report { shard: claim.shard, updates, complete: false, leave: true }).await;
-        self.unsettled.settled(claim);
+    /// Returns records that a consumer has no room for. If that fails, their claims expire.
+    pub(crate) async fn decline(&self, shard: u32, claims: Vec<Claim>) {
+        let updates =
+            Vec::from_iter(claims.iter().map(|&claim| Update { claim, action: ClaimAction::Release }));
+        match self.worker {
+            // The broker ignores `leave` while the worker holds other claims.
+            Some(_) => self.report(&Report { shard, updates, complete: false, leave: true }).await,
+            None => self.report_each(&updates).await,
+        };
+        claims.into_iter().for_each(|claim| self.unsettled.settled(claim));
     }
 
     pub(super) async fn report(&self, report: &Report) -> Response {

@@ -52,7 +52,7 @@ where
 {
     let mut guard = Guard(Work::new(options.group.clone(), *report), Handle::current());
     let (work, group) = (&mut guard.0, &options.group);
-    let is_shared = group.worker.iter().any(|worker| worker.capacity.is_some());
+    let is_shared = group.worker.iter().any(|worker| worker.reserves_handlers);
     let (mut failed, mut polling, mut forced) = (None, true, false);
     // Set when stopping begins. No handler starts after that.
     let mut deadline: Option<Instant> = None;
@@ -70,7 +70,7 @@ where
             let task = work.handlers.spawn(async move { within(limit, claim, handler(start)).await });
             work.jobs.insert(task.id(), (key, claim));
         }
-        // With a fixed share for each shard, surplus records stay in the buffer, where a rebalance can release them.
+        // On older brokers, surplus records stay in the buffer, where a rebalance can release them.
         let takes = polling && (is_shared || deadline.is_some() || work.roster.busy() < options.concurrency);
         tokio::select! {
             biased;
