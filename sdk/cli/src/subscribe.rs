@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use felix_sdk_client::internal::watches_brokers;
-use felix_sdk_client::{Event, Item, Shards, Start, SubscribeError, Subscription};
+use felix_sdk_client::{Event, Item, ShardProgress, Shards, Start, SubscribeError, Subscription};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome, output_failed};
 use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
@@ -117,6 +117,8 @@ struct Output {
     offsets: bool,
     left: Option<u64>,
     until_end: bool,
+    /// The shard that was last found short of its end.
+    unfinished_shard: Option<u32>,
     clustered: bool,
     remarks: Remarks,
 }
@@ -129,6 +131,7 @@ impl Output {
             offsets: args.show_offsets,
             left: args.count,
             until_end: args.until_end,
+            unfinished_shard: None,
             clustered,
             remarks: Remarks::default(),
         }
@@ -167,22 +170,30 @@ impl Output {
     }
 
     /// Whether `until_end` is set and every shard has reached the end that it had at the start.
-    fn has_everything(&self, subscription: &Subscription) -> Outcome<bool> {
-        if !self.until_end {
+    fn has_everything(&mut self, subscription: &Subscription) -> Outcome<bool> {
+        let is_unfinished = |shard: &ShardProgress| shard.is_caught_up() == Some(false);
+        if !self.until_end
+            || self
+                .unfinished_shard
+                .and_then(|shard| subscription.shard_progress(shard))
+                .is_some_and(is_unfinished)
+        {
             return Ok(false);
         }
-        let mut all = true;
-        for shard in subscription.progress() {
-            all &= shard.is_caught_up().ok_or_else(|| {
-                Failure::new(Kind::Refused, "--until-end: the broker does not report where this stream ends")
-            })?;
+        if subscription.progress().any(|shard| shard.live_offset.is_none()) {
+            return Err(Failure::new(
+                Kind::Refused,
+                "--until-end: the broker does not report where this stream ends",
+            ));
         }
-        Ok(all)
+        self.unfinished_shard =
+            subscription.progress().find(|shard| is_unfinished(shard)).map(|shard| shard.shard);
+        Ok(self.unfinished_shard.is_none())
     }
 
     fn write(&mut self, event: &Event, subscription: &Subscription) -> Outcome {
         let ends = |offset| {
-            let shard = subscription.progress().find(|shard| shard.shard == event.shard);
+            let shard = subscription.shard_progress(event.shard);
             shard.and_then(|shard| shard.live_offset).is_some_and(|live| offset >= live)
         };
         if self.until_end && event.offset.is_some_and(ends) {

@@ -387,6 +387,11 @@ impl Subscription {
         self.progress.values()
     }
 
+    /// The progress of one shard, if it is subscribed.
+    pub fn shard_progress(&self, shard: u32) -> Option<&ShardProgress> {
+        self.progress.get(&shard)
+    }
+
     /// Shards that have not ended.
     pub fn live_shards(&self) -> usize {
         self.readers.len()

@@ -24,9 +24,6 @@ pub fn on_runtime<T>(command: impl Future<Output = Outcome<T>>) -> Outcome<T> {
 
 /// Like [`on_runtime`], with a thread for each CPU, up to `threads_max`.
 pub fn on_threads<T>(threads_max: usize, command: impl Future<Output = Outcome<T>>) -> Outcome<T> {
-    // glibc returns freed buffers to the kernel and faults them in again, which took a third of a bulk publish's CPU time.
-    // Freeing one large block raises its thresholds for the rest of the process; see M_MMAP_THRESHOLD in mallopt(3).
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(16 << 20)));
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(threads_max)))
         .enable_all()

@@ -1,10 +1,14 @@
 //! Extracts the key from a delimited or JSON record.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 use felix_sdk_client::internal::check_id;
 use felix_wire::input::excerpt;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,10 +38,8 @@ impl KeySource {
                     .ok_or_else(|| too_few_columns(columns().count(), *index, *separator))?;
                 Ok(Some(record.slice_ref(field)))
             }
-            KeySource::Json { field } => {
-                let value = serde_json::from_slice(record).map_err(|error| invalid_json(record, &error))?;
-                field.as_deref().map(|path| json_key(value, path, "key")).transpose()
-            }
+            KeySource::Json { field: None } => parse(record).map(|_| None),
+            KeySource::Json { field: Some(path) } => json_key(record, path, "key").map(Some),
         }
     }
 
@@ -83,28 +85,16 @@ fn invalid_json(record: &[u8], error: &serde_json::Error) -> String {
 /// # Errors
 /// Why the record has no valid id.
 pub fn json_id(record: &[u8], path: &str) -> Result<Bytes, String> {
-    let value = serde_json::from_slice(record).map_err(|error| invalid_json(record, &error))?;
-    json_key(value, path, "id").and_then(|id| check_id(&id).map(|()| id))
+    json_key(record, path, "id").and_then(|id| check_id(&id).map(|()| id))
 }
 
 /// Numbers keep their digits as written, so `7` and `"7"` are the same key and large ids stay exact.
-fn json_key(value: &RawValue, path: &str, role: &str) -> Result<Bytes, String> {
-    let members: BTreeMap<String, &RawValue> = serde_json::from_str(value.get()).map_err(|_| {
-        let hint =
-            if value.get().starts_with('[') { "; `jq -c '.[]'` turns an array into lines" } else { "" };
-        format!("expected a JSON object with the field `{path}`, found `{}`{hint}", excerpt(value.get()))
-    })?;
-    let Some(text) = members.get(path).map(|value| value.get()) else {
-        if let Some((outer, inner)) = path.split_once('.')
-            && let Some(value) = members.get(outer)
-        {
-            return json_key(value, inner, role);
-        }
-        let names: Vec<String> = members.into_keys().collect();
-        return Err(format!(
-            "no field `{path}` among `{}`; check --{role}-field",
-            excerpt(&names.join(", "))
-        ));
+fn json_key(json: &[u8], path: &str, role: &str) -> Result<Bytes, String> {
+    let (outer, inner) = path.split_once('.').unwrap_or((path, ""));
+    let text = match Members([path, outer]).find(json).unwrap_or_default() {
+        [Some(value), _] => value.get(),
+        [None, Some(value)] => return json_key(value.get().as_bytes(), inner, role),
+        [None, None] => return Err(why_missing(parse(json)?.get(), path, role)),
     };
     if text == "null" || text.starts_with(['{', '[']) {
         return Err(format!(
@@ -113,4 +103,50 @@ fn json_key(value: &RawValue, path: &str, role: &str) -> Result<Bytes, String> {
         ));
     }
     Ok(serde_json::from_str::<String>(text).unwrap_or_else(|_| text.to_owned()).into())
+}
+
+fn parse(json: &[u8]) -> Result<&RawValue, String> {
+    serde_json::from_slice(json).map_err(|error| invalid_json(json, &error))
+}
+
+fn why_missing(json: &str, path: &str, role: &str) -> String {
+    let Ok(members) = serde_json::from_str::<BTreeMap<String, IgnoredAny>>(json) else {
+        let hint = if json.starts_with('[') { "; `jq -c '.[]'` turns an array into lines" } else { "" };
+        return format!("expected a JSON object with the field `{path}`, found `{}`{hint}", excerpt(json));
+    };
+    let names: Vec<String> = members.into_keys().collect();
+    format!("no field `{path}` among `{}`; check --{role}-field", excerpt(&names.join(", ")))
+}
+
+/// The names of the members to find in one pass over an object.
+struct Members<'n>([&'n str; 2]);
+
+#[derive(Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl Members<'_> {
+    /// The last value of each name, or `None` if `json` is not a valid object.
+    fn find(self, json: &[u8]) -> Option<[Option<&RawValue>; 2]> {
+        let mut parser = serde_json::Deserializer::from_str(str::from_utf8(json).ok()?);
+        parser.deserialize_map(self).ok().filter(|_| parser.end().is_ok())
+    }
+}
+
+impl<'de> Visitor<'de> for Members<'_> {
+    type Value = [Option<&'de RawValue>; 2];
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+        let mut values = [None; 2];
+        while let Some(Name(name)) = object.next_key()? {
+            match self.0.iter().position(|wanted| *wanted == name) {
+                Some(index) => values[index] = Some(object.next_value()?),
+                None => _ = object.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(values)
+    }
 }
