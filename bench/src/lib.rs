@@ -8,6 +8,7 @@
 //! Not here: tests of one crate (in that crate).
 
 pub mod agent;
+pub mod application;
 pub mod campaign;
 pub mod cluster;
 pub mod compare;

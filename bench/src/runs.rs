@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use felix_bench::agent::{Agent, read_token};
+use felix_bench::application::read_payloads;
 use felix_bench::campaign::cell::parse_cores;
 use felix_bench::campaign::{self, Campaign, CampaignError, Cell, RunFolder, RunResult, Site, System};
 use felix_bench::judge::judge;
@@ -43,12 +44,29 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     for Cell { shape, .. } in &mut campaign.cells {
         shape.duration_s = args.duration.unwrap_or(shape.duration_s);
     }
+    if let Some(path) = &args.payloads {
+        let has_application = campaign.cells.iter().any(|cell| cell.kind.is_application());
+        require(has_application, "--payloads needs application cells, such as those of `everyday`")?;
+        campaign.use_payloads(read_payloads(path)?);
+        campaign.payload_file = Some(path.display().to_string());
+    }
+    if let Some(broker) = args.baseline.as_ref().map(|dir| dir.join("felix-broker")) {
+        require(broker.is_file(), &format!("--baseline: there is no file {}", broker.display()))?;
+        let runs = std::process::Command::new(&broker)
+            .arg("--version")
+            .output()
+            .is_ok_and(|output| output.status.success());
+        require(runs, &format!("--baseline: cannot run {}", broker.display()))?;
+        require(campaign.ready_file().is_none(), "--baseline starts its own brokers; remove ready_file")?;
+        campaign.add_baseline(broker);
+    }
     let nats = args.nats_server.clone().or_else(|| NATS_SERVER.find().ok());
     if let Some(path) = &nats {
         require(path.is_file(), &format!("--nats-server: there is no file {}", path.display()))?;
     } else if campaign.cells.iter().any(|cell| cell.system == System::Nats) {
         const MISSING: &str = "the NATS pairs need a nats-server binary; pass it with --nats-server";
         campaign.cells.retain(|cell| campaign.name != "all" || !cell.name.starts_with("nats."));
+        campaign.cells.retain(|cell| cell.system != System::Nats || !cell.kind.is_application());
         let can_run =
             !campaign.cells.is_empty() && campaign.cells.iter().all(|cell| cell.system != System::Nats);
         require(args.list || can_run, MISSING)?;

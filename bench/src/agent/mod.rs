@@ -255,6 +255,9 @@ fn run(job: Job, cpu: usize) -> Result<Load, String> {
     let start = UNIX_EPOCH + Duration::from_secs_f64(job.start_unix_s);
     let thread = std::thread::spawn(move || {
         pin_thread(job.cpu.unwrap_or(cpu));
+        if let Some(workload) = job.workload {
+            return crate::application::run(job.system, job.kind, &plan, workload, start);
+        }
         let report = match (job.system, job.kind) {
             (System::Nats, _) => pipeline::jetstream::run_at(&plan, start)?,
             (_, Kind::Publish) => load::run_at(&plan, start)?,

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::host::Request;
+use crate::application::Workload;
 use crate::campaign::result::Outcome;
 use crate::campaign::{Kind, System};
 use crate::measure::Histograms;
@@ -75,6 +76,8 @@ pub struct Job {
     pub cpu: Option<usize>,
     /// The server, if it runs on the agent's machine.
     pub server_pid: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<Workload>,
 }
 
 impl Job {
@@ -96,6 +99,7 @@ impl Job {
             system: System::Broker,
             cpu: None,
             server_pid: None,
+            workload: None,
         }
     }
 }

@@ -92,6 +92,12 @@ pub struct CampaignArgs {
     /// The nats-server binary for the NATS pairs, 2.14 or later [default: FELIX_NATS_SERVER, or the one on PATH].
     #[arg(long, value_name = "FILE")]
     pub nats_server: Option<PathBuf>,
+    /// Send the lines of this file in application cells, instead of generated JSON. The first 2 MiB are repeated.
+    #[arg(long, value_name = "FILE")]
+    pub payloads: Option<PathBuf>,
+    /// Alternate each Felix cell with the felix-broker of another build in this directory.
+    #[arg(long, value_name = "DIR")]
+    pub baseline: Option<PathBuf>,
     #[command(flatten)]
     pub shared: SharedArgs,
 }

@@ -24,7 +24,9 @@ const REFERENCE: [(&str, &str); 9] = [
     ("cache", include_str!("../../campaigns/cache.toml")),
     ("failover", include_str!("../../campaigns/failover.toml")),
 ];
-const OTHERS: [(&str, &str); 3] = [
+const OTHERS: [(&str, &str); 5] = [
+    ("everyday", include_str!("../../campaigns/everyday.toml")),
+    ("cliffs", include_str!("../../campaigns/cliffs.toml")),
     ("smoke", include_str!("../../campaigns/smoke.toml")),
     ("sizing", include_str!("../../campaigns/sizing.toml")),
     ("this-machine", include_str!("../../campaigns/this-machine.toml")),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::application::Application;
 use crate::machine::CPUS_MAX;
 use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
 use crate::target::Route;
@@ -40,15 +41,29 @@ pub enum Kind {
     CacheGet,
     /// Publishes through the SDK while one broker is down for the middle third of the window.
     Failover,
+    /// Publishes an application's keyed records to live subscribers.
+    Live,
+    /// Stores such records, and subscribes to them from the start.
+    Replay,
+    /// Stores them, and acknowledges them in a consumer group.
+    Queue,
+    /// The same through a worker, which has `inflight` handlers.
+    Worker,
 }
 
 impl Kind {
+    /// Whether [`crate::application`] generates its load.
+    #[must_use]
+    pub fn is_application(self) -> bool {
+        matches!(self, Kind::Live | Kind::Replay | Kind::Queue | Kind::Worker)
+    }
+
     /// What the CLI calls the object under load.
     #[must_use]
     pub fn noun(self) -> &'static str {
         match self {
-            Kind::Publish | Kind::Failover => "stream",
             Kind::CachePut | Kind::CacheGet => "cache",
+            _ => "stream",
         }
     }
 }
@@ -84,6 +99,11 @@ pub struct Cell {
     /// How many times the shape is applied; by default once for each load host.
     #[serde(default)]
     pub generators: Option<usize>,
+    #[serde(default)]
+    pub application: Application,
+    /// Its brokers come from the build that `--baseline` names.
+    #[serde(default)]
+    pub is_baseline: bool,
     /// The cell has its own `server_cores`, which a running broker must match.
     #[serde(skip)]
     pub sets_cores: bool,
@@ -148,6 +168,8 @@ impl Cell {
             broker: BTreeMap::new(),
             topology: Topology::default(),
             generators: None,
+            application: Application::default(),
+            is_baseline: false,
             sets_cores: false,
         }
     }
@@ -183,10 +205,14 @@ impl Cell {
     /// The first rule about kinds and clusters that the cell breaks.
     fn conflict(&self) -> Option<&'static str> {
         let (shape, Topology { nodes, replicas, route }) = (&self.shape, self.topology);
+        let application = self.kind.is_application();
         let (sdk, cache) = (self.kind != Kind::Publish, self.kind.noun() == "cache");
+        let generated_nats = self.system == System::Nats && !application;
         let plain = (shape.acks, shape.keys, shape.landing, route)
             == (Acks::Batch, Keys::Spread, Landing::Right, Route::Leader)
-            && (shape.streams, shape.subscribers, shape.idle, shape.rate) == (1, 0, 0, None);
+            && (shape.streams, shape.idle) == (1, 0)
+            && (shape.subscribers == 0 || matches!(self.kind, Kind::Live | Kind::Replay))
+            && (shape.rate.is_none() || self.kind == Kind::Live);
         let one_shard_each =
             shape.streams == 1 || (shape.connections >= shape.shards && shape.keys != Keys::Hot);
         let lone = (shape.lanes(), shape.inflight, shape.batch_records, shape.acks) == (1, 1, 1, Acks::Batch);
@@ -195,11 +221,11 @@ impl Cell {
             (!(1..=nodes).contains(&replicas), "replicas must be between 1 and nodes"),
             (!(1..=64).contains(&self.generators.unwrap_or(1)), "generators must be 1 to 64"),
             (
-                self.system == System::Nats && (nodes > 1 || sdk || shape.rate.is_some() || shape.idle > 0),
+                generated_nats && (nodes > 1 || sdk || shape.rate.is_some() || shape.idle > 0),
                 "NATS cells publish to one server, without rate or idle",
             ),
             (
-                self.system == System::Nats && shape.subscribers > u32::from(lone),
+                generated_nats && shape.subscribers > u32::from(lone),
                 "NATS cells can have one subscriber, and only with one acknowledged record in flight",
             ),
             (
@@ -214,11 +240,19 @@ impl Cell {
             (self.kind == Kind::Failover && replicas < 3, "failover needs at least 3 replicas"),
             (cache && shape.batch_records > 1, "caches have no batches; remove batch_records"),
             (
+                self.kind == Kind::Live && !plain,
+                "the kind live does not support acks, keys, landing, route, streams or idle",
+            ),
+            (
+                self.kind == Kind::Replay && !plain,
+                "the kind replay does not support acks, keys, landing, route, streams, idle or rate",
+            ),
+            (
                 sdk && !plain,
                 "this kind does not support acks, keys, landing, route, streams, subscribers, idle or rate",
             ),
             (
-                nodes > 1 && shape.subscribers > 0 && shape.shards > 1,
+                !application && nodes > 1 && shape.subscribers > 0 && shape.shards > 1,
                 "subscribers in a cluster need shards = 1",
             ),
             (
@@ -226,7 +260,34 @@ impl Cell {
                 "in a cluster each connection writes to one shard; set streams = 1",
             ),
         ];
-        rules.into_iter().find_map(|(broken, rule)| broken.then_some(rule))
+        rules.into_iter().chain(self.application_rules()).find_map(|(broken, rule)| broken.then_some(rule))
+    }
+
+    /// Each rule about application cells, after whether the cell breaks it.
+    fn application_rules(&self) -> [(bool, &'static str); 7] {
+        let (shape, application) = (&self.shape, self.kind.is_application());
+        let Application { key_count, groups, ordered, .. } = self.application;
+        [
+            (
+                !application && self.application != Application::default(),
+                "key_count, groups, ordered and unbatched need the kind live, replay, queue or worker",
+            ),
+            (
+                !matches!(self.kind, Kind::Queue | Kind::Worker) && (groups > 1 || ordered),
+                "groups and ordered need the kind queue or worker",
+            ),
+            (!(1..=1_000_000).contains(&key_count), "key_count must be 1 to 1000000"),
+            (!(1..=1_000).contains(&groups), "groups must be 1 to 1000"),
+            (
+                application && !shape.storage.is_durable(),
+                "the kinds live, replay, queue and worker need durable storage",
+            ),
+            (
+                application && (shape.batch_records, shape.subscriptions) != (1, 1),
+                "this kind does not support batch_records or subscriptions",
+            ),
+            (ordered && self.system == System::Nats, "JetStream has no groups that keep each key in order"),
+        ]
     }
 
     #[must_use]

@@ -198,7 +198,7 @@ impl Site {
     /// Checks that the broker accepts every cell's settings, and that NATS is recent enough.
     fn check_programs(&self, host: &Host, campaign: &Campaign) -> Result<(), CampaignError> {
         check_settings(&host.remote, campaign)?;
-        let Some(nats) = self.nats_server() else { return Ok(()) };
+        let Some(nats) = self.program("nats-server", &self.brokers[0]) else { return Ok(()) };
         let version = exec(host, &[&nats, "--version"]).unwrap_or_else(|error| error.why);
         let numbers = version.strip_prefix("nats-server: v").unwrap_or_default().split('.');
         if numbers.map_while(|number| number.parse::<u32>().ok()).lt(NATS_MIN) {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer};
 use super::built_in;
 use super::cell::{Cell, CellError, Kind, System, Topology, check_name};
 use super::reference::Reference;
+use crate::application::Application;
 use crate::peers::pipeline::jetstream;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 use crate::target::Route;
@@ -43,6 +44,11 @@ pub struct Campaign {
     pub cells: Vec<Cell>,
     pub distributed: Option<Distributed>,
     pub reference: Option<Reference>,
+    /// The user's records for application cells.
+    pub payloads: Vec<String>,
+    pub payload_file: Option<String>,
+    /// The broker binary of the baseline cells.
+    pub baseline: Option<PathBuf>,
 }
 
 /// Generators on other machines, and where the broker is.
@@ -168,6 +174,11 @@ struct RawCells {
     replicas: Option<u32>,
     route: Option<Many<Route>>,
     generators: Option<usize>,
+    key_count: Option<Many<u32>>,
+    groups: Option<Many<u32>>,
+    ordered: Option<Many<bool>>,
+    unbatched: Option<Many<bool>>,
+    ids: Option<Many<bool>>,
     /// Follows each cell with the same load on NATS.
     #[serde(default)]
     with_nats: bool,
@@ -211,6 +222,26 @@ impl Campaign {
             cell.broker.insert(key.replace('-', "_"), value.to_owned());
         }
         self.overrides.push(format!("{key}={value}"));
+    }
+
+    /// Has the application cells send these records.
+    pub fn use_payloads(&mut self, payloads: Vec<String>) {
+        let mean_bytes = payloads.iter().map(String::len).sum::<usize>() / payloads.len().max(1);
+        for cell in self.cells.iter_mut().filter(|cell| cell.kind.is_application()) {
+            cell.shape.record_bytes = mean_bytes as u32;
+        }
+        self.payloads = payloads;
+    }
+
+    /// Follows each Felix cell with the same load on another broker binary.
+    pub fn add_baseline(&mut self, broker: PathBuf) {
+        for cell in std::mem::take(&mut self.cells) {
+            let baseline =
+                Cell { name: format!("{}-baseline", cell.name), is_baseline: true, ..cell.clone() };
+            self.cells.push(cell);
+            self.cells.extend((baseline.system == System::Broker).then_some(baseline));
+        }
+        self.baseline = Some(broker);
     }
 
     /// Leaves one short trial of each cell.
@@ -273,6 +304,7 @@ impl Campaign {
             cells,
             distributed: raw.distributed,
             reference: raw.reference,
+            ..Campaign::default()
         };
         campaign.check()?;
         Ok(campaign)
@@ -409,6 +441,14 @@ impl Product {
         self.vary(&matrix.rate, |rate| format!("rate{rate}"), |c, v| c.shape.rate = (v != 0.0).then_some(v))?;
         self.vary(&matrix.mtu, |mtu| format!("mtu{mtu}"), |c, v| c.shape.mtu = v)?;
         self.vary(&matrix.server_cores, cores, |c, v| c.server_cores = v)?;
+        let either = |on: &'static str, off: &'static str| {
+            move |is_on: &bool| if *is_on { on } else { off }.to_owned()
+        };
+        self.vary(&matrix.key_count, count("keys"), |c, v| c.application.key_count = v)?;
+        self.vary(&matrix.groups, count("groups"), |c, v| c.application.groups = v)?;
+        self.vary(&matrix.ordered, either("ordered", "unordered"), |c, v| c.application.ordered = v)?;
+        self.vary(&matrix.unbatched, either("unbatched", "batched"), |c, v| c.application.unbatched = v)?;
+        self.vary(&matrix.ids, either("ids", "no-ids"), |c, v| c.shape.ids = v)?;
         Ok(self.cells)
     }
 }
@@ -429,7 +469,13 @@ fn acks_tag(acks: &Acks) -> String {
 fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Result<(), FileError> {
     let mut broker = scalars(&raw.broker)?;
     broker.extend(scalars(&matrix.broker)?);
-    let usual = Shape::canonical();
+    let mut usual = Shape::canonical();
+    if matrix.kind.is_application() {
+        (usual.storage, usual.record_bytes, usual.batch_records) = (Storage::FsyncOnCommit, 870, 1);
+    } else if matrix.ids.is_some() {
+        let rule = "ids need the kind live, replay, queue or worker".to_owned();
+        return Err(CellError::Shape { cell: matrix.name.clone(), rule }.into());
+    }
     let first = Cell {
         name: matrix.name.clone(),
         system: System::Broker,
@@ -448,13 +494,20 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
             replicas: matrix.replicas.unwrap_or(1),
             route: Route::Leader,
         },
-        generators: matrix.generators,
+        generators: matrix.generators.or(matrix.kind.is_application().then_some(1)),
+        application: Application::default(),
+        is_baseline: false,
         sets_cores: matrix.server_cores.is_some(),
     };
     let expanded = Product { cells: vec![first], earlier: cells.len() }.expand(matrix)?;
     for cell in expanded {
         let nats = matrix.with_nats.then(|| {
-            let shape = Shape { inflight: jetstream::inflight(&cell.shape), ..cell.shape.clone() };
+            let inflight = if cell.kind.is_application() {
+                cell.shape.inflight
+            } else {
+                jetstream::inflight(&cell.shape)
+            };
+            let shape = Shape { inflight, ..cell.shape.clone() };
             Cell { name: format!("{}-nats", cell.name), system: System::Nats, shape, ..cell.clone() }
         });
         for mut cell in [cell].into_iter().chain(nats) {

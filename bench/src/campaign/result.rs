@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cell::Cell;
 use super::reference::Reference;
+use crate::application::Pauses;
 use crate::machine::Machine;
 use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, Remark, SizeProbe, narrow_path};
@@ -41,6 +42,9 @@ pub struct RunResult {
     /// The broker settings from the command line.
     #[serde(default)]
     pub overrides: Vec<String>,
+    /// The argument of `--payloads`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub payload_file: Option<String>,
     pub cells: Vec<CellResult>,
     #[serde(default)]
     pub reference: Option<Reference>,
@@ -144,6 +148,21 @@ pub struct Trial {
     pub generators: Vec<Outcome>,
     #[serde(default)]
     pub usage: Usage,
+    #[serde(default)]
+    pub counts: Counts,
+}
+
+/// Figures from the brokers' counters, which a noisy machine hardly changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Counting publishes and group requests.
+    pub records_per_request: Option<f64>,
+    /// Buffers handed to QUIC for each MB of events.
+    pub chunks_per_mb: Option<f64>,
+    /// Bytes read from segments for each byte of events.
+    pub read_amplification: Option<f64>,
+    /// The most resident memory of all servers together.
+    pub peak_bytes: Option<u64>,
 }
 
 /// How much of each resource a trial used, where that is known.
@@ -239,6 +258,9 @@ pub struct Outcome {
     /// Batches acknowledged before, during and after the outage of a failover cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_batches: Option<[u64; 3]>,
+    /// Set in an application cell with a fixed rate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pauses: Option<Pauses>,
     /// The first error that the SDK returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,

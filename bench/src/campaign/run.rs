@@ -117,7 +117,11 @@ fn open(
         started_unix_s: unix_s(),
         ended_unix_s: unix_s(),
         preflight,
-        programs: site.binaries.iter().filter_map(|binary| program(&binary.path)).collect(),
+        programs: site
+            .binaries
+            .iter()
+            .filter_map(|binary| Some(Program { name: binary.name.to_owned(), ..program(&binary.path)? }))
+            .collect(),
         trials: campaign.trials,
         client_cpu: campaign.client_cpu,
         agents,
@@ -125,6 +129,7 @@ fn open(
         load_hosts: facts(&site.loads),
         storage_dirs: site.storage.clone(),
         overrides: campaign.overrides.clone(),
+        payload_file: campaign.payload_file.clone(),
         cells: campaign.cells.iter().cloned().map(CellResult::new).collect(),
         reference: campaign.reference.clone(),
     };
@@ -155,6 +160,7 @@ fn difference(a: &RunResult, b: &RunResult) -> Option<&'static str> {
             "hosts",
         ),
         (a.storage_dirs == b.storage_dirs, "storage directories"),
+        (a.payload_file == b.payload_file, "payloads"),
         (digests(a) == digests(b), "binaries"),
     ]
     .into_iter()
@@ -178,10 +184,17 @@ fn line(trial: &Trial) -> String {
     } else {
         String::new()
     };
+    let paced = trial.generators.iter().find_map(|load| load.pauses).map_or(String::new(), |pauses| {
+        let (p50, p99) = (trial.delivery.p50_us, trial.delivery.p99_us);
+        format!(", delivery p50 {p50:.0} us p99 {p99:.0} us, paused for {:.0} ms", pauses.total_ms)
+    });
     let error = trial.generators.iter().find_map(|own| Some(format!(": {}", own.error.as_ref()?)));
     let unclean = format!(", NOT CLEAN ({}){}", faults(trial.ledger), error.unwrap_or_default());
     let clean = if trial.ledger.is_clean() { "" } else { &unclean };
-    format!("{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}", trial.mb_per_s, trial.messages_per_s)
+    format!(
+        "{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{paced}{clean}",
+        trial.mb_per_s, trial.messages_per_s
+    )
 }
 
 fn faults(ledger: Ledger) -> String {

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::running::Running;
-use super::site::{Host, Seat, Site};
+use super::site::{BASELINE_BROKER, Host, Seat, Site};
 use super::{Campaign, CampaignError, Cell, System};
 use crate::agent::host::Request;
 use crate::agent::remote::{RemoteError, in_parallel};
 use crate::agent::talk::Job;
+use crate::application::Workload;
 use crate::measure::unix_s;
 use crate::peers::nats;
 use crate::target::{Ready, Routing};
@@ -24,6 +25,7 @@ use crate::watch::Sample;
 const SERVING_DEADLINE: Duration = Duration::from_secs(60);
 
 pub struct Server<'s> {
+    site: &'s Site,
     cell: &'s Cell,
     pub seats: Vec<Seat<'s>>,
     hosts: &'s [Host],
@@ -47,18 +49,23 @@ impl<'s> Server<'s> {
             stream: format!("bench-{:.0}", unix_s() * 1e3),
             kind: cell.kind,
             system: cell.system,
+            workload: cell.kind.is_application().then(|| Workload {
+                settings: cell.application,
+                replicas: cell.topology.replicas,
+                payloads: campaign.payloads.clone(),
+            }),
             routing: Routing { route: cell.topology.route, brokers: cluster.collect(), first_connection: 0 },
             ..Job::new(seats[0].address, cell.shape.clone())
         };
         let (hosts, running) =
             (&site.brokers[..site.brokers.len().min(seats.len())], Running::of(campaign, cell)?);
         let dirs = in_parallel(hosts, |host| host.remote.call(Request::Reset(site.storage.clone())))?;
-        let mut server = Server { cell, seats, hosts, dirs, running, job };
+        let mut server = Server { site, cell, seats, hosts, dirs, running, job };
         match (&server.running, cell.system) {
             (Some(running), _) => running.describe(&mut server.job)?,
             (None, System::Broker) => server.start_cluster(site.port)?,
             (None, System::Sink) => server.start_sink()?,
-            (None, System::Nats) => server.start_nats(site)?,
+            (None, System::Nats) => server.start_nats()?,
         }
         server.job.server_pid.take_if(|_| !site.is_local || site.is_manual || cell.topology.nodes > 1);
         Ok(server)
@@ -106,6 +113,9 @@ impl<'s> Server<'s> {
             self.dirs[node % self.dirs.len()].iter().map(|dir| format!("{}/{name}-log", dir.display()));
         command.push(format!("--storage-dir={}", list(volumes)));
         command.extend(self.cell.flags());
+        if let Some(baseline) = self.site.program(BASELINE_BROKER, host).filter(|_| self.cell.is_baseline) {
+            command[0] = baseline;
+        }
         let ready: Value = host.remote.call(Request::Start {
             name: name.clone(),
             command,
@@ -133,24 +143,39 @@ impl<'s> Server<'s> {
         Ok(())
     }
 
-    fn start_nats(&mut self, site: &Site) -> Result<(), CampaignError> {
-        let (Seat { host, cpus, .. }, job) = (&self.seats[0], &mut self.job);
-        job.address.set_port(site.port);
-        let signed =
-            rcgen::generate_simple_self_signed([host.ip.to_string()]).map_err(|error| error.to_string())?;
+    fn start_nats(&mut self) -> Result<(), CampaignError> {
+        let (seats, job) = (&self.seats, &mut self.job);
+        job.address.set_port(self.site.port);
+        let names = Vec::from_iter(self.hosts.iter().map(|host| host.ip.to_string()));
+        let signed = rcgen::generate_simple_self_signed(names).map_err(|error| error.to_string())?;
         let mut secret = [0; 16];
         aws_lc_rs::rand::fill(&mut secret).map_err(|error| error.to_string())?;
         (job.roots, job.token) = (signed.cert.pem(), format!("{:x}", u128::from_le_bytes(secret)));
-        let configuration = nats::campaign_configuration(job.address, &job.token, job.shape.storage);
-        let key = signed.signing_key.serialize_pem();
-        for (file, text) in [("cert.pem", job.roots.clone()), ("key.pem", key), ("nats.conf", configuration)]
-        {
-            host.remote.call::<()>(Request::Write { file: file.into(), text })?;
+        let routes =
+            Vec::from_iter(seats.iter().map(|seat| SocketAddr::new(seat.host.ip, seat.address.port() + 1)));
+        for (node, Seat { host, cpus, address, .. }) in seats.iter().enumerate() {
+            let (name, address) = (format!("nats-{node}"), if node == 0 { job.address } else { *address });
+            let mut configuration = nats::campaign_configuration(address, &job.token, job.shape.storage);
+            if seats.len() > 1 {
+                configuration += &nats::route_configuration(routes[node], &routes);
+            }
+            let key = signed.signing_key.serialize_pem();
+            for (file, text) in
+                [("cert.pem", job.roots.clone()), ("key.pem", key), ("nats.conf", configuration)]
+            {
+                host.remote.call::<()>(Request::Write { file: file.into(), text })?;
+            }
+            let mut command = words(&format!("taskset -c {}", list(cpus)));
+            command.extend(self.site.program("nats-server", host));
+            command.extend(words(&format!("-c nats.conf --name {name}")));
+            host.remote.call::<()>(Request::Start {
+                name,
+                command,
+                listens: Some(address),
+                measured: true,
+            })?;
         }
-        let mut command = words(&format!("taskset -c {}", list(cpus)));
-        command.extend(site.nats_server().into_iter().chain(words("-c nats.conf")));
-        let listens = Some(job.address);
-        Ok(host.remote.call(Request::Start { name: "nats".into(), command, listens, measured: true })?)
+        Ok(())
     }
 
     /// Creates the streams or caches of these jobs, and waits until they are served.

@@ -19,6 +19,7 @@ use crate::shape::Keys;
 
 /// The control plane's two TCP ports and its metrics come first. NATS and the sink reuse ports of Felix.
 const FIRST_UDP_PORT: u16 = 3;
+pub(super) const BASELINE_BROKER: &str = "baseline-felix-broker";
 
 /// The flags that choose the machines.
 #[derive(Debug, Clone, clap::Args)]
@@ -97,6 +98,7 @@ impl Site {
         }
         let nats = nats.filter(|_| campaign.cells.iter().any(|cell| cell.system == System::Nats));
         binaries.extend(nats.map(|path| Binary { name: "nats-server", path }));
+        binaries.extend(campaign.baseline.clone().map(|path| Binary { name: BASELINE_BROKER, path }));
         let local = || Ok::<_, CampaignError>(vec![Host::new(Remote::local()?, Ipv4Addr::LOCALHOST.into())?]);
         let (is_local, is_manual) = (hosts.broker_hosts.is_empty(), campaign.distributed.is_some());
         let (mut brokers, mut loads) = match &campaign.distributed {
@@ -179,6 +181,7 @@ impl Site {
         let cpus = hosts.flat_map(|(host, own)| (0..own.facts.cpus.len()).map(move |rank| (rank, host)));
         let cpus = std::collections::BTreeSet::from_iter(cpus);
         let divisible = !self.is_manual
+            && !cell.kind.is_application()
             && shape.keys == Keys::Spread
             && (shape.streams, shape.subscribers, shape.idle) == (1, 0, 0);
         let connections = generators * shape.connections;
@@ -201,11 +204,11 @@ impl Site {
         jobs
     }
 
-    /// The path of `nats-server` on the first broker host.
+    /// The path of one of the binaries on a broker host.
     #[must_use]
-    pub fn nats_server(&self) -> Option<String> {
-        let Binary { name, path } = self.binaries.iter().find(|binary| binary.name == "nats-server")?;
-        let copy = self.brokers[0].facts.program.with_file_name(name);
+    pub fn program(&self, name: &str, host: &Host) -> Option<String> {
+        let Binary { name, path } = self.binaries.iter().find(|binary| binary.name == name)?;
+        let copy = host.facts.program.with_file_name(name);
         Some(if self.is_local { std::path::absolute(path).ok()? } else { copy }.display().to_string())
     }
 }

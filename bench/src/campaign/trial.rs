@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::result::{CountedAt, Law, Ledger, Outcome, Trial, Usage};
+use super::result::{CountedAt, Counts, Law, Ledger, Outcome, Trial, Usage};
 use super::server::Server;
 use super::{Campaign, CampaignError, Cell, Kind, Site, System};
 use crate::agent::host::Request;
@@ -70,7 +70,7 @@ fn measure(
     server.create(&jobs)?;
     let (broker_settings, sample) = (server.settings()?, server.sampler());
     // Brokers do not count cache requests as publishes, and a restart resets their counters.
-    let counters = || sample()?.page.filter(|_| cell.kind == Kind::Publish);
+    let counters = || sample()?.page.filter(|_| cell.kind == Kind::Publish || cell.kind.is_application());
     let before = counters();
     let watch = Watch::every((cell.shape.duration() / LOOKS_MIN).min(LOOK_MAX), server.sampler());
     let loads = generate(site, cell, &server, jobs, lead_s)?;
@@ -137,7 +137,10 @@ fn usage(site: &Site, cell: &Cell, server: &Server<'_>, trial: &Trial) -> Usage 
             _ => trial.server.as_ref().map(|server| server.core_busy_percent),
         },
         disk_percent: disk
-            .filter(|_| trial.disk.is_some() && cell.kind != Kind::CacheGet)
+            .filter(|_| {
+                trial.disk.is_some()
+                    && !matches!(cell.kind, Kind::CacheGet | Kind::Replay | Kind::Queue | Kind::Worker)
+            })
             .map(|most| stored / most),
         network_percent: hosts[0].facts.network_mb_per_s.map(|most| received / most),
         generator_percent: trial.generators.iter().map(busy).reduce(f64::max),
@@ -201,7 +204,11 @@ fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histog
         }
         None => (outcomes.first().and_then(|own| own.server.clone()), sum(|own| own.batches as f64)),
     };
-    let (batch_bytes, records) = (shape.batch_bytes() as f64, f64::from(shape.batch_records));
+    let batch_bytes = match cell.kind.is_application() {
+        true => sum(|outcome| outcome.payload_bytes as f64) / sum(|outcome| outcome.batches as f64).max(1.0),
+        false => shape.batch_bytes() as f64,
+    };
+    let records = f64::from(shape.batch_records);
     let per = |seconds: f64, amount: f64| (amount > 0.0).then(|| seconds / amount);
     let cost = |unit: f64| per(server.as_ref()?.seconds, batches * unit);
     let (ack, service) = (histograms.ack.summary(), histograms.service.summary());
@@ -221,6 +228,7 @@ fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histog
             .as_ref()
             .map(|whole| whole.appended_by_core.clone())
             .unwrap_or_default(),
+        counts: counts(steady, batches * records),
         ack,
         service,
         queueing: histograms.queueing.summary(),
@@ -231,6 +239,19 @@ fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histog
             in_system: answered_per_s * ack.mean_us / 1e6,
         },
         ..Trial::default()
+    }
+}
+
+fn counts(steady: &Steady, records: f64) -> Counts {
+    let grown = |name: &str| steady.whole.as_ref()?.counters.get(name).copied();
+    let requests = grown("publish_requests_total").or(grown("requests_total"));
+    // Older brokers count neither chunks nor reads.
+    let delivered = grown("delivered_chunks_total").zip(grown("delivered_bytes_total"));
+    Counts {
+        records_per_request: requests.map(|requests| records / requests),
+        chunks_per_mb: delivered.map(|(chunks, bytes)| chunks * MB / bytes),
+        read_amplification: delivered.map(|(_, bytes)| grown("log_read_bytes_total").unwrap_or(0.0) / bytes),
+        peak_bytes: steady.intervals.iter().filter_map(|interval| interval.resident_bytes).max(),
     }
 }
 

@@ -84,6 +84,8 @@ pub enum LoadError {
         "every shard that the server told the core of is on one core, so no connection lands on a wrong one"
     )]
     OneCore,
+    #[error("{0}")]
+    Application(String),
     /// This generator was not ready by the common start time.
     #[error("not every connection was ready when the run was to begin")]
     Late,

@@ -4,6 +4,7 @@
 //! and a run that is not clean says so at the top.
 //! Not here: drawing (`charts`), what is in a result (`campaign::result`).
 
+mod application;
 pub mod charts;
 mod figures;
 mod published;
@@ -69,6 +70,7 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     }
     heading(&mut page, true, "Summary", SUMMARY);
     table(&mut page, "text", &summary::COLUMNS, result.cells.iter().map(summary::row));
+    application::tables(&mut page, result);
     published::pairs(&mut page, result);
     if let Some(reference) = &result.reference {
         published::figures(&mut page, result, reference);

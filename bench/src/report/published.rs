@@ -164,7 +164,8 @@ pub fn pairs(page: &mut String, result: &RunResult) {
         let [a, b] = ours.map(|value| value.map_or("-".to_owned(), |own| format!("{} {unit}", figure(own))));
         Some([name.to_owned(), a, b, shown(ratio(ours)), shown(ratio(published)), differs.to_owned()])
     };
-    let rows = Vec::from_iter(result.cells.iter().filter_map(row));
+    let rows =
+        Vec::from_iter(result.cells.iter().filter(|cell| !cell.cell.kind.is_application()).filter_map(row));
     if !rows.is_empty() {
         heading(page, true, "Felix and NATS", PAIRS);
         table(page, "text", &["pair", "Felix", "NATS", "ratio", "published ratio", "what differs"], rows);

@@ -36,6 +36,9 @@ pub fn server_settings(CellResult { cell, broker_settings, .. }: &CellResult) ->
     if cell.system == System::Sink {
         return format!("sink on CPU {}, spin_us={}", cell.server_cores, cell.spin_us());
     }
+    if cell.system == System::Nats && cell.kind.is_application() {
+        return "JetStream, one stream for each shard".to_owned();
+    }
     if cell.system == System::Nats {
         return format!("NATS, {:?} publishes", crate::peers::pipeline::jetstream::Mode::of(&cell.shape));
     }
@@ -55,10 +58,20 @@ fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> Str
         Kind::Publish | Kind::Failover => format!("publish {} × {size}", shape.batch_records),
         Kind::CachePut => format!("cache put of {size}"),
         Kind::CacheGet => format!("cache get of {size}"),
+        Kind::Live => {
+            format!("keyed records of about {size} to {}", counted(shape.subscribers as usize, "subscriber"))
+        }
+        Kind::Replay => format!("replay of keyed records of about {size}"),
+        Kind::Queue => format!("queue of keyed records of about {size}"),
+        Kind::Worker => {
+            format!("{} for keyed records of about {size}", counted(shape.inflight as usize, "handler"))
+        }
     }];
     parts.push(shape.storage.fsync().map_or("in memory".to_owned(), |mode| format!("fsync {mode}")));
     parts.push(counted(generators * shape.lanes() as usize, "client"));
     parts.push(match (shape.rate, shape.acks) {
+        (Some(rate), _) if kind.is_application() => format!("{} records/s", figure(rate * generators as f64)),
+        (None, _) if kind.is_application() => counted(shape.shards as usize, "shard"),
         (Some(rate), _) => format!("{} batches/s", figure(rate * generators as f64)),
         (None, Acks::Batch) => format!("{} in flight each", shape.inflight),
         (None, Acks::None) => "no acks".to_owned(),

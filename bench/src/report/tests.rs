@@ -72,6 +72,7 @@ fn result(cells: Vec<Cell>) -> (RunResult, Vec<CellCurves>) {
         ..CellResult::new(cell)
     });
     let result = RunResult {
+        payload_file: None,
         version: RESULT_VERSION,
         name: "made-up <&\"'>".to_owned(),
         started_unix_s: 0.0,

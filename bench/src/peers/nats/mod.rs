@@ -6,4 +6,4 @@ mod server;
 
 pub use cluster::NatsCluster;
 pub use load::run;
-pub use server::{Keeps, campaign_configuration, start};
+pub use server::{Keeps, campaign_configuration, route_configuration, start};

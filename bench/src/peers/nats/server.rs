@@ -57,7 +57,18 @@ pub fn campaign_configuration(address: SocketAddr, token: &str, storage: Storage
     let sync = if storage == Storage::FsyncOnCommit { ", sync_interval: always" } else { "" };
     format!(
         "listen: \"{address}\"\nping_max: 1000000\nauthorization {{ token: \"{token}\", timeout: 15 }}\n\
-         tls {{ cert_file: cert.pem, key_file: key.pem, timeout: 15 }}\njetstream {{ store_dir: nats{sync} }}\n"
+         tls {{ cert_file: cert.pem, key_file: key.pem, timeout: 15 }}\njetstream {{ store_dir: nats{}{sync} }}\n",
+        address.port()
+    )
+}
+
+/// What a member of a cluster adds to that. The members authenticate each other with their shared certificate.
+#[must_use]
+pub fn route_configuration(listen: SocketAddr, members: &[SocketAddr]) -> String {
+    let routes = Vec::from_iter(members.iter().map(|address| format!("nats://{address}")));
+    format!(
+        "cluster {{ name: bench, listen: \"{listen}\", routes: {routes:?}\n\
+         tls {{ cert_file: cert.pem, key_file: key.pem, ca_file: cert.pem, timeout: 15 }} }}\n"
     )
 }
 
