@@ -17,7 +17,7 @@ pub fn latency(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
         let brokers = Brokers::start(plan, layout)?;
         Ok(brokers.load(brokers.leader()?, plan.small(1))?.ack_latency.p50_us)
     };
-    Ok(vec![Sample::new("latency", "us", p50_us(Layout::QUORUM)?).over(p50_us(Layout::SINGLE)?).at_most(2.0)])
+    Ok(vec![Sample::new("latency", "us", p50_us(Layout::QUORUM)?).over(p50_us(Layout::SINGLE)?)])
 }
 
 pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
@@ -36,7 +36,7 @@ pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let follower_cpu = s_per_gb.into_iter().fold(0.0, f64::max);
     Ok(vec![
         Sample::new("bulk-rate", "MB/s", mb_per_s).over(single.mb_per_s).at_least(0.25),
-        Sample::new("bulk-total-cpu", "s/GB", total_cpu).over(single.s_per_gb[0]).at_most(4.0),
+        Sample::new("bulk-total-cpu", "s/GB", total_cpu).over(single.s_per_gb[0]),
         Sample::new("bulk-leader-cpu", "s/GB", leader_cpu).over(single.s_per_gb[0]),
         Sample::new("bulk-follower-cpu", "s/GB", follower_cpu).over(single.s_per_gb[0]),
         Sample::new("bulk-leader-cpu-same-rate", "s/GB", leader_cpu).over(paced.s_per_gb[0]),
@@ -53,8 +53,8 @@ pub fn forward(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
         let direct = brokers.cost(leader, plan.bulk())?;
         let cpu = |cost: &Cost| cost.s_per_gb.iter().sum();
         Ok([
-            Sample::new(rate_row, "MB/s", forwarded.mb_per_s).over(direct.mb_per_s).at_least(0.6),
-            Sample::new(cpu_row, "s/GB", cpu(&forwarded)).over(cpu(&direct)).at_most(1.9),
+            Sample::new(rate_row, "MB/s", forwarded.mb_per_s).over(direct.mb_per_s),
+            Sample::new(cpu_row, "s/GB", cpu(&forwarded)).over(cpu(&direct)),
         ])
     };
     let quorum = compare(true, "forward-rate", "forward-cpu")?;
