@@ -137,7 +137,10 @@ fn sources() -> Vec<Source> {
 
 /// The sources whose paths start with `prefix`. A rule that matches no file would pass without checking anything.
 fn sources_in(prefix: &str) -> Vec<Source> {
-    let found: Vec<_> = sources().into_iter().filter(|source| source.path.starts_with(prefix)).collect();
+    let (directory, mut found) =
+        (prefix.rsplit_once('/').map_or(prefix, |(directory, _)| directory), Vec::new());
+    collect(&root().join(directory), directory, &mut found);
+    found.retain(|source| source.path.starts_with(prefix));
     assert!(!found.is_empty(), "no source is in {prefix}");
     found
 }

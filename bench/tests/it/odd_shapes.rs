@@ -186,7 +186,7 @@ mod slow {
         let world = World::start(&[]);
         let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
         for name in &names {
-            world.stream(name, 1);
+            assert!(world.plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
         }
         let client = world.client_of(names.last().unwrap()).await;
         let mut line = client.authed(TENANT, &world.token).await;
