@@ -55,7 +55,7 @@ impl Queue {
         serde_json::from_str(&self.run(&format!("{line} --output json")).0).unwrap()
     }
 
-    fn metric(&self, name: &str) -> u64 {
+    pub fn metric(&self, name: &str) -> u64 {
         self.dev.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| *value as u64).sum()
     }
 

@@ -26,3 +26,4 @@ mod repair;
 mod slow;
 mod support;
 mod tool;
+mod workloads;

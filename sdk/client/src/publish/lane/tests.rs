@@ -1,3 +1,4 @@
+mod gathering;
 mod idempotent;
 
 use std::future::Future;
