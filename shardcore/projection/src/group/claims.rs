@@ -152,6 +152,10 @@ impl Claims {
 
     /// The run that contains a record.
     pub fn run_of(&self, at: u64) -> Option<Run> {
+        // Most lookups name the start of a run, and an exact search is much cheaper than a range.
+        if let Some(exact) = self.runs.get_key_value(&at) {
+            return Some(run(exact));
+        }
         let run = self.runs.range(..=at).next_back().map(run)?;
         (at < run.end).then_some(run)
     }
@@ -169,7 +173,7 @@ impl Claims {
 
     /// The first part of a run in `start..end`.
     pub fn first_within(&self, start: u64, end: u64) -> Option<Run> {
-        self.within(start, end).next()
+        self.run_of(start).or_else(|| self.run_above(start))?.within(start, end)
     }
 
     /// When the next claim ends.
@@ -214,8 +218,11 @@ impl Claims {
 
     /// Removes every slot in `start..end`.
     pub fn remove_run(&mut self, start: u64, end: u64) {
-        while let Some(within) = self.first_within(start, end) {
-            let Some(whole) = self.run_of(within.start) else { return };
+        let mut below = end;
+        while start < below
+            && let Some(whole) = self.runs.range(..below).next_back().map(run).filter(|last| last.end > start)
+        {
+            below = whole.start;
             self.unlink(whole);
             for left in [whole.within(0, start), whole.within(end, u64::MAX)].into_iter().flatten() {
                 self.link(left);

@@ -269,7 +269,11 @@ impl Group {
                 },
             };
         }
-        while let Some(run) = self.claims.first_within(from, end) {
+        at = from;
+        while at < end
+            && let Some(run) = self.claims.first_within(at, end)
+        {
+            at = run.end;
             self.claims.remove_run(run.start, run.end);
             self.finish(run.start, run.records(), extent);
             self.release_keys(run.start..run.end);

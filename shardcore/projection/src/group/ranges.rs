@@ -63,19 +63,19 @@ impl Ranges {
     }
 
     /// Adds `start..end`.
-    pub fn insert(&mut self, mut start: u64, mut end: u64) {
+    pub fn insert(&mut self, start: u64, mut end: u64) {
         if start >= end {
             return;
         }
-        if let Some((before, known_end)) = self.ranges.range(..start).next_back()
+        while let Some((&at, known_end)) = self.ranges.range_mut(..=end).next_back()
             && *known_end >= start
         {
-            start = *before;
-        }
-        while let Some((at, known_end)) = self.ranges.range(start..=end).next_back() {
-            let (at, known_end) = (*at, *known_end);
-            end = end.max(known_end);
-            self.len -= known_end - at;
+            end = end.max(*known_end);
+            if at <= start {
+                self.len += end - std::mem::replace(known_end, end);
+                return;
+            }
+            self.len -= *known_end - at;
             self.ranges.remove(&at);
         }
         self.len += end - start;

@@ -162,7 +162,12 @@ impl Fetching {
                 Some(self.until.0..next.unwrap_or(batch.head().end()).0).filter(|hole| !hole.is_empty());
         }
         let read_to = batches.last().map_or(self.until, |batch| batch.head().end());
-        self.settle(from, read_to.min(self.until).max(Offset(from.0 + 1)), &Found::Gone);
+        let covered = read_to.min(self.until).0.saturating_sub(from.0).max(1) as usize;
+        for found in
+            self.found.iter_mut().skip(self.at).take(covered).filter(|found| **found == Found::Unknown)
+        {
+            *found = Found::Gone;
+        }
     }
 
     fn share(&mut self, batches: &[Batch], from: Offset) {
