@@ -1,6 +1,6 @@
 //! Ceilings on what the SDK's defaults cost a real broker, in counts that do not depend on the machine's speed.
 
-use felix_sdk::{BatchLimits, Bytes, Record, Settle, Start, Subscription};
+use felix_sdk::{BatchLimits, Bytes, Poll, Record, Settle, Start, Subscription};
 
 use crate::group_safety::Queue;
 use crate::support::{until, within};
@@ -118,4 +118,18 @@ async fn a_consumer_that_slows_down_returns_what_it_prefetched_beyond_the_defaul
     }
     queue.until_in_flight(0, 32).await;
     take().await;
+}
+
+#[tokio::test]
+async fn scattered_acks_share_a_request_and_a_stale_one_fails_alone() {
+    let queue = Queue::start(1, &[]).await;
+    queue.fill(0, 100, 0).await;
+    let polled = queue.group.poll(0, Poll { max_records: 100, ..Poll::default() }).await.unwrap();
+    let claims = Vec::from_iter(polled.iter().step_by(2).map(|delivery| delivery.claim));
+    queue.group.release(claims[0]).await.unwrap();
+    let before = queue.metric("felix_requests_total");
+    let results = queue.group.ack_all(&claims).await;
+    assert!(results[0].is_err() && results[1..].iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(queue.metric("felix_requests_total") - before, 2);
+    assert_eq!(queue.group.describe(0).await.map(|info| (info.in_flight, info.owed)), Ok((50, 1)));
 }

@@ -14,6 +14,8 @@ use crate::request::{Repeat, RequestError};
 
 /// Maximum requests in flight per call.
 const AT_ONCE: usize = 64;
+/// Listing this many claims costs about as much as a request for one range.
+const CLAIMS_PER_REQUEST: usize = 8;
 
 /// Claims on consecutive offsets of one shard under one lease, with their indexes in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +56,7 @@ fn runs(claims: &[Claim], most: usize) -> Vec<Run> {
 }
 
 impl Group {
-    /// Acknowledges many records, with one request for up to 1,000 consecutive offsets if the broker supports it.
+    /// Acknowledges many records, with one request for up to 1,000 records of a shard if the broker supports it.
     /// Returns a result for each claim, in order, as [`Group::ack`] would. A stale claim does not affect the others.
     pub async fn ack_all(&self, claims: &[Claim]) -> Vec<Result<(), RequestError>> {
         let mut results: Vec<Option<Result<(), RequestError>>> = vec![None; claims.len()];
@@ -64,7 +66,15 @@ impl Group {
         };
         let ranges = features.contains(Features::GROUP_RANGES);
         let most = if ranges { GROUP_POLL_RECORDS_MAX as usize } else { 1 };
-        let mut left = runs(claims, most).into_iter();
+        let runs = runs(claims, most);
+        if features.contains(Features::QUEUES) {
+            for place in self.ack_scattered(claims, &runs).await {
+                self.unsettled.settled(claims[place]);
+                results[place] = Some(Ok(()));
+            }
+        }
+        let is_left = |run: &Run| run.places.iter().any(|place| results[*place].is_none());
+        let mut left = Vec::from_iter(runs.into_iter().filter(is_left)).into_iter();
         let mut in_flight = JoinSet::new();
         loop {
             while in_flight.len() < AT_ONCE
@@ -87,6 +97,35 @@ impl Group {
         let lost =
             || RequestError::OutcomeUnknown { cause: "the request was cancelled".to_owned(), refusal: None };
         results.into_iter().map(|result| result.unwrap_or_else(|| Err(lost()))).collect()
+    }
+
+    /// Acknowledges the claims of each shard that has many short runs, as in an ordered group, in one request. Returns the
+    /// indexes of those that are settled. The others still need their own requests, which also report why.
+    async fn ack_scattered(&self, claims: &[Claim], runs: &[Run]) -> Vec<usize> {
+        let mut requests = JoinSet::new();
+        for of_shard in runs.chunk_by(|a, b| (a.first.shard, a.first.lease) == (b.first.shard, b.first.lease))
+        {
+            let places = Vec::from_iter(of_shard.iter().flat_map(|run| run.places.iter().copied()));
+            if of_shard.len() < 3 || places.len() > CLAIMS_PER_REQUEST * of_shard.len() {
+                continue;
+            }
+            for places in places.chunks(GROUP_POLL_RECORDS_MAX as usize).map(<[usize]>::to_vec) {
+                let (group, listed) =
+                    (self.clone(), Vec::from_iter(places.iter().map(|place| claims[*place])));
+                requests.spawn(async move {
+                    let settled = group.ack_listed(listed[0].shard, &listed).await.unwrap_or_default();
+                    places
+                        .into_iter()
+                        .zip(settled)
+                        .filter_map(|(place, is_settled)| is_settled.then_some(place))
+                });
+            }
+        }
+        let mut settled = Vec::new();
+        while let Some(places) = requests.join_next().await {
+            settled.extend(places.into_iter().flatten());
+        }
+        settled
     }
 
     async fn ack_run(&self, run: &Run) -> Vec<(usize, Result<(), RequestError>)> {

@@ -73,6 +73,13 @@ impl Group {
         claims.into_iter().for_each(|claim| self.unsettled.settled(claim));
     }
 
+    /// Acknowledges claims of one shard and lease in one request, and returns which of them that has settled.
+    pub(crate) async fn ack_listed(&self, shard: u32, claims: &[Claim]) -> Result<Vec<bool>, RequestError> {
+        let updates = claims.iter().map(|&claim| Update { claim, action: ClaimAction::Ack }).collect();
+        let response = self.send_report(&Report { shard, updates, complete: false, leave: false }).await?;
+        Ok(response.outcomes.iter().map(|outcome| *outcome == ClaimOutcome::Settled).collect())
+    }
+
     pub(super) async fn report(&self, report: &Report) -> Response {
         let sent =
             if report.leave && report.updates.is_empty() && self.worker.iter().any(|own| own.is_stopping()) {
@@ -111,7 +118,7 @@ impl Group {
             target: StatusRequest { stream: self.claimed_stream().to_string(), ..self.target(report.shard) },
             consumer: self.member.as_deref().map(str::to_owned),
             report: ClaimReport {
-                holder: self.worker.as_ref().map(|worker| worker.holder).unwrap_or_default(),
+                holder: self.worker.as_ref().map_or(claims::NO_HOLDER, |worker| worker.holder),
                 lease: report.updates.last().and_then(|update| update.claim.lease),
                 visibility_ms: self.visibility.map_or(0, millis),
                 complete: report.complete,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::group::claims::{
-    ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate, ClaimsResponse,
+    ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate, ClaimsResponse, NO_HOLDER,
 };
 use felix_wire::client::group::details::Backoff;
 use felix_wire::id::HolderId;
@@ -166,7 +166,16 @@ impl Group {
         let mut outcomes = Vec::with_capacity(claims.len());
         for &update in claims {
             let (at, mut action) = (update.offset.0, update.action);
-            let is_own = |slot: Slot| slot.holder() == Some(holder) && slot.attempts == update.attempts;
+            let is_plain_ack = holder == NO_HOLDER && action == ClaimAction::Ack && !from.read_only;
+            let is_own = |slot: Slot| {
+                slot.attempts == update.attempts
+                    && match slot.state {
+                        State::Claimed { holding: None, lease: claimed_under, .. } => {
+                            is_plain_ack && claimed_under == lease
+                        }
+                        _ => slot.holder() == Some(holder),
+                    }
+            };
             let is_own = self.claims.get(at).is_some_and(is_own);
             if !is_own && !self.inherit(holder, update, settings) {
                 outcomes.push(self.repeated(update, now));
@@ -220,6 +229,7 @@ impl Group {
         // An earlier leader gave up on this holder, and may have passed the record to one that is still awaited.
         let is_superseded = self.holders.is_waiting() && !self.durable.holders().contains_key(&holder);
         let accepted = is_free
+            && holder != NO_HOLDER
             && !is_superseded
             && at < self.holders.inherited_end
             && update.attempts > self.durable.attempts(at)
