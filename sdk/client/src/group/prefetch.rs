@@ -82,6 +82,9 @@ pub(super) struct Prefetch {
     stalled_since: Option<Instant>,
     /// The broker may have forgotten the claims. Extending them shows whether it has.
     doubted: bool,
+    suspects_restart: bool,
+    /// Offsets went back without a restart, as they often do in an ordered group. Now only a repeated claim raises doubt.
+    had_false_alarm: bool,
     extending: bool,
     to_release: Vec<Claim>,
     releasing: usize,
@@ -99,6 +102,8 @@ impl Prefetch {
             closed: false,
             stalled_since: None,
             doubted: false,
+            suspects_restart: false,
+            had_false_alarm: false,
             extending: false,
             to_release: Vec::new(),
             releasing: 0,
@@ -137,7 +142,10 @@ impl Prefetch {
         if self.closed || ticket.epoch != self.ticket.epoch {
             return self.release(records);
         }
-        self.doubted |= repeated && !self.waiting.is_empty();
+        let is_buffered = || self.waiting.iter().any(|(held, _)| held.delivery.claim == first);
+        self.doubted |=
+            if self.had_false_alarm { is_buffered() } else { repeated && !self.waiting.is_empty() };
+        self.suspects_restart |= repeated && self.doubted;
         let suspect = attempts_max.filter(|_| self.taker == Taker::Application).and_then(|max| {
             records.iter().position(|held| held.delivery.claim.attempts >= max.saturating_sub(2).max(2))
         });
@@ -220,6 +228,7 @@ impl Prefetch {
     /// the buffer starts over rather than deliver them twice.
     pub(super) fn extended(&mut self, mut stale: Vec<Claim>) {
         self.extending = false;
+        self.had_false_alarm |= std::mem::take(&mut self.suspects_restart) && stale.is_empty();
         stale.sort_unstable();
         let before = self.waiting.len();
         // A restarted broker may have granted an identical claim since. That one is valid and must be released.
@@ -283,24 +292,33 @@ mod tests {
 
     use super::*;
 
+    fn poll(prefetch: &mut Prefetch, offset: u64) -> Claim {
+        let claim = Claim { shard: 0, offset: Offset(offset), attempts: 1, lease: None };
+        let delivery = Delivery { claim, payload: "job".into(), skipped: 0, appended_at: None };
+        let place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        let held = Held { delivery, entry: None, source: Source::default(), place };
+        prefetch.push(Ticket::default(), 0, vec![held], None, Instant::now());
+        claim
+    }
+
+    #[test]
+    fn offsets_that_keep_going_back_extend_the_claims_only_once() {
+        let mut prefetch = Prefetch::new(Taker::Managed);
+        let extended = [9, 8, 7, 6, 9].map(|offset| {
+            poll(&mut prefetch, offset);
+            let due = prefetch.due(Duration::from_secs(36_000), Instant::now());
+            prefetch.extended(Vec::new());
+            due.len()
+        });
+        assert_eq!(extended, [0, 2, 0, 0, 5]);
+    }
+
     #[test]
     fn a_claim_granted_again_during_a_failed_extension_is_released() {
-        let claim = Claim { shard: 0, offset: Offset(7), attempts: 1, lease: None };
-        let poll = |prefetch: &mut Prefetch| {
-            let delivery = Delivery { claim, payload: "job".into(), skipped: 0, appended_at: None };
-            let place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-            prefetch.push(
-                Ticket::default(),
-                0,
-                vec![Held { delivery, entry: None, source: Source::default(), place }],
-                None,
-                Instant::now(),
-            );
-        };
         let mut prefetch = Prefetch::new(Taker::Managed);
-        poll(&mut prefetch);
+        let claim = poll(&mut prefetch, 7);
         let extending = prefetch.due(Duration::ZERO, Instant::now());
-        poll(&mut prefetch);
+        poll(&mut prefetch, 7);
         prefetch.extended(extending);
         assert_eq!(prefetch.take_releases(), [claim]);
     }
