@@ -132,4 +132,6 @@ async fn scattered_acks_share_a_request_and_a_stale_one_fails_alone() {
     assert!(results[0].is_err() && results[1..].iter().all(Result::is_ok), "{results:?}");
     assert_eq!(queue.metric("felix_requests_total") - before, 2);
     assert_eq!(queue.group.describe(0).await.map(|info| (info.in_flight, info.owed)), Ok((50, 1)));
+    let (_, warnings) = queue.run("group poll q g --ack --until-empty --wait 100ms");
+    assert!(warnings.contains("50 record(s) are still claimed"), "{warnings}");
 }

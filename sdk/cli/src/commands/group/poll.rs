@@ -230,6 +230,20 @@ impl PollArgs {
     }
 }
 
+/// A poll whose response was lost leaves claims that no consumer knows of, and the queue only seems to be empty.
+async fn warn_of_claims(group: &Group, shards: &[u32]) {
+    let mut unsettled = 0;
+    for shard in shards {
+        let Ok(info) = group.describe(*shard).await else { break };
+        unsettled += info.in_flight;
+    }
+    if unsettled > 0 {
+        remark(&format!(
+            "warning: {unsettled} record(s) are still claimed; unless another consumer settles them, they will be redelivered"
+        ));
+    }
+}
+
 /// Why a consumer stopped reading its deliveries.
 enum End {
     Done,
@@ -275,6 +289,9 @@ impl Consumer<'_> {
         watchdog.abort();
         if matches!(outcome, Ok(End::Done)) {
             losses.check(group, &shards).await;
+            if args.until_empty && self.left != Some(0) && !self.interrupted.happened() {
+                warn_of_claims(group, &shards).await;
+            }
         }
         outcome.and_then(|end| settled.map(|()| end))
     }
