@@ -11,6 +11,7 @@ mod assignment;
 pub mod binary;
 mod catalog;
 mod cleanup;
+mod compression;
 mod grants;
 mod growth;
 mod health;
@@ -49,6 +50,7 @@ pub use catalog::{
     StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
 pub use cleanup::{COMPACTION_FEATURE, Cleanup, CleanupPolicy, ConfigChanges};
+pub use compression::Compression;
 pub use grants::Grants;
 pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
 pub use health::{
@@ -62,8 +64,8 @@ pub use join::{
     percent_encode,
 };
 pub use kafka::{
-    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, TopicChange,
-    TopicChanged, TopicRequest, kafka_broker_id,
+    KAFKA_COMPRESSION_TYPE, KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest,
+    KeyLogin, TopicChange, TopicChanged, TopicRequest, kafka_broker_id,
 };
 pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
@@ -97,7 +99,7 @@ pub use recovery::{
 };
 pub use region::RegionBridges;
 pub use replication::{
-    BATCH_REPAIR_FEATURE, BrokerReport, CHECKSUM_DIGESTS_FEATURE, FollowerStatus, Membership,
+    BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, PACKED_BATCHES_FEATURE,
     REPLICATION_FEATURE, REPORT_REPLICAS_MAX, ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus,
     ReportAck, RoutesReport, Salvage, ShardRef, Suspect,
 };

@@ -1,8 +1,8 @@
 //! Creating, changing and deleting one stream.
 
 use felix_wire::control::{
-    Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Revision, Stream, StreamChange,
-    StreamCreate, StreamPatch, Tier, check_name, incarnation_id,
+    Assignment, CatalogOp, Compression, KAFKA_COMPRESSION_TYPE, KeyRouting, NameKind, ResourceKind,
+    Retention, Revision, Stream, StreamChange, StreamCreate, StreamPatch, Tier, check_name, incarnation_id,
 };
 
 use super::{
@@ -46,6 +46,7 @@ pub fn create_stream(
     tier::check(&stream)?;
     growth::check(&stream)?;
     cleanup::check(tx, &stream)?;
+    check_compression(tx, &stream)?;
     if !stream.growth.is_empty() && !Feature::ShardScaling.enable_if_usable(tx)? {
         return Err(CatalogError::Conflict(
             "the backup is of a stream that gained shards; upgrade all brokers, then run `felix cluster upgrade finish`".into(),
@@ -80,12 +81,16 @@ pub fn patch_stream(
         dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
         cleanup: patch.cleanup.unwrap_or(found.cleanup),
         kafka_configs: patch.kafka_configs.as_ref().unwrap_or(&found.kafka_configs).clone(),
+        compression: patch.compression.map_or(found.compression, Compression::codec),
         ..found.clone()
     };
     if patch.kafka_configs.is_none() {
         patched
             .kafka_configs
             .retain(|name, value| patched.cleanup.agrees_with(patched.retention, name, value));
+        if patched.compression != found.compression {
+            patched.kafka_configs.remove(KAFKA_COMPRESSION_TYPE);
+        }
     }
     if let Some(shards) = patch.shards
         && growth::check_growth(tx, &found, patch)?
@@ -94,6 +99,7 @@ pub fn patch_stream(
     }
     tier::check(&patched)?;
     cleanup::check(tx, &patched)?;
+    check_compression(tx, &patched)?;
     check_shape(patched.shards, patched.replication_factor)?;
     if found.durable && !patched.durable {
         let shards =
@@ -128,7 +134,9 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
 /// Puts a lost stream back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     check(stream)?;
-    if cleanup::is_used(stream) && !Feature::Compaction.enable(tx)? {
+    if cleanup::is_used(stream) && !Feature::Compaction.enable(tx)?
+        || stream.compression.is_some() && !Feature::PackedBatches.enable(tx)?
+    {
         return Err(CatalogError::Conflict(format!(
             "`{}` needs newer brokers; upgrade all of them first",
             stream.stream
@@ -195,12 +203,23 @@ fn stream_of(
         dedup_window_seconds: body.dedup_window_seconds,
         cleanup: body.cleanup,
         kafka_configs: body.kafka_configs.clone(),
+        compression: body.compression,
     }
 }
 
 /// Modulo is stored as `None`, because responses omit it.
 fn stored_routing(routing: KeyRouting) -> Option<KeyRouting> {
     (routing != KeyRouting::Modulo).then_some(routing)
+}
+
+fn check_compression(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
+    if stream.compression.is_some() && !Feature::PackedBatches.enable_if_usable(tx)? {
+        return Err(CatalogError::Conflict(
+            "compression is not allowed yet; upgrade all brokers, then run `felix cluster upgrade finish`"
+                .into(),
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn check_retention(retention: Retention) -> Result<(), CatalogError> {

@@ -58,6 +58,7 @@ fn stream(name: &str) -> StreamCreate {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     }
 }
 

@@ -147,6 +147,9 @@ fn stream_load(stream: &[Led<'_>]) -> StreamLoad {
     let key = &stream[0].row.key;
     let samples = || stream.iter().filter_map(|shard| Some(&shard.measured?.sample));
     let reachable = samples().count();
+    let complete_sum = |figure: fn(&ShardSample) -> Option<u64>| {
+        samples().map(figure).reduce(|total, own| Some(total?.saturating_add(own?))).flatten()
+    };
     StreamLoad {
         tenant_id: key.tenant_id.clone(),
         namespace: key.namespace.clone(),
@@ -159,6 +162,8 @@ fn stream_load(stream: &[Led<'_>]) -> StreamLoad {
             total
         }),
         size_bytes: (reachable > 0).then(|| sum(samples().map(|sample| sample.size_bytes))),
+        stored_bytes: complete_sum(|sample| sample.stored_bytes),
+        uncompressed_bytes: complete_sum(|sample| sample.uncompressed_bytes),
         items: (reachable > 0).then(|| sum(samples().map(|sample| sample.items))),
     }
 }

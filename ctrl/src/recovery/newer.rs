@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{Cache, Definition, Retention, SettingDifference, SettingsSource, Stream, Tier};
+use felix_wire::control::{
+    Cache, Compression, Definition, Retention, SettingDifference, SettingsSource, Stream, Tier,
+};
 use felix_wire::input::{show_seconds, show_size};
 
 use crate::ledger::Tx;
@@ -72,6 +74,7 @@ impl Newer {
                     retention: chosen.retention,
                     cleanup: chosen.cleanup,
                     kafka_configs: chosen.kafka_configs.clone(),
+                    compression: chosen.compression,
                     replication_factor: chosen.replication_factor,
                     consistency: chosen.consistency,
                     delivery: chosen.delivery,
@@ -113,7 +116,16 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
     ];
     match definition {
         Definition::Cache(cache) => all.push(("display-name", cache.display_name.clone())),
-        Definition::Stream(Stream { retention, tier, durable, delivery, shards, cleanup, .. }) => {
+        Definition::Stream(Stream {
+            retention,
+            tier,
+            durable,
+            delivery,
+            shards,
+            cleanup,
+            compression,
+            ..
+        }) => {
             let time = |ms: Option<u64>| ms.map_or("default".to_owned(), |ms| format!("{ms}ms"));
             let remote = tier.as_ref().map(|tier| tier.retention).unwrap_or_default();
             all.extend([
@@ -126,6 +138,7 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
                 ("tombstone-retention", time(cleanup.tombstone_retention_ms)),
                 ("compact-min-lag", time(cleanup.min_lag_ms)),
                 ("compact-max-lag", time(cleanup.max_lag_ms)),
+                ("compression", Compression::of(*compression).to_string()),
                 ("tier", tier.as_ref().map_or("none", |tier| &tier.store).to_owned()),
                 ("tier-retention-age", limit(remote.max_age_seconds, show_seconds, "none")),
                 ("tier-retention-bytes", limit(remote.max_size_bytes, show_size, "none")),

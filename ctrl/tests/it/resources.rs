@@ -7,6 +7,30 @@ const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const CACHES: &str = "/v1/tenants/t/namespaces/n/caches";
 
 #[tokio::test]
+async fn compression_waits_for_every_broker_and_none_is_not_stored() {
+    let (world, path) = (World::new().await, format!("{STREAMS}/s"));
+    let with = |compression: &str| json!({"compression": compression});
+    let create = async |compression: &str| {
+        let mut body = stream("s");
+        body["compression"] = compression.into();
+        world.create_stream(body).await
+    };
+    world.register("a", 7000).await;
+    assert!(create("zstd").await.json()["message"].as_str().unwrap().contains("upgrade finish"));
+    assert!(create("gzip").await.json()["message"].as_str().unwrap().contains("`none`, `lz4`, `zstd`"));
+    let created = create("none").await;
+    assert_eq!((created.status.as_u16(), created.json().get("compression")), (201, None));
+    assert_eq!(world.patch(&path, with("lz4")).await.status, 409);
+
+    let upgraded =
+        json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["packed_batches"]});
+    assert_eq!(world.post("/v1/nodes", upgraded).await.status, 200);
+    assert_eq!(world.patch(&path, with("lz4")).await.json()["compression"], "lz4");
+    assert_eq!(world.patch(&path, json!({"delivery": "AtMostOnce"})).await.json()["compression"], "lz4");
+    assert_eq!(world.patch(&path, with("none")).await.json().get("compression"), None);
+}
+
+#[tokio::test]
 async fn a_repeated_create_is_200_and_a_differing_one_409() {
     let world = World::new().await;
     let first = world.create_stream(stream("s")).await;

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cleanup, Growth, Revision, Tier, is_default};
+use super::compression::codec_or_none;
+use super::{Cleanup, Compression, Growth, Revision, Tier, is_default};
+use crate::compression::Codec;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -108,6 +110,9 @@ pub struct Stream {
     /// The configs that Kafka clients have set, as they wrote them. `retention` and `cleanup` take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kafka_configs: BTreeMap<String, String>,
+    /// The codec that publishers use unless they choose their own. Absent means none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Codec>,
     /// Each time that shards were added, oldest first. `shards` includes those that are still being added.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growth: Vec<Growth>,
@@ -163,6 +168,10 @@ pub struct StreamCreate {
     /// The configs that Kafka clients have set, as they wrote them. `retention` and `cleanup` take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kafka_configs: BTreeMap<String, String>,
+    /// The codec that publishers use unless they choose their own. The default is none.
+    #[serde(default, deserialize_with = "codec_or_none", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Compression>"))]
+    pub compression: Option<Codec>,
     /// The `growth` of the stream that `tier.restore` copies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growth: Vec<Growth>,
@@ -191,6 +200,9 @@ pub struct StreamPatch {
     pub cleanup: Option<Cleanup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka_configs: Option<BTreeMap<String, String>>,
+    /// Applies to later publishes. Stored records stay as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
     /// Starts adding shards up to this count. The stream's `growth` shows the progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<u32>,

@@ -101,6 +101,12 @@ pub struct ShardSample {
     pub per_second: Traffic,
     /// Its files, or its memory if it has no log.
     pub size_bytes: u64,
+    /// The bytes that the records of a durable stream take in its leader's log.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stored_bytes: Option<u64>,
+    /// What `stored_bytes` would be without compression. Absent until the leader has written or read a batch.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uncompressed_bytes: Option<u64>,
     /// The offsets that a stream holds, or the keys of a cache.
     pub items: u64,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -134,6 +140,8 @@ impl ShardSample {
             leader: false,
             per_second,
             size_bytes,
+            stored_bytes: None,
+            uncompressed_bytes: None,
             items,
             groups,
             fault,
@@ -259,6 +267,12 @@ pub struct StreamLoad {
     pub per_second: Option<Traffic>,
     /// The size of one replica.
     pub size_bytes: Option<u64>,
+    /// The part of that size that records take. Only durable streams have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
+    /// What `stored_bytes` would be without compression. Absent until every leader has written or read a batch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncompressed_bytes: Option<u64>,
     /// The offsets that a stream holds, or the keys of a cache.
     pub items: Option<u64>,
 }

@@ -140,6 +140,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     };
     let assignment = Assignment {
         key: AssignmentKey {

@@ -175,5 +175,6 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     }
 }

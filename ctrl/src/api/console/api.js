@@ -15,7 +15,7 @@
  * @typedef {Named & {shard: number, node_id: string, core: Figure, busy_percent: Figure, per_second: Traffic | null,
  *   size_bytes: Figure, replica_lag: Figure}} Shard
  * @typedef {Named & {shards: number, unreachable_shards: number, per_second: Traffic | null,
- *   size_bytes: Figure}} Stream
+ *   size_bytes: Figure, stored_bytes?: number, uncompressed_bytes?: number}} Stream
  * @typedef {Named & {group: string, lag: Figure, in_flight: Figure, dead_letters: Figure}} Group
  * @typedef {{brokers: Broker[] | null, shards: Shard[], shard_count: number, streams: Stream[], stream_count: number,
  *   groups: Group[], group_count: number}} Load

@@ -52,7 +52,7 @@ export async function stream(session, [kinds, tenant_id, namespace, name, , grou
   const [found] = load.streams;
   const shards = load.shards.sort((a, b) => a.shard - b.shard);
   const parts = await Promise.all([
-    settings(session, named),
+    settings(session, named, found),
     charts(session, { ...subject(named), kind: named.kind }, ["Records/s", "In/s", "Out/s", "Size"]),
     named.kind === "stream" && found ? records(session, named, routeOf(named), found.shards, query) : null,
   ]);
@@ -87,8 +87,8 @@ function limits(retention) {
   return parts.filter(Boolean).join(", ") || "unlimited";
 }
 
-/** @param {Session} session @param {Named} named */
-async function settings(session, named) {
+/** @param {Session} session @param {Named} named @param {Stream | undefined} load */
+async function settings(session, named, load) {
   const { tenant_id, namespace, stream, kind } = named;
   const title = label(stream, `${kind} in ${tenant_id}/${namespace}`);
   let own;
@@ -100,9 +100,13 @@ async function settings(session, named) {
     return section(title, element("p", "", `Its settings need the permission ${kind}.manage in the tenant ${tenant_id}.`));
   }
   const tier = own.tier?.stopped ? null : own.tier;
+  const size = (/** @type {number | undefined} */ figure) => atLeast(!!load?.unreachable_shards, bytes(figure));
+  const sizes = [["Stored", size(load?.stored_bytes)], ["Uncompressed", size(load?.uncompressed_bytes)]];
   const ofStream = [
     ["Storage", own.durable ? "durable" : "in memory"],
     ["Cleanup", own.cleanup?.policy ?? "delete"],
+    ["Compression", own.compression ?? "none"],
+    ...(own.durable ? sizes : []),
     ["Retention", limits(own.effective_retention ?? own.retention)],
     ["Tier", tier ? `${tier.store}: ${limits(tier.retention)}` : "none", own.tier_problem ? "critical" : ""],
   ];

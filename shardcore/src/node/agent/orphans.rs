@@ -259,6 +259,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             dedup_window_seconds: None,
             cleanup: Default::default(),
             kafka_configs: Default::default(),
+            compression: None,
         }),
         LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {
             tenant_id,

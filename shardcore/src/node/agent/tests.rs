@@ -37,6 +37,7 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     }
 }
 

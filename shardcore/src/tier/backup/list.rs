@@ -85,6 +85,7 @@ fn unreadable(key: &StreamKey, error: Error) -> Backup {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     };
     Backup { problem: Some(error.into()), ..empty(unknown) }
 }
