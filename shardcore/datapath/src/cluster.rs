@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
+use felix_wire::compression::Codec;
 use felix_wire::control::{
     Cleanup, FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, Retention, Salvage,
     ShardRef, Stream, Tier,
@@ -16,7 +17,6 @@ use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
 use crate::projection::compact::Rules;
-use crate::projection::producer::DigestKind;
 
 pub use felix_replica::{FollowerReport, Phase};
 
@@ -50,9 +50,9 @@ pub struct Cluster {
     pub compaction: bool,
     /// Every broker can lend batches to a damaged replica.
     pub batch_repair: bool,
-    /// The cheapest kind of digest that every broker knows.
-    pub digests: DigestKind,
-    /// The streams that have a cleanup policy or Kafka configs.
+    /// Every broker reads packed batches, so logs may store them.
+    pub packed_batches: bool,
+    /// The streams that have a cleanup policy, a codec or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
@@ -73,6 +73,7 @@ pub struct TopicSettings {
     /// Its limits, even if the policy ignores them.
     pub retention: Retention,
     pub kafka_configs: BTreeMap<String, String>,
+    pub compression: Option<Codec>,
     /// The settings may be outdated, so they must not remove anything.
     pub unconfirmed: bool,
 }
@@ -82,6 +83,11 @@ impl Cluster {
     #[inline]
     pub fn is_compacted(&self, stream: StreamUid) -> bool {
         !self.topics.is_empty() && self.topics.get(&stream).is_some_and(|own| own.cleanup.policy.compacts())
+    }
+
+    /// The codec that the stream's publishers should use.
+    pub fn compression(&self, stream: StreamUid) -> Option<Codec> {
+        self.topics.get(&stream)?.compression
     }
 
     /// The rules of a stream that may be compacted now.

@@ -41,6 +41,8 @@ pub struct Totals {
 pub struct StreamTotal {
     pub served: Traffic,
     pub size_bytes: u64,
+    pub stored_bytes: u64,
+    pub uncompressed_bytes: u64,
 }
 
 /// Shared by the admin loop and the metrics listener, which run on one thread.
@@ -329,7 +331,9 @@ impl LoadReporter {
             }
             .is_some()
         });
-        streams.values_mut().chain([&mut *overflow]).for_each(|total| total.size_bytes = 0);
+        for total in streams.values_mut().chain([&mut *overflow]) {
+            *total = StreamTotal { served: total.served, ..StreamTotal::default() };
+        }
         *timings = Timings::default();
         for sample in samples {
             timings.stages.iter_mut().zip(&sample.timings.stages).for_each(|(total, own)| merge(total, own));
@@ -341,6 +345,8 @@ impl LoadReporter {
                 let total = if labelled { streams.entry(key).or_default() } else { &mut *overflow };
                 total.served += *served;
                 total.size_bytes += sample.size_bytes;
+                total.stored_bytes += sample.stored_bytes.unwrap_or(0);
+                total.uncompressed_bytes += sample.uncompressed_bytes.or(sample.stored_bytes).unwrap_or(0);
             }
         }
     }

@@ -52,6 +52,9 @@ pub struct ShardStatsInfo {
     pub tail: Offset,
     /// Bytes stored for the records, including their headers.
     pub bytes: u64,
+    /// What `bytes` would be without compression; absent from older brokers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncompressed_bytes: Option<u64>,
     /// The size of the leader's segment files; absent for an in-memory stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,

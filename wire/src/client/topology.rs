@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::{Extension, Message, json};
+use crate::compression::Codec;
 use crate::control::Growth;
 use crate::id::{CoreId, Generation, RequestId, ShardIndex};
 use crate::routing::KeyMapping;
@@ -22,7 +23,8 @@ pub const SHARDS_ADDED: &str = "shards_added";
 pub const WATCH_LEADERS: &str = "watch_leaders";
 
 /// A request for notices of failovers, and also each notice. The broker sends one at once, and one whenever a broker or
-/// a shard's leader changes or a stream gains shards, until the client finishes the stream. The stream should carry no other requests.
+/// a shard's leader changes, or a stream gains shards or changes its compression, until the client finishes the stream.
+/// The stream should carry no other requests.
 pub fn watch_leaders() -> Message<'static> {
     Message::Extension(Extension { name: WATCH_LEADERS.into(), request_id: None, body: None })
 }
@@ -78,6 +80,9 @@ pub struct StreamShardsView {
     /// Private, `SHARD_GROWTH`: how the stream came to have `shards` shards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growth: Vec<Growth>,
+    /// Private, `LZ4` or `ZSTD`: the stream's codec, if the client offered that codec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Codec>,
 }
 
 /// `cache_shards`.

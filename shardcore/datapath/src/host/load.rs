@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use felix_logstore::engine::Histogram;
+use felix_logstore::log::Log;
 use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
 use felix_wire::id::Offset;
 
@@ -109,8 +110,12 @@ impl Hosts {
 impl Host {
     /// Adds what its machine holds to a sample.
     fn describe(&self, mut sample: ShardSample, store: Option<&Store>) -> ShardSample {
+        let log_of = |key| store?.log(store?.find(key)?);
         let memory_bytes = match &self.machine {
             Machine::Stream { records, groups } => {
+                let log = self.logs.first().copied().and_then(log_of);
+                sample.stored_bytes = log.map(Log::used_bytes);
+                sample.uncompressed_bytes = log.and_then(Log::uncompressed_bytes);
                 sample.items = records.count_from(Offset(0), store);
                 (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(store));
                 sample.groups =
@@ -123,7 +128,7 @@ impl Host {
             }
             Machine::Closed => 0,
         };
-        let logs = self.logs.iter().filter_map(|key| store?.log(store?.find(*key)?));
+        let logs = self.logs.iter().copied().filter_map(log_of);
         let size_bytes =
             if self.logs.is_empty() { memory_bytes as u64 } else { logs.map(|log| log.disk_bytes()).sum() };
         ShardSample { leader: !matches!(self.machine, Machine::Closed), size_bytes, ..sample }

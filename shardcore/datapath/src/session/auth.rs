@@ -8,6 +8,7 @@ use std::sync::Arc;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{Dir, StreamId, VarInt};
 use felix_wire::client::{Auth, AuthOk, Message};
+use felix_wire::compression::Codec;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
@@ -68,7 +69,8 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::COUNTER_DELETE)
     .union(Features::QUEUES)
     .union(Features::EXCLUSIVE_WRITER)
-    .union(Features::SHARD_GROWTH);
+    .union(Features::SHARD_GROWTH)
+    .union(Codec::available());
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
 const TURNED_AWAY_GRACE: std::time::Duration = std::time::Duration::from_millis(500);
@@ -107,7 +109,9 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::QUEUES)
     .union(Features::QUEUES_ENABLED)
     .union(Features::EXCLUSIVE_WRITER)
-    .union(Features::COUNTER_DELETE);
+    .union(Features::COUNTER_DELETE)
+    .union(Features::LZ4)
+    .union(Features::ZSTD);
 
 impl Session {
     /// Handles the first frame of a stream.
@@ -270,6 +274,7 @@ impl Session {
         (stream.identity, stream.paused) = (Some(identity), paused);
         stream.reader.set_max_payload(cx.limits.frame_bytes_max);
         stream.reader.trust(cx.limits.partial_frame_bytes_max / TRUSTED_SHARE);
+        stream.reader.place_runs();
         stream.features = words.features;
         if words.features.contains(Features::BINARY_MESSAGES) {
             stream.reader.take_binary_messages();

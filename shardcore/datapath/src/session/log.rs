@@ -166,6 +166,11 @@ fn hand_on(
     if let Message::Commit(Commit { id: Some(id), .. }) = message {
         metadata::check_id(id, &cx.routes.cluster)?;
     }
+    if let Message::PublishIf(m) = message
+        && m.payloads.encoded_len() > stream.reader.max_payload()
+    {
+        return Err(Refusal::limit("the batch exceeds the frame limit when uncompressed"));
+    }
     let mut request = understood(message, stream.features, placed.routed_by)?;
     if let StreamRequest::PublishIf { records, writer, .. } = &mut request
         && metadata::admit(records, &principal.subject, route, stream.features, cx)? != Ids::None
@@ -305,12 +310,23 @@ fn write_page(
 }
 
 fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
-    let Stats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, remaining, records, next } =
-        stats;
+    let Stats {
+        start,
+        tail,
+        bytes,
+        disk_bytes,
+        remote_bytes,
+        upload_lag_bytes,
+        remaining,
+        records,
+        next,
+        ..
+    } = stats;
     Message::ShardStatsInfo(ShardStatsInfo {
         start,
         tail,
         bytes,
+        uncompressed_bytes: stats.uncompressed_bytes,
         disk_bytes,
         remote_bytes,
         upload_lag_bytes,

@@ -41,10 +41,11 @@ pub fn leaders_changed(old: &Routes, new: &Routes) -> bool {
     let differs = |(old, new)| old != new && placed(old);
     old.cluster.brokers != new.cluster.brokers
         || new.iter().any(|route| {
-            let before = old.route(route.uid).filter(|before| !Arc::ptr_eq(before, route));
-            before.is_some_and(|before| {
-                before.growth != route.growth || before.routed_owners().iter().zip(&route.owners).any(differs)
-            })
+            let Some(before) = old.route(route.uid) else { return false };
+            old.cluster.compression(route.uid) != new.cluster.compression(route.uid)
+                || !Arc::ptr_eq(before, route)
+                    && (before.growth != route.growth
+                        || before.routed_owners().iter().zip(&route.owners).any(differs))
         })
 }
 
@@ -79,7 +80,9 @@ pub(super) fn stream_shards(
     let private = stream.features.contains(Features::POSITIONS);
     let growth =
         route.and_then(|r| r.growth.as_ref()).filter(|_| stream.features.contains(Features::SHARD_GROWTH));
+    let compression = route.and_then(|r| cx.routes.cluster.compression(r.uid));
     let view = StreamShardsView {
+        compression: compression.filter(|codec| stream.features.contains(codec.feature())),
         growth: growth.map(RouteGrowth::visible_steps).unwrap_or_default(),
         shards: route.map_or(0, |r| r.routed_shards()),
         request_id: m.request_id,

@@ -26,7 +26,6 @@ use crate::admin::moves::CoreMoves;
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
 use crate::growth::RouteGrowth;
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
-use crate::projection::producer::DigestKind;
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
@@ -210,10 +209,7 @@ impl RouteMaker {
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
-            digests: match catalog.has_feature(control::CHECKSUM_DIGESTS_FEATURE) {
-                true => DigestKind::Checksums,
-                false => DigestKind::Payloads,
-            },
+            packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
@@ -233,14 +229,15 @@ impl RouteMaker {
     }
 
     fn topic(&self, stream: &Stream) -> Option<(StreamUid, TopicSettings)> {
-        let Stream { cleanup, retention, ref kafka_configs, revision, .. } = *stream;
-        if cleanup == control::Cleanup::default() && kafka_configs.is_empty() {
+        let Stream { cleanup, retention, ref kafka_configs, compression, revision, .. } = *stream;
+        if cleanup == control::Cleanup::default() && kafka_configs.is_empty() && compression.is_none() {
             return None;
         }
         let settings = TopicSettings {
             cleanup,
             retention,
             kafka_configs: kafka_configs.clone(),
+            compression,
             unconfirmed: revision.unconfirmed,
         };
         Some((self.incarnations.get(&Spec::of_stream(stream).key)?.uid, settings))

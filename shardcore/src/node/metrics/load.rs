@@ -18,13 +18,22 @@ const BUCKETS: usize = 24;
 
 type Figure = fn(&StreamTotal) -> u64;
 
-const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 5] = [
+const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 7] = [
     ("stream_requests", "Appends and other requests served.", MetricType::Counter, |own| own.served.requests),
     ("stream_records", "Records published.", MetricType::Counter, |own| own.served.records),
     ("stream_in_bytes", "Payload bytes written.", MetricType::Counter, |own| own.served.bytes_in),
     ("stream_out_bytes", "Payload bytes read.", MetricType::Counter, |own| own.served.bytes_out),
     ("stream_size_bytes", "Size of the shards that this broker leads.", MetricType::Gauge, |own| {
         own.size_bytes
+    }),
+    (
+        "stream_stored_bytes",
+        "Stored size of the records in the logs that this broker leads.",
+        MetricType::Gauge,
+        |own| own.stored_bytes,
+    ),
+    ("stream_uncompressed_bytes", "Size of those records when uncompressed.", MetricType::Gauge, |own| {
+        own.uncompressed_bytes
     }),
 ];
 

@@ -1,7 +1,6 @@
 //! A shard's offsets and size, and the number of records in a range. Sans-io. Scope: one [`CountRead`] per request.
 //! Invariants: offsets without a record are not counted; a request reads one page of the log at most.
 
-use felix_logstore::limits::BLOCK;
 use felix_logstore::log::Log;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
@@ -14,6 +13,8 @@ use crate::shard::{Shard, ShardCx};
 
 /// Bytes of the log that one request reads.
 const PAGE_BYTES: usize = 4 << 20;
+/// Bytes that are read so that a log can estimate its uncompressed size.
+const SAMPLE_BYTES: usize = 1 << 20;
 
 /// A count that waits for its page.
 #[derive(Debug)]
@@ -21,6 +22,8 @@ pub(super) struct CountRead {
     stats: Stats,
     until: Offset,
     records_max: u64,
+    /// The count is complete, and the page is only a sample of the log.
+    is_sample: bool,
 }
 
 impl Shard {
@@ -34,7 +37,7 @@ impl Shard {
         let start = self.start(cx.store.as_deref());
         let tail = self.records_end().max(start);
         let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
-        let bytes = if start == tail { 0 } else { log.map_or(self.ring.bytes() as u64, used_bytes) };
+        let bytes = if start == tail { 0 } else { log.map_or(self.ring.bytes() as u64, Log::used_bytes) };
         let from = self.after_gap(from.max(start)).unwrap_or(from.max(start));
         let tiered = self.log().zip(cx.store.as_deref());
         let remote = tiered.and_then(|(at, store)| store.history(at)?.summary);
@@ -42,6 +45,8 @@ impl Shard {
             start,
             tail,
             bytes,
+            uncompressed_bytes: log
+                .and_then(|log| if bytes == 0 { Some(0) } else { log.uncompressed_bytes() }),
             disk_bytes: log.map(Log::disk_bytes),
             remote_bytes: remote.map(|remote| remote.bytes),
             upload_lag_bytes: tiered.and_then(|(at, store)| store.upload_lag_bytes(at)),
@@ -49,7 +54,7 @@ impl Shard {
             records: 0,
             next: from,
         };
-        let mut count = CountRead { stats, until: end.min(tail), records_max };
+        let mut count = CountRead { stats, until: end.min(tail), records_max, is_sample: false };
         // The manifest has the count of everything that it lists.
         if let Some(remote) = remote.filter(|remote| remote.start == Some(from) && from < remote.end)
             && remote.end.min(tail) <= count.until
@@ -64,13 +69,21 @@ impl Shard {
         }
         // In memory, every offset has a record.
         count.add(tail);
+        let unmeasured = log.filter(|_| stats.uncompressed_bytes.is_none());
+        if let Some(from) = unmeasured.map(|log| log.start().max(start)).filter(|from| *from < tail) {
+            let step = Step::Read { from, until: tail, bytes_max: SAMPLE_BYTES };
+            let what = What::Count(CountRead { is_sample: true, ..count });
+            return self.begin_read(Reading { requester, request, what }, step, cx);
+        }
         self.instance.reply(requester, Reply::Stats(Box::new(count.stats)), cx.out);
     }
 }
 
 impl CountRead {
-    pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>) -> Step {
+    pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>, log: Option<&Log>) -> Step {
+        self.stats.uncompressed_bytes = self.stats.uncompressed_bytes.or_else(|| log?.uncompressed_bytes());
         match read {
+            _ if self.is_sample => {}
             Ok([]) => self.stats.next = self.until,
             Ok(batches) => {
                 for batch in batches {
@@ -116,11 +129,4 @@ impl CountRead {
         *records += count;
         next.0 += count;
     }
-}
-
-/// Bytes written to the segments that still hold records.
-fn used_bytes(log: &Log) -> u64 {
-    let sealed = log.sealed().filter(|sealed| sealed.end.offset > log.start());
-    let sealed: u64 = sealed.map(|sealed| sealed.end.byte.saturating_sub(BLOCK)).sum();
-    sealed + log.open_bytes().saturating_sub(BLOCK * log.open().count() as u64)
 }
