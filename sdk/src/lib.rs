@@ -53,6 +53,7 @@
 //! | Feature | Adds |
 //! |---|---|
 //! | `aws-lc-rs` (default), `ring` | The crypto provider; enable only the one that your other rustls users enable |
+//! | `lz4` (default), `zstd` | The codecs of [`Compression`]; without a stream's codec, its records travel uncompressed |
 //! | `serde` | `Serialize` and `Deserialize` for [`Positions`] |
 //! | `tracing` | Logs of connections and retries, under the target `felix_sdk` |
 //! | `refresh` | Token renewal with a service key or refresh token |

@@ -2,6 +2,7 @@
 
 mod authorization;
 mod client;
+mod compression;
 mod dedup;
 mod dev;
 mod durable;

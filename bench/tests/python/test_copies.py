@@ -61,6 +61,23 @@ def test_a_size_limit_removes_from_the_copy_only_what_the_source_has_removed(pla
     assert bridge("verify")[0]["passed"], "what is removed after the promotion is no loss"
 
 
+def test_a_copy_is_compressed_like_its_source_and_so_is_a_restored_stream(tiered):
+    tiered.run("stream", "create", "packed", "--durable", "--compression=zstd")
+    fill(tiered, "packed", 5_000)
+    bridge = Bridge(tiered, tiered, [["packed", "packed-copy"]])
+    with bridge.agent():
+        bridge.until_copied()
+        for stream in "packed", "packed-copy":
+            total = tiered.json("stream", "stats", stream)["total"]
+            assert total["bytes"] < total["uncompressed_bytes"] / 3, stream
+        tiered.run("stream", "set", "packed", "--compression=lz4")
+        until("the codec follows", lambda: tiered.json("stream", "show", "packed-copy")["compression"] == "lz4")
+    assert bridge("verify")[0]["passed"]
+    tiered.run("stream", "backup", "packed")
+    tiered.run("stream", "restore", "packed", "--as=packed-again")
+    assert tiered.json("stream", "show", "packed-again")["compression"] == "lz4"
+
+
 def test_later_changes_follow_and_a_promotion_needs_no_source_to_apply_them(plain, tiered):
     stream = plain.stream()
     bridge = Bridge(plain, tiered, [stream])

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{Cleanup, CleanupPolicy, Delivery, Retention, StreamPatch, StreamView, Tier};
+use felix_wire::compression::Codec;
+use felix_wire::control::{
+    Cleanup, CleanupPolicy, Compression, Delivery, Retention, StreamPatch, StreamView, Tier,
+};
 use serde::{Deserialize, Serialize};
 
 pub const UNLIMITED: u64 = Retention::UNLIMITED;
@@ -29,6 +32,8 @@ pub struct Settings {
     kafka_configs: BTreeMap<String, String>,
     delivery: Delivery,
     dedup_window_seconds: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    compression: Option<Codec>,
 }
 
 /// What the destination stores about a pair's settings, so that a promotion needs no source.
@@ -87,6 +92,7 @@ impl Settings {
             kafka_configs: stream.kafka_configs.clone(),
             delivery: stream.delivery,
             dedup_window_seconds: stream.dedup_window_seconds,
+            compression: stream.compression,
         }
     }
 
@@ -149,6 +155,12 @@ impl Saved {
         self.patch(Limits { bytes: UNLIMITED, ..self.limits() }, store)
     }
 
+    /// A change of its own, because a refusal must not hold up the others.
+    pub fn compression_patch(&self) -> StreamPatch {
+        let compression = changed(self.source.compression, &self.copy.compression).map(Compression::of);
+        StreamPatch { compression, ..StreamPatch::default() }
+    }
+
     /// The changes at promotion. `defaults` are those of the destination's brokers.
     pub fn final_patch(&self, limits: Limits, defaults: Option<Retention>) -> StreamPatch {
         let Saved { source, copy, .. } = self;
@@ -204,6 +216,7 @@ mod tests {
             kafka_configs: BTreeMap::new(),
             delivery: Delivery::AtLeastOnce,
             dedup_window_seconds: None,
+            compression: None,
         }
     }
 

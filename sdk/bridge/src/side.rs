@@ -164,6 +164,7 @@ impl Cluster {
             // `verify` needs every record that was copied.
             cleanup: Default::default(),
             kafka_configs: Default::default(),
+            compression: model.and_then(|model| model.compression),
             consistency: Consistency::Quorum,
             delivery: Delivery::AtLeastOnce,
             durable: true,
@@ -177,8 +178,15 @@ impl Cluster {
 
     pub async fn create(&self, name: &Name, body: StreamCreate) -> Outcome<Stream> {
         let route = ["namespaces", name.namespace(), "streams"];
-        let created = self.call(&route, move |api, path| api.post(path, &body)).await;
-        created
+        let create = move |api: &Api, path: &[&str]| match api.post(path, &body) {
+            // A cluster that is not fully upgraded can still hold an uncompressed copy.
+            Err(failure) if failure.kind == Kind::Conflict && body.compression.is_some() => {
+                api.post(path, &StreamCreate { compression: None, ..body })
+            }
+            created => created,
+        };
+        self.call(&route, create)
+            .await
             .map(|answer| answer.document)
             .map_err(|failure| cannot(&format!("create the stream `{name}`"), failure))
     }

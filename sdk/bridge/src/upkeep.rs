@@ -95,6 +95,11 @@ impl Plan {
             return Ok(());
         }
         if !self.is_stored {
+            // A destination that is not fully upgraded refuses it, and is asked again when either stream next changes.
+            match patch(destination, self.saved.compression_patch()).await {
+                Err(failure) if failure.kind != Kind::Conflict => return Err(failure),
+                _ => {}
+            }
             store.save_settings(&self.saved).await?;
         }
         patch(destination, self.patch.clone()).await

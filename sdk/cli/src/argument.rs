@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use felix_sdk_client::Compression;
 use felix_sdk_client::internal::check_id;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_wire::input;
@@ -34,6 +36,12 @@ pub fn key(given: &str) -> Outcome<String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let text = text.strip_suffix('\n').unwrap_or(text);
     Ok(text.strip_suffix('\r').unwrap_or(text).to_owned())
+}
+
+/// The parser of `--compression`.
+pub fn compression() -> impl TypedValueParser<Value = Compression> {
+    PossibleValuesParser::new(Compression::ALL.map(Compression::name))
+        .try_map(|name| name.to_lowercase().parse::<Compression>())
 }
 
 fn text_or_file(given: &str) -> Outcome<Bytes> {

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use felix_sdk_client::{
-    AckMode, BatchLimits, Client, CongestionControl, Idempotence, PublishError, Publisher, Receipt, Record,
-    Unkeyed,
+    AckMode, BatchLimits, Client, Compression, CongestionControl, Idempotence, PublishError, Publisher,
+    Receipt, Record, Unkeyed,
 };
 use felix_sdk_tools::connect::connect_with;
 use felix_sdk_tools::failure::{Failure, Outcome};
@@ -75,6 +75,9 @@ pub struct PubArgs {
     /// How long a partial batch waits for more records, such as 5ms; 0 sends it at once
     #[arg(long, value_name = "TIME", value_parser = input::duration)]
     linger: Option<Duration>,
+    /// How to compress batches [default: the stream's setting]
+    #[arg(long, value_name = "CODEC", value_parser = crate::argument::compression())]
+    compression: Option<Compression>,
     /// Acknowledgement mode
     #[arg(long, value_enum, default_value_t)]
     ack: AckArg,
@@ -200,6 +203,9 @@ impl PubArgs {
         });
         if let Some(frames) = self.inflight {
             builder = builder.max_in_flight(frames as usize);
+        }
+        if let Some(compression) = self.compression {
+            builder = builder.compression(compression);
         }
         Ok(builder.open().await?)
     }

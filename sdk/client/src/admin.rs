@@ -16,7 +16,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::control::{self as wire, Audience, Consistency, Page, Retention, SystemInfo, percent_encode};
+use felix_wire::control::{
+    self as wire, Audience, Compression, Consistency, Page, Retention, SystemInfo, percent_encode,
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -60,6 +62,8 @@ pub struct Resource {
     pub replicas: u32,
     /// Always true for a cache, which has a log on every broker with storage.
     pub durable: bool,
+    /// Always none for a cache.
+    pub compression: Compression,
 }
 
 /// The settings of a new stream: one shard, in memory, unless changed.
@@ -72,6 +76,7 @@ pub struct NewStream {
     tier: Option<wire::Tier>,
     /// The retention of tombstones, if it is compacted.
     compaction: Option<Duration>,
+    compression: Compression,
 }
 
 /// The settings of a new cache: one shard, unless changed.
@@ -91,6 +96,7 @@ impl NewStream {
             retention: Retention::default(),
             tier: None,
             compaction: None,
+            compression: Compression::None,
         }
     }
 
@@ -122,6 +128,11 @@ impl NewStream {
     /// removed `tombstone_retention` after the key's older records. Only the limits that you set apply, and it cannot have a tier.
     pub fn compact(self, tombstone_retention: Duration) -> NewStream {
         NewStream { durable: true, compaction: Some(tombstone_retention), ..self }
+    }
+
+    /// Sets how publishers compress its records, unless they choose for themselves.
+    pub fn compression(self, compression: Compression) -> NewStream {
+        NewStream { compression, ..self }
     }
 
     /// Keeps a durable stream's history in an object store. [`NewStream::max_age`] and [`NewStream::max_bytes`] then
@@ -228,7 +239,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError::Refused`] with `conflict` if it exists with other settings.
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
-        let NewStream { common, durable, mut retention, tier, compaction } = stream;
+        let NewStream { common, durable, mut retention, tier, compaction, compression } = stream;
         let cleanup = compaction.map(|tombstones| compaction_of(tombstones, &mut retention));
         let mut body = json!({"stream": common.name, "kind": "Stream", "delivery": "AtLeastOnce", "durable": durable, "retention": retention});
         if let Some(tier) = tier {
@@ -237,10 +248,17 @@ impl Admin {
         if let Some(cleanup) = cleanup {
             body["cleanup"] = json!(cleanup);
         }
+        if let Some(codec) = compression.codec() {
+            body["compression"] = json!(codec);
+        }
         let common = NewCache { replicas: common.replicas.or((!durable).then_some(1)), ..common };
         let created: wire::Stream = self.create("streams", body, common).await?;
         if cleanup.is_some() && !created.cleanup.policy.compacts() {
             let message = "the stream exists, but the control plane is too old to compact it";
+            return Err(AdminError::Config(message.to_owned()));
+        }
+        if created.compression != compression.codec() {
+            let message = "the stream exists, but the control plane is too old to set its compression";
             return Err(AdminError::Config(message.to_owned()));
         }
         Ok(of_stream(created))
@@ -383,9 +401,16 @@ fn of_stream(stream: wire::Stream) -> Resource {
         shards: stream.shards,
         replicas: stream.replication_factor,
         durable: stream.durable,
+        compression: Compression::of(stream.compression),
     }
 }
 
 fn of_cache(cache: wire::Cache) -> Resource {
-    Resource { name: cache.cache, shards: cache.shards, replicas: cache.replication_factor, durable: true }
+    Resource {
+        name: cache.cache,
+        shards: cache.shards,
+        replicas: cache.replication_factor,
+        durable: true,
+        compression: Compression::None,
+    }
 }

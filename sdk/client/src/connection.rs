@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use felix_wire::client::{Auth, Error as WireError, Form, Message};
+use felix_wire::compression::Codec;
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -66,6 +67,7 @@ fn client_features() -> Features {
         .union(Features::QUEUES)
         .union(Features::EXCLUSIVE_WRITER)
         .union(Features::RECORD_METADATA)
+        .union(Codec::available())
 }
 
 /// The client's timeouts.

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use felix_wire::client::ShardKind;
+use felix_wire::compression::Codec;
 use felix_wire::control::GrowthState;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use tokio::sync::{Mutex, watch};
@@ -314,6 +315,11 @@ impl Leaders {
         drop(timeout(delay.min(longest), changes.changed()).await);
     }
 
+    /// The stream's codec according to the last route, which the monitor refreshes when the setting changes.
+    pub(crate) fn compression(&self) -> Option<Codec> {
+        self.view.borrow().route.as_ref()?.compression
+    }
+
     /// Whether the brokers form a cluster that reports its leaders and their generations.
     pub(crate) fn is_followed(&self) -> bool {
         self.shared.monitor.is_running()
@@ -423,6 +429,7 @@ mod tests {
             owners: vec![owner],
             durable: None,
             growth: Arc::default(),
+            compression: None,
         }
     }
 

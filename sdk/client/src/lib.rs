@@ -50,6 +50,7 @@ pub use counter::{Added, Counters};
 pub use credential::Credential;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
 pub use felix_wire::client::group::details::BlockingKey;
+pub use felix_wire::control::Compression;
 pub use felix_wire::error_code::{ErrorCode, RetryClass};
 pub use felix_wire::id::{CoreId, LeaseId, Offset};
 pub use felix_wire::quic::CongestionControl;

@@ -15,6 +15,7 @@ use felix_wire::client::{
     CursorErrorReason, Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder,
     RefusalReason, ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
 };
+use felix_wire::compression::Compressed;
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
@@ -245,7 +246,8 @@ impl Log {
         Ok(claimed.await?.offset.unwrap_or_default())
     }
 
-    /// Publishes entries directly after the writer's claim or previous batch. Several may be in flight.
+    /// Publishes entries directly after the writer's claim or previous batch, with the stream's compression. Several may be
+    /// in flight.
     #[doc(hidden)]
     pub async fn append(
         &self,
@@ -254,6 +256,11 @@ impl Log {
         entries: Records,
         expected: Offset,
     ) -> Result<(), ConditionError> {
+        let codec = self.place.leaders.route().await.map_err(RequestError::from)?.compression;
+        let entries = match codec.and_then(|codec| Compressed::new(codec, entries.bytes())) {
+            Some(compressed) => entries.with_compressed(compressed),
+            None => entries,
+        };
         self.publish_run_if(Target::Shard(shard), entries, expected, Some(writer)).await.map(drop)
     }
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_wire::client::directive::ID_HEADER;
+use felix_wire::control::Compression;
 use felix_wire::id::Offset;
 use felix_wire::limits::BATCH_RECORDS_MAX;
 use tokio::sync::{Semaphore, TryAcquireError, oneshot};
@@ -116,6 +117,8 @@ pub(crate) struct Options {
     retry_for: Duration,
     idempotence: Idempotence,
     retry_idempotent_for: Duration,
+    /// `None` follows the stream.
+    compression: Option<Compression>,
 }
 
 impl Options {
@@ -146,6 +149,7 @@ impl PublisherBuilder {
             retry_for: limits::RETRY_REFUSED,
             idempotence: Idempotence::default(),
             retry_idempotent_for: limits::RETRY_IDEMPOTENT,
+            compression: None,
         };
         Self { shared, stream, options }
     }
@@ -192,6 +196,13 @@ impl PublisherBuilder {
         self
     }
 
+    /// Overrides the stream's compression. By default the publisher follows that setting, also when it changes, provided
+    /// that the codec's Cargo feature is enabled. A broker that lacks the codec gets uncompressed records.
+    pub fn compression(mut self, compression: Compression) -> Self {
+        self.options.compression = Some(compression);
+        self
+    }
+
     /// Sets how long a non-idempotent send is retried when the broker refuses it with nothing written, 5 s by
     /// default. A retried send may be stored after later sends to the same shard.
     pub fn retry_refused(mut self, for_at_most: Duration) -> Self {
@@ -218,10 +229,16 @@ impl PublisherBuilder {
     ///
     /// # Errors
     /// [`PublishError::Unavailable`] if no broker is reachable, the stream or the shard for unkeyed records does not
-    /// exist, or idempotence is required with [`AckMode::None`].
+    /// exist, idempotence is required with [`AckMode::None`], or the chosen codec's Cargo feature is not enabled.
     pub async fn open(self) -> Result<Publisher, PublishError> {
         if self.options.idempotence == Idempotence::On && !self.options.acked() {
             return Err(Error::config("idempotent publishes need acknowledgements").into());
+        }
+        if let Some(codec) = self.options.compression.and_then(Compression::codec)
+            && !codec.is_available()
+        {
+            let message = format!("cannot compress with {codec}; enable the `{codec}` feature of felix-sdk");
+            return Err(Error::config(message).into());
         }
         let name = self.shared.resolve(self.stream).map_err(PublishError::Unavailable)?;
         let core = Core::open(self.shared, name, self.options).await?;

@@ -10,6 +10,7 @@ use felix_wire::client::{
     CacheShards as CacheShardsRequest, Message, ProducerInit, ShardKind, ShardOwners as OwnersRequest,
     StreamShards as ShardsRequest,
 };
+use felix_wire::compression::Codec;
 use felix_wire::control::{Growth, GrowthState};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
@@ -76,11 +77,13 @@ pub(crate) struct Route {
     pub(crate) durable: Option<bool>,
     /// Each time that the stream gained shards.
     pub(crate) growth: Arc<[Growth]>,
+    /// The stream's codec, if this client has it.
+    pub(crate) compression: Option<Codec>,
 }
 
 impl Route {
     fn new(shards: StreamShards) -> Route {
-        Route { shards, owners: Vec::new(), durable: None, growth: Arc::default() }
+        Route { shards, owners: Vec::new(), durable: None, growth: Arc::default(), compression: None }
     }
 
     /// Whether the stream has gained shards since it had `shards`.
@@ -234,7 +237,8 @@ async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Ro
     match decode(&frame)? {
         Message::StreamShardsView(view) if view.request_id == FIRST_REQUEST => {
             let shards = StreamShards { shards: view.shards, mapping: view.routing };
-            Ok(Route { shards, owners: Vec::new(), durable: view.durable, growth: view.growth.into() })
+            let (durable, growth, compression) = (view.durable, view.growth.into(), view.compression);
+            Ok(Route { shards, owners: Vec::new(), durable, growth, compression })
         }
         other => Err(unexpected("stream_shards", &other)),
     }

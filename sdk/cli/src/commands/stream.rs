@@ -17,12 +17,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::{Answer, encode};
 use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::failure::Kind;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::wait_until_served;
 use felix_wire::control::{
-    Cleanup, CleanupPolicy, ClusterLoad, Consistency, DEFAULT_STORE, Delivery, KeyRouting, ResourceKind,
-    Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView, Tier,
+    Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, DEFAULT_STORE, Delivery, KeyRouting,
+    ResourceKind, Retention, Stream, StreamCreate, StreamKind, StreamLoad, StreamPatch, StreamView, Tier,
 };
 use felix_wire::input::{self, TimeUnit};
 use serde_json::{Value, json};
@@ -37,13 +38,14 @@ use crate::named::{Named, absent, absent_in};
 /// The most streams that a listing gets sizes for.
 const LISTED_MAX: u32 = 100_000;
 /// What `stream create` prints for people; `stream info` has the rest.
-const CREATED_FIELDS: [&str; 9] = [
+const CREATED_FIELDS: [&str; 10] = [
     "stream",
     "shards",
     "durable",
     "copies",
     "consistency",
     "cleanup",
+    "compression",
     "effective_retention",
     "region",
     "tier",
@@ -56,6 +58,9 @@ pub enum Verb {
     /// SPACE: the files of one replica, as under ON DISK in `stream stats`, or the memory of an in-memory stream.
     Ls(#[command(flatten)] OutputArgs),
     /// Show one stream
+    ///
+    /// stored_bytes: the records of one replica, as under SIZE in `stream stats`. uncompressed_bytes: the same without
+    /// compression. Both come from the brokers' last reports.
     #[command(visible_alias = "show")]
     Info {
         /// Stream name
@@ -67,7 +72,7 @@ pub enum Verb {
     ///
     /// START: the oldest available offset. TAIL: one past the last record. SIZE: stored bytes, including headers. ON DISK:
     /// the leader's files, including preallocated space. A tiered stream also has REMOTE, the bytes in its store, and
-    /// UPLOAD LAG, the local bytes that the store lacks.
+    /// UPLOAD LAG, the local bytes that the store lacks. If records are compressed, UNCOMPRESSED is their size without that.
     Stats(stats::StatsArgs),
     /// Create a stream
     Create(CreateArgs),
@@ -192,6 +197,9 @@ struct MutableArgs {
     /// cluster has three brokers
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
+    /// How publishers compress their batches. Stored records stay as they are [default: none]
+    #[arg(long, value_name = "CODEC", value_parser = argument::compression())]
+    compression: Option<Compression>,
     /// How long deduplication ids are remembered, such as 1h [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
     dedup_window: Option<u32>,
@@ -312,6 +320,18 @@ impl MutableArgs {
         self.compaction.cleanup(held, self.names_retention(), stops)
     }
 
+    /// # Errors An older control plane has ignored `--compression`.
+    fn check_compression(&self, stream: &Stream) -> Outcome {
+        if self.compression.is_some_and(|requested| requested.codec() != stream.compression) {
+            let message = format!(
+                "`{}` is not compressed, because the control plane is too old; upgrade it",
+                stream.stream
+            );
+            return Err(Failure::new(Kind::Conflict, message));
+        }
+        Ok(())
+    }
+
     fn names_retention(&self) -> bool {
         self.retention_age.is_some() || self.retention_bytes.is_some()
     }
@@ -368,7 +388,7 @@ impl Verb {
             Verb::Ls(_) => list(context, &api, &api.list(&all, "").map_err(no_namespace)?),
             Verb::Info { stream, .. } => {
                 let path = [&all[..], &[&stream]].concat();
-                context.format.one(&details(context.format, &api.get(&path).map_err(no_stream(&stream))?))
+                show(context, &api, &api.get(&path).map_err(no_stream(&stream))?)
             }
             Verb::Create(mut args) => {
                 args.durable |= args.mutable.compaction.compact;
@@ -386,6 +406,7 @@ impl Verb {
                 let path = [&all[..], &[&args.stream]].concat();
                 let response = requested.create(&api, &path, create).map_err(no_namespace)?;
                 compaction::check_applied(&response.document.stream, cleanup)?;
+                args.mutable.check_compression(&response.document.stream)?;
                 warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
@@ -426,6 +447,7 @@ impl SetArgs {
         retention::review(context, api, held, &patch, self.yes)?;
         let mut view: StreamView = api.patch(path, &patch)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
+        self.mutable.check_compression(&view.stream)?;
         if let Some(shards) = self.shards {
             view = grow::follow(api, path, view, shards, self.no_wait)?;
             grow::extend_groups(&context.settings, &held.stream, &view.stream);
@@ -455,6 +477,29 @@ fn load(context: &Context, api: &Api) -> Outcome<ClusterLoad> {
     api.query(&["v1", "cluster", "load"], &format!("top={LISTED_MAX}&tenant={tenant}&namespace={namespace}"))
 }
 
+/// Prints a stream's settings, and its sizes if the brokers have reported all of its shards.
+fn show(context: &Context, api: &Api, view: &StreamView) -> Outcome {
+    let (Stream { tenant_id, namespace, stream, .. }, is_table) =
+        (&view.stream, context.format == Format::Table);
+    let mut document = details(context.format, view);
+    if is_table {
+        document["compression"] = Compression::of(view.stream.compression).name().into();
+    }
+    let [tenant, namespace, name] = [tenant_id, namespace, stream].map(|name| encode(name));
+    let query = format!("tenant={tenant}&namespace={namespace}&name={name}");
+    let loads = api.query::<ClusterLoad>(&["v1", "cluster", "load"], &query).unwrap_or_default().streams;
+    let is_own = |own: &StreamLoad| own.kind == ResourceKind::Stream && own.stream == *stream;
+    if let Some(load) = loads.into_iter().find(is_own).filter(|own| own.unreachable_shards == 0) {
+        for (field, bytes) in
+            [("stored_bytes", load.stored_bytes), ("uncompressed_bytes", load.uncompressed_bytes)]
+        {
+            let Some(bytes) = bytes else { continue };
+            document[field] = if is_table { show_bytes(bytes).into() } else { bytes.into() };
+        }
+    }
+    context.format.one(&document)
+}
+
 fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
     let format = context.format;
     let loads = (format == Format::Table).then(|| load(context, api).ok()).flatten().map(|own| own.streams);
@@ -465,7 +510,10 @@ fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
         headers.extend(["TIER", "TIER RETENTION"]);
     }
     // Last, so that the other columns keep their places.
+    let space_column = headers.len();
     headers.push("SPACE");
+    let has_codec = streams.iter().any(|view| view.stream.compression.is_some());
+    headers.extend(has_codec.then_some("COMPRESSION"));
     format.rows(streams, &headers, |view| {
         let stream = &view.stream;
         let mut cells = vec![
@@ -494,8 +542,9 @@ fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
             };
             cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
         }
-        cells.resize(headers.len() - 1, "-".to_owned());
+        cells.resize(space_column, "-".to_owned());
         cells.push(sizes.get(&stream.stream).map_or_else(|| "-".to_owned(), |size| show_bytes(*size)));
+        cells.extend(has_codec.then(|| Compression::of(stream.compression).to_string()));
         cells
     })
 }
@@ -569,6 +618,7 @@ impl CreateArgs {
             retention: self.mutable.retention(compaction::kept_limits(None, cleanup)),
             cleanup,
             kafka_configs: BTreeMap::new(),
+            compression: self.mutable.compression.and_then(Compression::codec),
             consistency,
             delivery: self.mutable.delivery.map_or(Delivery::AtLeastOnce, Into::into),
             durable: self.durable,
@@ -603,6 +653,7 @@ impl SetArgs {
                 .then_some(limits),
             cleanup: names_cleanup.then_some(cleanup),
             kafka_configs: None,
+            compression: self.mutable.compression,
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
             durable: None,
@@ -626,6 +677,7 @@ mod tests {
     fn retention_is_for_streams_on_disk() {
         let none = MutableArgs {
             compaction: CompactionArgs::default(),
+            compression: None,
             dedup_window: None,
             retention_age: None,
             retention_bytes: None,

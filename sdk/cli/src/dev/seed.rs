@@ -89,6 +89,7 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         dedup_window_seconds: None,
         cleanup: Default::default(),
         kafka_configs: Default::default(),
+        compression: None,
     };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }

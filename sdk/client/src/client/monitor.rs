@@ -1,5 +1,5 @@
-//! Learns of failovers from the brokers that survive them, and of streams that gain shards. Scope: one per client. It
-//! watches a lone broker only once a stream is in use.
+//! Learns of failovers from the brokers that survive them, and of streams that gain shards or change their compression.
+//! Scope: one per client. It watches a lone broker only once a stream is in use.
 //! Owns: the `watch_leaders` streams, and the list of handles to update.
 //! Invariants: its tasks do not keep the client alive while they wait; a quiet cluster costs no requests.
 

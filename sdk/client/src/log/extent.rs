@@ -24,6 +24,9 @@ pub struct ShardStats {
     pub records: u64,
     /// Bytes stored, including headers and any removed records that share a segment with available ones.
     pub bytes: u64,
+    /// What `bytes` would be without compression. It is an estimate for segments from before the leader's last start.
+    /// `None` for an in-memory stream, and with older brokers.
+    pub uncompressed_bytes: Option<u64>,
     /// The size of the leader's segment files, including preallocated space. `None` for an in-memory stream.
     pub disk_bytes: Option<u64>,
     /// Bytes in the object store. `None` without a tier, and until the leader has reached the store.
@@ -48,7 +51,17 @@ impl Log {
         let info = self.request_stats(shard, from..Offset(0), None).await?;
         let ShardStatsInfo { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, .. } = info;
         let records = info.remaining_records.unwrap_or(tail.0.saturating_sub(from.max(start).0));
-        Ok(ShardStats { start, tail, records, bytes, disk_bytes, remote_bytes, upload_lag_bytes })
+        let uncompressed_bytes = info.uncompressed_bytes;
+        Ok(ShardStats {
+            start,
+            tail,
+            records,
+            bytes,
+            uncompressed_bytes,
+            disk_bytes,
+            remote_bytes,
+            upload_lag_bytes,
+        })
     }
 
     /// Counts the available records in a range of offsets. The broker reads that part of its log, but sends no records.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::client::AckMode as WireAck;
+use felix_wire::control::Compression;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
@@ -21,7 +22,8 @@ use crate::client::Via;
 use crate::connection::{AuthedStream, Granted, Link, Use};
 use crate::error::Error;
 use crate::limits::{
-    ATTEMPT_MIN, FLUSH_TIMEOUT, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH, WRITE_AHEAD_BYTES,
+    ATTEMPT_MIN, FLUSH_TIMEOUT, GATHER_BYTES, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH,
+    WRITE_AHEAD_BYTES,
 };
 use crate::publish::answer::{Answered, read_answer};
 use crate::publish::encode::Encoder;
@@ -45,6 +47,8 @@ pub(crate) struct Driver {
     looked_at: Instant,
     /// A route lookup is in flight.
     looking: bool,
+    /// A frame that took time to compress is waiting for the transport.
+    has_compressed: bool,
     /// The last producer of the lane.
     producer: Option<ProducerId>,
     /// The shard's leader according to the last redirect.
@@ -101,6 +105,7 @@ impl Driver {
             closed: false,
             looked_at: Instant::now(),
             looking: false,
+            has_compressed: false,
             producer: None,
             leader: None,
         }
@@ -310,6 +315,7 @@ impl Driver {
         self.lane.stream_opened(grant(&granted, self.core.options()));
         self.lane.set_backlog(self.core.backlog(link));
         let mut encoder = self.encoder(&granted);
+        self.has_compressed = false;
         let leaders = self.core.leaders.clone();
         let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
         let (shards, is_retiring) = (self.shards.shards, self.retiring.is_some());
@@ -405,6 +411,7 @@ impl Driver {
                     Ok(written) => {
                         self.lane.bytes_written(encoder.written(written));
                         check_cores();
+                        self.let_transport_send().await;
                     }
                     Err(e) => return Leave::Lost(Error::lost(e)),
                 },
@@ -426,16 +433,27 @@ impl Driver {
         }
     }
 
-    /// Encodes what the lane may send, up to the write-ahead bound.
+    /// The connection's task may share this thread, and the broker would be idle while more frames are compressed.
+    async fn let_transport_send(&mut self) {
+        if std::mem::take(&mut self.has_compressed) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Encodes what the lane may send, up to the write-ahead bound or the first large frame that is compressed.
     fn fill(&mut self, encoder: &mut Encoder) -> Result<(), Error> {
         if self.must_retire() {
             return Ok(());
         }
         let now = Instant::now();
         let mut sent = false;
-        while encoder.pending_bytes() < WRITE_AHEAD_BYTES {
+        while encoder.pending_bytes() < WRITE_AHEAD_BYTES && !self.has_compressed {
             let Some(frame) = self.lane.start_frame(now) else { break };
-            let bytes = encoder.frame(&frame)?;
+            let chosen = self.core.options().compression;
+            let codec = chosen.map_or_else(|| self.core.leaders.compression(), Compression::codec);
+            self.has_compressed =
+                codec.is_some() && frame.items.iter().map(|item| item.run_len).sum::<usize>() >= GATHER_BYTES;
+            let bytes = encoder.frame(frame, codec)?;
             self.lane.frame_encoded(bytes);
             sent = true;
         }
@@ -499,7 +517,8 @@ impl Driver {
             AckMode::PerMessage => Some(WireAck::PerMessage),
             AckMode::PerBatch => Some(WireAck::PerBatch),
         };
-        Encoder::new(Arc::from(self.core.tenant()), self.core.name().clone(), ack, declare, stand_in)
+        let (tenant, name) = (Arc::from(self.core.tenant()), self.core.name().clone());
+        Encoder::new(tenant, name, ack, declare, stand_in, granted.features)
     }
 }
 

@@ -2,14 +2,18 @@
 //! Owns: encoded bytes that the transport has not taken, and the shard count declared on the stream.
 //! Invariants: bytes leave in the order they were encoded; the shard count is declared before the first keyed frame;
 //! large records are shared, and small ones are copied into one buffer, since the transport is slow with many small
-//! chunks.
+//! chunks. A batch is compressed once, however often it is sent.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use felix_wire::client::{AckMode, Message, PublishHead, PublishWidth, annotated, encode_publish_head};
+use felix_wire::client::{
+    AckMode, Message, PublishHead, PublishWidth, annotated, compressed, encode_publish_head,
+};
+use felix_wire::compression::{Codec, Compressed, Format, RUN_BYTES_MIN};
+use felix_wire::features::Features;
 use felix_wire::frame::HEADER_LEN;
 use quinn::Written;
 
@@ -34,6 +38,8 @@ pub(crate) struct Encoder {
     declare: Option<StreamShards>,
     /// The routing key of unkeyed frames, which would otherwise go to shard 0.
     stand_in: Option<[u8; 4]>,
+    /// What the broker accepts.
+    features: Features,
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
     open: BytesMut,
@@ -46,6 +52,7 @@ impl Encoder {
         ack: Option<AckMode>,
         declare: Option<StreamShards>,
         stand_in: Option<[u8; 4]>,
+        features: Features,
     ) -> Self {
         Self {
             tenant,
@@ -53,16 +60,18 @@ impl Encoder {
             ack,
             declare,
             stand_in,
+            features,
             ready: VecDeque::new(),
             ready_bytes: 0,
             open: BytesMut::new(),
         }
     }
 
-    /// Encodes one frame, preceded by the shard count if that is still to be declared.
+    /// Encodes one frame, preceded by the shard count if that is still to be declared. It is compressed with `codec` if the
+    /// broker accepts that and the records shrink.
     ///
     /// # Errors [`Error::Protocol`] if the frame is invalid. Items are checked earlier, so that would be a bug.
-    pub(crate) fn frame(&mut self, frame: &NewFrame<'_>) -> Result<usize, Error> {
+    pub(crate) fn frame(&mut self, frame: NewFrame<'_>, codec: Option<Codec>) -> Result<usize, Error> {
         let before = self.pending_bytes();
         let items = frame.items;
         let stand_in = self.stand_in;
@@ -73,26 +82,36 @@ impl Encoder {
         {
             self.declare_width(shards);
         }
-        let count: usize = items.iter().map(Item::records).sum();
         let run_len: usize = items.iter().map(|item| item.run_len).sum();
         let records = items.iter().flat_map(|item| item.payloads.as_slice());
+        if let Some(codec) =
+            codec.filter(|codec| run_len >= RUN_BYTES_MIN && self.features.contains(codec.feature()))
+        {
+            let mut run = Vec::new();
+            if frame.compressed.as_ref().is_none_or(|earlier| earlier.format != Format::Run(codec)) {
+                run.reserve_exact(run_len);
+                for record in records {
+                    run.put_u32(record.len() as u32);
+                    run.extend_from_slice(record);
+                }
+                *frame.compressed = Compressed::new(codec, &run);
+            }
+            let body = frame.compressed.as_ref();
+            self.head(&frame, key, run_len, body)?;
+            self.push(&body.map_or_else(|| run.into(), |body| body.bytes.clone()));
+            return Ok(self.pending_bytes() - before);
+        }
         let shared: usize = records.clone().map(Bytes::len).filter(|len| *len >= ZERO_COPY_BYTES).sum();
         if run_len - shared >= ZERO_COPY_BYTES {
             // Growing the buffer would copy this frame, and those before it, several times.
             self.close_open();
             self.open.reserve(HEAD_ROOM + run_len - shared);
         }
-        self.head(frame, key, count, run_len)?;
+        self.head(&frame, key, run_len, None)?;
         for record in records {
             // A record's length was checked to fit a frame, whose length has 32 bits.
             self.open.put_u32(record.len() as u32);
-            if record.len() >= ZERO_COPY_BYTES {
-                self.close_open();
-                self.ready_bytes += record.len();
-                self.ready.push_back(record.clone());
-            } else {
-                self.open.extend_from_slice(record);
-            }
+            self.push(record);
         }
         Ok(self.pending_bytes() - before)
     }
@@ -119,13 +138,23 @@ impl Encoder {
         written.bytes
     }
 
+    fn push(&mut self, bytes: &Bytes) {
+        if bytes.len() >= ZERO_COPY_BYTES {
+            self.close_open();
+            self.ready_bytes += bytes.len();
+            self.ready.push_back(bytes.clone());
+        } else {
+            self.open.extend_from_slice(bytes);
+        }
+    }
+
     /// Writes the head for an empty run and then patches its length, to avoid reserving room for zero-copy records.
     fn head(
         &mut self,
         frame: &NewFrame<'_>,
         key: Option<&[u8]>,
-        count: usize,
         run_len: usize,
+        body: Option<&Compressed>,
     ) -> Result<(), Error> {
         let too_large = || Error::protocol("the publish frame exceeds its limits");
         let head = PublishHead {
@@ -139,6 +168,7 @@ impl Encoder {
             },
             producer: frame.producer,
         };
+        let count: usize = frame.items.iter().map(Item::records).sum();
         let count = u32::try_from(count).map_err(|_| too_large())?;
         let write = |out: &mut BytesMut| {
             let start = out.len();
@@ -148,9 +178,11 @@ impl Encoder {
             out[at..at + 4].copy_from_slice(&length.to_be_bytes());
             Ok(())
         };
-        match frame.items.first().is_some_and(|item| item.payloads.is_annotated()) {
-            true => annotated::wrap(&mut self.open, run_len, write),
-            false => write(&mut self.open),
+        let is_annotated = frame.items.first().is_some_and(|item| item.payloads.is_annotated());
+        match body {
+            Some(body) => compressed::wrap_head(&mut self.open, body, is_annotated, write),
+            None if is_annotated => annotated::wrap(&mut self.open, run_len, write),
+            None => write(&mut self.open),
         }
     }
 

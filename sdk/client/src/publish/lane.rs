@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::client::{Duplicate, Duplicates};
+use felix_wire::compression::Compressed;
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -89,6 +90,8 @@ pub(crate) struct NewFrame<'a> {
     pub(crate) request: RequestId,
     pub(crate) producer: Option<(ProducerId, Sequence)>,
     pub(crate) items: &'a [Item],
+    /// Keeps the compressed records for a retry.
+    pub(crate) compressed: &'a mut Option<Compressed>,
 }
 
 #[derive(Debug)]
@@ -299,8 +302,8 @@ impl Lane {
             answer_due,
             _counted: counted,
         });
-        let batch = self.flights.back().and_then(|flight| flight.batch.as_ref())?;
-        Some(NewFrame { request, producer, items: batch.items.as_slice() })
+        let batch = self.flights.back_mut().and_then(|flight| flight.batch.as_mut())?;
+        Some(NewFrame { request, producer, items: batch.items.as_slice(), compressed: &mut batch.compressed })
     }
 
     /// The next frame to resend, or else a new one.

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use felix_wire::compression::Compressed;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use crate::limits::PRODUCER_BATCHES_MAX;
@@ -19,11 +20,13 @@ pub(crate) struct Batch {
     pub(crate) number: Option<Sequence>,
     /// An earlier attempt may have been written.
     pub(crate) maybe_written: bool,
+    /// The records as an earlier attempt compressed them.
+    pub(crate) compressed: Option<Compressed>,
 }
 
 impl Batch {
     pub(crate) fn new(items: Items, number: Option<Sequence>) -> Self {
-        Self { items, number, maybe_written: false }
+        Self { items, number, maybe_written: false, compressed: None }
     }
 }
 

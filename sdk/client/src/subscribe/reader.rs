@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_wire::client::{
     CursorErrorReason, EventBatch, Message, NotLeader, Records, StartPosition, Subscribe,
-    SubscribeCursorError, Subscribed, annotated,
+    SubscribeCursorError, Subscribed, annotated, compressed,
 };
 use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
@@ -72,6 +72,13 @@ enum Reply {
     Subscribed(Subscribed, Box<Source>),
     Cursor(SubscribeCursorError),
     Elsewhere(ShardOwner),
+}
+
+/// The events of one frame.
+struct Received {
+    batch: EventBatch,
+    /// The memory that they take, after any decompression.
+    bytes: usize,
 }
 
 /// Why reading from a source stopped.
@@ -353,8 +360,8 @@ impl Reader {
                 Ok(None) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Err(error) => return End::Lost(error),
             };
-            let batch = match self.events(&frame, source.id).await {
-                Ok(batch) => batch,
+            let Received { batch, bytes } = match self.events(&frame, source.id).await {
+                Ok(received) => received,
                 Err(end) => return end,
             };
             if let Some(since) = self.unreadable_since.take() {
@@ -368,7 +375,7 @@ impl Reader {
                     self.report_gap(gap).await;
                     // An empty batch may still advance the position past unused offsets.
                     let news = duplicates < batch.count() || self.cursor.position() != before;
-                    if news && self.deliver(batch, duplicates, &frame).await.is_err() {
+                    if news && self.deliver(batch, duplicates, bytes).await.is_err() {
                         return End::Gone;
                     }
                 }
@@ -387,27 +394,35 @@ impl Reader {
     }
 
     /// The events of a frame; any other frame ends the source.
-    async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<EventBatch, End> {
+    async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<Received, End> {
+        let mut bytes = frame.payload.len();
         if frame.flags != 0 {
             // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
-            let batch = match annotated::inner(frame) {
-                Some(inner) => annotated::decode_events(&inner),
-                None => EventBatch::decode(frame.flags, &frame.payload),
+            let batch = if let Some(envelope) = compressed::open(frame) {
+                let envelope = envelope.map_err(unreadable)?;
+                bytes = envelope.run_len();
+                envelope.events()
+            } else if let Some(inner) = annotated::inner(frame) {
+                annotated::decode_events(&inner)
+            } else {
+                EventBatch::decode(frame.flags, &frame.payload)
             };
             let batch = batch.map_err(unreadable)?;
             let ours = batch.subscription_id.is_none_or(|named| named == id);
             return if ours {
-                Ok(batch)
+                Ok(Received { batch, bytes })
             } else {
                 Err(unreadable("received events for another subscription"))
             };
         }
         match decode(frame).map_err(End::Lost)? {
-            Message::Event(event) => Ok(json_batch(&[event.payload], event.offset)),
+            Message::Event(event) => {
+                Ok(Received { batch: json_batch(&[event.payload], event.offset), bytes })
+            }
             Message::EventBatch(batch) => {
                 let mut events = EventBatch::new(batch.payloads);
                 events.base_offset = batch.base_offset;
-                Ok(events)
+                Ok(Received { batch: events, bytes })
             }
             Message::ShardMoved(moved) => {
                 self.cursor.resume_from(moved.resume_from);
@@ -443,8 +458,8 @@ impl Reader {
     }
 
     /// Waits for room, then delivers the batch.
-    async fn deliver(&self, events: EventBatch, duplicates: u32, frame: &Frame) -> Result<(), Gone> {
-        let bytes = u32::try_from(frame.payload.len()).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
+    async fn deliver(&self, events: EventBatch, duplicates: u32, bytes: usize) -> Result<(), Gone> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
         let budget = self.outlet.budget.clone().acquire_many_owned(bytes).await.map_err(|_| Gone)?;
         let batch = Batch { events, duplicates, after: self.cursor.position(), budget };
         self.hand_on(Content::Batch(batch)).await

@@ -89,7 +89,14 @@ fn a_start_with_an_empty_catalog_deletes_nothing_and_the_catalog_can_be_rebuilt(
     replace(&place, "saved", "ctrl");
     let dev = place.start(&[]);
     assert_filled(&place);
-    let settings = || place.run(&["stream", "info", "orders", "--output", "json"]).json();
+    let settings = || {
+        let mut info = place.run(&["stream", "info", "orders", "--output", "json"]).json();
+        // The sizes appear with the broker's first report.
+        info.as_object_mut()
+            .unwrap()
+            .retain(|name, _| !["stored_bytes", "uncompressed_bytes"].contains(&&**name));
+        info
+    };
     let before = settings();
     dev.stop();
     replace(&place, "ctrl", "lost");

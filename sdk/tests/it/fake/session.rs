@@ -192,6 +192,7 @@ impl Session {
                     (if s.stream_known { s.shards } else { 0 }, s.mapping, s.durable)
                 };
                 let view = StreamShardsView {
+                    compression: None,
                     shards,
                     request_id: request.request_id,
                     routing,

@@ -433,6 +433,7 @@ impl RestoreArgs {
             retention: backup.stream.retention,
             cleanup: backup.stream.cleanup,
             kafka_configs: backup.stream.kafka_configs.clone(),
+            compression: backup.stream.compression,
             consistency,
             delivery,
             durable: true,

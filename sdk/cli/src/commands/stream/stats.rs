@@ -37,6 +37,8 @@ struct Size {
     /// Otherwise `records` is an upper bound.
     records_exact: bool,
     bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uncompressed_bytes: Option<u64>,
     disk_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     remote_bytes: Option<u64>,
@@ -75,8 +77,10 @@ impl StatsArgs {
             if rows.iter().filter_map(|row| row.figures).any(|figures| figures.size.is_tiered()) {
                 headers.extend(["REMOTE", "UPLOAD LAG"]);
             }
-            let mut lines: Vec<_> = rows.iter().map(Row::cells).collect();
-            let sums = total.map_or_else(|| vec!["unknown".to_owned()], Size::cells);
+            let is_compressed = rows.iter().filter_map(|row| row.figures).any(|own| own.size.is_compressed());
+            headers.extend(is_compressed.then_some("UNCOMPRESSED"));
+            let mut lines: Vec<_> = rows.iter().map(|row| row.cells(is_compressed)).collect();
+            let sums = total.map_or_else(|| vec!["unknown".to_owned()], |total| total.cells(is_compressed));
             lines.push([vec!["total".to_owned(), String::new(), String::new()], sums].concat());
             context.format.rows(&lines, &headers, Vec::clone)?;
             if total.is_some_and(|total| !total.records_exact) {
@@ -134,6 +138,7 @@ async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figur
         records: counted.unwrap_or(records),
         records_exact: counted.is_some(),
         bytes,
+        uncompressed_bytes: stats.uncompressed_bytes,
         disk_bytes,
         remote_bytes,
         upload_lag_bytes,
@@ -146,19 +151,24 @@ impl Size {
         self.remote_bytes.or(self.upload_lag_bytes).is_some()
     }
 
+    fn is_compressed(self) -> bool {
+        self.uncompressed_bytes > Some(self.bytes)
+    }
+
     fn plus(self, other: Size) -> Size {
         let sum = |own: Option<u64>, other: Option<u64>| Some(own? + other?);
         Size {
             records: self.records + other.records,
             records_exact: self.records_exact && other.records_exact,
             bytes: self.bytes + other.bytes,
+            uncompressed_bytes: sum(self.uncompressed_bytes, other.uncompressed_bytes),
             disk_bytes: sum(self.disk_bytes, other.disk_bytes),
             remote_bytes: sum(self.remote_bytes, other.remote_bytes),
             upload_lag_bytes: sum(self.upload_lag_bytes, other.upload_lag_bytes),
         }
     }
 
-    fn cells(self) -> Vec<String> {
+    fn cells(self, with_uncompressed: bool) -> Vec<String> {
         let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), show_bytes);
         let mut cells = vec![
             format!("{}{}", if self.records_exact { "" } else { "~" }, self.records),
@@ -168,15 +178,16 @@ impl Size {
         if self.is_tiered() {
             cells.extend([self.remote_bytes, self.upload_lag_bytes].map(size));
         }
+        cells.extend(with_uncompressed.then(|| size(self.uncompressed_bytes)));
         cells
     }
 }
 
 impl Row {
-    fn cells(&self) -> Vec<String> {
+    fn cells(&self, with_uncompressed: bool) -> Vec<String> {
         let figures = match self.figures {
             Some(Figures { start, tail, size }) => {
-                [vec![start.to_string(), tail.to_string()], size.cells()].concat()
+                [vec![start.to_string(), tail.to_string()], size.cells(with_uncompressed)].concat()
             }
             None => vec!["unreachable".to_owned()],
         };

@@ -132,6 +132,7 @@ impl Lane {
             return;
         }
         items.drain(..expired).for_each(|item| item.settle(Err(PublishError::Refused(refusal.clone()))));
+        batch.compressed = None;
         if let Some((numbering, number)) = self.numbers.numbering_mut().zip(batch.number) {
             numbering.give_up(number);
         }

@@ -244,6 +244,7 @@ impl Restorer<'_> {
             dedup_window_seconds: stream.dedup_window_seconds,
             cleanup: stream.cleanup,
             kafka_configs: stream.kafka_configs.clone(),
+            compression: stream.compression,
         };
         let path = ["v1", "tenants", &stream.tenant_id, "namespaces", &stream.namespace, "streams"];
         self.repository.retry(|| api.post::<Value>(&path, &body))?;
