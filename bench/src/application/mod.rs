@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant, SystemTime};
 
 use felix_runtime::Clock;
+use felix_sdk::Compression;
 use futures::TryStreamExt;
 use futures::future::{LocalBoxFuture, try_join_all};
 use futures::stream::FuturesUnordered;
@@ -47,11 +48,20 @@ pub struct Application {
     pub ordered: bool,
     /// Each record is published in a request of its own.
     pub unbatched: bool,
+    /// The stream's setting, which the publishers follow.
+    #[serde(default)]
+    pub compression: Compression,
 }
 
 impl Default for Application {
     fn default() -> Application {
-        Application { key_count: 10_000, groups: 1, ordered: false, unbatched: false }
+        Application {
+            key_count: 10_000,
+            groups: 1,
+            ordered: false,
+            unbatched: false,
+            compression: Compression::None,
+        }
     }
 }
 

@@ -264,13 +264,13 @@ impl Cell {
     }
 
     /// Each rule about application cells, after whether the cell breaks it.
-    fn application_rules(&self) -> [(bool, &'static str); 7] {
+    fn application_rules(&self) -> [(bool, &'static str); 8] {
         let (shape, application) = (&self.shape, self.kind.is_application());
-        let Application { key_count, groups, ordered, .. } = self.application;
+        let Application { key_count, groups, ordered, compression, .. } = self.application;
         [
             (
                 !application && self.application != Application::default(),
-                "key_count, groups, ordered and unbatched need the kind live, replay, queue or worker",
+                "key_count, groups, ordered, unbatched and compression need the kind live, replay, queue or worker",
             ),
             (
                 !matches!(self.kind, Kind::Queue | Kind::Worker) && (groups > 1 || ordered),
@@ -287,6 +287,10 @@ impl Cell {
                 "this kind does not support batch_records or subscriptions",
             ),
             (ordered && self.system == System::Nats, "JetStream has no groups that keep each key in order"),
+            (
+                compression.codec().is_some() && self.system == System::Nats,
+                "JetStream clients do not compress; give JetStream a cell without compression",
+            ),
         ]
     }
 

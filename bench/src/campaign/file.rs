@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use felix_sdk::Compression;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
@@ -179,6 +180,7 @@ struct RawCells {
     ordered: Option<Many<bool>>,
     unbatched: Option<Many<bool>>,
     ids: Option<Many<bool>>,
+    compression: Option<Many<Compression>>,
     /// Follows each cell with the same load on NATS.
     #[serde(default)]
     with_nats: bool,
@@ -253,18 +255,21 @@ impl Campaign {
         }
     }
 
-    /// Keeps the cells whose names start with one of `prefixes`, or all cells if there are no prefixes.
+    /// Keeps the cells with these names, or all cells if there are none. A name that no cell has is a prefix.
     ///
     /// # Errors
     /// A prefix matches no cell.
-    pub fn select(&mut self, prefixes: &[String]) -> Result<(), FileError> {
-        let unused = |prefix: &&String| !self.cells.iter().any(|cell| cell.name.starts_with(*prefix));
-        if let Some(prefix) = prefixes.iter().find(unused) {
-            return Err(FileError::NoCell(prefix.clone()));
+    pub fn select(&mut self, names: &[String]) -> Result<(), FileError> {
+        let mut kept = BTreeSet::new();
+        for name in names {
+            let all = self.cells.iter().map(|cell| cell.name.clone());
+            let matching = Vec::from_iter(all.filter(|own| own.starts_with(name)));
+            if matching.is_empty() {
+                return Err(FileError::NoCell(name.clone()));
+            }
+            kept.extend(if matching.contains(name) { vec![name.clone()] } else { matching });
         }
-        self.cells.retain(|cell| {
-            prefixes.is_empty() || prefixes.iter().any(|prefix| cell.name.starts_with(prefix))
-        });
+        self.cells.retain(|cell| names.is_empty() || kept.contains(&cell.name));
         Ok(())
     }
 
@@ -449,6 +454,7 @@ impl Product {
         self.vary(&matrix.ordered, either("ordered", "unordered"), |c, v| c.application.ordered = v)?;
         self.vary(&matrix.unbatched, either("unbatched", "batched"), |c, v| c.application.unbatched = v)?;
         self.vary(&matrix.ids, either("ids", "no-ids"), |c, v| c.shape.ids = v)?;
+        self.vary(&matrix.compression, tag, |c, v| c.application.compression = v)?;
         Ok(self.cells)
     }
 }
@@ -609,6 +615,15 @@ mod tests {
     }
 
     #[test]
+    fn an_exact_name_selects_only_its_cell() {
+        for (name, expected) in [("a-s1", &["a-s1"][..]), ("a-s", &["a-s1", "a-s10"])] {
+            let mut campaign = parse("name = 'x'\n[[cells]]\nname = 'a'\nshards = [1, 10]").unwrap();
+            campaign.select(&[name.to_owned()]).unwrap();
+            assert_eq!(names(&campaign), expected);
+        }
+    }
+
+    #[test]
     fn sinks_stand_beside_what_a_sink_can_do() {
         let campaign = parse(
             r#"
@@ -672,6 +687,7 @@ mod tests {
         let three = "nodes = 3\nreplicas = 3\nstorage = 'fsync_on_commit'";
         for (keys, expected) in [
             ("replicas = 3", "between 1 and nodes"),
+            ("kind = 'live'\ncompression = 'zstd'\nwith_nats = true", "do not compress"),
             ("route = 'Any'", "more than one node"),
             ("nodes = 3\nreplicas = 3", "durable storage"),
             ("nodes = 3\nkind = 'failover'", "at least 3 replicas"),

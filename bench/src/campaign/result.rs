@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use felix_sdk::Compression;
 use serde::{Deserialize, Serialize};
 
 use super::cell::Cell;
@@ -150,6 +151,9 @@ pub struct Trial {
     pub usage: Usage,
     #[serde(default)]
     pub counts: Counts,
+    /// The stream's setting. It is none if the cell's baseline brokers cannot store compressed batches.
+    #[serde(default)]
+    pub compression: Compression,
 }
 
 /// Figures from the brokers' counters, which a noisy machine hardly changes.
@@ -163,6 +167,9 @@ pub struct Counts {
     pub read_amplification: Option<f64>,
     /// The most resident memory of all servers together.
     pub peak_bytes: Option<u64>,
+    /// What one replica's log holds, and what all brokers sent each other, for each record of an application cell.
+    pub stored_bytes_per_record: Option<f64>,
+    pub peer_bytes_per_record: Option<f64>,
 }
 
 /// How much of each resource a trial used, where that is known.

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_sdk::Compression;
 use serde_json::Value;
 
 use super::running::Running;
@@ -34,6 +35,8 @@ pub struct Server<'s> {
     pub running: Option<Running<'s>>,
     /// What the jobs of all generators have in common.
     pub job: Job,
+    /// The setting of the streams that were created.
+    pub compression: Compression,
 }
 
 impl<'s> Server<'s> {
@@ -60,7 +63,16 @@ impl<'s> Server<'s> {
         let (hosts, running) =
             (&site.brokers[..site.brokers.len().min(seats.len())], Running::of(campaign, cell)?);
         let dirs = in_parallel(hosts, |host| host.remote.call(Request::Reset(site.storage.clone())))?;
-        let mut server = Server { site, cell, seats, hosts, dirs, running, job };
+        let mut server = Server {
+            site,
+            cell,
+            seats,
+            hosts,
+            dirs,
+            running,
+            job,
+            compression: cell.application.compression,
+        };
         match (&server.running, cell.system) {
             (Some(running), _) => running.describe(&mut server.job)?,
             (None, System::Broker) => server.start_cluster(site.port)?,
@@ -189,10 +201,19 @@ impl<'s> Server<'s> {
             let mut args = Vec::from_iter(line.split(' '));
             args.extend((noun == "stream" && cell.shape.storage.is_durable()).then_some("--durable"));
             args.extend((replicas > 1).then_some("--consistency=quorum"));
-            match &mut self.running {
-                Some(running) => running.create(name, &args[2..])?,
-                None => expected += exec(&self.hosts[0], &args).map(|_| shards as usize)?,
+            args.extend(self.compression.codec().iter().flat_map(|codec| ["--compression", codec.name()]));
+            if let Some(running) = &mut self.running {
+                running.create(name, &args[2..])?;
+                continue;
             }
+            let mut created = exec(&self.hosts[0], &args);
+            if cell.is_baseline
+                && created.as_ref().is_err_and(|error| error.why.contains("compression is not allowed"))
+            {
+                self.compression = Compression::None;
+                created = exec(&self.hosts[0], &args[..args.len() - 2]);
+            }
+            expected += created.map(|_| shards as usize)?;
         }
         let deadline = Instant::now() + SERVING_DEADLINE;
         let serving = || {
@@ -207,6 +228,17 @@ impl<'s> Server<'s> {
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
+    }
+
+    /// The bytes that each record takes in the leaders' logs, for an application cell on brokers that it started.
+    pub fn stored_bytes_per_record(&self, stream: &str) -> Result<Option<f64>, CampaignError> {
+        if !self.cell.kind.is_application() || self.cell.system != System::Broker || self.running.is_some() {
+            return Ok(None);
+        }
+        let stats = exec(&self.hosts[0], &["felix", "stream", "stats", stream, "--output=json"])?;
+        let stats: Value = serde_json::from_str(&stats).map_err(|error| error.to_string())?;
+        let [bytes, records] = ["bytes", "records"].map(|name| stats["total"][name].as_f64());
+        Ok(bytes.zip(records.filter(|records| *records > 0.0)).map(|(bytes, records)| bytes / records))
     }
 
     /// Returns a function that samples all servers. A host that fails to respond is noticed when it is reset.

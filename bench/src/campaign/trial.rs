@@ -28,6 +28,7 @@ const LEAD_S_MAX: f64 = 30.0;
 /// The minimum number of server samples per window, and the longest interval between them.
 const LOOKS_MIN: u32 = 5;
 const LOOK_MAX: Duration = Duration::from_secs(1);
+const PEER_BYTES: &str = "peer_sent_bytes_total";
 
 /// A trial, and the raw data that is saved with it.
 pub struct Measured {
@@ -68,6 +69,7 @@ fn measure(
     let mut server = Server::start(site, campaign, cell)?;
     let jobs = site.jobs(cell, &server.job);
     server.create(&jobs)?;
+    let stream = jobs.iter().flatten().next().map(|job| job.stream.clone()).unwrap_or_default();
     let (broker_settings, sample) = (server.settings()?, server.sampler());
     // Brokers do not count cache requests as publishes, and a restart resets their counters.
     let counters = || sample()?.page.filter(|_| cell.kind == Kind::Publish || cell.kind.is_application());
@@ -84,6 +86,12 @@ fn measure(
     let counted = count(cell, &generators, &seen.within(window), &histograms);
     let mut trial = Trial { number, started_unix_s, disk, load_average, ledger, generators, ..counted };
     trial.law.allowed *= f64::from(site.generators(cell));
+    trial.compression = server.compression;
+    trial.counts.stored_bytes_per_record = server.stored_bytes_per_record(&stream)?;
+    if let Some(before) = before.filter(|_| cell.kind.is_application() && cell.topology.replicas > 1) {
+        let sent = counters().map(|after| after.total(PEER_BYTES) - before.total(PEER_BYTES));
+        trial.counts.peer_bytes_per_record = sent.map(|bytes| bytes / ledger.sent.max(1) as f64);
+    }
     trial.usage = usage(site, cell, &server, &trial);
     Ok(Measured { trial, histograms, intervals: seen.intervals(), broker_settings })
 }
@@ -252,6 +260,7 @@ fn counts(steady: &Steady, records: f64) -> Counts {
         chunks_per_mb: delivered.map(|(chunks, bytes)| chunks * MB / bytes),
         read_amplification: delivered.map(|(_, bytes)| grown("log_read_bytes_total").unwrap_or(0.0) / bytes),
         peak_bytes: steady.intervals.iter().filter_map(|interval| interval.resident_bytes).max(),
+        ..Counts::default()
     }
 }
 

@@ -3,17 +3,26 @@
 use super::{figure, heading, table};
 use crate::campaign::{CellResult, RunResult, Trial};
 
-const COSTS: &str = "Medians of the trials. CPU time and memory are those of all servers together. Read amplification is \
-    the bytes read from disk for each byte sent to subscribers. JetStream syncs each record, and Felix shares syncs.";
+const COSTS: &str = "Medians of the trials. CPU time and memory are those of all servers together, and the client's CPU \
+    time includes generating and checking records. Stored bytes are those of one replica, and peer bytes all that the \
+    brokers sent each other. Read amplification is the bytes read from disk for each byte sent to subscribers. JetStream \
+    syncs each record, and Felix shares syncs. Only cells that name a codec in brackets are compressed.";
 const LATENCY: &str = "From publishing a record to its delivery. A pause is a time in which the load could not run, as \
     when the host stops the VM. It adds to the latency, whatever the server does.";
-const BASELINE: &str =
-    "This build divided by the baseline. Only the brokers differ; both loads use this build's SDK.";
+const BASELINE: &str = "This build divided by the baseline. Only the brokers differ; both loads use this build's SDK. A \
+    baseline that cannot store compressed batches runs uncompressed, as its row then says.";
 
 struct Column(&'static str, fn(&Trial) -> Option<f64>);
 
 const RATE: Column = Column("records/s", |trial| Some(trial.messages_per_s));
 const CPU: Column = Column("CPU us per record", |trial| trial.server_s_per_million);
+const CLIENT_CPU: Column = Column("client CPU us per record", |trial| {
+    let records: u64 = trial.generators.iter().map(|own| own.batches).sum();
+    let seconds: f64 = trial.generators.iter().map(|own| own.client_seconds).sum();
+    (records > 0).then(|| 1e6 * seconds / records as f64)
+});
+const STORED: Column = Column("stored B per record", |trial| trial.counts.stored_bytes_per_record);
+const PEER: Column = Column("peer B per record", |trial| trial.counts.peer_bytes_per_record);
 const MEMORY: Column = Column("peak MiB", |trial| Some(trial.counts.peak_bytes? as f64 / f64::from(1 << 20)));
 
 pub fn tables(page: &mut String, result: &RunResult) {
@@ -22,7 +31,7 @@ pub fn tables(page: &mut String, result: &RunResult) {
             let row = |cell: &CellResult| {
                 let values = Vec::from_iter(columns.iter().map(|column| value(cell, column)));
                 let shown = values.iter().map(|value| value.map_or("-".to_owned(), figure));
-                values[0].map(|_| Vec::from_iter([cell.cell.name.clone()].into_iter().chain(shown)))
+                values[0].map(|_| Vec::from_iter([label(cell, result)].into_iter().chain(shown)))
             };
             let rows = Vec::from_iter(result.cells.iter().filter_map(row));
             if !rows.is_empty() {
@@ -41,7 +50,10 @@ pub fn tables(page: &mut String, result: &RunResult) {
     let costs = [
         RATE,
         CPU,
+        CLIENT_CPU,
         MEMORY,
+        STORED,
+        PEER,
         Column("records per request", |trial| trial.counts.records_per_request),
         Column("QUIC chunks per MB", |trial| trial.counts.chunks_per_mb),
         Column("read amplification", |trial| trial.counts.read_amplification),
@@ -55,10 +67,34 @@ pub fn tables(page: &mut String, result: &RunResult) {
         Column("p99, us", |trial| Some(trial.delivery.p99_us)),
     ];
     section("Latency at a fixed rate", LATENCY, &latency, &median);
-    let ratios = [Column("rate", RATE.1), Column("CPU per record", CPU.1), Column("peak memory", MEMORY.1)];
+    let ratios = [
+        Column("rate", RATE.1),
+        Column("CPU per record", CPU.1),
+        Column("client CPU per record", CLIENT_CPU.1),
+        Column("peak memory", MEMORY.1),
+        Column("stored bytes", STORED.1),
+        Column("peer bytes", PEER.1),
+    ];
     section("Compared with the baseline", BASELINE, &ratios, &|cell, column| {
-        let name = format!("{}-baseline", cell.cell.name);
-        let baseline = result.cells.iter().find(|other| other.cell.is_baseline && other.cell.name == name)?;
-        Some(cell.median(column.1)? / baseline.median(column.1)?)
+        Some(cell.median(column.1)? / baseline_of(cell, result)?.median(column.1)?)
     });
+}
+
+fn baseline_of<'r>(cell: &CellResult, result: &'r RunResult) -> Option<&'r CellResult> {
+    let name = format!("{}-baseline", cell.cell.name);
+    result.cells.iter().find(|other| other.cell.is_baseline && other.cell.name == name)
+}
+
+/// The cell's name, and the compression with which it and its baseline ran.
+fn label(cell: &CellResult, result: &RunResult) -> String {
+    let codec = |cell: &CellResult| cell.trials.first()?.compression.codec();
+    let name = &cell.cell.name;
+    match codec(cell) {
+        Some(own) if baseline_of(cell, result).is_some_and(|baseline| codec(baseline).is_none()) => {
+            format!("{name} ({own}; baseline uncompressed)")
+        }
+        Some(own) => format!("{name} ({own})"),
+        None if cell.cell.application.compression.codec().is_some() => format!("{name} (uncompressed)"),
+        None => name.clone(),
+    }
 }

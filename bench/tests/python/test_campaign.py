@@ -65,7 +65,7 @@ def test_a_cluster_cell_and_nats_pairs_run_on_five_hosts():
     cells = ["cluster.quorum-r256-b1", "nats.latency-memory-r256"]
     cells += [f"nats.{pair}-r256-nats" for pair in ["synced-batch", "periodic", "unacked"]]
     with SshHosts(5) as hosts:
-        command = f"{ALL} --cell {' --cell '.join(cells)}"
+        command = f"{ALL} --cell {' --cell '.join(cells)} --cell {cells[1]}-nats"
         found = interrupt_and_resume(hosts, command, after=2)
         assert "Felix and NATS" in saved(hosts, "report.html")
     quorum, cpus = found[cells[0]], len(os.sched_getaffinity(0))
@@ -130,7 +130,8 @@ def test_a_host_that_is_cut_off_cleans_up_and_its_sweep_resumes():
 def test_application_cells_run_on_felix_a_baseline_and_jetstream(tmp_path):
     cells = [
         {"kind": "live", "subscribers": 2, "rate": 50, "ids": True, "nodes": 3, "replicas": 3},
-        *({"kind": kind} for kind in ["replay", "queue", "worker"]),
+        *({"kind": kind} for kind in ["replay", "queue"]),
+        {"kind": "worker", "compression": "zstd"},
     ]
     text = "name = 'x'\ntrials = 1\nwarmup_s = 0\nduration_s = 1\n"
     for cell in cells:
@@ -151,5 +152,8 @@ def test_application_cells_run_on_felix_a_baseline_and_jetstream(tmp_path):
         assert load["payload_bytes"] == 100 * load["batches"] > 0, name
         if name.startswith("live"):
             assert trial["ledger"]["delivered"] == 2 * trial["ledger"]["sent"] and "pauses" in load
+    stored = {name: trial["counts"]["stored_bytes_per_record"] for name, trial in found.items()}
+    assert stored["worker"] < 50 < 100 < stored["queue"] and found["live"]["counts"]["peer_bytes_per_record"] > 200
     report = (run / "report.html").read_text()
+    assert "worker (zstd)" in report
     assert all(title in report for title in ["Applications", "Latency at a fixed rate", "Compared with the baseline"])
