@@ -24,6 +24,7 @@ use super::event::{CloseReason, ConnKey, QuicEvent, RefusedCounts};
 use super::settings::QuicSettings;
 use super::timers::Timers;
 use super::transmit::{Port, Transmits, segments_for};
+use super::windows::Windows;
 use crate::clock::Tick;
 
 type Set<T> = std::collections::HashSet<T, RandomState>;
@@ -43,6 +44,8 @@ pub(super) struct Conn {
     touched: bool,
     /// Whether it is queued for sending.
     dirty: bool,
+    /// It has accepted bytes since its send window was last considered for growth.
+    pub(super) has_written: bool,
     pub(super) phase: Phase,
     /// The transport is done with it. The slot is freed as soon as `Closed` has been returned.
     drained: bool,
@@ -92,10 +95,13 @@ pub struct Quic {
     pub(super) slots: Vec<Option<Box<Conn>>>,
     pub(super) next_epoch: u32,
     pub(super) admission: Admission,
+    pub(super) windows: Windows,
     timers: Timers,
     events: VecDeque<(ConnKey, QuicEvent)>,
     touched: VecDeque<u32>,
     dirty: VecDeque<u32>,
+    /// Bytes that the first connection in `dirty` has sent since it became the first.
+    burst_bytes: usize,
     answers: VecDeque<(quinn_proto::Transmit, Vec<u8>)>,
     /// The endpoint writes its responses here.
     pub(super) scratch: Vec<u8>,
@@ -121,10 +127,12 @@ impl Quic {
             slots: Vec::new(),
             next_epoch: 0,
             admission: Admission::default(),
+            windows: Windows::default(),
             timers: Timers::default(),
             events: VecDeque::new(),
             touched: VecDeque::new(),
             dirty: VecDeque::new(),
+            burst_bytes: 0,
             answers: VecDeque::new(),
             scratch: Vec::new(),
         }
@@ -200,6 +208,7 @@ impl Quic {
 
     /// Fires every timer that is due.
     pub fn handle_timeouts(&mut self, now: Tick) {
+        self.review_windows(now);
         let at = self.instant(now);
         while let Some(slot) = self.timers.pop_due(now) {
             let Some(conn) = self.slots[slot as usize].as_mut() else { continue };
@@ -232,7 +241,8 @@ impl Quic {
     }
 
     /// Appends datagrams to `batch` until it is full or nothing is left to send; returns how many transmits were
-    /// added. Connections take turns, one train each; those left over when the batch is full are first next time.
+    /// added. Connections take turns of `burst_bytes`, or one train if that is more; those left over when the batch is
+    /// full are first next time.
     pub fn poll_transmit(&mut self, now: Tick, batch: &mut Transmits) -> usize {
         let before = batch.len();
         while let Some((_, answer)) = self.answers.front_mut() {
@@ -246,13 +256,19 @@ impl Quic {
         while let Some(slot) = self.dirty.front().copied() {
             let Some(buffer) = batch.buffer() else { break };
             self.dirty.pop_front();
+            let burst_bytes = std::mem::take(&mut self.burst_bytes);
             self.settle_if_touched(slot);
             let Some(conn) = self.slots[slot as usize].as_mut().filter(|conn| conn.dirty) else { continue };
             let train = segments_for(conn.inner.current_mtu());
             match conn.inner.poll_transmit(at, train, buffer) {
                 Some(meta) => {
                     batch.commit(&meta, conn.port);
-                    self.dirty.push_back(slot);
+                    if burst_bytes + meta.size < self.settings.burst_bytes {
+                        self.burst_bytes = burst_bytes + meta.size;
+                        self.dirty.push_front(slot);
+                    } else {
+                        self.dirty.push_back(slot);
+                    }
                 }
                 None => self.nothing_to_send(slot),
             }
@@ -395,6 +411,7 @@ impl Quic {
             port: Port::Shared,
             touched: false,
             dirty: false,
+            has_written: false,
             phase: Phase::Handshake,
             drained: false,
             readable: Set::default(),

@@ -15,6 +15,7 @@ mod streams;
 mod timers;
 mod tls;
 mod transmit;
+mod windows;
 
 pub use admission::{ConnectError, QuicError};
 pub use event::{

@@ -46,6 +46,10 @@ pub struct QuicSettings {
     pub conn_window_before_auth: u64,
     /// Bytes a connection may hold that were written and not acknowledged.
     pub send_window: u64,
+    /// Bytes by which all send windows together may grow beyond that, to follow their congestion windows.
+    pub send_window_budget: u64,
+    /// Bytes of UDP payload that a connection sends before the next has its turn. It always sends at least one train.
+    pub burst_bytes: usize,
     /// Bidirectional streams the peer may have open.
     pub max_bidi_streams: u32,
     /// Unidirectional streams the peer may have open.
@@ -87,6 +91,8 @@ impl QuicSettings {
             stream_window: 4 << 20,
             conn_window_before_auth: 256 << 10,
             send_window: 8 << 20,
+            send_window_budget: 0,
+            burst_bytes: 0,
             max_bidi_streams: 1_024,
             max_uni_streams: 1_024,
             idle_timeout: Duration::from_secs(15),
@@ -119,6 +125,7 @@ impl QuicSettings {
         within("stream_window", self.stream_window, 1, varint)?;
         within("conn_window_before_auth", self.conn_window_before_auth, 1, varint)?;
         within("send_window", self.send_window, 1, varint)?;
+        within("send_window_budget", self.send_window_budget, 0, varint)?;
         within("max_bidi_streams", self.max_bidi_streams.into(), 0, streams)?;
         within("max_uni_streams", self.max_uni_streams.into(), 0, streams)?;
         within("idle_timeout (ms)", millis(self.idle_timeout), 0, varint)?;

@@ -9,8 +9,14 @@ use bytes::Bytes;
 use quinn_proto::{Dir, ReadError, SendStream, Side, StreamId, VarInt, WriteError};
 
 use super::event::{ConnKey, ReadOutcome, WriteOutcome, WriteState};
-use super::machine::{Conn, Quic};
+use super::machine::{Conn, Phase, Quic};
 use super::settings::clamp;
+
+/// What `write_soon` accepts beyond its share of a small congestion window, so that repairing a loss does not idle the path.
+const SOON_BYTES_MIN: u64 = 32 << 10;
+/// The transport frees a chunk's part of the window only when all of it is acknowledged. So `write_soon` fills its limit in
+/// steps, which cut a large chunk into parts.
+const SOON_STEPS: u64 = 4;
 
 impl Quic {
     /// The next bytes of a stream, at most `max_bytes` of them, without copying.
@@ -97,27 +103,71 @@ impl Quic {
     /// Writes `chunks` in order without copying. Fully written chunks become empty; a partly written chunk keeps its
     /// remainder.
     pub fn write_chunks(&mut self, key: ConnKey, stream: StreamId, chunks: &mut [Bytes]) -> WriteOutcome {
-        let gone = WriteOutcome { written: 0, state: WriteState::Gone };
-        let Some(conn) = self.open_conn_mut(key) else { return gone };
-        if !conn.may_send(stream) {
-            return gone;
+        let outcome = self.offer(key, stream, chunks);
+        if outcome.state == WriteState::Blocked {
+            self.grow_window(key);
         }
+        outcome
+    }
+
+    /// Like `write_chunks`, but accepts only what the path can send within about half a round trip, so that the caller
+    /// can still reorder the rest. Try again whenever datagrams have arrived; `Writable` may come early.
+    pub fn write_soon(&mut self, key: ConnKey, stream: StreamId, chunks: &mut [Bytes]) -> WriteOutcome {
+        let window = self.send_window(key);
+        let in_flight_max = self.conn(key).map_or(0, |conn| conn.inner.congestion_state().window());
+        let limit = in_flight_max.saturating_add(in_flight_max / 2 + SOON_BYTES_MIN).min(window);
+        let mut outcome = WriteOutcome { written: 0, state: WriteState::Blocked };
+        for step in 1..=SOON_STEPS {
+            self.limit_writes(key, limit / SOON_STEPS * step);
+            let more = self.offer(key, stream, chunks);
+            outcome = WriteOutcome { written: outcome.written + more.written, ..more };
+            if outcome.state != WriteState::Blocked {
+                break;
+            }
+        }
+        self.limit_writes(key, window);
+        if outcome.state == WriteState::Blocked && limit == window {
+            self.grow_window(key);
+        }
+        outcome
+    }
+
+    /// Like `write`, for a few bytes that must not wait for the send window. Flow control still applies.
+    pub fn write_urgent(&mut self, key: ConnKey, stream: StreamId, data: &mut Bytes) -> WriteOutcome {
+        self.limit_writes(key, u64::MAX);
+        let outcome = self.offer(key, stream, std::slice::from_mut(data));
+        self.limit_writes(key, self.send_window(key));
+        outcome
+    }
+
+    /// Writes as much as the current windows allow.
+    fn offer(&mut self, key: ConnKey, stream: StreamId, chunks: &mut [Bytes]) -> WriteOutcome {
+        let gone = WriteOutcome { written: 0, state: WriteState::Gone };
+        let conn = self.slots.get_mut(key.slot()).and_then(Option::as_mut);
+        let is_open = |conn: &Conn| conn.key == key && matches!(conn.phase, Phase::Handshake | Phase::Open);
+        let Some(conn) = conn.filter(|conn| is_open(conn) && conn.may_send(stream)) else { return gone };
         let wanted: usize = chunks.iter().map(Bytes::len).sum();
         if wanted == 0 {
             return WriteOutcome { written: 0, state: WriteState::All };
         }
         let mut sender = conn.inner.send_stream(stream);
+        let mut grant = self.windows.grants.get_mut(&key);
         let mut written = 0;
         let state = loop {
-            match sender.write_chunks(chunks) {
+            let accepted = match &mut grant {
+                Some(grant) => grant.write(&mut sender, chunks),
+                None => sender.write_chunks(chunks).map(|more| more.bytes),
+            };
+            match accepted {
                 // The transport emits `Writable` only after a write that accepts nothing, so write until that happens.
-                Ok(more) => written += more.bytes,
+                Ok(bytes) => written += bytes,
                 Err(error) => break why_not(&sender, &error),
             }
             if written == wanted {
                 break WriteState::All;
             }
         };
+        conn.has_written |= written > 0;
         // A blocked write also sends a frame, which tells the peer which limit blocks us.
         if written > 0 || state == WriteState::Blocked {
             self.mark_dirty(key.slot);
@@ -184,15 +234,6 @@ impl Quic {
         if let Some(conn) = self.open_conn_mut(key) {
             conn.inner.set_receive_window(clamp(bytes));
             self.mark_dirty(key.slot);
-        }
-    }
-
-    /// Sets how many bytes the connection may hold that were written and not acknowledged.
-    pub fn set_send_window(&mut self, key: ConnKey, bytes: u64) {
-        if let Some(conn) = self.open_conn_mut(key) {
-            conn.inner.set_send_window(bytes);
-            // Streams it unblocks are announced by `Writable`.
-            self.touch(key.slot);
         }
     }
 

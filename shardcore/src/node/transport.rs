@@ -84,6 +84,7 @@ impl TransportKeys {
             max_bidi_streams: STREAMS_FIRST,
             max_uni_streams: UNI_STREAMS,
             send_window: settings.conn_send_window.0,
+            send_window_budget: settings.send_window_memory.0,
             idle_timeout: Duration::from_millis(settings.max_idle_timeout_ms),
             keep_alive: (!keep_alive.is_zero()).then_some(keep_alive),
             max_connections: limits.connections_max as usize,

@@ -7,6 +7,7 @@ mod hostile;
 mod lifecycle;
 mod mtu;
 mod transfer;
+mod windows;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};

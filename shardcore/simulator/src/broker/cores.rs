@@ -66,6 +66,7 @@ impl CoreThread {
             stream_window: u64::from(plan.limits.stream_window),
             conn_window_before_auth: u64::from(plan.limits.conn_window_before_auth),
             send_window: plan.send_window,
+            send_window_budget: 32 * plan.send_window,
             idle_timeout: Duration::from_secs(10),
             unix_micros_at_zero: UNIX_S * 1_000_000,
             seed: Some(rng.seed_bytes()),

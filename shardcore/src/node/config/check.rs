@@ -110,6 +110,10 @@ impl Settings {
             format!("conn_send_window is {}; it must be 64KiB to 4GiB", self.conn_send_window),
         );
         refuse(
+            self.send_window_memory.0 > 1 << 32,
+            format!("send_window_memory is {}; it must be at most 4GiB", self.send_window_memory),
+        );
+        refuse(
             self.conn_recv_window.0 > u64::from(u32::MAX),
             format!("conn_recv_window ({}) is 4GiB or more", self.conn_recv_window),
         );

@@ -81,6 +81,10 @@ pub fn load(sources: Sources<'_>) -> Result<Config, ConfigError> {
     for size in [&mut settings.segment_bytes.0, &mut settings.commit_slot_bytes.0] {
         *size = size.checked_next_multiple_of(BLOCK_BYTES).unwrap_or(*size);
     }
+    let is_set = |key| figment.find_metadata(key).is_some_and(|metadata| metadata.name != DEFAULTS);
+    if is_set("conn_send_window") && !is_set("send_window_memory") {
+        settings.send_window_memory.0 = 0;
+    }
     let origins = SETTINGS.iter().map(|s| origin(&figment, s)).collect();
     Ok(Config { settings, origins, warnings: parser.warnings })
 }

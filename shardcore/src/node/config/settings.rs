@@ -235,8 +235,10 @@ settings! {
     stream_recv_window: Size = Size(4 * MIB), "FELIX_BROKER_PUB_STREAM_RECV_WINDOW";
     /// Receive window of one authenticated connection.
     conn_recv_window: Size = Size(16 * MIB), "FELIX_BROKER_PUB_CONN_RECV_WINDOW";
-    /// Maximum unacknowledged bytes sent on a connection.
+    /// Unacknowledged bytes sent on a connection, before its window grows. Setting only this fixes the window.
     conn_send_window: Size = Size(MIB), "FELIX_CONN_SEND_WINDOW";
+    /// Memory per core by which send windows grow for distant clients. 0 keeps them at `conn_send_window`.
+    send_window_memory: Size = Size(32 * MIB), "FELIX_SEND_WINDOW_MEMORY";
 
     /// Maximum records per frame sent to a live subscriber.
     event_batch_max_events: u64 = LIVE_FRAME_RECORDS_MAX.into(), "FELIX_EVENT_BATCH_MAX_EVENTS";

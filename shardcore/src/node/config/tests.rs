@@ -104,6 +104,14 @@ fn an_empty_variable_counts_as_unset() {
 }
 
 #[test]
+fn a_send_window_that_is_set_grows_only_if_its_memory_is_set_too() {
+    let memory = |text| from_file(text).unwrap().settings.send_window_memory;
+    assert_eq!(memory(""), Size(32 << 20));
+    assert_eq!(memory("conn_send_window = '1MiB'"), Size(0));
+    assert_eq!(memory("conn_send_window = '2MiB'\nsend_window_memory = '8MiB'"), Size(8 << 20));
+}
+
+#[test]
 fn numbers_that_are_names_stay_names() {
     let config =
         from_environment(&[("FELIX_NODE_ID", "7"), ("FELIX_CORES", "0"), ("FELIX_SHED", "1")]).unwrap();

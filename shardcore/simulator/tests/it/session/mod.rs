@@ -3,6 +3,7 @@
 mod again;
 mod caches;
 mod cost;
+mod distant;
 mod forms;
 mod forwards;
 mod key_ops;
@@ -71,6 +72,9 @@ fn addr(host: u8) -> SocketAddr {
 
 fn quic(seed: u8, tls: Option<Arc<rustls::ServerConfig>>, limits: &CoreLimits) -> Quic {
     let settings = QuicSettings {
+        // The defaults of the SDK and of the broker.
+        send_window: if tls.is_some() { 1 << 20 } else { 8 << 20 },
+        send_window_budget: if tls.is_some() { 32 << 20 } else { 0 },
         conn_window_before_auth: u64::from(limits.conn_window_before_auth),
         seed: Some([seed; 32]),
         idle_timeout: Duration::from_secs(60),
