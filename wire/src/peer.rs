@@ -124,6 +124,11 @@ impl Reader {
         self.aligned_at = Some(at);
     }
 
+    /// The length of the frame that has arrived in part, if one has.
+    pub fn incomplete_frame_bytes(&self) -> Option<usize> {
+        self.length
+    }
+
     /// Takes the next frame from `chunk`. Returns `None` once the chunk is used up.
     ///
     /// # Errors

@@ -2,12 +2,15 @@
 //! Invariants: every stream is read dry in the turn in which it becomes readable; a bad frame closes the connection.
 
 use bytes::Bytes;
-use felix_runtime::quic::{ConnKey, Dir, Port, ReadOutcome, Side, StreamId, WriteState};
+use felix_runtime::clock::Tick;
+use felix_runtime::quic::{ConnKey, Dir, Port, Quic, ReadOutcome, Side, StreamId, WriteOutcome, WriteState};
 use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer, decode};
 
+use super::burst::Burst;
 use super::frame::{APPENDED_BATCH_AT, HELLO_BYTES_MAX, Hello, Replicate};
 use super::lifecycle::{Cause, Failure};
 use super::link::{LinkId, Purpose, SILENT_PINGS};
+use super::shards::ShardQueues;
 use super::{ForwardEvent, Peers};
 use crate::cluster::{Envelope, LinkEvent};
 use crate::count::counters::Counter;
@@ -17,6 +20,8 @@ use crate::env::Env;
 pub(super) const CONGESTED_BYTES: usize = 32 << 20;
 /// The backlog at which a link is reset.
 pub(super) const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// Frames are encoded together up to this size, since every chunk has a cost in the transport. That fixes their order.
+const ENCODED_BYTES: usize = 32 << 10;
 /// Intervals without a frame after which a link is pinged only every other interval, to save wakeups.
 const IDLE_PINGS: u32 = 10;
 /// The bytes of the ping stream.
@@ -49,8 +54,11 @@ pub(super) struct Connection {
     pub dialled_from: Option<Port>,
     pub stage: Stage,
     pub writer: Writer,
+    /// Replication frames that follow those in `writer`.
+    queues: ShardQueues,
     pub congested: bool,
     reader: Reader,
+    pub burst: Burst,
     /// Ping intervals since the last reply.
     missed: u32,
     /// Ping intervals since the last frame arrived.
@@ -66,25 +74,61 @@ impl Connection {
             ..Connection::default()
         }
     }
+
+    /// Bytes that the transport has not taken yet.
+    pub fn backlog(&self) -> usize {
+        self.writer.backlog() + self.queues.bytes()
+    }
+
+    pub fn replicate(&mut self, frame: Replicate) {
+        if self.queues.is_empty() && self.writer.backlog() < ENCODED_BYTES {
+            self.writer.frame(&frame);
+        } else {
+            self.queues.push(frame);
+        }
+    }
+
+    /// Removes the received messages, unless they wait for the rest of their burst.
+    pub fn poll_received(&mut self, now: Tick) -> impl Iterator<Item = LinkEvent> + '_ {
+        let waits = self.burst.waits(self.reader.incomplete_frame_bytes(), now);
+        (!waits).then(|| self.burst.take()).into_iter().flatten().map(LinkEvent::Message)
+    }
+
+    /// Gives the transport what it can send soon. The next frame is chosen only once it has taken all earlier ones.
+    fn write(&mut self, key: ConnKey, quic: &mut Quic) -> WriteOutcome {
+        let mut outcome = WriteOutcome { written: 0, state: WriteState::All };
+        loop {
+            outcome.written += self.writer.flush(|chunks| {
+                let more = quic.write_soon(key, frame_stream(), chunks);
+                outcome.state = more.state;
+                more.written
+            });
+            if outcome.state != WriteState::All || self.queues.is_empty() {
+                return outcome;
+            }
+            while self.writer.backlog() < ENCODED_BYTES
+                && let Some(frame) = self.queues.pop()
+            {
+                self.writer.frame(&frame);
+            }
+        }
+    }
 }
 
 impl Peers {
     /// Writes this turn's frames, once per link.
     pub fn flush(&mut self, env: &Env) {
         let mut failed = Vec::new();
-        for (&key, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.writer.backlog() > 0) {
-            let written = conn.writer.flush(|chunks| {
-                let outcome = self.quic.write_chunks(key, frame_stream(), chunks);
-                if matches!(outcome.state, WriteState::Stopped(_) | WriteState::Gone) {
-                    failed.push((key, "the stream was closed"));
-                }
-                outcome.written
-            });
+        for (&key, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.backlog() > 0) {
+            let WriteOutcome { written, state } = conn.write(key, &mut self.quic);
+            if matches!(state, WriteState::Stopped(_) | WriteState::Gone) {
+                failed.push((key, "the stream was closed"));
+            }
             env.counters.add(Counter::PeerSentBytes, written as u64);
-            if conn.writer.backlog() > BACKLOG_BYTES_MAX {
+            if conn.backlog() > BACKLOG_BYTES_MAX {
                 failed.push((key, "the backlog exceeds its limit"));
             }
-            let congested = conn.writer.backlog() > CONGESTED_BYTES / if conn.congested { 2 } else { 1 };
+            let congested = conn.backlog() > CONGESTED_BYTES / if conn.congested { 2 } else { 1 };
             if std::mem::replace(&mut conn.congested, congested) != congested
                 && let Some(LinkId { peer, purpose: Purpose::Replication }) = conn.link.clone()
             {
@@ -105,7 +149,7 @@ impl Peers {
             if conn.missed > SILENT_PINGS {
                 silent.push(key);
             } else if conn.stage == Stage::Up && (conn.quiet < IDLE_PINGS || conn.missed > 1) {
-                self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PING]));
+                self.quic.write_urgent(key, ping_stream(), &mut Bytes::from_static(&[PING]));
             }
         }
         for key in silent {
@@ -116,7 +160,7 @@ impl Peers {
     /// Gives a peer whose port seems closed the chance to reply at once.
     pub(super) fn probe(&mut self, key: ConnKey) {
         if self.conns.get(&key).is_some_and(|conn| conn.stage == Stage::Up) {
-            self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PING]));
+            self.quic.write_urgent(key, ping_stream(), &mut Bytes::from_static(&[PING]));
         }
     }
 
@@ -128,6 +172,9 @@ impl Peers {
             // Dropping a chunk is a locked instruction, which waits for the copy before it. So all copies come first.
             chunks.iter_mut().try_for_each(|chunk| self.take_frames(key, chunk, env))?;
             chunks.clear();
+            if let Some(conn) = self.conns.get_mut(&key) {
+                self.events.extend(conn.poll_received(env.now));
+            }
         } else {
             chunks.drain(..).for_each(|chunk| self.take_pings(key, &chunk));
         }
@@ -143,7 +190,7 @@ impl Peers {
     fn take_pings(&mut self, key: ConnKey, chunk: &[u8]) {
         let Some(conn) = self.conns.get_mut(&key).filter(|conn| conn.stage == Stage::Up) else { return };
         if chunk.contains(&PING) {
-            self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PONG]));
+            self.quic.write_urgent(key, ping_stream(), &mut Bytes::from_static(&[PONG]));
         }
         if chunk.contains(&PONG)
             && let Some(link) = conn.link.as_ref().and_then(|id| self.links.get_mut(id))
@@ -169,9 +216,10 @@ impl Peers {
                 }
                 Some(LinkId { peer, purpose: Purpose::Replication }) => {
                     let frame: Replicate = decode(frame)?;
+                    let batch_bytes = frame.batch_bytes();
                     let envelope =
                         Envelope { peer: peer.clone(), shard: frame.shard(), message: frame.message };
-                    self.events.push_back(LinkEvent::Message(envelope));
+                    conn.burst.push(envelope, batch_bytes);
                 }
                 Some(_) => self.forward_events.push_back(ForwardEvent::Frame { conn: key, frame }),
             }

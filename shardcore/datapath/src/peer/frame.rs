@@ -12,7 +12,7 @@
 //! | 3 | The expected process is stopping or has been replaced |
 
 use felix_logstore::id::ShardKey;
-use felix_replica::Message;
+use felix_replica::{Batch, Body, Content, Message, Repair};
 use felix_wire::id::{CoreId, Incarnation, NodeId};
 use felix_wire::peer_layout;
 
@@ -54,6 +54,21 @@ pub(super) struct Replicate {
 impl Replicate {
     pub fn shard(&self) -> ShardKey {
         ShardKey { name: self.name, incarnation: self.incarnation }
+    }
+
+    /// The bytes of the stored batches that it carries.
+    pub fn batch_bytes(&self) -> usize {
+        let bytes = |batch: &Batch| match &batch.content {
+            Content::Records(bytes) => bytes.len(),
+            Content::Start | Content::Skip => 0,
+        };
+        match &self.message.body {
+            Body::Append { batch, .. } => bytes(batch),
+            Body::Page { batches, .. } | Body::Repair { repair: Repair::Lent { batches, .. }, .. } => {
+                batches.iter().map(bytes).sum()
+            }
+            _ => 0,
+        }
     }
 }
 

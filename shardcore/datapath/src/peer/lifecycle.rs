@@ -211,7 +211,10 @@ impl Peers {
     }
 
     fn forget(&mut self, key: ConnKey, failure: &Failure, env: &Env) {
-        let Some(Connection { link: Some(id), stage, .. }) = self.conns.remove(&key) else { return };
+        let Some(Connection { link: Some(id), stage, mut burst, .. }) = self.conns.remove(&key) else {
+            return;
+        };
+        self.events.extend(burst.take().map(LinkEvent::Message));
         let routine = matches!(failure.cause, Cause::Routine | Cause::Gone);
         if stage == Stage::Up {
             env.counters.add(Counter::PeerLinkFailures, u64::from(!routine));

@@ -1,12 +1,15 @@
 //! A core's links to cores of other brokers. Sans-io. Scope: one per core.
 //! Owns: the peer QUIC endpoint, the links, and this core's view of which brokers are alive.
-//! Invariants: a link delivers frames in order and without gaps until it reports a reset; nothing is resent after one.
+//! Invariants: a link delivers forwards, and each shard's messages, in order and without gaps until it reports a reset;
+//! nothing is resent after one. Messages of different shards may overtake each other.
 //! Not here: what the messages mean (`host`, `turn::forward`).
 
+mod burst;
 mod connection;
 mod frame;
 mod lifecycle;
 mod link;
+mod shards;
 #[cfg(any(test, feature = "sim"))]
 mod test_ca;
 #[cfg(test)]
@@ -24,6 +27,7 @@ use felix_runtime::quic::{CloseReason, ConnKey, Port, Quic, QuicError, QuicEvent
 use felix_wire::id::{CoreId, NodeId};
 use felix_wire::peer::{Field, Malformed};
 
+use self::burst::BURST_BYTES;
 use self::connection::{CONGESTED_BYTES, Connection, Stage};
 use self::frame::Replicate;
 use self::lifecycle::{Cause, Failure};
@@ -37,8 +41,13 @@ use crate::count::counters::Counter;
 use crate::env::Env;
 pub use crate::snapshot::PeerTls;
 
-/// Unacknowledged bytes of a link's frames. The connection's windows are larger, which leaves room for pings.
-const STREAM_WINDOW: u64 = 4 << 20;
+/// Unacknowledged bytes of a link's frames, until a long path makes the window grow.
+const SEND_WINDOW: u64 = 4 << 20;
+/// What all links of a core may add to that.
+const SEND_WINDOW_BUDGET: u64 = 32 << 20;
+/// The most that a peer's window can usefully grow to. Older brokers have a fixed one of 16 MiB, in which this must leave
+/// room for their pings.
+const STREAM_WINDOW: u64 = 12 << 20;
 
 /// Received bytes are taken out of QUIC in steps of this size, while they are in the CPU cache. A longer backlog would also
 /// be split and copied again; see [`felix_wire::quic::Backlog`].
@@ -49,7 +58,10 @@ pub fn quic_settings(clients: QuicSettings) -> QuicSettings {
     QuicSettings {
         stream_window: STREAM_WINDOW,
         conn_window_before_auth: 4 * STREAM_WINDOW,
-        send_window: 4 * STREAM_WINDOW,
+        send_window: SEND_WINDOW,
+        send_window_budget: SEND_WINDOW_BUDGET,
+        // A follower can do nothing with part of a batch, so it gets whole ones before the next follower does.
+        burst_bytes: BURST_BYTES,
         max_bidi_streams: 2,
         max_uni_streams: 0,
         initial_rtt: Duration::from_millis(30),
@@ -200,6 +212,9 @@ impl Peers {
     pub fn run(&mut self, env: &Env) {
         self.quic.handle_timeouts(env.now);
         self.handle_quic_events(env);
+        for conn in self.conns.values_mut().filter(|conn| conn.burst.deadline().is_some()) {
+            self.events.extend(conn.poll_received(env.now));
+        }
         while let Some(addr) = self.unreachable.pop_first() {
             self.close_unreachable(addr, env);
         }
@@ -233,8 +248,9 @@ impl Peers {
         if !self.unseen_resets.contains(&peer)
             && let Some(&Link { conn: Some(conn), .. }) =
                 self.links.get(&LinkId { peer, purpose: Purpose::Replication })
+            && let Some(conn) = self.conns.get_mut(&conn).filter(|conn| conn.stage == Stage::Up)
         {
-            self.write(conn, &Replicate { name: shard.name, incarnation: shard.incarnation, message });
+            conn.replicate(Replicate { name: shard.name, incarnation: shard.incarnation, message });
         }
     }
 
@@ -259,7 +275,7 @@ impl Peers {
 
     /// Whether a connection is open and not congested.
     pub fn has_room(&self, conn: ConnKey) -> bool {
-        self.conns.get(&conn).is_some_and(|conn| conn.writer.backlog() <= CONGESTED_BYTES)
+        self.conns.get(&conn).is_some_and(|conn| conn.backlog() <= CONGESTED_BYTES)
     }
 
     /// Closes a connection because of a frame that it delivered.
@@ -299,6 +315,7 @@ impl Peers {
             .values()
             .filter_map(Link::next_dial)
             .chain(self.next_ping)
+            .chain(self.conns.values().filter_map(|conn| conn.burst.deadline()))
             .chain(self.quic.next_exact_timeout())
             .min()
     }
@@ -379,7 +396,7 @@ impl Peers {
         self.reported = current;
 
         let up = self.conns.values().filter(|conn| conn.stage == Stage::Up).count();
-        let backlog = self.conns.values().map(|conn| conn.writer.backlog() as u64).sum();
+        let backlog = self.conns.values().map(|conn| conn.backlog() as u64).sum();
         let is_shared =
             |conn: &&Connection| conn.stage == Stage::Up && conn.dialled_from == Some(Port::Shared);
         env.counters.set(Counter::PeerSharedPortLinks, self.conns.values().filter(is_shared).count() as u64);

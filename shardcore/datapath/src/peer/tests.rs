@@ -1,6 +1,7 @@
 //! Two brokers' links over a simulated network.
 
 pub mod decoders;
+mod sharing;
 
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Ballot, Batch, Body, Content, Message, Session};
@@ -103,6 +104,10 @@ impl Pair {
     }
 
     fn send(&mut self, from: usize, number: u64, bytes: &Bytes) {
+        self.send_for(SHARD, from, number, bytes);
+    }
+
+    fn send_for(&mut self, shard: ShardKey, from: usize, number: u64, bytes: &Bytes) {
         let batch = Batch {
             term: Generation(1),
             offsets: Offset(0)..Offset(1),
@@ -113,7 +118,7 @@ impl Pair {
             body: Body::Append { log: 0, batch },
         };
         let peer = PeerCore { node: node(1 - from), core: CoreId(0) };
-        self.ends[from].peers.send(Envelope { peer, shard: SHARD, message });
+        self.ends[from].peers.send(Envelope { peer, shard, message });
     }
 
     fn run(&mut self, millis: u32) {
