@@ -31,6 +31,8 @@ use crate::snapshot::{CoreLimits, FromCore, ToCore};
 const MAIL_BATCH: usize = 1_024;
 /// Bytes read from other brokers before a turn. It exceeds the clients' share, so that replication keeps up with them.
 const PEER_RECEIVE_BYTES: usize = 2 << 20;
+/// Bytes sent to clients before a core with peers returns to them, so that a large fan-out does not stall replication.
+const CLIENT_SEND_BYTES: usize = 1 << 20;
 const PORTS: [Port; 2] = [Port::Shared, Port::Own];
 /// Datagram trains in one send batch.
 const TRANSMITS: usize = 64;
@@ -271,45 +273,46 @@ impl Links {
 
 fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
     let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
-    let mut waiting_since = None;
+    let (mut waiting_since, mut sent) = (None, Sent::All);
+    let client_bytes_max = if io.peer_udp(Port::Shared).is_some() { CLIENT_SEND_BYTES } else { usize::MAX };
     io.use_ring();
     loop {
         let now = io.now();
         waiting_since.take().into_iter().for_each(|since| core.count_wait(now.saturating_since(since)));
         let datagrams = io.udp.counts().recv_datagrams;
-        let received = io.udp.recv(core.receive_bytes(), |datagram| {
-            let RecvDatagram { remote, local_ip, ecn, data } = datagram;
-            core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
-        });
-        let drained = received.as_ref().map_or(true, |r| r.drained) & receive_peers(&mut core, &mut io, now);
+        // Clients are not read until they have been sent everything, or publishers would outrun their subscribers.
+        let reads_clients = sent != Sent::Limit;
+        let drained = (reads_clients && receive_clients(&mut core, &mut io, now))
+            & receive_peers(&mut core, &mut io, now);
         let unix_ms = io.clock().track(core.timeline_mut());
         core.set_time(unix_ms);
         let timed = io.udp.counts().recv_datagrams > datagrams && core.timings().is_due(Stage::Receive);
         let mut lap = timed.then_some(now);
         time(Stage::Receive, &mut lap, &mut core, &io);
         let goes_on = links.receive(&mut core, &mut io, &mut disks, now);
-        let mut more = io.tcp().is_some_and(|kafka| core.receive_kafka(now, kafka));
+        let mut more = reads_clients && io.tcp().is_some_and(|kafka| core.receive_kafka(now, kafka));
         more |= turn(&mut core, &mut io, &mut disks);
         time(Stage::Process, &mut lap, &mut core, &io);
-        let sent_all = transmit(&mut core, &mut io, &mut batch);
+        sent = transmit(&mut core, &mut io, &mut batch, client_bytes_max);
         more |= io.tcp().is_some_and(|kafka| core.send_kafka(kafka));
         // The wait would make the same system call, but later.
         more |= io.will_spin() && io.exchange();
         time(Stage::Send, &mut lap, &mut core, &io);
         links.send(&mut core);
         if !goes_on {
-            transmit(&mut core, &mut io, &mut batch);
+            transmit(&mut core, &mut io, &mut batch, usize::MAX);
             io.exchange();
             io.set_peer_udp(None);
             io.set_tcp(None);
             return close(core, io, disks);
         }
-        if more || !drained {
+        if more || !drained || sent == Sent::Limit {
             io.exchange();
             continue;
         }
         let mut until = core.next_timeout();
-        if core.has_mail() || !links.unsent.is_empty() || links.unsent_to_tier.is_some() || !sent_all {
+        if core.has_mail() || !links.unsent.is_empty() || links.unsent_to_tier.is_some() || sent != Sent::All
+        {
             let retry = io.now() + MAIL_RETRY;
             until = Some(until.map_or(retry, |at| at.min(retry)));
         }
@@ -325,6 +328,14 @@ fn time(stage: Stage, lap: &mut Option<Tick>, core: &mut Core, io: &CoreIo) {
         let now = io.now();
         core.timings().add(stage, now.saturating_since(std::mem::replace(began, now)));
     }
+}
+
+/// Reads the clients' socket. Returns whether it is empty.
+fn receive_clients(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
+    let received = io.udp.recv(core.receive_bytes(), |RecvDatagram { remote, local_ip, ecn, data }| {
+        core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
+    });
+    received.map_or(true, |received| received.drained)
 }
 
 /// Reads the peer sockets, if there are any. Returns whether they are empty.
@@ -386,39 +397,54 @@ struct Unsent {
     peers: Transmits,
 }
 
-/// Sends on every socket. Returns whether nothing is left.
-fn transmit(core: &mut Core, io: &mut CoreIo, unsent: &mut Unsent) -> bool {
+/// Why sending stopped.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Sent {
+    All,
+    /// A socket is full.
+    Blocked,
+    /// The turn has sent its share, and more is ready.
+    Limit,
+}
+
+/// Sends on every socket. Peers come first, because commits wait for them.
+fn transmit(core: &mut Core, io: &mut CoreIo, unsent: &mut Unsent, client_bytes_max: usize) -> Sent {
     let clock = io.clock();
-    let fill = |batch: &mut Transmits| core.poll_transmit(clock.now(), batch);
-    let clients = send(&mut unsent.clients, fill, |batch| io.udp.send(batch.iter()));
     let fill = |batch: &mut Transmits| core.poll_peer_transmit(clock.now(), batch);
-    let peers = send(&mut unsent.peers, fill, |batch| {
+    let peers = send(&mut unsent.peers, usize::MAX, fill, |batch| {
         let (port, run) = batch.next_run();
         let closed = SendOutcome { taken: batch.len(), ..SendOutcome::default() };
         io.peer_udp(port).map_or(closed, |udp| udp.send(run))
     });
-    clients && peers
+    let fill = |batch: &mut Transmits| core.poll_transmit(clock.now(), batch);
+    peers.max(send(&mut unsent.clients, client_bytes_max, fill, |batch| io.udp.send(batch.iter())))
 }
 
-/// Sends until nothing is left or a socket is full. Returns whether nothing is left.
+/// Sends until nothing is left, a socket is full or about `bytes_max` have left.
 fn send(
     batch: &mut Transmits,
+    bytes_max: usize,
     mut fill: impl FnMut(&mut Transmits) -> usize,
     mut send: impl FnMut(&Transmits) -> SendOutcome,
-) -> bool {
+) -> Sent {
+    let mut bytes = 0;
     loop {
         if batch.is_empty() {
             fill(batch);
         }
         if batch.is_empty() {
-            return true;
+            return Sent::All;
+        }
+        if bytes >= bytes_max {
+            return Sent::Limit;
         }
         failpoint::hit("before.send");
         let outcome = send(batch);
         failpoint::hit("after.send");
         batch.advance(outcome.taken);
+        bytes += outcome.bytes;
         if outcome.blocked {
-            return false;
+            return Sent::Blocked;
         }
     }
 }
