@@ -23,8 +23,8 @@ pub use uuid::Uuid;
 pub use batch::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, Producer};
 pub use large::{FIELDS_BYTES_MAX, LargeProduce, Piece};
 pub use layout::ELEMENTS_MAX;
-pub use reader::BatchReader;
-pub use writer::BatchWriter;
+pub use reader::{BatchReader, stored_records};
+pub use writer::{BatchWriter, KeptBatch};
 
 /// A supported API.
 #[derive(Clone, Debug)]

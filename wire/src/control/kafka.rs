@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::Retention;
 use super::{ConfigChanges, is_default};
+use crate::compression::Codec;
 
 /// The cache in which each tenant's Kafka consumer groups are stored. Users cannot create namespaces that start with `_`.
 pub const KAFKA_NAMESPACE: &str = "__kafka";
@@ -11,6 +12,8 @@ pub const KAFKA_NAMESPACE: &str = "__kafka";
 pub const KAFKA_GROUPS_CACHE: &str = "groups";
 /// The shards of that cache. Each shard's leader coordinates the groups that hash to it.
 pub const KAFKA_GROUP_SHARDS: u32 = 8;
+/// The topic config whose values `lz4` and `zstd` set a stream's `compression`.
+pub const KAFKA_COMPRESSION_TYPE: &str = "compression.type";
 
 /// Body of `POST /v1/nodes/{id}/kafka/groups`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +52,17 @@ pub struct TopicRequest {
     /// The configs that are not named return to their defaults.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replaces_configs: bool,
+}
+
+impl TopicRequest {
+    /// The `compression` of the stream after the change, if it was `old` before.
+    #[must_use]
+    pub fn compression(&self, old: Option<Codec>) -> Option<Codec> {
+        match self.configs.get(KAFKA_COMPRESSION_TYPE) {
+            Some(value) => Codec::from_name(&value.as_deref()?.to_ascii_lowercase()),
+            None => old.filter(|_| !self.replaces_configs),
+        }
+    }
 }
 
 /// See [`TopicRequest`].

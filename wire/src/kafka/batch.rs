@@ -1,7 +1,10 @@
 //! What reading and writing Kafka record batches (magic 2) have in common. Scope: values.
-//! Owns: the limits of a batch, its errors, and varints.
+//! Owns: the limits of a batch, its errors, the header that consumers get, and varints.
+
+use bytes::BufMut;
 
 use super::ResponseError;
+use crate::Offset;
 
 /// Bytes that one batch may take after conversion.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -15,6 +18,40 @@ pub(super) const HEADER_LEN: usize = 61;
 pub(super) const LENGTH_END: usize = 12;
 /// The batch's CRC covers the bytes from here on.
 pub(super) const CRC_END: usize = 21;
+/// The bits of a batch's attributes that number its codec.
+pub(super) const CODEC: u16 = 0b111;
+
+/// A batch's header as consumers get it: with the records' own timestamps, and without a producer or a leader epoch.
+#[derive(Debug)]
+pub(super) struct BatchHeader {
+    pub base: Offset,
+    pub codec: u16,
+    /// The offset of the last record, counted from `base`.
+    pub last_delta: u32,
+    pub count: u32,
+    pub base_time_ms: i64,
+    pub max_time_ms: i64,
+}
+
+impl BatchHeader {
+    /// Overwrites the header of a whole batch, including its length and CRC.
+    pub(super) fn write(&self, batch: &mut [u8]) {
+        let len = batch.len() - LENGTH_END;
+        let (mut front, covered) = batch.split_at_mut(CRC_END);
+        let mut header = &mut *covered;
+        header.put_u16(self.codec);
+        header.put_u32(self.last_delta);
+        header.put_i64(self.base_time_ms);
+        header.put_i64(self.max_time_ms);
+        header.put_bytes(0xff, 8 + 2 + 4); // producer id, epoch and sequence, all -1
+        header.put_u32(self.count);
+        front.put_u64(self.base.0);
+        front.put_u32(len as u32);
+        front.put_i32(-1); // leader epoch
+        front.put_u8(MAGIC);
+        front.put_u32(crc32c::crc32c(covered));
+    }
+}
 
 /// The identity of an idempotent batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,11 @@
 //! Decompresses the records of a Kafka batch piece by piece. Scope: one batch.
 //! Invariant: one call reads and writes about `PIECE_BYTES`, or one block of lz4 or snappy.
+//! It accepts more than some clients do, so it also reports whether the stream was portable.
 
 use std::io::{self, BufRead, Read};
 
 use bytes::{Buf, Bytes};
+use flate2::bufread::GzDecoder;
 
 use super::batch::{BATCH_BYTES_MAX, BatchError};
 
@@ -12,23 +14,31 @@ const PIECE_BYTES: usize = 32 << 10;
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 /// The Java client's snappy framing starts with this magic and two version numbers.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
+const XERIAL_VERSIONS: &[u8] = &[0, 0, 0, 1, 0, 0, 0, 1];
 const XERIAL_HEADER_LEN: usize = 16;
+const LZ4_MAGIC: u32 = 0x184d_2204;
+/// Flags of an lz4 frame.
+const LZ4_INDEPENDENT_BLOCKS: u8 = 1 << 5;
+const LZ4_BLOCK_CHECKSUMS: u8 = 1 << 4;
+const LZ4_CONTENT_SIZE: u8 = 1 << 3;
+const LZ4_CONTENT_CHECKSUM: u8 = 1 << 2;
 /// Snappy's densest element expands 3 bytes to 64.
 const SNAPPY_RATIO_MAX: usize = 22;
 
 const CORRUPT: BatchError =
     BatchError::corrupt("cannot decompress the batch: it is damaged or needs a zstd window above 8 MiB");
 
+/// Numbered as in a batch's attributes.
 #[derive(Clone, Copy)]
 pub(super) enum Codec {
-    Gzip,
-    Snappy,
-    Lz4,
-    Zstd,
+    Gzip = 1,
+    Snappy = 2,
+    Lz4 = 3,
+    Zstd = 4,
 }
 
 pub(super) enum Decompressor {
-    Gzip(flate2::bufread::MultiGzDecoder<Input>),
+    Gzip { decoder: GzDecoder<Input>, is_first_member: bool },
     Snappy { rest: Bytes, framed: bool },
     Lz4(lz4_flex::frame::FrameDecoder<Input>),
     Zstd(zstd::stream::read::Decoder<'static, Input>),
@@ -37,7 +47,7 @@ pub(super) enum Decompressor {
 impl Decompressor {
     pub(super) fn new(codec: Codec, mut rest: Bytes) -> Result<Decompressor, BatchError> {
         Ok(match codec {
-            Codec::Gzip => Self::Gzip(flate2::bufread::MultiGzDecoder::new(Input { rest, allowance: 0 })),
+            Codec::Gzip => Self::gzip(rest, true),
             // This decoder cannot resume after `WouldBlock`, but it returns after every block.
             Codec::Lz4 => {
                 Self::Lz4(lz4_flex::frame::FrameDecoder::new(Input { rest, allowance: usize::MAX }))
@@ -56,6 +66,10 @@ impl Decompressor {
         })
     }
 
+    fn gzip(rest: Bytes, is_first_member: bool) -> Decompressor {
+        Self::Gzip { decoder: GzDecoder::new(Input { rest, allowance: 0 }), is_first_member }
+    }
+
     /// Appends the next piece to `out`. Returns the bytes processed, or `None` at the end.
     pub(super) fn read(&mut self, out: &mut Vec<u8>) -> Result<Option<usize>, BatchError> {
         let decoder: &mut dyn Read = match self {
@@ -68,7 +82,7 @@ impl Decompressor {
                 decoder.consume(len);
                 return Ok((len > 0).then_some(len));
             }
-            Self::Gzip(decoder) => {
+            Self::Gzip { decoder, .. } => {
                 decoder.get_mut().allowance = PIECE_BYTES;
                 decoder
             }
@@ -78,9 +92,34 @@ impl Decompressor {
             }
         };
         match decoder.take(PIECE_BYTES as u64).read_to_end(out) {
-            Ok(len) => Ok((len > 0).then_some(len)),
+            Ok(0) => Ok(self.start_next_member().then_some(PIECE_BYTES)),
+            Ok(len) => Ok(Some(len)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Some(PIECE_BYTES)),
             Err(_) => Err(CORRUPT),
+        }
+    }
+
+    /// Continues with the next member of a gzip stream, if there is one.
+    fn start_next_member(&mut self) -> bool {
+        let Self::Gzip { decoder, .. } = self else { return false };
+        let rest = std::mem::take(&mut decoder.get_mut().rest);
+        let continues = !rest.is_empty();
+        if continues {
+            *self = Self::gzip(rest, false);
+        }
+        continues
+    }
+
+    /// Whether `body`, which it has read to the end, is one complete frame that every client can decompress.
+    pub(super) fn is_portable(&self, body: &[u8]) -> bool {
+        match self {
+            Self::Gzip { is_first_member, .. } => *is_first_member,
+            Self::Snappy { framed, .. } => {
+                !framed || body.get(XERIAL_MAGIC.len()..XERIAL_HEADER_LEN) == Some(XERIAL_VERSIONS)
+            }
+            // The decoder also stops at an empty block.
+            Self::Lz4(decoder) => decoder.get_ref().rest.is_empty() && after_lz4_frame(body) == Some(&[]),
+            Self::Zstd(_) => zstd::zstd_safe::find_frame_compressed_size(body) == Ok(body.len()),
         }
     }
 
@@ -88,11 +127,29 @@ impl Decompressor {
     pub(super) fn held_bytes(&self) -> usize {
         match self {
             Self::Snappy { .. } => 0,
-            Self::Gzip(_) => 64 << 10,
+            Self::Gzip { .. } => 64 << 10,
             // One compressed block and two decompressed ones, of 4 MiB each.
             Self::Lz4(_) => 12 << 20,
             Self::Zstd(_) => 1 << ZSTD_WINDOW_LOG_MAX,
         }
+    }
+}
+
+/// The bytes after a complete lz4 frame. Its blocks must be independent, because the Java client refuses linked ones.
+fn after_lz4_frame(mut rest: &[u8]) -> Option<&[u8]> {
+    let (magic, flags) = (rest.try_get_u32_le().ok()?, rest.try_get_u8().ok()?);
+    if magic != LZ4_MAGIC || flags & LZ4_INDEPENDENT_BLOCKS == 0 {
+        return None;
+    }
+    let optional = |flag: u8, len: usize| if flags & flag == 0 { 0 } else { len };
+    // The block size and the header's checksum take a byte each.
+    rest = rest.get(2 + optional(LZ4_CONTENT_SIZE, 8)..)?;
+    loop {
+        // The top bit marks an uncompressed block.
+        rest = match rest.try_get_u32_le().ok()? {
+            0 => return rest.get(optional(LZ4_CONTENT_CHECKSUM, 4)..),
+            len => rest.get((len & 0x7fff_ffff) as usize + optional(LZ4_BLOCK_CHECKSUMS, 4)..)?,
+        };
     }
 }
 

@@ -1,5 +1,6 @@
 //! Converts a produced Kafka batch to annotated records, in steps of bounded work. Scope: one batch.
 //! Invariants: nothing is decompressed before the CRC is checked; the limits hold during conversion, not just after.
+//! A compressed batch is kept only if every consumer reads the same records from it as from their conversion.
 
 use std::sync::Arc;
 
@@ -7,17 +8,19 @@ use bytes::{Buf, Bytes};
 
 use super::ResponseError;
 use super::batch::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, CRC_END, HEADER_LEN, LENGTH_END, MAGIC, Producer,
-    take_varint,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, BatchHeader, CODEC, CRC_END, HEADER_LEN, LENGTH_END,
+    MAGIC, Producer, take_varint, varint_len,
 };
 use super::decompress::{Codec, Decompressor};
+use super::writer::RecordSize;
+use crate::Offset;
 use crate::client::directive::HEADER_PREFIX;
 use crate::client::{Entry, Headers, RECORD_PREFIX_LEN, Records, RecordsBuilder};
+use crate::compression::{self, Compressed, Format};
 use crate::limits::RECORD_LEN_MAX;
 
 const MAGIC_AT: usize = 16;
 /// Bits of a batch's attributes.
-const CODEC: u16 = 0b111;
 const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
 /// The shortest Kafka record.
@@ -69,10 +72,12 @@ impl BatchReader {
         let converter = Converter {
             count: count as u32,
             base_time_ms,
-            publisher,
             records,
             headers,
             has_directives: false,
+            max_time_ms: 0,
+            is_verbatim: codec.is_some() && publisher.is_none() && base_time_ms >= 0,
+            publisher,
         };
         let body = batch.slice(HEADER_LEN..);
         Ok(BatchReader { producer, codec, body, decompressor: None, pending: Vec::new(), converter })
@@ -94,7 +99,7 @@ impl BatchReader {
     /// split. Returns `None` if the budget ran out first; call again with a new one.
     ///
     /// # Errors
-    /// If the records are malformed or exceed the limits. After an error or the records, drop the reader.
+    /// If the records are malformed or exceed the limits. After an error or the records, do not call it again.
     pub fn step(&mut self, budget: &mut usize) -> Result<Option<Records>, BatchError> {
         if *budget == 0 {
             return Ok(None);
@@ -110,6 +115,28 @@ impl BatchReader {
             return Err(WRONG_COUNT);
         }
         Ok(Some(std::mem::take(&mut self.converter.records).finish_annotated()))
+    }
+
+    /// The compressed form in which to store the `records` that `step` returned. There is none if the producer did not
+    /// compress them, or if that saved nothing.
+    ///
+    /// It is a copy of the producer's batch, with the header that consumers get. If they could not rely on that batch, or
+    /// the records name their publisher, the records are compressed again, and that work is subtracted from `*budget`.
+    #[must_use]
+    pub fn compressed(&self, records: &Records, budget: &mut usize) -> Option<Compressed> {
+        let (codec, decompressor, run_len) =
+            (self.codec?, self.decompressor.as_ref()?, records.encoded_len());
+        let Converter { count, base_time_ms, max_time_ms, is_verbatim, .. } = self.converter;
+        if !is_verbatim || !decompressor.is_portable(&self.body) {
+            *budget = budget.saturating_sub(run_len);
+            return Compressed::new(compression::Codec::Zstd, records.bytes());
+        }
+        (HEADER_LEN + self.body.len() < run_len).then(|| {
+            let mut batch = [&[0; HEADER_LEN][..], &self.body].concat();
+            let (base, codec, last_delta) = (Offset(0), codec as u16, count - 1);
+            BatchHeader { base, codec, last_delta, count, base_time_ms, max_time_ms }.write(&mut batch);
+            Compressed { format: Format::Kafka, bytes: batch.into(), run_len }
+        })
     }
 
     /// An estimate of the memory that conversion holds now, not counting the batch itself.
@@ -133,7 +160,7 @@ impl BatchReader {
     fn step_compressed(&mut self, codec: Codec, budget: &mut usize) -> Result<bool, BatchError> {
         let decompressor = match &mut self.decompressor {
             Some(decompressor) => decompressor,
-            none => none.insert(Box::new(Decompressor::new(codec, std::mem::take(&mut self.body))?)),
+            none => none.insert(Box::new(Decompressor::new(codec, self.body.clone())?)),
         };
         while *budget > 0 {
             let Some(processed) = decompressor.read(&mut self.pending)? else {
@@ -192,6 +219,9 @@ struct Converter {
     /// The current record's headers, in our layout.
     headers: Vec<u8>,
     has_directives: bool,
+    max_time_ms: i64,
+    /// The batch is compressed, and a fetch would encode every record so far just as the producer did.
+    is_verbatim: bool,
 }
 
 impl Converter {
@@ -214,7 +244,9 @@ impl Converter {
             if len > BATCH_BYTES_MAX - self.records.encoded_len() {
                 return Err(BatchError::TOO_LARGE);
             }
+            let prefix_len = bytes.len() - used - rest.len();
             let Some(record) = rest.split_off(..len) else { break };
+            self.is_verbatim &= prefix_len == varint_len(len as i64);
             if self.records.count() == 0 {
                 self.reserve(bytes.len());
             }
@@ -225,9 +257,10 @@ impl Converter {
     }
 
     fn push(&mut self, mut record: &[u8]) -> Result<(), BatchError> {
-        let rest = &mut record;
-        let _attributes = rest.split_off_first().ok_or(MALFORMED)?;
-        let time_ms = self.base_time_ms.wrapping_add(take_varint(rest).ok_or(MALFORMED)?);
+        let (len, rest) = (record.len(), &mut record);
+        let attributes = *rest.split_off_first().ok_or(MALFORMED)?;
+        let time_delta = take_varint(rest).ok_or(MALFORMED)?;
+        let time_ms = self.base_time_ms.wrapping_add(time_delta);
         if self.records.count() == self.count {
             return Err(WRONG_COUNT);
         }
@@ -259,6 +292,13 @@ impl Converter {
         if RECORD_PREFIX_LEN + entry.encoded_len() > room.min(RECORD_LEN_MAX) {
             return Err(BatchError::TOO_LARGE);
         }
+        // Consumers get the append time instead of a negative one, and some refuse a wide delta or a padded varint.
+        self.is_verbatim = self.is_verbatim
+            && attributes == 0
+            && time_ms >= 0
+            && i32::try_from(time_delta).is_ok()
+            && RecordSize::of(time_delta, self.records.count().into(), &entry).len == len;
+        self.max_time_ms = self.max_time_ms.max(time_ms);
         self.records.push_entry(&entry);
         Ok(())
     }
@@ -271,4 +311,11 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
         -1 => Ok(None),
         len => usize::try_from(len).ok().and_then(|len| rest.split_off(..len)).map(Some).ok_or(MALFORMED),
     }
+}
+
+/// The records of a batch that a log has stored as its producer sent it.
+#[must_use]
+pub fn stored_records(batch: &Bytes) -> Option<Records> {
+    let mut budget = usize::MAX;
+    BatchReader::new(batch.clone(), None).ok()?.step(&mut budget).ok()?
 }

@@ -1,11 +1,13 @@
-//! Builds the uncompressed Kafka batches of a Fetch response. Scope: one partition of one response.
-//! Invariant: the offsets in a batch are consecutive, so a gap in the log is a gap between batches.
+//! Builds the Kafka batches of a Fetch response. Scope: one partition of one response.
+//! Invariant: single records go into uncompressed batches, which span gaps in the offsets as those of a compacted topic do.
 
 use bytes::{BufMut, Bytes};
 
-use super::batch::{CRC_END, HEADER_LEN, LENGTH_END, MAGIC, put_varint, varint_len};
+use super::batch::{BatchHeader, CODEC, CRC_END, HEADER_LEN, put_varint, varint_len};
+use super::decompress::Codec;
 use crate::Offset;
 use crate::client::Entry;
+use crate::compression::{Compressed, Format};
 
 /// Collects records into batches without a producer or a leader epoch. The caller keeps the total below 2 GiB.
 #[derive(Debug, Default)]
@@ -18,10 +20,34 @@ pub struct BatchWriter {
 #[derive(Debug)]
 struct OpenBatch {
     start: usize,
-    base: Offset,
-    count: u32,
-    base_time_ms: i64,
-    max_time_ms: i64,
+    header: BatchHeader,
+}
+
+/// A producer's compressed batch, as [`BatchReader::compressed`](super::BatchReader::compressed) kept it.
+#[derive(Clone, Debug)]
+pub struct KeptBatch(Bytes);
+
+impl KeptBatch {
+    /// Returns `None` if the bytes have another format.
+    #[must_use]
+    pub fn new(compressed: Compressed) -> Option<KeptBatch> {
+        let is_batch = compressed.format == Format::Kafka && compressed.bytes.len() > HEADER_LEN;
+        is_batch.then_some(KeptBatch(compressed.bytes))
+    }
+
+    /// The bytes that it takes in a response.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether a client can decompress it, judging by the version of its Fetch request.
+    #[must_use]
+    pub fn suits(&self, fetch_version: i16) -> bool {
+        const FIRST_WITH_ZSTD: i16 = 10;
+        let codec = self.0.get(CRC_END + 1).map(|attributes| u16::from(*attributes) & CODEC);
+        fetch_version >= FIRST_WITH_ZSTD || codec != Some(Codec::Zstd as u16)
+    }
 }
 
 impl BatchWriter {
@@ -34,22 +60,33 @@ impl BatchWriter {
     pub fn push(&mut self, offset: Offset, appended_ms: u64, entry: &Entry<'_>) {
         let time_ms = i64::try_from(entry.event_time_ms.unwrap_or(appended_ms)).unwrap_or(i64::MAX);
         // The format allows 64-bit time deltas, but some clients read only 32 bits.
-        let continues = |open: &OpenBatch| {
-            offset.0.checked_sub(open.base.0) == Some(open.count.into())
-                && i32::try_from(time_ms - open.base_time_ms).is_ok()
+        let continues = |OpenBatch { header, .. }: &OpenBatch| {
+            i32::try_from(offset.0.wrapping_sub(header.base.0)).is_ok()
+                && i32::try_from(time_ms - header.base_time_ms).is_ok()
         };
         if !self.open.as_ref().is_some_and(continues) {
             self.close();
         }
         let out = &mut self.bytes;
-        let open = self.open.get_or_insert_with(|| {
-            let start = out.len();
+        let OpenBatch { header, .. } = self.open.get_or_insert_with(|| {
+            let (start, base_time_ms, max_time_ms) = (out.len(), time_ms, time_ms);
             out.put_bytes(0, HEADER_LEN);
-            OpenBatch { start, base: offset, count: 0, base_time_ms: time_ms, max_time_ms: time_ms }
+            let header =
+                BatchHeader { base: offset, codec: 0, last_delta: 0, count: 0, base_time_ms, max_time_ms };
+            OpenBatch { start, header }
         });
-        put_record(out, time_ms - open.base_time_ms, open.count.into(), entry);
-        open.count += 1;
-        open.max_time_ms = open.max_time_ms.max(time_ms);
+        header.last_delta = (offset.0 - header.base.0) as u32;
+        header.count += 1;
+        header.max_time_ms = header.max_time_ms.max(time_ms);
+        put_record(out, time_ms - header.base_time_ms, header.last_delta.into(), entry);
+    }
+
+    /// Appends a whole batch whose first record has the offset `base`.
+    pub fn push_batch(&mut self, base: Offset, batch: &KeptBatch) {
+        self.close();
+        // The CRC does not cover the offset.
+        self.bytes.put_u64(base.0);
+        self.bytes.extend_from_slice(batch.0.split_at(size_of::<u64>()).1);
     }
 
     /// The bytes that `finish` would return now.
@@ -72,32 +109,34 @@ impl BatchWriter {
     }
 
     fn close(&mut self) {
-        let Some(open) = self.open.take() else { return };
-        let batch = self.bytes.split_at_mut(open.start).1;
-        let len = batch.len() - LENGTH_END;
-        let (mut front, covered) = batch.split_at_mut(CRC_END);
-        let mut header = &mut *covered;
-        header.put_u16(0); // attributes
-        header.put_u32(open.count - 1);
-        header.put_i64(open.base_time_ms);
-        header.put_i64(open.max_time_ms);
-        header.put_bytes(0xff, 8 + 2 + 4); // producer id, epoch and sequence, all -1
-        header.put_u32(open.count);
-        front.put_u64(open.base.0);
-        front.put_u32(len as u32);
-        front.put_i32(-1); // leader epoch
-        front.put_u8(MAGIC);
-        front.put_u32(crc32c::crc32c(covered));
+        if let Some(OpenBatch { start, header }) = self.open.take() {
+            header.write(self.bytes.split_at_mut(start).1);
+        }
+    }
+}
+
+/// The size of a record in Kafka's layout.
+pub(super) struct RecordSize {
+    /// Without the varint that announces it.
+    pub len: usize,
+    headers: i64,
+}
+
+impl RecordSize {
+    #[inline]
+    pub(super) fn of(time_delta: i64, offset_delta: i64, entry: &Entry<'_>) -> RecordSize {
+        let (mut headers, mut len) = (0, 1 + varint_len(time_delta) + varint_len(offset_delta));
+        for (name, value) in entry.headers.iter() {
+            headers += 1;
+            len += field_len(Some(name)) + field_len(value);
+        }
+        len += field_len(entry.key) + field_len(entry.value) + varint_len(headers);
+        RecordSize { len, headers }
     }
 }
 
 fn put_record(out: &mut Vec<u8>, time_delta: i64, offset_delta: i64, entry: &Entry<'_>) {
-    let (mut headers, mut len) = (0, 1 + varint_len(time_delta) + varint_len(offset_delta));
-    for (name, value) in entry.headers.iter() {
-        headers += 1;
-        len += field_len(Some(name)) + field_len(value);
-    }
-    len += field_len(entry.key) + field_len(entry.value) + varint_len(headers);
+    let RecordSize { len, headers } = RecordSize::of(time_delta, offset_delta, entry);
     put_varint(out, len as i64);
     out.push(0); // attributes
     put_varint(out, time_delta);

@@ -5,12 +5,13 @@ use std::io::Write;
 use bytes::Bytes;
 use felix_wire::Offset;
 use felix_wire::client::{Entry, Headers, Records};
+use felix_wire::compression::{Codec, Format};
 use felix_wire::kafka::messages::*;
 use felix_wire::kafka::{APIS, BatchReader, BatchWriter, RequestError, ResponseError, decode};
 use kafka_protocol::protocol::{Encodable, Request};
 use kafka_protocol::records::RecordBatchDecoder;
 
-use crate::checks::kafka::{convert, seal};
+use crate::checks::kafka::{compressed, convert, seal};
 
 /// Each version of a request, with the number of its array elements. `build` fills every array that the version has.
 fn versions<R: Request>(all: &mut Vec<(Vec<u8>, usize)>, build: impl Fn(i16) -> (R, usize)) {
@@ -244,7 +245,56 @@ fn the_library_reads_what_the_writer_writes_across_gaps() {
     let seen: Vec<_> =
         records.iter().map(|record| (record.offset, record.timestamp, record.value.as_deref())).collect();
     assert_eq!(seen, [(4, 900, Some(&b"paid"[..])), (5, 5, None), (9, 77, Some(b"")), (10, 1 << 40, None)]);
-    assert_eq!((records[0].key.as_deref(), records[0].headers.len(), batches.len()), (Some(&b"k"[..]), 2, 3));
+    assert_eq!((records[0].key.as_deref(), records[0].headers.len(), batches.len()), (Some(&b"k"[..]), 2, 2));
+}
+
+#[test]
+fn a_compressed_batch_is_kept_with_a_true_header() {
+    let all = encodings(&batch([entries(); 100].concat()));
+    assert_eq!(compressed(&all[0], None), None);
+    for good in &all[1..] {
+        let mut sent = good.clone();
+        // An offset and a leader epoch, LogAppendTime and a delete horizon, a false newest time, a producer.
+        (sent[7], sent[15], sent[22]) = (9, 9, sent[22] | 0x48);
+        sent[35..57].fill(0);
+        let kept = compressed(&seal(sent), None).unwrap();
+        assert_eq!((kept.format, &kept.bytes[..]), (Format::Kafka, &good[..]));
+        assert_eq!(compressed(good, Some("alice")).unwrap().format, Format::Run(Codec::Zstd));
+    }
+    assert!(encodings(&batch([entries()[1]])).iter().all(|tiny| compressed(tiny, None).is_none()));
+}
+
+#[test]
+fn a_batch_that_some_consumer_would_misread_is_compressed_again() {
+    let plain = batch([entries(); 100].concat());
+    let [_, gzip, _, xerial, lz4, zstd] = &encodings(&plain)[..] else { panic!() };
+    let [_, empty_gzip, .., empty_zstd] = &encodings(&plain[..61])[..] else { panic!() };
+    let linked = lz4_flex::frame::FrameInfo::new().block_mode(lz4_flex::frame::BlockMode::Linked);
+    let mut linked = lz4_flex::frame::FrameEncoder::with_frame_info(linked, lz4[..61].to_vec());
+    linked.write_all(&plain[61..]).unwrap();
+    let unended = &lz4[..lz4.len() - 4];
+    let mut odd = vec![
+        [gzip, &empty_gzip[61..]].concat(),
+        [zstd, &empty_zstd[61..]].concat(),
+        [&xerial[..72], &[2], &xerial[73..]].concat(),
+        [lz4, &b"garbage"[..]].concat(),
+        [unended, b"\x01\0\0\0\0\x01\0\0\x80!\0\0\0\0"].concat(),
+        unended.to_vec(),
+        linked.finish().unwrap(),
+    ];
+    // The first record starts with a length, attributes and a time delta of one byte each.
+    let (header, len, rest) = (&plain[..61], plain[61], &plain[64..]);
+    let starts: [&[u8]; 5] = [
+        &[len | 0x80, 0, 0, 0],
+        &[len, 1, 0],
+        &[len + 2, 0, 0x80, 0],
+        &[len + 2, 0, 0xff, 0x7f],
+        &[len + 8, 0, 0x80, 0x80, 0x80, 0x80, 0x10],
+    ];
+    odd.extend(starts.map(|start| encodings(&[header, start, rest].concat()).remove(5)));
+    for (case, sent) in odd.into_iter().enumerate() {
+        assert_eq!(compressed(&seal(sent), None).unwrap().format, Format::Run(Codec::Zstd), "case {case}");
+    }
 }
 
 #[test]

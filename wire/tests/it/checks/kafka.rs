@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use felix_wire::Offset;
 use felix_wire::client::Records;
+use felix_wire::compression::Compressed;
 use felix_wire::kafka::{
     BATCH_BYTES_MAX, BatchError, BatchReader, BatchWriter, FIELDS_BYTES_MAX, LargeProduce, Piece, Request,
     decode,
@@ -42,12 +43,17 @@ fn split(data: &[u8]) -> Option<Vec<String>> {
     }
 }
 
-/// A batch converts the same in any steps, and its records survive a fetch. Its CRC is corrected first, so that
+/// A batch converts the same in any steps, and its records survive storage and a fetch. Its CRC is corrected first, so that
 /// mutations reach the parser.
 pub fn batch(data: &[u8]) {
     let batch = seal(data.to_vec());
     let whole = convert(&batch, usize::MAX).ok();
     assert_eq!(whole, convert(&batch, 7).ok());
+    if let Some(records) = &whole
+        && let Some(stored) = compressed(&batch, None)
+    {
+        assert_eq!(stored.records(records.count(), true), whole);
+    }
     for entry in whole.iter().flat_map(Records::entries).filter(|entry| entry.event_time_ms.is_some()) {
         let mut writer = BatchWriter::default();
         writer.push(Offset(0), 0, &entry);
@@ -74,4 +80,11 @@ pub fn convert(batch: &[u8], budget: usize) -> Result<Records, BatchError> {
             return Ok(records);
         }
     }
+}
+
+/// The compressed form in which a valid batch is stored.
+pub fn compressed(batch: &[u8], publisher: Option<&str>) -> Option<Compressed> {
+    let mut reader = BatchReader::new(Bytes::copy_from_slice(batch), publisher.map(Into::into)).unwrap();
+    let records = reader.step(&mut { usize::MAX }).unwrap().unwrap();
+    reader.compressed(&records, &mut 0)
 }
