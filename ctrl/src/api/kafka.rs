@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
+use felix_wire::compression::Codec;
 use felix_wire::control::{
-    Action, Audience, Cache, Cleanup, Consistency, Delivery, Grants, IssuedToken, KAFKA_GROUPS_CACHE,
-    KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream, StreamCreate, StreamKind,
-    StreamPatch, TopicChange, TopicChanged, TopicRequest,
+    Action, Audience, Cache, Cleanup, Compression, Consistency, Delivery, Grants, IssuedToken,
+    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream,
+    StreamCreate, StreamKind, StreamPatch, TopicChange, TopicChanged, TopicRequest,
 };
 
 use super::auth::{self, Caller, TenantCaller};
@@ -160,7 +161,9 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
             let settings = Settings { cleanup: stream.cleanup, kafka_configs: stream.kafka_configs };
             let Settings { cleanup, kafka_configs } = settings.with(body)?;
             let (cleanup, kafka_configs) = (Some(cleanup), Some(kafka_configs));
-            let patch = StreamPatch { retention, cleanup, kafka_configs, ..StreamPatch::default() };
+            let compression = Some(Compression::of(compression(tx, body, stream.compression)?));
+            let patch =
+                StreamPatch { retention, cleanup, kafka_configs, compression, ..StreamPatch::default() };
             Ok(catalog::patch_stream(tx, tenant, namespace, name, &patch)?)
         }
         (&TopicChange::Grow { shards }, Some(stream)) if stream.durable => match shards > stream.shards {
@@ -185,6 +188,12 @@ impl Settings {
     }
 }
 
+/// Until the upgrade is finished, `compression.type` is only stored.
+fn compression(tx: &mut Tx<'_>, body: &TopicRequest, old: Option<Codec>) -> Result<Option<Codec>, ApiError> {
+    let is_usable = Feature::PackedBatches.state(tx)?.is_usable();
+    Ok(body.compression(old).filter(|_| is_usable))
+}
+
 /// As in Kafka, whatever a key has stored stays in its old partition.
 fn growth(shards: u32) -> StreamPatch {
     StreamPatch { shards: Some(shards), accept_state_loss: true, ..StreamPatch::default() }
@@ -204,6 +213,7 @@ fn create(
     let stream = StreamCreate {
         cleanup,
         kafka_configs,
+        compression: compression(tx, body, None)?,
         stream: body.stream.clone(),
         kind: StreamKind::Stream,
         shards,

@@ -37,6 +37,7 @@ impl CallToken {
 }
 
 /// Who waits for a call.
+#[derive(PartialEq, Eq)]
 pub(super) enum Caller {
     /// `part` distinguishes the calls of one request.
     Request {
@@ -178,6 +179,16 @@ impl Cx<'_> {
             .actions
             .push(Action::Send(*place, ShardInput::Ask { token: call.request(), ask: request }));
         call
+    }
+
+    /// Makes an open call of an earlier request one of the current request.
+    pub(super) fn adopt(&mut self, call: CallToken, part: usize) {
+        self.shared.calls.open[call.0 as usize].caller = self.caller(part);
+    }
+
+    /// Makes a shard reply to an open fetch at once.
+    pub(super) fn cancel(&mut self, place: &Place, call: CallToken) {
+        self.shared.actions.push(Action::Send(*place, ShardInput::Cancel { token: call.request() }));
     }
 
     /// Resends the returned requests. Those whose shard has left this broker go to `fail`.

@@ -2,7 +2,7 @@
 //! Invariants: a config is refused if it is unknown, or promises something that Felix does not do; a description has the
 //! values that were set, and otherwise those in effect.
 
-use felix_wire::control::{Cleanup, CleanupPolicy, ConfigChanges, Retention};
+use felix_wire::control::{Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, Retention};
 use felix_wire::input::excerpt;
 use felix_wire::kafka::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
@@ -15,6 +15,7 @@ use super::request::Step;
 use super::topics::Failure;
 use super::{Cx, dedup_by_key, metadata};
 use crate::cluster::{DIRTY_RATIO, SEGMENT_MS, TopicSettings};
+use crate::id::StreamUid;
 use crate::snapshot::StreamRoute;
 
 /// Kafka's resource types, config sources and config types.
@@ -28,6 +29,7 @@ const LONG: i8 = 5;
 const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
 const NEVER: &str = "9223372036854775807";
+const UNCOMPRESSED: &str = "uncompressed";
 
 /// The longest value that is stored.
 const VALUE_BYTES_MAX: usize = 256;
@@ -54,8 +56,8 @@ struct Choice {
 
 const CHOICES: [Choice; 11] = [
     Choice {
-        name: "compression.type",
-        values: &["uncompressed", "producer", "gzip", "snappy", "lz4", "zstd"],
+        name: KAFKA_COMPRESSION_TYPE,
+        values: &["producer", UNCOMPRESSED, "gzip", "snappy", "lz4", "zstd"],
     },
     Choice { name: "flush.messages", values: &[NEVER] },
     Choice { name: "flush.ms", values: &[NEVER] },
@@ -152,6 +154,13 @@ pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
     })
 }
 
+/// Whether a topic stores and serves the batches that Kafka producers have compressed.
+pub(super) fn keeps_compression(stream: StreamUid, cx: &Cx<'_>) -> bool {
+    let topic = cx.core.env.routes.cluster.topics.get(&stream);
+    let own = topic.and_then(|topic| topic.kafka_configs.get(KAFKA_COMPRESSION_TYPE));
+    own.is_none_or(|value| !value.eq_ignore_ascii_case(UNCOMPRESSED))
+}
+
 /// A topic's `cleanup.policy`, in the order in which it was set.
 pub(super) fn policy_list(TopicSettings { cleanup, kafka_configs, .. }: &TopicSettings) -> &str {
     let stored = kafka_configs.get("cleanup.policy").map(String::as_str);
@@ -192,7 +201,7 @@ pub(super) fn of_topic(
     replicas: u32,
     cx: &Cx<'_>,
 ) -> Vec<DescribeConfigsResourceResult> {
-    let TopicSettings { cleanup, retention, kafka_configs, .. } = own;
+    let TopicSettings { cleanup, retention, kafka_configs, compression, .. } = own;
     let default = cx.core.env.limits.kafka.retention;
     let source = |is_own: bool| if is_own { FROM_TOPIC } else { FROM_DEFAULT };
     let time = |name, own: Option<u64>, default: u64| {
@@ -211,6 +220,7 @@ pub(super) fn of_topic(
         limit("retention.bytes", retention.max_size_bytes, default.bytes),
         limit("retention.ms", retention.max_age_seconds.map(|own| own.saturating_mul(1_000)), default.age_ms),
     ]);
+    all.extend(compression.map(|codec| config(KAFKA_COMPRESSION_TYPE, codec).with_config_source(FROM_TOPIC)));
     all.extend(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
     all.extend([
         config("max.message.bytes", BATCH_BYTES_MAX),

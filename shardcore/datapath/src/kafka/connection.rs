@@ -268,6 +268,7 @@ impl Connection {
             }
         }
         self.login.end(cx);
+        cx.shared.polls.take(self.key).cancel(cx);
         cx.shared.buffers.held -= self.accounted_bytes;
         cx.shared.buffers.forget(self.key);
         cx.shared.fences.forget(self.key);

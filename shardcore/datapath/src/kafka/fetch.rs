@@ -1,27 +1,30 @@
-//! Fetch. Scope: one [`Fetching`] per request. It first probes every partition for its offsets, then reads those with
-//! records, starting with a different partition each time. While it has too little, it leaves a long poll at the
-//! others. It does not wait for a slow object store.
-//! Invariants: only the first record, and the first after a read has stalled, may exceed the byte limits; an offset
-//! is out of range only if a confirmed leader says so.
+//! Fetch. Scope: one [`Fetching`] per request. It probes each partition for its offsets, unless a long poll of the previous
+//! fetch still stands there. It then reads those with records, starting with a different partition each time, and leaves a
+//! long poll at the others. It does not wait for a slow object store.
+//! Invariants: only the first record or compressed batch, and the first after a read has stalled, may exceed the byte
+//! limits; an offset is out of range only if a confirmed leader says so; no response has a record below the shard's start.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_runtime::clock::Tick;
 use felix_wire::client::Entry;
 use felix_wire::control::Action as Right;
 use felix_wire::id::Offset;
 use felix_wire::kafka::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use felix_wire::kafka::messages::{FetchRequest, FetchResponse};
-use felix_wire::kafka::{BatchWriter, ResponseError};
+use felix_wire::kafka::{BatchWriter, KeptBatch, ResponseError};
 
+use super::calls::Caller;
 use super::login::{Client, partition};
+use super::polls::{Poll, Standing};
 use super::request::{Step, Work};
-use super::{Action, CallToken, Cx, Outcome, errors, millis};
+use super::{CallToken, Current, Cx, Outcome, configs, errors, millis};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::projection::hash::HashState;
 use crate::route::Place;
-use crate::shard::mail::ShardInput;
 use crate::shard::request::{Chunk, Fetch, Fetched, Reply, Request, StreamRequest};
 
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -38,7 +41,10 @@ const FRAMING_BYTES: usize = 96;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Probing,
-    Polling(CallToken),
+    Polling {
+        call: CallToken,
+        sent_at: Tick,
+    },
     /// It has records after `next`.
     Ready,
     Reading(Read),
@@ -68,10 +74,22 @@ struct Partition {
     held: Range<Offset>,
     local_start: Offset,
     records: BatchWriter,
-    /// Its first record may exceed the limits.
+    /// The version of the request, unless the topic serves only uncompressed records.
+    compressed_for: Option<i16>,
+    /// Its first record or compressed batch may exceed the limits.
     privileged: bool,
     /// Its requests need a confirmed leader, because one has found the offset out of range.
     confirm: bool,
+}
+
+/// What a read has added to the response.
+#[derive(Default)]
+struct Added {
+    records: u64,
+    /// How many bytes the compressed batches saved.
+    saved_bytes: usize,
+    /// Some records did not fit.
+    is_cut: bool,
 }
 
 struct Fetching {
@@ -90,28 +108,38 @@ struct Fetching {
     reserved_bytes: usize,
     /// Requested by stalled reads.
     stalled_bytes: usize,
+    /// The client is willing to wait for records. Otherwise it expects current offsets, so no poll stands for it.
+    is_patient: bool,
     /// It waits for no further records.
     is_finishing: bool,
 }
 
-pub(super) fn start(request: FetchRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
+pub(super) fn start(request: FetchRequest, version: i16, client: &Client, cx: &mut Cx<'_>) -> Step {
     if request.session_id != 0 {
         return Step::respond(
             FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code()),
         );
     }
     let size = |bytes: i32| usize::try_from(bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
-    let (mut response, mut partitions, mut seen) = (FetchResponse::default(), Vec::new(), BTreeSet::new());
+    let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    let (mut response, mut partitions) = (FetchResponse::default(), Vec::with_capacity(count));
+    let mut seen = HashSet::with_capacity_and_hasher(count, HashState::default());
+    let is_patient = request.max_wait_ms > 0 && request.min_bytes > 0;
+    let mut standing = cx.shared.polls.take(cx.current.connection);
     for (t, topic) in request.topics.into_iter().enumerate() {
         let route = client.topic(&topic.topic, Some(Right::StreamSubscribe), cx);
-        response.responses.push(FetchableTopicResponse::default().with_topic(topic.topic));
+        let keeps = route.as_ref().is_ok_and(|route| configs::keeps_compression(route.get().uid, cx));
+        let results = Vec::with_capacity(topic.partitions.len());
+        response
+            .responses
+            .push(FetchableTopicResponse::default().with_topic(topic.topic).with_partitions(results));
         for wanted in topic.partitions {
             let place =
                 partition(&route, wanted.partition).and_then(|place| match seen.insert(place.get().shard) {
                     true => Ok(*place.get()),
                     false => Err(ResponseError::InvalidRequest),
                 });
-            let partition = Partition {
+            let mut partition = Partition {
                 topic: t,
                 index: wanted.partition,
                 place,
@@ -121,13 +149,23 @@ pub(super) fn start(request: FetchRequest, client: &Client, cx: &mut Cx<'_>) -> 
                 held: Offset(0)..Offset(0),
                 local_start: Offset(0),
                 records: BatchWriter::default(),
+                compressed_for: keeps.then_some(version),
                 privileged: false,
                 confirm: false,
             };
-            partition.ask(partitions.len(), 0, false, cx);
+            if let Ok(place) = place
+                && is_patient
+                && let Some(poll) = standing.adopt(partitions.len(), &place, partition.next, cx)
+            {
+                partition.state = State::Polling { call: poll.call, sent_at: poll.sent_at };
+                partition.held = poll.held;
+            } else {
+                partition.ask(partitions.len(), 0, false, cx);
+            }
             partitions.push(partition);
         }
     }
+    standing.cancel(cx);
     Step::work(Fetching {
         tenant: client.tenant,
         response,
@@ -135,6 +173,7 @@ pub(super) fn start(request: FetchRequest, client: &Client, cx: &mut Cx<'_>) -> 
         is_finishing: partitions.iter().any(|partition| partition.place.is_err()),
         partitions,
         offers_privilege: true,
+        is_patient,
         wait: millis(request.max_wait_ms).min(WAIT_MAX),
         bytes_min: size(request.min_bytes),
         bytes_max: size(request.max_bytes).max(1),
@@ -150,31 +189,61 @@ impl Partition {
         Some(cx.ask(part, &self.place.ok()?, Request::Stream(Box::new(StreamRequest::Fetch(fetch)))))
     }
 
-    /// Adds up to `room` bytes of fetched records. Returns how many records, and whether all of them fitted.
-    fn add(&mut self, fetched: &Fetched, room: usize) -> (u64, bool) {
-        let (limit, mut count) = (self.records.len() + room, 0);
-        self.records.reserve(room.min(fetched.bytes() + FRAMING_BYTES));
+    /// Adds up to `room` bytes of fetched records.
+    fn add(&mut self, fetched: &Fetched, room: usize) -> Added {
+        let (limit, mut added) = (self.records.len() + room, Added::default());
+        let len = |chunk| self.whole_batch(chunk, fetched).map_or(chunk.plain_len(), |own| own.encoded_len());
+        let wanted: usize = fetched.chunks.iter().map(len).sum();
+        self.records.reserve(room.min(wanted + FRAMING_BYTES));
+        added.is_cut = !fetched.chunks.iter().all(|chunk| {
+            let Some(batch) = self.whole_batch(chunk, fetched) else {
+                return self.add_records(chunk, fetched.next, limit, &mut added);
+            };
+            let (offsets, fits) = (chunk.offsets(), self.fits(batch.encoded_len(), limit));
+            if fits {
+                self.records.push_batch(offsets.start, &batch);
+                added.records += offsets.end.0 - offsets.start.max(self.next).0;
+                added.saved_bytes += chunk.plain_len().saturating_sub(batch.encoded_len());
+            }
+            fits
+        });
+        added
+    }
+
+    /// The chunk as its producer compressed it, if the client may get that. As with Kafka, a client skips the records of
+    /// its first batch that are below the offset it requested.
+    fn whole_batch(&self, chunk: &Chunk, fetched: &Fetched) -> Option<KeptBatch> {
+        let (version, offsets) = (self.compressed_for?, chunk.offsets());
+        let first = if self.records.is_empty() { fetched.held.start } else { self.next };
+        let is_wanted = first <= offsets.start && self.next < offsets.end && offsets.end <= fetched.next;
+        chunk.kafka_batch().filter(|batch| is_wanted && batch.suits(version))
+    }
+
+    /// Adds the chunk's records below `end` uncompressed. Returns whether all of them fitted.
+    fn add_records(&mut self, chunk: &Chunk, end: Offset, limit: usize, added: &mut Added) -> bool {
         let mut push = |offset: Offset, appended_ms: u64, entry: Entry<'_>| {
-            if offset < self.next || offset >= fetched.next {
+            if offset < self.next || offset >= end {
                 return true;
             }
-            let fits = self.records.len() + entry.encoded_len() + FRAMING_BYTES <= limit
-                || self.privileged && self.records.is_empty();
+            let fits = self.fits(entry.encoded_len() + FRAMING_BYTES, limit);
             if fits {
                 self.records.push(offset, appended_ms, &entry);
-                count += 1;
+                added.records += 1;
             }
             fits
         };
-        let complete = fetched.chunks.iter().all(|chunk| match chunk {
+        match chunk {
             Chunk::Run(slot) => (slot.base.0..)
                 .zip(slot.records.entries())
                 .all(|(offset, entry)| push(Offset(offset), slot.appended_ms, entry)),
             Chunk::Stored(batch) => batch
                 .record_refs()
                 .all(|record| push(record.offset, record.timestamp_ms, batch.entry(&record))),
-        });
-        (count, complete)
+        }
+    }
+
+    fn fits(&self, bytes: usize, limit: usize) -> bool {
+        self.records.len() + bytes <= limit || self.privileged && self.records.is_empty()
     }
 }
 
@@ -228,18 +297,40 @@ impl Fetching {
         self.partitions.iter().filter(|partition| matches!(partition.state, State::Stalled(_))).count()
     }
 
-    /// Cancels the long polls, and with `reads` the reads too. Each of them then replies.
-    fn cancel(&mut self, reads: bool, cx: &mut Cx<'_>) {
-        for partition in &mut self.partitions {
-            let call = match partition.state {
-                State::Polling(call) => call,
-                State::Reading(read) | State::Stalled(read) if reads => read.call,
-                _ => continue,
-            };
-            partition.state = State::Idle;
-            let cancel = |place| Action::Send(place, ShardInput::Cancel { token: call.request() });
-            cx.shared.actions.extend(partition.place.map(cancel));
+    /// Whether its long polls can stay for the connection's next fetch.
+    fn leaves_polls(&self, cx: &Cx<'_>) -> bool {
+        self.is_patient && cx.shared.polls.has_room_for(self.partitions.len())
+    }
+
+    /// Sends a long poll to each idle partition.
+    fn poll(&mut self, cx: &mut Cx<'_>) {
+        let sent_at = cx.core.env.now;
+        for (part, partition) in self.partitions.iter_mut().enumerate() {
+            if partition.state == State::Idle {
+                let call = partition.ask(part, 0, true, cx);
+                partition.state = call.map_or(State::Done, |call| State::Polling { call, sent_at });
+            }
         }
+    }
+
+    fn leave_polls(&mut self, cx: &mut Cx<'_>) {
+        let Current { connection, serial, .. } = cx.current;
+        let mut polls = Vec::with_capacity(self.partitions.len());
+        for (part, partition) in self.partitions.iter_mut().enumerate() {
+            if let (State::Polling { call, sent_at }, Ok(place)) = (partition.state, partition.place) {
+                let caller = Caller::Request { connection, serial, part };
+                polls.push(Poll {
+                    call,
+                    caller,
+                    place,
+                    from: partition.next,
+                    held: partition.held.clone(),
+                    sent_at,
+                });
+                partition.state = State::Idle;
+            }
+        }
+        Standing::leave(polls, cx);
     }
 
     fn take_records(&mut self, part: usize, fetched: &Fetched, room: usize, cx: &mut Cx<'_>) {
@@ -249,12 +340,11 @@ impl Fetching {
             return partition.state = State::Ready;
         }
         let before = partition.records.len();
-        let (count, complete) = partition.add(fetched, room);
+        let Added { records: count, saved_bytes, is_cut } = partition.add(fetched, room);
         let bytes = partition.records.len() - before;
         self.bytes += bytes;
         partition.next = fetched.next;
-        let is_full =
-            !complete || partition.records.len() + READ_BYTES_MIN > partition.bytes_max && count > 0;
+        let is_full = is_cut || partition.records.len() + READ_BYTES_MIN > partition.bytes_max && count > 0;
         self.is_finishing |= is_full;
         if is_full || count > 0 && self.bytes >= self.bytes_min {
             partition.state = State::Done;
@@ -264,10 +354,13 @@ impl Fetching {
         cx.core.env.counters.add(Counter::KafkaFetchRecords, count);
         cx.core.env.counters.add(Counter::KafkaFetchBytes, bytes as u64);
         cx.core.tenants.add(self.tenant, TenantCount::DeliveredRecords, count);
-        cx.core.tenants.add(self.tenant, TenantCount::DeliveredBytes, bytes as u64);
+        cx.core.tenants.add(self.tenant, TenantCount::DeliveredBytes, (bytes + saved_bytes) as u64);
     }
 
-    fn finish(&mut self) -> Step {
+    fn finish(&mut self, cx: &mut Cx<'_>) -> Step {
+        if self.leaves_polls(cx) {
+            self.leave_polls(cx);
+        }
         let mut response = std::mem::take(&mut self.response);
         for partition in &mut self.partitions {
             if partition.state == State::Probing {
@@ -327,7 +420,7 @@ impl Work for Fetching {
 
     fn advance(&mut self, cx: &mut Cx<'_>) -> Option<Step> {
         if cx.is_past(self.wait + READ_WAIT) {
-            return Some(self.finish());
+            return Some(self.finish(cx));
         }
         if self.partitions.iter().any(|partition| partition.state == State::Probing) {
             return None;
@@ -337,21 +430,24 @@ impl Work for Fetching {
         let waits_for_memory = self.read(cx);
         // This also sets the timer for the reads that have just begun.
         let stalled = self.check_stalls(cx);
-        if self.is_finishing {
-            self.cancel(false, cx);
-        } else if self.reserved_bytes == 0 {
-            for (part, partition) in
-                self.partitions.iter_mut().enumerate().filter(|(_, p)| p.state == State::Idle)
-            {
-                partition.state = partition.ask(part, 0, true, cx).map_or(State::Done, State::Polling);
-            }
+        if self.leaves_polls(cx) || !self.is_finishing && self.reserved_bytes == 0 {
+            self.poll(cx);
         }
-        let ignored = if self.is_finishing { stalled } else { 0 };
-        (cx.current.open_calls == ignored && !waits_for_memory).then(|| self.finish())
+        let polling = self.partitions.iter().filter(|own| matches!(own.state, State::Polling { .. }));
+        let ignored = if self.is_finishing { stalled + polling.count() } else { 0 };
+        (cx.current.open_calls == ignored && !waits_for_memory).then(|| self.finish(cx))
     }
 
     fn abandon(&mut self, cx: &mut Cx<'_>) {
-        self.cancel(true, cx);
+        for partition in &self.partitions {
+            if let State::Polling { call, .. }
+            | State::Reading(Read { call, .. })
+            | State::Stalled(Read { call, .. }) = partition.state
+                && let Ok(place) = &partition.place
+            {
+                cx.cancel(place, call);
+            }
+        }
     }
 
     fn held_bytes(&self) -> usize {

@@ -12,6 +12,7 @@ use super::calls::{Budget, Call, CallToken, Caller, Calls};
 use super::connection::Connection;
 use super::fences::Fences;
 use super::groups::{Coordinators, GroupMail};
+use super::polls::{self, Polls};
 use super::{Action, Current, Cx, Interest, Outcome, Services, Shared, errors};
 use crate::budgets;
 use crate::count::counters::Counter;
@@ -32,7 +33,7 @@ const READ_BYTES_MIN: usize = 32 << 10;
 const CONVERT_BYTES: usize = 1 << 20;
 /// How often a listener without connections polls for new ones. A system call in every turn would slow native clients.
 const IDLE_POLL: Duration = Duration::from_millis(1);
-/// How often calls are resent and groups are checked.
+/// How often calls are resent, and groups and standing polls are checked.
 const SWEEP: Duration = Duration::from_millis(50);
 const WARNING_EVERY: Duration = Duration::from_secs(10);
 
@@ -68,6 +69,7 @@ impl Listener {
                 calls,
                 buffers,
                 fences: Fences::default(),
+                polls: Polls::default(),
                 actions: Vec::new(),
                 convert_bytes: 0,
                 draining: false,
@@ -131,6 +133,7 @@ impl Listener {
             self.next_sweep = now + SWEEP;
             cx.resend(|call, outcome| self.outcomes.push_back((call, outcome)));
             self.coordinators.sweep(&mut cx);
+            polls::expire(&mut cx);
             if !cx.shared.buffers.has_room() {
                 self.runnable.extend(
                     self.connections
@@ -284,13 +287,14 @@ impl Listener {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 4] {
-        let Shared { calls, buffers, fences, .. } = &self.shared;
+    pub fn held(&self) -> [(&'static str, usize); 5] {
+        let Shared { calls, buffers, fences, polls, .. } = &self.shared;
         [
             ("kafka calls", calls.len()),
             ("kafka call bytes", calls.budget.held),
             ("kafka buffers", buffers.held),
             ("kafka fences", fences.connections()),
+            ("kafka polls", polls.count()),
         ]
     }
 

@@ -19,6 +19,7 @@ mod login;
 mod logs;
 mod metadata;
 mod offsets;
+mod polls;
 mod produce;
 mod replicas;
 mod request;
@@ -49,6 +50,7 @@ use calls::{Budget, Calls};
 use fences::Fences;
 pub use groups::GroupMail;
 pub use listener::Listener;
+use polls::Polls;
 
 /// How often a request that waits for routes, keys or quota looks again.
 const POLL: Duration = Duration::from_millis(20);
@@ -115,6 +117,7 @@ struct Shared {
     /// Requests and responses. Only their clients can free this memory.
     buffers: Budget,
     fences: Fences,
+    polls: Polls,
     actions: Vec<Action>,
     /// Bytes that may still be converted in this turn.
     convert_bytes: usize,

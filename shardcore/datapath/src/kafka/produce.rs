@@ -22,7 +22,7 @@ use felix_wire::limits::PUBLISHER_LEN_MAX;
 use super::fences::{BEHIND_FAILURE, BatchId};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
-use super::{Action, Cx, Outcome, Publish, errors, millis, replicas, text};
+use super::{Action, Cx, Outcome, Publish, configs, errors, millis, replicas, text};
 use crate::access::Granted;
 use crate::count::counters::Counter;
 use crate::projection::producer::kafka_sequence;
@@ -230,7 +230,7 @@ impl Produce {
         BatchReader::new(batch.bytes.clone(), publisher.cloned())
     }
 
-    fn publish(&mut self, batch: &Batch, records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
+    fn publish(&mut self, batch: &Batch, mut records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
         if cx.core.env.routes.cluster.is_compacted(batch.place.get().shard.stream) && lacks_keys(&records) {
             return self.fail(batch.part, ResponseError::InvalidRecord, Some(NEEDS_KEYS.into()), cx);
         }
@@ -251,7 +251,15 @@ impl Produce {
         counters.add(Counter::KafkaProduceBytes, bytes as u64);
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
         self.converted_bytes += bytes;
-        let call = cx.call_with_batch(batch.part, records.encoded_len(), needs_fence.then_some(id));
+        let mut held_bytes = records.encoded_len();
+        if cx.core.env.routes.cluster.packed_batches
+            && configs::keeps_compression(batch.place.get().shard.stream, cx)
+            && let Some(compressed) = reader.compressed(&records, &mut cx.shared.convert_bytes)
+        {
+            held_bytes += compressed.bytes.len();
+            records = records.with_compressed(compressed);
+        }
+        let call = cx.call_with_batch(batch.part, held_bytes, needs_fence.then_some(id));
         let publish = Publish {
             call,
             tenant: self.client.tenant,

@@ -75,7 +75,7 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
     match request {
         Request::Produce(request) => produce::start(request, client, cx),
         Request::InitProducerId(request) => produce::init_producer_id(&request, cx),
-        Request::Fetch(request) => fetch::start(request, client, cx),
+        Request::Fetch(request) => fetch::start(request, version, client, cx),
         Request::ListOffsets(request) => offsets::start(request, client, cx),
         Request::Metadata(request) => metadata::metadata(request, version, client, cx),
         Request::DescribeCluster(request) => metadata::describe_cluster(&request, cx),

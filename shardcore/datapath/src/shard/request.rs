@@ -17,6 +17,7 @@ use felix_wire::client::group::progress::Progress;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::client::{Records, WriteTag};
 use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
+use felix_wire::kafka::KeptBatch;
 
 use super::mail::UnknownOutcome;
 use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
@@ -151,7 +152,9 @@ impl Fetched {
     /// The memory that its chunks share.
     pub fn bytes(&self) -> usize {
         let bytes = |chunk: &Chunk| match chunk {
-            Chunk::Run(slot) => slot.records.encoded_len(),
+            Chunk::Run(Slot { records, .. }) => {
+                records.encoded_len() + records.compressed().map_or(0, |compressed| compressed.bytes.len())
+            }
             Chunk::Stored(batch) => batch.bytes().len(),
         };
         self.chunks.iter().map(bytes).sum()
@@ -165,12 +168,40 @@ pub enum Chunk {
     Stored(Batch),
 }
 
+impl Chunk {
+    /// The offsets that it spans.
+    pub fn offsets(&self) -> Range<Offset> {
+        match self {
+            Chunk::Run(slot) => slot.base..slot.end(),
+            Chunk::Stored(batch) => batch.head().base..batch.head().end(),
+        }
+    }
+
+    /// About the size of its records when they are uncompressed.
+    pub fn plain_len(&self) -> usize {
+        match self {
+            Chunk::Run(slot) => slot.records.encoded_len(),
+            Chunk::Stored(batch) => batch.uncompressed_len(),
+        }
+    }
+
+    /// Its records as a Kafka producer compressed them.
+    pub fn kafka_batch(&self) -> Option<KeptBatch> {
+        KeptBatch::new(match self {
+            Chunk::Run(slot) => slot.records.compressed()?.clone(),
+            Chunk::Stored(batch) => batch.compressed()?,
+        })
+    }
+}
+
 /// A shard's offsets and size, and the result of a count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
     pub start: Offset,
     pub tail: Offset,
     pub bytes: u64,
+    /// `None` in memory, and if no batch can be read.
+    pub uncompressed_bytes: Option<u64>,
     /// `None` in memory.
     pub disk_bytes: Option<u64>,
     /// `None` unless the stream is tiered.

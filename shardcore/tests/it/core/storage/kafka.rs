@@ -1,5 +1,6 @@
-//! Kafka clients of core 1, over in-memory sockets. Partition 0 and the groups are on core 0, partition 1 on core 1.
+//! Kafka clients of core 1, over in-memory sockets. Partition 1 is on core 1; the others and the groups are on core 0.
 
+mod fetches;
 mod groups;
 mod order;
 mod records;
@@ -75,6 +76,9 @@ struct Rig {
     pipes: Pipes,
     /// The topic's incarnation.
     incarnation: u64,
+    partitions: u32,
+    /// The requests and cancels that the clients' core has sent to shards of the other.
+    shard_requests: usize,
     version: u64,
     /// The latest routes of `route`.
     routes: Arc<Routes>,
@@ -95,8 +99,15 @@ impl Rig {
             core.enable_kafka();
             core.handle_admin(world.now, ToCore::Keys(Credentials::get().keys(1, world.now, true)));
         }
-        let mut rig =
-            Rig { world, pipes: Pipes::default(), incarnation: 1, version: 0, routes: Arc::default() };
+        let mut rig = Rig {
+            world,
+            pipes: Pipes::default(),
+            incarnation: 1,
+            partitions: 2,
+            shard_requests: 0,
+            version: 0,
+            routes: Arc::default(),
+        };
         rig.route(found);
         rig
     }
@@ -113,15 +124,15 @@ impl Rig {
             uid,
             incarnation,
             name: name(NAMESPACE, "t"),
-            owners: vec![here(0), here(1)],
+            owners: (0..self.partitions).map(|shard| here((shard == 1).into())).collect(),
             ..(*self.world.route(here(0))).clone()
         };
         let groups = StreamRoute {
             name: name(KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE),
             ..(*caches::cache_route()).clone()
         };
-        let mut logs: Vec<_> = (0..2)
-            .map(|shard| (shard as usize, topic.log_key(LogRole::Records, ShardIndex(shard))))
+        let mut logs: Vec<_> = (0..self.partitions)
+            .map(|shard| (usize::from(shard == 1), topic.log_key(LogRole::Records, ShardIndex(shard))))
             .collect();
         logs.extend(groups.log_keys(ShardIndex(0)).filter(|_| self.version == 0).map(|key| (0, key)));
         for (core, key) in logs {
@@ -145,7 +156,7 @@ impl Rig {
             has_left: false,
         };
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
-        routes.cluster.record_metadata = true;
+        (routes.cluster.record_metadata, routes.cluster.packed_batches) = (true, true);
         self.routes = Arc::new(routes);
         self.reroute(|_| {});
     }
@@ -179,6 +190,13 @@ impl Rig {
             cores[1].receive_kafka(*now, &mut self.pipes);
             for (from, to) in [(0, 1), (1, 0)] {
                 while let Some(mail) = cores[from].poll_mail(CoreId(to)) {
+                    self.shard_requests += usize::from(matches!(
+                        mail,
+                        Mail::ToShard(ToShard {
+                            what: ShardInput::Ask { .. } | ShardInput::Cancel { .. },
+                            ..
+                        })
+                    ));
                     cores[usize::from(to)].handle_mail(*now, CoreId(from as u16), mail);
                 }
             }

@@ -66,7 +66,7 @@ pub fn stored(rig: &mut Rig, client: usize, partition: i32, batch: Bytes) -> Res
 }
 
 /// The offsets of the records of each partition.
-fn offsets(response: &FetchResponse) -> Vec<Vec<i64>> {
+pub fn offsets(response: &FetchResponse) -> Vec<Vec<i64>> {
     let offsets = |partition: &fetch_response::PartitionData| {
         assert_eq!(partition.error_code, 0);
         let batches = RecordBatchDecoder::decode_all(&mut partition.records.clone().unwrap()).unwrap();
