@@ -96,6 +96,10 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private: reads compressed frames (`client::compressed`) with this codec. Needs `BINARY_MESSAGES`.
+        LZ4 = (0, 0x0000_0800);
+        /// Private: as `LZ4`.
+        ZSTD = (0, 0x0000_1000);
         /// Private: serves `writer` on `publish_if`.
         EXCLUSIVE_WRITER = (0, 0x0000_2000);
         /// Private, brokers only: the cluster has enabled the fleet feature `queues`.

@@ -1,10 +1,12 @@
 //! The frame envelope: magic, version, flags, length, and reassembly of frames from stream chunks.
 //! Scope: one `FrameReader` per receiving stream direction. No I/O: bytes are pushed in, frames are taken out.
 //! Invariants: a header is validated before any of its payload is kept; the memory held for a payload never exceeds its
-//! length, nor the larger of the trusted size (64 KiB by default) and twice the bytes received; no frame is returned
-//! after a fatal error.
+//! length, nor the larger of the trusted size (64 KiB by default) and twice the bytes received, apart from the headroom
+//! of a placed run; no frame is returned after a fatal error.
 //! Not here: what a payload means (`client`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
+
+mod placement;
 
 use std::collections::VecDeque;
 
@@ -144,9 +146,22 @@ impl Frame {
 
 #[derive(Debug)]
 enum State {
-    Header { bytes: [u8; HEADER_LEN], have: usize },
-    Payload { header: FrameHeader, gathered: Vec<u8> },
-    Discard { flags: u16, remaining: usize },
+    Header {
+        bytes: [u8; HEADER_LEN],
+        have: usize,
+    },
+    /// The payload begins at `start` in `gathered`.
+    Payload {
+        header: FrameHeader,
+        gathered: Vec<u8>,
+        start: usize,
+    },
+    /// Between frames, with the whole buffer of the last one, whose run was placed.
+    Placed(Bytes),
+    Discard {
+        flags: u16,
+        remaining: usize,
+    },
     Failed(DecodeError),
 }
 
@@ -163,6 +178,7 @@ pub struct FrameReader {
     binary_messages: bool,
     /// The most memory allocated on the strength of a header alone, in bytes.
     trusted_bytes: usize,
+    places_runs: bool,
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
     state: State,
@@ -176,6 +192,7 @@ impl FrameReader {
             max_payload,
             binary_messages: false,
             trusted_bytes: FRAME_TRUST_BYTES,
+            places_runs: false,
             chunks: VecDeque::new(),
             chunk_bytes: 0,
             state: EMPTY_HEADER,
@@ -198,6 +215,21 @@ impl FrameReader {
     /// whole buffer.
     pub fn trust(&mut self, bytes: usize) {
         self.trusted_bytes = bytes;
+    }
+
+    /// Reassembles trusted publishes so that a log can store their run where it lies. Call [`FrameReader::take_buffer`]
+    /// after each frame.
+    pub fn place_runs(&mut self) {
+        self.places_runs = true;
+    }
+
+    /// The buffer that holds the last frame's payload and has headroom before its run, if there is one.
+    #[inline]
+    pub fn take_buffer(&mut self) -> Option<Bytes> {
+        let State::Placed(buffer) = &mut self.state else { return None };
+        let buffer = std::mem::take(buffer);
+        self.state = EMPTY_HEADER;
+        Some(buffer)
     }
 
     /// Accepts frames whose flags are exactly `Flags::BINARY_MESSAGE`, for peers that negotiated them. Applies to
@@ -257,6 +289,7 @@ impl FrameReader {
                     }
                 }
                 State::Payload { .. } => return Ok(self.read_payload()),
+                State::Placed(_) => self.state = EMPTY_HEADER,
                 State::Discard { .. } => return Ok(self.discard()),
             }
         }
@@ -269,7 +302,7 @@ impl FrameReader {
         let under_way = match &self.state {
             State::Header { have, .. } => *have,
             State::Payload { gathered, .. } => gathered.capacity(),
-            State::Discard { .. } | State::Failed(_) => 0,
+            State::Placed(_) | State::Discard { .. } | State::Failed(_) => 0,
         };
         self.chunk_bytes + under_way
     }
@@ -284,8 +317,8 @@ impl FrameReader {
     /// Bytes that the current frame's payload still lacks; 0 between frames.
     #[must_use]
     pub fn missing_bytes(&self) -> usize {
-        let State::Payload { header, gathered } = &self.state else { return 0 };
-        (header.length as usize - gathered.len()).saturating_sub(self.chunk_bytes)
+        let State::Payload { header, gathered, start } = &self.state else { return 0 };
+        (start + header.length as usize - gathered.len()).saturating_sub(self.chunk_bytes)
     }
 
     /// Moves bytes into the header; true once the state has changed.
@@ -313,7 +346,7 @@ impl FrameReader {
             Ok(header) if !self.knows(Flags(header.flags)) => {
                 self.state = State::Discard { flags: header.flags, remaining: header.length as usize };
             }
-            Ok(header) => self.state = State::Payload { header, gathered: Vec::new() },
+            Ok(header) => self.state = State::Payload { header, gathered: Vec::new(), start: 0 },
             Err(error) => self.fail(error),
         }
         true
@@ -328,13 +361,17 @@ impl FrameReader {
     /// Moves bytes into the payload; the frame once it is whole.
     fn read_payload(&mut self) -> Option<Frame> {
         let trusted = self.trusted_bytes;
-        let State::Payload { header, gathered } = &mut self.state else { return None };
+        let State::Payload { header, gathered, start } = &mut self.state else { return None };
         let length = header.length as usize;
         let flags = header.flags;
-        let mut left = self.chunk_bytes.min(length - gathered.len());
+        let mut left = self.chunk_bytes.min(*start + length - gathered.len());
         let whole = self.chunks.front().filter(|chunk| gathered.is_empty() && chunk.len() >= length);
         let (take, mut payload) = (left, whole.map(|chunk| chunk.slice(..length)));
         if payload.is_none() {
+            if self.places_runs && gathered.is_empty() && length <= trusted {
+                *gathered = placement::allocate(*header, &self.chunks).unwrap_or_default();
+                *start = gathered.len();
+            }
             grow(gathered, take, length, trusted);
             // Dropping a chunk is a locked instruction, which waits for the copy before it. So all copies come first.
             for chunk in &self.chunks {
@@ -345,12 +382,14 @@ impl FrameReader {
                     break;
                 }
             }
-            payload = (gathered.len() == length).then(|| Bytes::from(std::mem::take(gathered)));
+            payload = (gathered.len() == *start + length).then(|| Bytes::from(std::mem::take(gathered)));
         }
+        let start = *start;
         self.skip(take);
-        let frame = Frame { flags, payload: payload? };
-        self.state = EMPTY_HEADER;
-        Some(frame)
+        let mut payload = payload?;
+        self.state = if start > 0 { State::Placed(payload.clone()) } else { EMPTY_HEADER };
+        payload.advance(start);
+        Some(Frame { flags, payload })
     }
 
     /// Discards the body of a frame with unknown flags. Returns the frame, without a payload, once the whole body is

@@ -6,6 +6,7 @@
 //! Input from a peer never causes a panic, or an allocation larger than a small multiple of its size.
 
 pub mod client;
+pub mod compression;
 pub mod control;
 mod cursor;
 pub mod error_code;

@@ -51,6 +51,10 @@ pub const HISTORY_FRAME_RECORDS_MAX: u32 = 256;
 /// Bytes of records in one event frame with history; one larger record goes alone.
 pub const HISTORY_FRAME_BYTES_MAX: usize = 1024 * 1024;
 
+/// How many times its own size a compressed batch may expand to. A batch that compresses better is padded, on the wire and
+/// in the log, so every limit on bytes received or read also bounds the memory and time for decompressing them.
+pub const EXPANSION_MAX: usize = 32;
+
 /// Publisher name of an event frame, bytes, given by its u8 length.
 pub const PUBLISHER_LEN_MAX: usize = u8::MAX as usize;
 

@@ -121,6 +121,13 @@ fn open(envelope: &[u8]) -> Option<(u16, &[u8])> {
     whole_frame(frame, usize::MAX).filter(|(_, payload)| HEADER_LEN + payload.len() == frame.len())
 }
 
+/// The flags of the frame inside an envelope, and as much of its payload as `prefix` holds of the envelope's.
+pub(super) fn open_prefix(flags: u16, prefix: &[u8]) -> Option<(u16, &[u8])> {
+    let frame = prefix.strip_prefix(&EMPTY_HEAD).filter(|_| Flags(flags) == Flags::BINARY_MESSAGE)?;
+    let (header, rest) = frame.split_first_chunk()?;
+    Some((FrameHeader::decode(header).ok()?.flags, rest))
+}
+
 fn is_entry(bytes: &[u8]) -> bool {
     Entry::decode(bytes).is_some()
 }

@@ -119,9 +119,34 @@ impl EventBatch {
     /// `UnknownFlags` for flags that are not those of an event batch, including skipped without offsets, else
     /// `Malformed` or `Incomplete`.
     pub fn decode(flags: u16, payload: &Bytes) -> Result<Self, DecodeError> {
-        let flags = Flags(flags);
-        check_flags(flags)?;
         let mut cursor = Cursor::new(payload);
+        let head = Self::read_head(Flags(flags), payload, &mut cursor)?;
+        let prefix = if head.timestamped { TIMESTAMP_LEN } else { 0 };
+        check_count(head.count, cursor.remaining(), prefix + RECORD_PREFIX_LEN)?;
+        let start = payload.len() - cursor.remaining();
+        for _ in 0..head.count {
+            cursor.take(prefix)?;
+            let len = cursor.u32()?;
+            cursor.take(len as usize)?;
+        }
+        Ok(Self { run: payload.slice(start..payload.len() - cursor.remaining()), ..head })
+    }
+
+    /// Completes a batch that `read_head` returned.
+    pub(super) fn with_records(&self, records: Records) -> Result<Self, DecodeError> {
+        if self.timestamped {
+            return Err(DecodeError::Malformed("compressed events have no append times"));
+        }
+        Ok(Self { annotated: records.is_annotated(), run: records.into_bytes(), ..self.clone() })
+    }
+
+    /// Reads `payload` up to its run, which the result still lacks.
+    pub(super) fn read_head(
+        flags: Flags,
+        payload: &Bytes,
+        cursor: &mut Cursor<'_>,
+    ) -> Result<Self, DecodeError> {
+        check_flags(flags)?;
         let single = flags.contains(Flags::EVENT_BATCH);
         let subscription_id = if single { Some(SubscriptionId(cursor.u64()?)) } else { None };
         let offsets = flags.contains(Flags::EVENT_OFFSETS);
@@ -140,24 +165,13 @@ impl EventBatch {
             return Err(DecodeError::Malformed("the offsets overflow 64 bits"));
         }
         let timestamped = flags.contains(Flags::EVENT_TIMESTAMPS);
-        let prefix = if timestamped { TIMESTAMP_LEN } else { 0 };
-        check_count(count, cursor.remaining(), prefix + RECORD_PREFIX_LEN)?;
-        let start = payload.len() - cursor.remaining();
-        for _ in 0..count {
-            cursor.take(prefix)?;
-            let len = cursor.u32()?;
-            cursor.take(len as usize)?;
-        }
-        let run = payload.slice(start..payload.len() - cursor.remaining());
         Ok(Self {
             subscription_id,
             base_offset,
             skipped_before,
             publisher,
-            annotated: false,
-            timestamped,
             count,
-            run,
+            ..Self::empty(timestamped)
         })
     }
 

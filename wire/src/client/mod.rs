@@ -10,6 +10,7 @@ pub mod auth;
 pub mod binary;
 pub mod cache;
 pub mod commit;
+pub mod compressed;
 pub mod counter;
 pub mod directive;
 pub mod entry;

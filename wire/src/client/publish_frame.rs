@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::client::annotated;
 use crate::client::records::{RECORD_PREFIX_LEN, Records, put_record};
 use crate::cursor::Cursor;
 use crate::flags::Flags;
@@ -118,6 +119,12 @@ pub struct BinaryPublish<'a> {
 }
 
 impl<'a> BinaryPublish<'a> {
+    #[inline]
+    pub(super) fn new(head: PublishHead<'a>, records: Records) -> Self {
+        let PublishHead { tenant, namespace, stream, key, acked, producer } = head;
+        Self { tenant, namespace, stream, key, acked, producer, records }
+    }
+
     /// Reads the payload of a frame with `PUBLISH_BATCH` in its flags. Bytes after the last record are tolerated.
     ///
     /// # Errors
@@ -212,12 +219,33 @@ fn read_publish<'a>(
     payload: &'a Bytes,
     request_id: &mut Option<RequestId>,
 ) -> Result<BinaryPublish<'a>, DecodeError> {
+    let mut cursor = Cursor::new(payload);
+    let head = read_head(flags, &mut cursor, request_id)?;
+    let count = cursor.u32()?;
+    Ok(BinaryPublish::new(head, Records::decode_at(count, payload, payload.len() - cursor.remaining())?))
+}
+
+/// Where the run begins in the payload of a binary publish, annotated or not. `prefix` is the start of that payload.
+/// Returns `None` for other frames, or if the prefix is too short.
+pub(crate) fn run_position(flags: u16, prefix: &[u8]) -> Option<usize> {
+    let (flags, head) = annotated::open_prefix(flags, prefix).unwrap_or((flags, prefix));
+    let mut cursor = Cursor::new(head);
+    read_head(Flags(flags), &mut cursor, &mut None).and_then(|_| cursor.u32()).ok()?;
+    Some(prefix.len() - cursor.remaining())
+}
+
+/// Reads up to the record count. `request_id` is set as soon as it is known.
+#[inline]
+pub(super) fn read_head<'a>(
+    flags: Flags,
+    cursor: &mut Cursor<'a>,
+    request_id: &mut Option<RequestId>,
+) -> Result<PublishHead<'a>, DecodeError> {
     let allowed =
         Flags::PUBLISH_BATCH | Flags::PUBLISH_ACKED | Flags::PUBLISH_KEYED | Flags::PUBLISH_IDEMPOTENT;
     if !flags.contains(Flags::PUBLISH_BATCH) || flags.union(allowed) != allowed {
         return Err(DecodeError::UnknownFlags(flags.bits()));
     }
-    let mut cursor = Cursor::new(payload);
     let mut acked = None;
     let mut producer = None;
     if flags.contains(Flags::PUBLISH_ACKED) {
@@ -241,9 +269,7 @@ fn read_publish<'a>(
     let tenant = cursor.str16()?;
     let namespace = cursor.str16()?;
     let stream = cursor.str16()?;
-    let count = cursor.u32()?;
-    let records = Records::decode_at(count, payload, payload.len() - cursor.remaining())?;
-    Ok(BinaryPublish { tenant, namespace, stream, key, acked, producer, records })
+    Ok(PublishHead { tenant, namespace, stream, key, acked, producer })
 }
 
 /// Bytes of the whole frame, header included, for `count` records of `payload_bytes` bytes in all.

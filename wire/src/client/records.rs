@@ -5,20 +5,34 @@
 //! The same bytes leave in a shared event frame, so a broker delivers what it received without touching it.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::entry::Entry;
+use crate::compression::{Compressed, Format};
 use crate::cursor::Cursor;
 use crate::frame::DecodeError;
 
 /// Bytes in front of each record.
 pub const RECORD_PREFIX_LEN: usize = 4;
+/// Bytes before the run in the buffer of [`Records::take_buffer`], where a log writes its header.
+pub const HEADROOM_LEN: usize = 120;
 
 /// A validated run of records. Cloning and cutting share the bytes.
 #[derive(Debug, Default, Clone)]
 pub struct Records {
     marks: Marks,
     bytes: Bytes,
+    source: Option<Arc<Source>>,
+}
+
+/// The form in which a whole run arrived, which lets a log store it with less work. Parts of the run have none.
+#[derive(Debug)]
+enum Source {
+    /// The run and its headroom, in a buffer that was allocated for its frame.
+    Buffer(Bytes),
+    Compressed(Compressed),
 }
 
 /// A validated run of records in borrowed memory.
@@ -62,7 +76,7 @@ impl<'a> RecordRun<'a> {
     /// When it does not lie in `within`.
     #[must_use]
     pub fn shared(self, within: &Bytes) -> Records {
-        Records { marks: Marks::shared(self.count), bytes: within.slice_ref(self.bytes) }
+        Records::new(Marks::shared(self.count), within.slice_ref(self.bytes))
     }
 }
 
@@ -108,6 +122,62 @@ impl PartialEq for Records {
 impl Eq for Records {}
 
 impl Records {
+    #[inline]
+    const fn new(marks: Marks, bytes: Bytes) -> Self {
+        Self { marks, bytes, source: None }
+    }
+
+    /// A run whose entries were validated before it was stored. Returns `None` unless it is exactly `count` records.
+    #[must_use]
+    pub fn stored(count: u32, bytes: Bytes, annotated: bool) -> Option<Self> {
+        let marks = Marks(Marks::shared(count).0 | if annotated { Marks::ANNOTATED } else { 0 });
+        (run_len(count, &bytes) == Ok(bytes.len())).then(|| Self::new(marks, bytes))
+    }
+
+    /// Attaches the compressed form of these records.
+    #[must_use]
+    pub fn with_compressed(self, compressed: Compressed) -> Self {
+        debug_assert_eq!(compressed.run_len, self.bytes.len());
+        Self { source: Some(Arc::new(Source::Compressed(compressed))), ..self }
+    }
+
+    /// Compresses records that replace `original`, if a client had compressed those as a run.
+    #[must_use]
+    pub fn compressed_like(self, original: &Records) -> Self {
+        let Some(&Compressed { format: Format::Run(codec), .. }) = original.compressed() else { return self };
+        Compressed::new(codec, &self.bytes).into_iter().fold(self, Self::with_compressed)
+    }
+
+    /// The compressed form, if the records have not changed since it was attached.
+    #[must_use]
+    #[inline]
+    pub fn compressed(&self) -> Option<&Compressed> {
+        match self.source.as_deref()? {
+            Source::Compressed(compressed) => Some(compressed),
+            Source::Buffer(_) => None,
+        }
+    }
+
+    /// Attaches the buffer of [`FrameReader::take_buffer`](crate::FrameReader::take_buffer), if the run lies in it.
+    #[must_use]
+    pub fn with_buffer(self, buffer: &Bytes) -> Self {
+        let start = self.bytes.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
+        if !(HEADROOM_LEN..=buffer.len().saturating_sub(self.bytes.len())).contains(&start) {
+            return self;
+        }
+        let buffer = buffer.slice(start - HEADROOM_LEN..start + self.bytes.len());
+        Self { source: Some(Arc::new(Source::Buffer(buffer))), ..self }
+    }
+
+    /// Moves out [`HEADROOM_LEN`] writable bytes and then the run, which leaves no records. Returns `None`, and keeps the
+    /// records, unless they have a buffer that nothing else refers to.
+    pub fn take_buffer(&mut self) -> Option<BytesMut> {
+        let Source::Buffer(buffer) = Arc::get_mut(self.source.as_mut()?)? else { return None };
+        let buffer = std::mem::take(buffer);
+        let Self { marks, .. } = std::mem::take(self);
+        buffer.try_into_mut().map_err(|buffer| *self = Self::new(marks, buffer.slice(HEADROOM_LEN..))).ok()
+    }
+
     /// Validates that `bytes` begins with `count` records, in one walk and without allocating. Bytes after the last
     /// record are ignored, as the protocol allows.
     ///
@@ -121,7 +191,7 @@ impl Records {
     pub(crate) fn decode_at(count: u32, bytes: &Bytes, start: usize) -> Result<Self, DecodeError> {
         let len = run_len(count, bytes.get(start..).unwrap_or_default())?;
         let start = start.min(bytes.len());
-        Ok(Self { marks: Marks::shared(count), bytes: bytes.slice(start..start + len) })
+        Ok(Self::new(Marks::shared(count), bytes.slice(start..start + len)))
     }
 
     /// Concatenates runs into a buffer of exactly their total length.
@@ -133,7 +203,7 @@ impl Records {
             count += run.count;
             bytes.extend_from_slice(run.bytes);
         }
-        Self { marks: Marks::detached(count), bytes: bytes.into() }
+        Self::new(Marks::detached(count), bytes.into())
     }
 
     /// Copies the payloads into a new run. At most `u32::MAX` payloads of at most `u32::MAX` bytes.
@@ -155,7 +225,12 @@ impl Records {
         if self.marks.is_detached() {
             return self;
         }
-        Self { marks: Marks(self.marks.0 | Marks::DETACHED), bytes: Bytes::copy_from_slice(&self.bytes) }
+        let source = self.source.filter(|source| matches!(**source, Source::Compressed(_)));
+        Self {
+            marks: Marks(self.marks.0 | Marks::DETACHED),
+            bytes: Bytes::copy_from_slice(&self.bytes),
+            source,
+        }
     }
 
     /// Copies entries into a new annotated run.
@@ -239,7 +314,7 @@ impl Records {
             head.next();
         }
         let at = self.bytes.len() - head.rest.len();
-        let part = |count, bytes| Self { marks: Marks::shared(count).like(self.marks), bytes };
+        let part = |count, bytes| Self::new(Marks::shared(count).like(self.marks), bytes);
         let first = part(self.count() - head.left, self.bytes.slice(..at));
         (first, part(head.left, self.bytes.slice(at..)))
     }
@@ -316,7 +391,7 @@ impl RecordsBuilder {
     /// The run of the entries that were pushed, as values or in their encoding.
     #[must_use]
     pub fn finish_annotated(self) -> Records {
-        Records { marks: Marks(Marks::shared(self.count).0 | Marks::ANNOTATED), bytes: self.bytes.freeze() }
+        Records::new(Marks(Marks::shared(self.count).0 | Marks::ANNOTATED), self.bytes.freeze())
     }
 
     /// How many records so far.
@@ -334,7 +409,7 @@ impl RecordsBuilder {
     /// The run.
     #[must_use]
     pub fn finish(self) -> Records {
-        Records { marks: Marks::shared(self.count), bytes: self.bytes.freeze() }
+        Records::new(Marks::shared(self.count), self.bytes.freeze())
     }
 
     /// Appends a record whose bytes `fill` appends to the buffer it is given. The length is set afterwards.

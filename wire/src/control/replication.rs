@@ -7,8 +7,8 @@ use crate::storage::LogTail;
 
 /// The fleet feature of brokers that repair damaged batches from each other's replicas.
 pub const BATCH_REPAIR_FEATURE: &str = "batch_repair";
-/// The fleet feature that lets replicas recognize a retried batch by the checksums of its records.
-pub const CHECKSUM_DIGESTS_FEATURE: &str = "checksum_digests";
+/// The fleet feature of brokers that read batch version 4, which holds records as they were sent, compressed or not.
+pub const PACKED_BATCHES_FEATURE: &str = "packed_batches";
 /// The fleet feature of brokers that understand [`Quorum`].
 pub const REPLICATION_FEATURE: &str = "replication";
 /// Most replicas, and most memberships, in one [`BrokerReport`].

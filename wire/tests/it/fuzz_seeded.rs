@@ -250,3 +250,18 @@ fn any_kafka_batch_is_refused_or_converted_in_bounded_memory() {
         &crate::kafka::batches(),
     );
 }
+
+#[cfg(feature = "kafka")]
+#[test]
+fn any_compressed_frame_is_refused_or_holds_what_it_announces() {
+    use felix_wire::compression::{Codec, Compressed};
+
+    use crate::compression::{frame, records};
+
+    let mut seeds = Vec::new();
+    for (codec, annotated) in Codec::ALL.into_iter().flat_map(|codec| [(codec, false), (codec, true)]) {
+        let body = Compressed::new(codec, records(50, annotated).bytes()).unwrap();
+        seeds.extend([None, Some(Offset(3))].map(|base| frame(&body, 50, annotated, base).payload.to_vec()));
+    }
+    run_times(40_000, checks::compressed_frame, &seeds);
+}

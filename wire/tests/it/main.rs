@@ -2,6 +2,8 @@
 
 mod binary_messages;
 mod checks;
+#[cfg(feature = "kafka")]
+mod compression;
 mod fuzz_seeded;
 #[cfg(feature = "kafka")]
 mod kafka;

@@ -7,9 +7,9 @@ pub mod kafka;
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
-    BinaryPublish, Entry, EventBatch, Form, Message, PublishAck, annotated, encode_publish_head,
+    BinaryPublish, Entry, EventBatch, Form, Message, PublishAck, annotated, compressed, encode_publish_head,
 };
-use felix_wire::limits::{FRAME_TRUST_BYTES, PRE_AUTH_PAYLOAD_MAX};
+use felix_wire::limits::{EXPANSION_MAX, FRAME_PAYLOAD_MAX, FRAME_TRUST_BYTES, PRE_AUTH_PAYLOAD_MAX};
 use felix_wire::{DecodeError, Flags, Frame, FrameHeader, FrameReader, HEADER_LEN};
 
 /// Flags and payload of an input for a binary layout.
@@ -166,4 +166,20 @@ pub fn events(data: &[u8]) {
     batch.encode_frame(&mut out);
     let written = out.freeze().split_off(HEADER_LEN);
     assert_eq!(EventBatch::decode(batch.flags().bits(), &written), Ok(batch));
+}
+
+/// The payload of a compressed frame. What is accepted is bounded by its size, and reads the same from its stored form.
+pub fn compressed_frame(data: &[u8]) {
+    let frame = Frame { flags: Flags::BINARY_MESSAGE.bits(), payload: Bytes::copy_from_slice(data) };
+    let Some(Ok(envelope)) = compressed::open(&frame) else { return };
+    if let Ok(BinaryPublish { records, .. }) = envelope.publish(FRAME_PAYLOAD_MAX as usize) {
+        assert!(records.encoded_len() <= EXPANSION_MAX * data.len());
+        let stored = records.compressed().expect("a publish keeps its compressed form");
+        assert_eq!(stored.records(records.count(), records.is_annotated()).as_ref(), Some(&records));
+        assert!(!records.is_annotated() || records.iter().all(|entry| Entry::decode(entry).is_some()));
+    }
+    if let Ok(events) = envelope.events() {
+        assert!(envelope.run_len() <= EXPANSION_MAX * data.len());
+        assert_eq!(events.iter().count(), events.count() as usize);
+    }
 }
