@@ -282,7 +282,7 @@ impl Engine {
         self.next_log += 1;
         self.by_key.insert(log.key(), id);
         self.memory_bytes += log.memory_bytes();
-        self.slots.replicated |= log.is_replicated();
+        self.slots.contents.replicated |= log.is_replicated();
         let shard = Shard {
             log,
             created: known_elsewhere,
@@ -440,7 +440,7 @@ impl Engine {
         meta: AppendMeta,
         records: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Option<Batch> {
-        self.slots.replicated |= meta.annotated;
+        self.slots.contents.replicated |= meta.annotated;
         let batch = self.with(log, |log| log.append(claim, meta, records))?;
         self.due.insert(log);
         Some(batch)

@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use felix_runtime::file::{DiskPath, EntryKind};
+use felix_wire::compression::Format;
 use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 
 use crate::checksum::Epoch;
@@ -222,6 +223,8 @@ pub struct BatchRow {
     pub byte: u64,
     pub bytes: u64,
     pub version: u8,
+    pub compression: Option<Format>,
+    pub uncompressed_bytes: u64,
     pub kind: BatchKind,
     pub base: Offset,
     pub count: u32,

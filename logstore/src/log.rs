@@ -14,6 +14,7 @@ mod replicated;
 mod segments;
 mod sidecars;
 mod sizing;
+mod uncompressed;
 
 use std::collections::VecDeque;
 use std::time::Duration;

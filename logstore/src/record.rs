@@ -9,9 +9,9 @@
 //! ```text
 //! byte  size  field
 //!    0     4  FLXB
-//!    4     1  version: 1 bare payloads, 2 payloads with metadata, 3 sparse
+//!    4     1  version: 1 bare payloads, 2 payloads with metadata, 3 sparse, 4 packed
 //!    5     1  kind: 0 data, 1 skip, 2 generation start, 3 commit
-//!    6     2  flags: bit 2 producer, bits 8-11 codec (0 none)
+//!    6     2  flags: bit 2 producer; version 4 has more
 //!    8     4  total length, with padding
 //!   12     4  uncompressed length of the records
 //!   16     4  offset count
@@ -25,11 +25,11 @@
 //!   72     8  producer sequence, or 0
 //!   80     8  segment epoch
 //!   88     4  stored length of the records
-//!   92     4  in version 3: record count, without the directory
+//!   92     4  in a sparse batch: record count, without the directory
 //! ```
 //!
-//! Records start at byte 96. Each has a payload length (4), a checksum of its other fields (4), a signed time delta (4) and
-//! the payload. A skip has no records; it retires offsets that clients may have seen before a power loss.
+//! Before version 4, which `packed` describes, records start at byte 96. Each has a payload length (4), a checksum of its
+//! other fields (4), a signed time delta (4) and the payload. A skip has no records; it retires offsets that clients may have seen before a power loss.
 //! A generation start opens a term of a replicated log; it has one empty record and the time 0.
 //!
 //! A Kafka producer's sequence field has bit 63 set, the producer epoch in bits 32 to 47, and the sequence number of the
@@ -37,10 +37,12 @@
 
 mod decode;
 mod encode;
+mod packed;
 mod reseal;
 mod sparse;
 
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use felix_runtime::crc::Input;
@@ -54,7 +56,7 @@ use crate::limits::BATCH_ALIGN;
 
 pub use decode::{BatchFault, Found, RecordRefs, Records, decode};
 pub use encode::Encoder;
-pub use reseal::unseeded_checksum;
+pub use packed::{PACKED_HEAD_BYTES, packed_len};
 pub use sparse::{SparseBatch, Trace};
 
 /// First bytes of a batch.
@@ -66,11 +68,15 @@ pub const BATCH_VERSION: u8 = 1;
 pub const BATCH_VERSION_ANNOTATED: u8 = 2;
 /// Version of a [`SparseBatch`].
 pub const BATCH_VERSION_SPARSE: u8 = 3;
+/// Version of a batch that holds its records as they were sent, or compressed.
+pub const BATCH_VERSION_PACKED: u8 = 4;
 /// Bytes before the first record.
 pub const BATCH_HEAD_BYTES: usize = 96;
 /// Bytes before each record's payload: length, checksum, time delta.
 pub const RECORD_HEAD_BYTES: usize = 12;
 
+/// Position of the version in a batch header.
+const VERSION_AT: usize = 4;
 /// Position of the checksum in a batch header.
 const CHECKSUM_AT: usize = 20;
 /// Position of the epoch in a batch header.
@@ -110,12 +116,17 @@ impl BatchKind {
     }
 }
 
-/// Bits of the flag field. Bits 8 to 11 are the codec; 0 is "not compressed", others are refused.
+/// Bits of the flag field. Unknown bits are refused.
 mod flag {
     /// The header holds a producer and its sequence.
     pub const PRODUCER: u16 = 1 << 2;
-    /// Bits this version understands.
-    pub const KNOWN: u16 = PRODUCER;
+    /// The rest are only for packed batches.
+    pub const ANNOTATED: u16 = 1;
+    pub const HAS_IDS: u16 = 1 << 1;
+    pub const RECORD_HEADS: u16 = 1 << 3;
+    pub const SPARSE: u16 = 1 << 4;
+    pub const CODEC_SHIFT: u16 = 8;
+    pub const OF_PACKED: u16 = ANNOTATED | HAS_IDS | RECORD_HEADS | SPARSE | 0xf << CODEC_SHIFT;
 }
 
 /// The header of a batch, without lengths and checksums.
@@ -139,7 +150,7 @@ pub struct BatchHead {
 }
 
 impl BatchHead {
-    /// The version of its layout.
+    /// The version of its layout, unless the batch is packed.
     #[must_use]
     pub fn version(&self) -> u8 {
         match self.kept {
@@ -177,14 +188,78 @@ impl BatchHead {
 }
 
 /// A batch in memory, either validated or encoded by this process. Clones share the bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Batch {
     head: BatchHead,
     bytes: Bytes,
     checksum: u32,
+    /// The records of a compressed batch, once this value was asked for them. Earlier clones do not get them, so a reader
+    /// adds nothing to the memory of a log.
+    decompressed: OnceLock<Bytes>,
+}
+
+impl PartialEq for Batch {
+    fn eq(&self, other: &Batch) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for Batch {}
+
+/// The latest times among the records of a batch, in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Newest {
+    /// At least the time of the batch.
+    pub appended_ms: u64,
+    /// The latest [event time](BatchHead::event_time_ms), or 0 without records.
+    pub event_ms: u64,
+}
+
+impl Newest {
+    pub(crate) fn new(head: &BatchHead) -> Newest {
+        Newest { appended_ms: head.timestamp_ms, event_ms: 0 }
+    }
+
+    #[inline]
+    pub(crate) fn note(&mut self, head: &BatchHead, timestamp_ms: u64, payload: &[u8]) {
+        self.appended_ms = self.appended_ms.max(timestamp_ms);
+        self.event_ms = self.event_ms.max(head.event_time_ms(timestamp_ms, payload));
+    }
 }
 
 impl Batch {
+    #[inline]
+    fn new(head: BatchHead, bytes: Bytes, checksum: u32) -> Batch {
+        Batch { head, bytes, checksum, decompressed: OnceLock::new() }
+    }
+
+    /// The version of its layout.
+    #[must_use]
+    #[inline]
+    pub fn version(&self) -> u8 {
+        self.bytes[VERSION_AT]
+    }
+
+    /// The latest times among its records. A batch that a client compressed has them in its header.
+    #[must_use]
+    pub fn newest(&self) -> Newest {
+        let mut newest = Newest::new(&self.head);
+        match self.packing().filter(|packing| !packing.has_record_heads) {
+            Some(packing) => newest.event_ms = packing.event_ms,
+            None => self
+                .record_refs()
+                .for_each(|record| newest.note(&self.head, record.timestamp_ms, record.payload)),
+        }
+        newest
+    }
+
+    /// A payload from [`Batch::record_refs`], sharing the memory that holds it.
+    #[must_use]
+    #[inline]
+    pub fn share(&self, payload: &[u8]) -> Bytes {
+        self.decompressed.get().unwrap_or(&self.bytes).slice_ref(payload)
+    }
+
     /// Its header.
     #[must_use]
     pub fn head(&self) -> &BatchHead {
@@ -203,7 +278,7 @@ impl Batch {
         self.checksum
     }
 
-    /// Its records in order.
+    /// Its records in order. A compressed batch is decompressed on first use.
     #[must_use]
     pub fn records(&self) -> Records<'_> {
         Records::new(self)
@@ -230,6 +305,9 @@ impl Batch {
     /// The same records under another header, for a segment with this epoch. `head` must describe the same offsets.
     #[must_use]
     pub fn encoded_again(&self, head: BatchHead, epoch: Epoch) -> Batch {
+        if self.packing().is_some() {
+            return self.clone().repack(head, epoch).batch;
+        }
         let stored = decode::StoredRecords::new(self);
         let mut encoder = Encoder::new(head, epoch, stored.clone().map(|record| record.payload.len()).sum());
         encoder.push_all(stored.map(|record| (record.timestamp_ms, record.payload)));
@@ -271,7 +349,7 @@ impl Batch {
     /// As [`decode`].
     pub fn from_bytes(bytes: &Bytes, epoch: Epoch) -> Result<Batch, BatchFault> {
         let found = decode(bytes, epoch)?;
-        Ok(Batch { head: found.head, checksum: found.checksum, bytes: bytes.slice(..found.len) })
+        Ok(Batch::new(found.head, bytes.slice(..found.len), found.checksum))
     }
 
     /// The same for a batch from any segment of any replica.
@@ -313,6 +391,14 @@ pub struct RecordRef<'a> {
     /// Milliseconds since 1970.
     pub timestamp_ms: u64,
     pub payload: &'a [u8],
+}
+
+/// A batch that is ready to be written.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Encoded {
+    pub batch: Batch,
+    /// A large batch as aligned, zero-padded blocks that share its memory.
+    pub blocks: Option<Bytes>,
 }
 
 /// The encoded size of a batch of `records` records whose payloads total `payload_bytes`.

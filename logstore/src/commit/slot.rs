@@ -17,8 +17,8 @@
 //!   72     8  first round, or 0 if unknown
 //! ```
 //!
-//! A core writes version 2 slots from its first replicated log or version 2 batch on. A volume returns to version 1 slots
-//! at the first start after its last replicated log was deleted.
+//! A core writes version 2 slots from its first replicated log or version 2 batch on, and version 3 slots from its first
+//! packed batch on. A volume returns to version 1 slots at the first start after its last replicated log was deleted.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::CoreId;
@@ -34,6 +34,8 @@ pub const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
 pub const SLOT_VERSION: u32 = 1;
 /// Version of a slot whose rounds may hold replica states.
 pub const REPLICATED_SLOT_VERSION: u32 = 2;
+/// Version of a slot whose rounds may also hold packed batches.
+pub const PACKED_SLOT_VERSION: u32 = 3;
 /// Significant bytes in each copy of the header.
 pub const SLOT_HEAD_BYTES: usize = 128;
 /// Where the first round begins.
@@ -58,6 +60,8 @@ pub struct SlotHead {
     pub first_round: u64,
     /// Its rounds may hold replica states or annotated batches, so 0.1.0 must refuse it instead of dropping them as torn.
     pub replicated: bool,
+    /// Its rounds may also hold packed batches, which 0.1.1 would drop as torn.
+    pub packed: bool,
 }
 
 /// Why blocks are not a valid slot header.
@@ -79,7 +83,11 @@ impl SlotHead {
         let mut out = Vec::with_capacity(ROUNDS_AT as usize);
         Writer::new(&mut out)
             .bytes(&SLOT_MAGIC)
-            .u32(if self.replicated { REPLICATED_SLOT_VERSION } else { SLOT_VERSION })
+            .u32(match (self.packed, self.replicated) {
+                (true, _) => PACKED_SLOT_VERSION,
+                (false, true) => REPLICATED_SLOT_VERSION,
+                (false, false) => SLOT_VERSION,
+            })
             .u32(0)
             .u64(self.epoch.0)
             .u64(self.run.0)
@@ -133,7 +141,7 @@ impl SlotHead {
             return Err(SlotFault::Damaged);
         }
         match version {
-            Some(version @ (SLOT_VERSION | REPLICATED_SLOT_VERSION)) => {
+            Some(version @ SLOT_VERSION..=PACKED_SLOT_VERSION) => {
                 SlotHead::fields(&mut fields, epoch, version).ok_or(SlotFault::Damaged)
             }
             later => Err(SlotFault::Version(later.unwrap_or(0))),
@@ -153,7 +161,8 @@ impl SlotHead {
             number: fields.u64()?,
             size_bytes: fields.u64()?,
             first_round: fields.u64()?,
-            replicated: version == REPLICATED_SLOT_VERSION,
+            replicated: version >= REPLICATED_SLOT_VERSION,
+            packed: version == PACKED_SLOT_VERSION,
         })
     }
 }

@@ -80,6 +80,7 @@ fn slot() -> SlotHead {
         size_bytes: 1 << 20,
         first_round: 40,
         replicated: true,
+        packed: false,
     }
 }
 

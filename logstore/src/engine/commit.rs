@@ -63,7 +63,11 @@ impl Engine {
             let Some(shard) = self.logs.get(&log) else { continue };
             let bytes = shard.log.submittable();
             let (direct, in_round) = shard.log.in_flight();
-            let goes_direct = bytes >= threshold || (alone && bytes as u64 >= BLOCK);
+            // A direct write is padded to a block, which would undo much of a small batch's compression.
+            let wastes_space = || {
+                bytes.next_multiple_of(BLOCK as usize) - bytes > bytes / 8 && shard.log.next_is_compressed()
+            };
+            let goes_direct = bytes >= threshold || (alone && bytes as u64 >= BLOCK && !wastes_space());
             if goes_direct {
                 let depth = if bytes >= DEEP_BYTES { self.config.direct_depth } else { SMALL_DEPTH };
                 let allowed = in_round == 0 && direct < depth.min(self.config.direct_depth);
@@ -248,7 +252,7 @@ impl Engine {
         let first = logs.first().and_then(|log| self.log(*log)).map_or(0, |log| log.submittable() as u64);
         let need = first + (1 + logs.len().min(16) as u64) * BLOCK;
         let share = (self.config.memory_bytes_max / 4) as u64;
-        let unusable = slot.failed || slot.replicated != self.slots.replicated;
+        let unusable = slot.failed || slot.contents != self.slots.contents;
         unusable || slot.at + need > self.config.slot_bytes || slot.at > share.max(2 * BLOCK)
     }
 
@@ -364,7 +368,7 @@ impl Engine {
             slot.first_round < self.next_round || self.slots.owes_marks,
             "a slot's first round marks every log"
         );
-        assert_eq!(slot.replicated, self.slots.replicated, "the slot's version allows the round's contents");
+        assert_eq!(slot.contents, self.slots.contents, "the slot's version allows the round's contents");
     }
 
     fn is_on_commit(&self, log: LogId) -> bool {

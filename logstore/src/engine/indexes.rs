@@ -164,10 +164,9 @@ impl Rebuild {
         }
         let places = page.seen.iter().filter(|(base, _)| *base >= self.plan.wanted);
         for (batch, (base, byte)) in page.batches.iter().zip(places) {
-            let event_ms = batch.event_times().map(|(_, time)| time).max().unwrap_or(0);
-            self.index.push(*base, *byte, self.newest_ms, event_ms);
-            let times = batch.record_refs().map(|record| record.timestamp_ms);
-            self.newest_ms = times.fold(self.newest_ms.max(batch.head().timestamp_ms), u64::max);
+            let newest = batch.newest();
+            self.index.push(*base, *byte, self.newest_ms, newest.event_ms);
+            self.newest_ms = self.newest_ms.max(newest.appended_ms);
         }
         self.plan.hint = page.next.filter(|_| !page.bad_hint)?;
         self.plan.wanted = self.plan.hint.0;

@@ -196,6 +196,7 @@ impl Engine {
             }
         }
         self.note_holes(log, &batches);
+        self.with(log, |log| log.sample(segment, &batches));
         let event = match error {
             Some(error) if batches.is_empty() => {
                 let error = match error {

@@ -12,18 +12,19 @@ use std::num::NonZeroU32;
 use felix_wire::id::{Generation, Offset};
 
 use super::changes::{self, Change};
+use super::slots::Contents;
 use super::space::Reserve;
 use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::{Mark, MarkKind, ReplicaState, VoterState};
 use crate::log::{Claim, ClaimError, Log};
-use crate::record::{BATCH_HEAD_BYTES, Batch, BatchKind};
+use crate::record::{BATCH_HEAD_BYTES, BATCH_VERSION_PACKED, Batch, BatchKind};
 
 impl Engine {
     /// Makes a log replicated, permanently. Returns false if it is unknown, or has records and is not [`Log::is_at_rest`].
     pub fn replicate(&mut self, log: LogId) -> bool {
         let replicated = self.with(log, Log::replicate).unwrap_or(false);
-        self.slots.replicated |= replicated;
+        self.slots.contents.replicated |= replicated;
         replicated
     }
 
@@ -60,11 +61,15 @@ impl Engine {
     pub fn claim_copy(&mut self, log: LogId, batch: &Batch) -> Result<Claim, ClaimError> {
         let head = batch.head();
         let count = NonZeroU32::new(head.count).expect("no batch is empty");
-        // Like a skip, a sparse batch has a size that does not follow from its number of offsets.
-        let (kind, payload_bytes) = match head.kept {
-            Some(_) => (BatchKind::Skip, batch.bytes().len() - BATCH_HEAD_BYTES),
-            None => (head.kind, batch.record_refs().map(|record| record.payload.len()).sum()),
+        let is_packed = batch.version() == BATCH_VERSION_PACKED;
+        // Like a skip, these have a size that does not follow from their number of offsets.
+        let (kind, payload_bytes) = match is_packed || head.kept.is_some() {
+            true => (BatchKind::Skip, batch.bytes().len() - BATCH_HEAD_BYTES),
+            false => (head.kind, batch.record_refs().map(|record| record.payload.len()).sum()),
         };
+        if is_packed {
+            self.slots.contents = Contents::PACKED;
+        }
         self.logs.get_mut(&log).ok_or(ClaimError::Unknown)?.copy_waits = Some(match head.kind {
             BatchKind::Data | BatchKind::Commit => Reserve::Copy,
             BatchKind::Skip | BatchKind::GenerationStart => Reserve::Term,

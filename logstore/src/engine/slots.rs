@@ -69,8 +69,21 @@ pub(super) struct Slot {
     pub marked: bool,
     /// Why the last attempt to create its file failed.
     pub create_error: Option<DiskError>,
-    /// Its header allows replica states.
+    /// What its header allows.
+    pub contents: Contents,
+}
+
+/// What rounds may hold that an earlier release cannot read.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// Replica states or annotated batches.
     pub replicated: bool,
+    pub packed: bool,
+}
+
+impl Contents {
+    /// The version of a slot that allows packed batches allows everything.
+    pub const PACKED: Contents = Contents { replicated: true, packed: true };
 }
 
 /// Whether a slot is available for rounds.
@@ -110,8 +123,8 @@ pub(super) struct Slots {
     pub closed: VecDeque<usize>,
     /// Slots that could not be created. They are retried when there is space.
     pub missing: Vec<usize>,
-    /// The engine has had a replicated log or an annotated batch, so rounds go only to slots that allow them.
-    pub replicated: bool,
+    /// What the engine has had so far. Rounds go only to slots that allow it.
+    pub contents: Contents,
 }
 
 impl Slots {
@@ -225,7 +238,7 @@ impl Engine {
             failed: false,
             marked: false,
             create_error: None,
-            replicated: false,
+            contents: Contents::default(),
         });
         self.start_slot(at);
     }
@@ -299,7 +312,7 @@ impl Engine {
         slot.epoch = epoch;
         slot.number = number;
         slot.marked = false;
-        slot.replicated = self.slots.replicated;
+        slot.contents = self.slots.contents;
         let head = SlotHead {
             epoch,
             run: config.run,
@@ -307,7 +320,8 @@ impl Engine {
             core: config.core,
             number,
             size_bytes: config.slot_bytes,
-            replicated: slot.replicated,
+            replicated: slot.contents.replicated,
+            packed: slot.contents.packed,
             first_round: 0,
         };
         self.scripts.start(async move {
@@ -337,7 +351,7 @@ impl Engine {
         debug_assert!(self.slots.open().is_none(), "one slot is open");
         let Some(index) = self.slots.find(SlotState::Standing) else { return false };
         let slot = &mut self.slots.all[index];
-        if slot.replicated != self.slots.replicated {
+        if slot.contents != self.slots.contents {
             // It has no rounds yet, so it can simply get another header.
             slot.state = SlotState::Free;
             self.stand_slot();

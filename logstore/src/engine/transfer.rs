@@ -38,7 +38,7 @@ impl Engine {
     }
 
     fn record_move(&mut self, mark: Mark) {
-        self.slots.replicated |= mark.replica.is_some();
+        self.slots.contents.replicated |= mark.replica.is_some();
         self.remember_departure(mark);
         self.notes.push_back(Note { mark, then: NoteThen::Moving { key: mark.key } });
     }

@@ -241,16 +241,21 @@ impl<'a> Segment<'a> {
     fn take(&mut self, batch: &Batch, byte: u64, sink: &mut Sink<'_>) {
         let head = batch.head();
         let bytes = batch.bytes().len() as u64;
-        let newest = batch.records().map(|record| record.timestamp_ms).max().unwrap_or(0);
+        if batch.record_refs().count() != head.record_count() as usize {
+            let fault = BatchFault::Malformed("the records do not match the header");
+            self.damage(byte, What::Unreadable { fault, from: head.base, to: head.end() }, sink);
+        }
         self.checksum = batch.checksum();
         self.row.batches += 1;
         self.row.records += u64::from(head.record_count());
         self.row.end = head.end();
         self.row.end_byte = byte + bytes;
-        self.row.newest_ms = self.row.newest_ms.max(newest).max(head.timestamp_ms);
+        self.row.newest_ms = self.row.newest_ms.max(batch.newest().appended_ms);
         let entries = || batch.record_refs().map(|record| batch.entry(&record));
         sink.batch(BatchRow {
-            version: head.version(),
+            version: batch.version(),
+            compression: batch.compression(),
+            uncompressed_bytes: batch.uncompressed_len() as u64,
             keys: entries().filter(|entry| entry.key.is_some()).count(),
             headers: entries().map(|entry| entry.headers.iter().count()).sum(),
             key: self.layout.key,

@@ -6,6 +6,7 @@
 use std::num::NonZeroU32;
 
 use bytes::Bytes;
+use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::pieces::{Pending, Waiting};
@@ -13,7 +14,7 @@ use super::{Log, StopReason};
 use crate::checksum::Epoch;
 use crate::id::SegmentSeq;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, GROWN_BYTES_MAX};
-use crate::record::{Batch, BatchHead, BatchKind, Encoder, encoded_len};
+use crate::record::{Batch, BatchHead, BatchKind, Encoded, Encoder, Newest, encoded_len};
 
 /// Offsets that are reserved and not yet appended. Not `Clone`, so each claim is appended once.
 #[derive(Debug)]
@@ -70,24 +71,6 @@ pub struct AppendMeta {
     pub producer: Option<(ProducerId, Sequence)>,
     /// See [`BatchHead::annotated`].
     pub annotated: bool,
-}
-
-/// The latest times among the records of a batch.
-struct Newest {
-    appended_ms: u64,
-    event_ms: u64,
-}
-
-impl Newest {
-    fn new(head: &BatchHead) -> Newest {
-        Newest { appended_ms: head.timestamp_ms, event_ms: 0 }
-    }
-
-    #[inline]
-    fn note(&mut self, head: &BatchHead, timestamp_ms: u64, payload: &[u8]) {
-        self.appended_ms = self.appended_ms.max(timestamp_ms);
-        self.event_ms = self.event_ms.max(head.event_time_ms(timestamp_ms, payload));
-    }
 }
 
 impl Log {
@@ -157,8 +140,26 @@ impl Log {
         let mut newest = Newest::new(&head);
         encoder
             .push_all(records.inspect(|&(timestamp_ms, payload)| newest.note(&head, timestamp_ms, payload)));
-        let (batch, blocks) = encoder.finish_blocks();
-        self.append_encoded(&claim, batch, blocks, newest)
+        self.append_encoded(&claim, encoder.finish_blocks(), newest)
+    }
+
+    /// As [`Log::append`], with the arguments of [`Batch::pack`].
+    pub(crate) fn append_packed(
+        &mut self,
+        claim: Claim,
+        meta: AppendMeta,
+        records: &mut Records,
+        digest: impl FnOnce(&Records, Option<u32>) -> u64,
+    ) -> Batch {
+        assert_eq!(claim.base, self.appended, "claims are appended in order");
+        let head = BatchHead {
+            kind: BatchKind::Data,
+            annotated: records.is_annotated(),
+            ..self.head_of(&claim, meta)
+        };
+        let encoded = Batch::pack(head, claim.epoch, records, digest);
+        let newest = encoded.batch.newest();
+        self.append_encoded(&claim, encoded, newest)
     }
 
     /// As [`Log::append`] with the records of `batch`, whose memory it takes over if it can.
@@ -166,28 +167,22 @@ impl Log {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
         let BatchHead { kind, kept, .. } = *batch.head();
         let head = BatchHead { kind, kept, ..self.head_of(&claim, meta) };
-        let (batch, blocks) = match batch.reseal(head, claim.epoch) {
-            Ok(resealed) => (resealed.batch, Some(resealed.blocks)),
-            Err(batch) if kept.is_some() => (batch.encoded_again(head, claim.epoch), None),
+        let encoded = match batch.reseal(head, claim.epoch) {
+            Ok(resealed) => resealed,
+            Err(batch) if kept.is_some() => {
+                Encoded { batch: batch.encoded_again(head, claim.epoch), blocks: None }
+            }
             Err(batch) => {
                 let records = batch.record_refs().map(|record| (record.timestamp_ms, record.payload));
                 return self.append(claim, meta, records);
             }
         };
-        let mut newest = Newest::new(&head);
-        for record in batch.record_refs() {
-            newest.note(&head, record.timestamp_ms, record.payload);
-        }
-        self.append_encoded(&claim, batch, blocks, newest)
+        // The log's own copy must not keep decompressed records.
+        let newest = encoded.batch.clone().newest();
+        self.append_encoded(&claim, encoded, newest)
     }
 
-    fn append_encoded(
-        &mut self,
-        claim: &Claim,
-        batch: Batch,
-        blocks: Option<Bytes>,
-        newest: Newest,
-    ) -> Batch {
+    fn append_encoded(&mut self, claim: &Claim, Encoded { batch, blocks }: Encoded, newest: Newest) -> Batch {
         assert_eq!(batch.bytes().len(), claim.len, "a batch has the bytes it claimed");
         self.appended = batch.head().end();
         if self.stop.is_some() {

@@ -4,6 +4,7 @@
 
 use felix_wire::id::Offset;
 
+use super::uncompressed::Sample;
 use super::{Log, Sealed};
 use crate::limits::BLOCK;
 use crate::segment::compacted::{Cleaned, Original, Replacement};
@@ -64,6 +65,7 @@ impl Log {
             size_bytes: compacted.end.byte.next_multiple_of(BLOCK),
             removed: compacted.removed,
             index,
+            sample: Sample::default(),
             files: None,
         };
         for point in [&mut self.settled, &mut self.durable] {

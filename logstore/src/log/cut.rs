@@ -130,7 +130,7 @@ impl Log {
             off.sealed.extend(self.sealed.pop_back());
         }
         if let Some(last) = self.sealed.back_mut().filter(|last| last.seq == seq) {
-            last.end = point.end;
+            (last.end, last.sample) = (point.end, last.sample.partial());
             last.index.cut(point.at);
         }
         for open in self.open.drain(..) {
@@ -192,6 +192,7 @@ fn sealed_at(open: OpenSegment, end: SegmentEnd) -> Sealed {
         size_bytes: open.size_bytes,
         removed: 0,
         index,
+        sample: open.sample.partial(),
         files: Some(open.files),
     }
 }

@@ -158,6 +158,12 @@ impl Log {
         self.pending.front().map_or(0, |pending| pending.batch.len())
     }
 
+    /// Whether the first pending batch is compressed.
+    #[must_use]
+    pub fn next_is_compressed(&self) -> bool {
+        matches!(self.pending.front(), Some(Pending { batch: Waiting::Whole(batch), .. }) if batch.compression().is_some())
+    }
+
     /// The next piece as aligned blocks, if it is a single large batch.
     #[must_use]
     pub fn next_piece_blocks(&self, max: usize) -> Option<Bytes> {
@@ -201,6 +207,7 @@ impl Log {
             let batch = pending.batch.finish();
             front.index.push(batch.head().base, byte, front.newest_ms, pending.event_ms);
             byte += batch.bytes().len() as u64;
+            front.sample.add(&batch);
             front.newest_ms = front.newest_ms.max(pending.newest_ms);
             batches.push(batch);
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use felix_wire::id::Offset;
 
+use super::uncompressed::Sample;
 use super::{Log, Point, SealedState};
 use crate::checksum::Epoch;
 use crate::id::{Fsync, Place, SegmentSeq};
@@ -52,6 +53,7 @@ pub struct OpenSegment {
     pub(super) last_byte: u64,
     pub(super) first_append: Option<Tick>,
     pub index: Index,
+    pub(super) sample: Sample,
     /// There have been unsynced writes since the last sync of the file.
     pub dirty: bool,
 }
@@ -81,8 +83,8 @@ impl OpenSegment {
 
     fn seal(self, offset: Offset) -> Sealed {
         let end = self.end(offset);
-        let OpenSegment { seq, epoch, base, size_bytes, index, files, .. } = self;
-        Sealed { seq, epoch, base, end, size_bytes, removed: 0, index, files: Some(files) }
+        let OpenSegment { seq, epoch, base, size_bytes, index, sample, files, .. } = self;
+        Sealed { seq, epoch, base, end, size_bytes, removed: 0, index, sample, files: Some(files) }
     }
 }
 
@@ -97,6 +99,7 @@ pub struct Sealed {
     /// The records that compaction has removed from its offsets.
     pub removed: u64,
     pub index: Index,
+    pub(super) sample: Sample,
     /// Its write handles, kept until all its data is in the file.
     pub files: Option<Handles>,
 }
@@ -111,6 +114,7 @@ impl Sealed {
             size_bytes: state.size_bytes,
             removed: state.compacted.map_or(0, |compacted| compacted.removed),
             index: Index::default(),
+            sample: Sample::default(),
             files: None,
         }
     }
@@ -220,6 +224,7 @@ impl Log {
             last_byte: BLOCK,
             first_append: None,
             index: Index::complete(),
+            sample: Sample::COMPLETE,
             dirty: false,
         });
     }

@@ -9,8 +9,9 @@ use felix_runtime::crc::{self, Input, LANES};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, BATCH_VERSION_SPARSE, Batch,
-    BatchHead, BatchKind, RECORD_HEAD_BYTES, Record, RecordRef, checksummed, flag, sparse,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, BATCH_VERSION_PACKED,
+    BATCH_VERSION_SPARSE, Batch, BatchHead, BatchKind, RECORD_HEAD_BYTES, Record, RecordRef, checksummed,
+    flag, packed, sparse,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::Fields;
@@ -36,6 +37,9 @@ pub enum BatchFault {
     Checksum,
     #[error("checksum mismatch in record {record}")]
     RecordChecksum { record: u32 },
+    /// A packed batch has one checksum for all its records.
+    #[error("checksum mismatch in the records")]
+    BodyChecksum,
     #[error("malformed: {0}")]
     Malformed(&'static str),
 }
@@ -55,6 +59,7 @@ struct RawHead {
     total: usize,
     stored: usize,
     checksum: u32,
+    is_packed: bool,
 }
 
 fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
@@ -69,15 +74,20 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
     }
     let stored = late.u32().ok_or(short)? as usize;
     let last_word = late.u32().ok_or(short)?;
-    let (annotated, kept) = match fields.u8().ok_or(short)? {
+    let (version, kind, flags) =
+        (fields.u8().ok_or(short)?, fields.u8().ok_or(short)?, fields.u16().ok_or(short)?);
+    let (annotated, kept) = match version {
         BATCH_VERSION => (false, None),
         BATCH_VERSION_ANNOTATED => (true, None),
         BATCH_VERSION_SPARSE => (true, Some(last_word)),
+        BATCH_VERSION_PACKED => {
+            (flags & flag::ANNOTATED != 0, (flags & flag::SPARSE != 0).then_some(last_word))
+        }
         later => return Err(BatchFault::Version(later)),
     };
-    let kind = BatchKind::from_code(fields.u8().ok_or(short)?).ok_or(BatchFault::Unsupported("a kind"))?;
-    let flags = fields.u16().ok_or(short)?;
-    if flags & !flag::KNOWN != 0 {
+    let is_packed = version == BATCH_VERSION_PACKED;
+    let kind = BatchKind::from_code(kind).ok_or(BatchFault::Unsupported("a kind"))?;
+    if flags & !(flag::PRODUCER | if is_packed { flag::OF_PACKED } else { 0 }) != 0 {
         return Err(BatchFault::Unsupported("a flag or codec"));
     }
     let total = fields.u32().ok_or(short)? as usize;
@@ -103,10 +113,10 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
             _ => return Err(BatchFault::Malformed("a producer without its flag")),
         },
     };
-    if raw_len != stored || last_word != kept.unwrap_or(0) {
+    if raw_len != stored && !is_packed || last_word != kept.unwrap_or(0) {
         return Err(BatchFault::Malformed("lengths"));
     }
-    Ok(RawHead { head, total, stored, checksum })
+    Ok(RawHead { head, total, stored, checksum, is_packed })
 }
 
 fn check_shape(raw: &RawHead) -> Result<(), BatchFault> {
@@ -120,7 +130,7 @@ fn check_shape(raw: &RawHead) -> Result<(), BatchFault> {
     if head.count == 0 || head.record_count() > BATCH_RECORDS_MAX {
         return Err(BatchFault::Malformed("record count"));
     }
-    if records * RECORD_HEAD_BYTES > *stored || (records == 0 && *stored != 0) {
+    if records * RECORD_HEAD_BYTES > *stored && !raw.is_packed || (records == 0 && *stored != 0) {
         return Err(BatchFault::Malformed("more records than bytes"));
     }
     if head.base.0.checked_add(u64::from(head.count)).is_none() || head.durable_end > head.base {
@@ -140,6 +150,11 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     };
     check_shape(&raw)?;
     let body = bytes.get(BATCH_HEAD_BYTES..raw.total).ok_or(BatchFault::Short { need: raw.total })?;
+    let found = Found { head: raw.head, len: raw.total, checksum: raw.checksum };
+    if raw.is_packed {
+        return packed::verify(bytes.get(..raw.total).unwrap_or_default(), &raw.head, epoch, raw.checksum)
+            .map(|()| found);
+    }
     let head = bytes.get(..BATCH_HEAD_BYTES).ok_or(BatchFault::NotABatch)?;
     let seed = epoch.seed();
     let mut crc = extend(seed, head.get(..20).unwrap_or_default());
@@ -162,7 +177,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     {
         return Err(BatchFault::Malformed("directory"));
     }
-    Ok(Found { head: raw.head, len: raw.total, checksum: raw.checksum })
+    Ok(found)
 }
 
 /// The fault of a batch that has a valid checksum under a known version, and so is not the work of a later release.
@@ -170,7 +185,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
 fn damaged_version(bytes: &[u8], epoch: Epoch) -> Option<BatchFault> {
     let total = Fields::new(bytes.get(8..)?).u32()? as usize;
     let mut copy = bytes.get(..total.max(BATCH_HEAD_BYTES)).unwrap_or(bytes).to_vec();
-    [BATCH_VERSION, BATCH_VERSION_ANNOTATED, BATCH_VERSION_SPARSE].into_iter().find_map(|version| {
+    (BATCH_VERSION..=BATCH_VERSION_PACKED).find_map(|version| {
         *copy.get_mut(BATCH_MAGIC.len())? = version;
         match decode(&copy, epoch) {
             Ok(_) => Some(BatchFault::Checksum),
@@ -235,7 +250,7 @@ impl Iterator for Records<'_> {
 
     fn next(&mut self) -> Option<Record> {
         let RecordRef { offset, timestamp_ms, payload } = self.0.next()?;
-        Some(Record { offset, timestamp_ms, payload: self.0.stored.batch.bytes.slice_ref(payload) })
+        Some(Record { offset, timestamp_ms, payload: self.0.stored.batch.share(payload) })
     }
 }
 
@@ -276,34 +291,42 @@ pub(super) struct StoredRecords<'a> {
     batch: &'a Batch,
     next: u32,
     count: u32,
-    at: usize,
+    rest: &'a [u8],
+    /// A record has only its length before it, as in a frame.
+    is_run: bool,
 }
 
 impl<'a> StoredRecords<'a> {
     #[inline]
     pub fn new(batch: &'a Batch) -> StoredRecords<'a> {
-        StoredRecords { batch, next: 0, count: batch.head.stored_count(), at: BATCH_HEAD_BYTES }
+        let (rest, is_run) = match batch.packing() {
+            Some(packing) => (batch.packed_records(&packing), !packing.has_record_heads),
+            None => (batch.bytes.get(BATCH_HEAD_BYTES..).unwrap_or_default(), false),
+        };
+        StoredRecords { batch, next: 0, count: batch.head.stored_count(), rest, is_run }
     }
 }
 
 impl<'a> Iterator for StoredRecords<'a> {
     type Item = RecordRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<RecordRef<'a>> {
         let head = &self.batch.head;
         if self.next == self.count {
             return None;
         }
-        let mut fields = Fields::new(self.batch.bytes.get(self.at..)?);
-        let RawRecord { delta, payload, .. } = record_at(&mut fields).ok()?;
-        let delta = i64::from(i32::from_le_bytes(delta));
-        let record = RecordRef {
-            offset: Offset(head.base.0 + u64::from(self.next)),
-            timestamp_ms: head.timestamp_ms.saturating_add_signed(delta),
-            payload,
+        let (timestamp_ms, payload) = if self.is_run {
+            let (len, rest) = self.rest.split_first_chunk()?;
+            self.rest = rest;
+            (head.timestamp_ms, self.rest.split_off(..u32::from_be_bytes(*len) as usize)?)
+        } else {
+            let RawRecord { delta, payload, .. } = record_at(&mut Fields::new(self.rest)).ok()?;
+            self.rest = self.rest.get(RECORD_HEAD_BYTES + payload.len()..)?;
+            (head.timestamp_ms.saturating_add_signed(i32::from_le_bytes(delta).into()), payload)
         };
-        self.at += RECORD_HEAD_BYTES + payload.len();
+        let offset = Offset(head.base.0 + u64::from(self.next));
         self.next += 1;
-        Some(record)
+        Some(RecordRef { offset, timestamp_ms, payload })
     }
 }

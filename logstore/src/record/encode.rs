@@ -8,7 +8,7 @@ use felix_runtime::file::BLOCK_BYTES;
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, RECORD_HEAD_BYTES, checksummed,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, Encoded, RECORD_HEAD_BYTES, checksummed,
     encoded_len, flag,
 };
 use crate::checksum::{Epoch, extend};
@@ -157,24 +157,27 @@ impl Encoder {
     /// If the number of records pushed differs from the header's count.
     #[must_use]
     pub fn finish(self) -> Batch {
-        self.finish_blocks().0
+        self.finish_blocks().batch
     }
 
     /// As [`Encoder::finish`]. A large batch also comes as aligned, zero-padded blocks that share its memory, so it can
     /// be written without a copy.
-    pub(crate) fn finish_blocks(mut self) -> (Batch, Option<Bytes>) {
+    pub(crate) fn finish_blocks(mut self) -> Encoded {
         assert_eq!(self.pushed, self.head.stored_count(), "a batch has the records it claimed");
         let (start, total) = (self.aligned_at.unwrap_or(0), self.encoded_len());
         let checksum = seal(&mut self.out[start..], &self.head, self.epoch, &self.record_checksums);
         if self.aligned_at.is_some() {
             self.out.resize(start + total.next_multiple_of(BLOCK_BYTES), 0);
             let blocks = Bytes::from(self.out).slice(start..);
-            return (Batch { head: self.head, bytes: blocks.slice(..total), checksum }, Some(blocks));
+            return Encoded {
+                batch: Batch::new(self.head, blocks.slice(..total), checksum),
+                blocks: Some(blocks),
+            };
         }
         self.out.resize(total, 0);
         // A grown batch has spare capacity, which the memory accounting would miss.
         self.out.shrink_to_fit();
-        (Batch { head: self.head, bytes: Bytes::from(self.out), checksum }, None)
+        Encoded { batch: Batch::new(self.head, Bytes::from(self.out), checksum), blocks: None }
     }
 
     /// Bytes so far, without padding.
@@ -194,7 +197,7 @@ pub(super) fn seal(batch: &mut [u8], head: &BatchHead, epoch: Epoch, record_chec
 }
 
 /// Encodes the header with a zero checksum.
-fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Vec<u8> {
+pub(super) fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Vec<u8> {
     let flags = if head.producer.is_some() { flag::PRODUCER } else { 0 };
     let (producer, sequence) = head.producer.map_or((0, 0), |(producer, sequence)| (producer.0, sequence.0));
     let mut out = Vec::with_capacity(BATCH_HEAD_BYTES);

@@ -4,49 +4,30 @@
 //! Record checksums are seeded with their segment's epoch. A CRC is linear, so another seed changes it by an amount
 //! that depends only on the length of the input.
 
-use bytes::Bytes;
 use felix_runtime::crc::shift;
 use felix_runtime::file::BLOCK_BYTES;
 
 use super::encode::seal;
-use super::{BATCH_HEAD_BYTES, Batch, BatchHead, EPOCH_AT, RECORD_HEAD_BYTES, checksummed};
-use crate::checksum::{Epoch, extend};
+use super::{BATCH_HEAD_BYTES, Batch, BatchHead, EPOCH_AT, Encoded, RECORD_HEAD_BYTES};
+use crate::checksum::Epoch;
 use crate::limits::DIRECT_BYTES;
 
-/// A batch, and the aligned, zero-padded blocks that hold it.
-pub(crate) struct Resealed {
-    pub batch: Batch,
-    pub blocks: Bytes,
-}
-
-/// The checksum that a record with this payload has without a seed, if it has the time of its batch.
-#[must_use]
-pub fn unseeded_checksum(payload: &[u8]) -> u32 {
-    extend(extend(0, &checksummed(0, payload).header), payload)
-}
-
 impl Batch {
-    /// Each stored payload with its [`unseeded_checksum`], which is the same on every replica.
-    pub fn unseeded_checksums(&self) -> impl Iterator<Item = (&[u8], u32)> {
-        let (seed, mut rest) = (seed_of(&self.bytes), &self.bytes[BATCH_HEAD_BYTES..]);
-        (0..self.head.stored_count()).map(move |_| {
-            let record;
-            (record, rest) = rest.split_at(RECORD_HEAD_BYTES + u32::from_le_bytes(field(rest, 0)) as usize);
-            let (payload, has_batch_time) = (&record[RECORD_HEAD_BYTES..], field(record, 8) == [0; 4]);
-            (payload, if has_batch_time { reseeded(record, seed) } else { unseeded_checksum(payload) })
-        })
-    }
-
     /// Rewrites the header and the checksums in place. `head` must describe the same records.
     ///
     /// # Errors
-    /// Returns the batch unchanged if it is small, or if its memory is shared or not aligned for direct I/O.
-    pub(crate) fn reseal(self, head: BatchHead, epoch: Epoch) -> Result<Resealed, Batch> {
+    /// Returns a batch that is not packed unchanged if it is small, or if its memory is shared or not aligned for direct I/O.
+    #[expect(clippy::result_large_err, reason = "either result is the batch")]
+    pub(crate) fn reseal(self, head: BatchHead, epoch: Epoch) -> Result<Encoded, Batch> {
+        if self.packing().is_some() {
+            return Ok(self.repack(head, epoch));
+        }
         let len = self.bytes.len();
         if len < DIRECT_BYTES || !self.bytes.as_ptr().addr().is_multiple_of(BLOCK_BYTES) {
             return Err(self);
         }
-        let mut bytes = self.bytes.try_into_mut().map_err(|bytes| Batch { bytes, ..self })?;
+        let mut bytes =
+            self.bytes.try_into_mut().map_err(|bytes| Batch::new(self.head, bytes, self.checksum))?;
         let seed_change = epoch.seed() ^ seed_of(&bytes);
         let (mut checksums, mut end) = (Vec::with_capacity(head.stored_count() as usize), BATCH_HEAD_BYTES);
         for _ in 0..head.stored_count() {
@@ -60,7 +41,7 @@ impl Batch {
         let checksum = seal(&mut bytes[..end], &head, epoch, &checksums);
         bytes.resize(len.next_multiple_of(BLOCK_BYTES), 0);
         let blocks = bytes.freeze();
-        Ok(Resealed { batch: Batch { head, bytes: blocks.slice(..len), checksum }, blocks })
+        Ok(Encoded { batch: Batch::new(head, blocks.slice(..len), checksum), blocks: Some(blocks) })
     }
 }
 

@@ -50,7 +50,7 @@ fn a_large_batch_can_be_written_from_its_own_memory() {
         let payload: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let mut encoder = Encoder::new(head(1), EPOCH, len);
         encoder.push(1_700_000_000_000, &payload);
-        let (encoded, blocks) = encoder.finish_blocks();
+        let Encoded { batch: encoded, blocks } = encoder.finish_blocks();
         let blocks = felix_runtime::file::SharedBuf::from_blocks(blocks.expect("large")).expect("aligned");
         assert_eq!(blocks.as_ptr(), encoded.bytes().as_ptr());
         assert!(blocks[encoded.bytes().len()..].iter().all(|byte| *byte == 0));
@@ -91,11 +91,12 @@ fn a_later_version_flag_or_codec_is_named() {
         decode(&bytes, EPOCH)
     };
     assert_eq!(with(4, 2), Err(BatchFault::Checksum));
-    assert_eq!(with(4, 4), Err(BatchFault::Checksum));
+    assert_eq!(with(4, 4), Err(BatchFault::Malformed("body length")));
+    assert_eq!(with(4, 5), Err(BatchFault::Checksum));
     // The checksum covers the version, so a later release would have written another one.
     let mut later = good.clone();
-    (later[4], later[20]) = (4, !later[20]);
-    assert_eq!(decode(&later, EPOCH), Err(BatchFault::Version(4)));
+    (later[4], later[20]) = (5, !later[20]);
+    assert_eq!(decode(&later, EPOCH), Err(BatchFault::Version(5)));
     assert_eq!(with(5, 77), Err(BatchFault::Unsupported("a kind")));
     assert_eq!(with(7, 1), Err(BatchFault::Unsupported("a flag or codec")));
 }
@@ -123,8 +124,8 @@ proptest! {
         let memory = theirs.bytes().as_ptr();
         prop_assert!(theirs.clone().reseal(ours, Epoch(epoch)).is_err_and(|shared| shared == theirs));
         let resealed = theirs.reseal(ours, Epoch(epoch)).unwrap();
-        prop_assert_eq!(resealed.blocks.as_ptr(), memory);
-        prop_assert!((resealed.batch, Some(resealed.blocks)) == encoder.finish_blocks());
+        prop_assert_eq!(resealed.blocks.as_ref().unwrap().as_ptr(), memory);
+        prop_assert!(resealed == encoder.finish_blocks());
     }
 
     #[test]

@@ -317,6 +317,7 @@ async fn write_rounds(
         size_bytes: byte.next_multiple_of(BLOCK),
         first_round: 1,
         replicated: marks.iter().any(|mark| mark.replica.is_some()),
+        packed: false,
     };
     disk_queue.write_bytes(file, 0, &head.encode()).await?;
     disk_queue.sync(file).await

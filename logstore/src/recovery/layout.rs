@@ -84,10 +84,9 @@ impl Scanned {
         if self.places.last().is_none_or(|(_, last)| begin >= last + PLACE_EVERY_BYTES) {
             self.places.push((head.base, begin));
         }
-        let newest = batch.records().map(|record| record.timestamp_ms).max().unwrap_or(0);
         self.end.offset = head.end();
         self.end.byte = byte;
-        self.end.newest_ms = self.end.newest_ms.max(newest).max(head.timestamp_ms);
+        self.end.newest_ms = self.end.newest_ms.max(batch.newest().appended_ms);
         self.end.checksum = batch.checksum();
         self.durable = self.durable.max(head.durable_end);
     }

@@ -92,6 +92,7 @@ impl<'a> Volume<'a> {
             size_bytes,
             first_round: 1,
             replicated,
+            packed: false,
         };
         file.write_all_at(&head.encode(), 0)?;
         self.install(&file, size_bytes, &path)

@@ -18,6 +18,7 @@
 //!  224     8  one past the first tombstone that will expire, or 0
 //! ```
 
+use felix_wire::compression::{Codec, Format};
 use felix_wire::id::Offset;
 
 use super::format::SegmentEnd;
@@ -138,6 +139,7 @@ pub struct Rewriter {
     end: SegmentEnd,
     removed: u64,
     index: Index,
+    codec: Option<Codec>,
     /// The last bytes before `end`. They start at a block.
     unwritten: Vec<u8>,
 }
@@ -158,6 +160,7 @@ impl Rewriter {
             },
             removed: 0,
             index: Index::complete(),
+            codec: None,
             unwritten: Vec::new(),
         }
     }
@@ -173,8 +176,17 @@ impl Rewriter {
         self.push(&batch.encoded_again(*batch.head(), self.epoch));
     }
 
+    /// If `batch` is compressed, compresses the batches that are built from here on, so that compaction does not expand them.
+    pub fn compress_like(&mut self, batch: &Batch) {
+        self.codec = match batch.compression() {
+            Some(Format::Run(codec)) => Some(codec),
+            Some(Format::Kafka) => Some(Codec::Zstd),
+            None => self.codec,
+        };
+    }
+
     pub fn add(&mut self, batch: &SparseBatch) {
-        self.push(&batch.finish(self.epoch));
+        self.push_new(batch.finish(self.epoch));
     }
 
     /// Adds one record of the batch with the header `of`, as an ordinary batch.
@@ -183,7 +195,7 @@ impl Rewriter {
         let head = BatchHead { base, count: 1, timestamp_ms, producer: None, kept: None, ..*of };
         let mut encoder = Encoder::new(head, self.epoch, payload.len());
         encoder.push(timestamp_ms, payload);
-        self.push(&encoder.finish());
+        self.push_new(encoder.finish());
     }
 
     /// Takes the unwritten blocks, once there are at least `bytes_min` of them.
@@ -218,13 +230,16 @@ impl Rewriter {
         self.end.byte - self.unwritten.len() as u64
     }
 
+    fn push_new(&mut self, batch: Batch) {
+        self.push(&self.codec.and_then(|codec| batch.compress(codec, self.epoch)).unwrap_or(batch));
+    }
+
     fn push(&mut self, batch: &Batch) {
         let (head, end) = (batch.head(), &mut self.end);
         assert_eq!(head.base, end.offset, "batches are consecutive");
-        let event_ms = batch.event_times().map(|(_, time)| time).max().unwrap_or(0);
-        self.index.push(head.base, end.byte, end.newest_ms, event_ms);
-        let times = batch.record_refs().map(|record| record.timestamp_ms);
-        end.newest_ms = times.fold(end.newest_ms.max(head.timestamp_ms), u64::max);
+        let newest = batch.newest();
+        self.index.push(head.base, end.byte, end.newest_ms, newest.event_ms);
+        end.newest_ms = end.newest_ms.max(newest.appended_ms);
         (end.offset, end.checksum) = (head.end(), batch.checksum());
         end.byte += batch.bytes().len() as u64;
         self.removed += head.kept.map_or(0, |kept| u64::from(head.count - kept));

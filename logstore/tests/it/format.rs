@@ -17,9 +17,9 @@ use felix_runtime::sim::SimRng;
 use felix_wire::client::{Entry, Headers};
 use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 
-const EPOCH: Epoch = Epoch(0x0102_0304_0506_0708);
+pub const EPOCH: Epoch = Epoch(0x0102_0304_0506_0708);
 
-fn example_batch() -> Batch {
+pub fn example_batch() -> Batch {
     let head = BatchHead {
         kind: BatchKind::Data,
         base: Offset(41),
@@ -42,7 +42,7 @@ fn example_batch() -> Batch {
 const HEADERS: &[u8] = b"\x05\0\0\0trace\x01\0\0\0a\x05\0\0\0trace\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
 
 /// Records with every attribute, with none, with a null value, and with an empty key and value.
-fn example_entries() -> [Entry<'static>; 4] {
+pub fn example_entries() -> [Entry<'static>; 4] {
     let full = Entry {
         event_time_ms: Some(1_600_000_000_000),
         key: Some(b"order-7"),
@@ -71,7 +71,7 @@ fn example_segment() -> Vec<u8> {
     segment_of(&[example_batch()])
 }
 
-fn segment_of(batches: &[Batch]) -> Vec<u8> {
+pub fn segment_of(batches: &[Batch]) -> Vec<u8> {
     let head = SegmentHead {
         key: key(0xabc, 7),
         seq: SegmentSeq(3),
@@ -116,6 +116,13 @@ fn example_slot(replica: Option<ReplicaState>) -> Vec<u8> {
     slot_with_mark(MarkKind::Start, replica)
 }
 
+fn packed_slot() -> Vec<u8> {
+    let mut slot = example_slot(Some(REPLICA));
+    let head = SlotHead { packed: true, ..SlotHead::decode(&slot).expect("a head") };
+    slot[..8_192].copy_from_slice(&head.encode());
+    slot
+}
+
 fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
     let head = SlotHead {
         epoch: Epoch(99),
@@ -126,6 +133,7 @@ fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
         size_bytes: 1 << 20,
         first_round: 0,
         replicated: replica.is_some(),
+        packed: false,
     };
     let batch = example_batch();
     let round = Round {
@@ -169,7 +177,7 @@ fn here(path: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-fn golden(name: &str) -> String {
+pub fn golden(name: &str) -> String {
     let path = here("tests/golden").join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
@@ -217,6 +225,14 @@ fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
     assert!(head.replicated);
     let found = round::decode(&slot[8_192..], head.epoch).expect("a round");
     assert_eq!(found.round.marks[0].replica, Some(REPLICA));
+}
+
+#[test]
+fn this_version_writes_and_reads_the_golden_slot_for_packed_batches() {
+    assert_eq!(to_text(&packed_slot()), golden("v3-slot.txt"));
+    assert!(
+        SlotHead::decode(&from_text(&golden("v3-slot.txt"))).is_ok_and(|head| head.packed && head.replicated)
+    );
 }
 
 #[test]
@@ -333,6 +349,7 @@ fn a_dumped_volume_loads_as_it_was() {
             ("v2-batch-segment.txt", to_text(&segment_of(&mixed_batches()))),
             ("v1-slot.txt", to_text(&example_slot(None))),
             ("v2-slot.txt", to_text(&example_slot(Some(REPLICA)))),
+            ("v3-slot.txt", to_text(&packed_slot())),
         ] {
             std::fs::write(folder.join(name), text).expect("a folder for golden files");
         }

@@ -536,6 +536,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
     some_segments(&dir, key, epoch, rng);
     let head = SlotHead {
         replicated: false,
+        packed: false,
         epoch,
         run: Run(number(rng)),
         boot: [0; 16],

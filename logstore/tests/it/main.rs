@@ -13,6 +13,7 @@ mod machine;
 mod misread;
 mod nospace;
 mod offsets;
+mod packed;
 mod pool;
 mod real;
 mod recreate;

@@ -115,6 +115,8 @@ fn batch(row: &BatchRow) -> Value {
         "base": row.base.0,
         "count": row.count,
         "version": row.version,
+        "compression": row.compression.map(|format| format.name()),
+        "uncompressed_bytes": row.uncompressed_bytes,
         "keys": row.keys,
         "headers": row.headers,
         "generation": row.generation.0,

@@ -172,6 +172,7 @@ fn batches(report: &Report, out: &mut String) {
         "version",
         "keys",
         "headers",
+        "compression",
     ];
     let rows = report.batches.iter().map(|row| {
         let producer = row.producer.map(|(producer, _)| format!("{:x}", producer.0));
@@ -190,6 +191,7 @@ fn batches(report: &Report, out: &mut String) {
             row.version.to_string(),
             row.keys.to_string(),
             row.headers.to_string(),
+            row.compression.map_or("-", |format| format.name()).to_owned(),
         ]
     });
     table(out, &header, rows.collect());
