@@ -102,9 +102,7 @@ def test_about_as_many_bytes_are_stored_and_fetched_as_were_produced(dev, lines,
     print(f"stored / produced {stored / produced:.3f}, fetched / produced {fetched / produced:.3f}")
     assert produced < 0.6 * plain
     assert fetched <= 1.2 * produced
-    # The log pads each direct write to a block, which matters when a small batch is written alone.
-    padding = 4096 * sending.latest["tx"] if batch_bytes < 100_000 else 0
-    assert stored - padding <= 1.2 * produced
+    assert stored <= 1.2 * produced
 
 
 def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting(dev, lines):

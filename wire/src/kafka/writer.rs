@@ -45,8 +45,17 @@ impl KeptBatch {
     #[must_use]
     pub fn suits(&self, fetch_version: i16) -> bool {
         const FIRST_WITH_ZSTD: i16 = 10;
-        let codec = self.0.get(CRC_END + 1).map(|attributes| u16::from(*attributes) & CODEC);
-        fetch_version >= FIRST_WITH_ZSTD || codec != Some(Codec::Zstd as u16)
+        fetch_version >= FIRST_WITH_ZSTD || !self.has(Codec::Zstd)
+    }
+
+    /// Whether it uses the codec that every client includes.
+    #[must_use]
+    pub fn is_gzip(&self) -> bool {
+        self.has(Codec::Gzip)
+    }
+
+    fn has(&self, codec: Codec) -> bool {
+        self.0.get(CRC_END + 1).is_some_and(|attributes| u16::from(*attributes) & CODEC == codec as u16)
     }
 }
 

@@ -154,11 +154,23 @@ pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
     })
 }
 
-/// Whether a topic stores and serves the batches that Kafka producers have compressed.
-pub(super) fn keeps_compression(stream: StreamUid, cx: &Cx<'_>) -> bool {
-    let topic = cx.core.env.routes.cluster.topics.get(&stream);
-    let own = topic.and_then(|topic| topic.kafka_configs.get(KAFKA_COMPRESSION_TYPE));
-    own.is_none_or(|value| !value.eq_ignore_ascii_case(UNCOMPRESSED))
+/// What a topic does with the batches that Kafka producers have compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compression {
+    Off,
+    /// It stores them. Consumers of earlier releases needed no codec, so only those that have it get them compressed.
+    Default,
+    /// It stores and serves them, since its owner has asked for that.
+    Requested,
+}
+
+pub(super) fn compression(stream: StreamUid, cx: &Cx<'_>) -> Compression {
+    let Some(topic) = cx.core.env.routes.cluster.topics.get(&stream) else { return Compression::Default };
+    match topic.kafka_configs.get(KAFKA_COMPRESSION_TYPE) {
+        Some(value) if value.eq_ignore_ascii_case(UNCOMPRESSED) => Compression::Off,
+        Some(_) => Compression::Requested,
+        None => Compression::Default,
+    }
 }
 
 /// A topic's `cleanup.policy`, in the order in which it was set.

@@ -17,6 +17,7 @@ use felix_wire::kafka::messages::{FetchRequest, FetchResponse};
 use felix_wire::kafka::{BatchWriter, KeptBatch, ResponseError};
 
 use super::calls::Caller;
+use super::configs::Compression;
 use super::login::{Client, partition};
 use super::polls::{Poll, Standing};
 use super::request::{Step, Work};
@@ -74,12 +75,20 @@ struct Partition {
     held: Range<Offset>,
     local_start: Offset,
     records: BatchWriter,
-    /// The version of the request, unless the topic serves only uncompressed records.
-    compressed_for: Option<i16>,
+    /// `None` if the topic serves only uncompressed records.
+    consumer: Option<Consumer>,
     /// Its first record or compressed batch may exceed the limits.
     privileged: bool,
     /// Its requests need a confirmed leader, because one has found the offset out of range.
     confirm: bool,
+}
+
+/// What decides which compressed batches a client gets.
+#[derive(Clone, Copy)]
+pub(super) struct Consumer {
+    pub fetch_version: i16,
+    /// Otherwise it may have only gzip, which every client includes.
+    pub has_every_codec: bool,
 }
 
 /// What a read has added to the response.
@@ -114,7 +123,7 @@ struct Fetching {
     is_finishing: bool,
 }
 
-pub(super) fn start(request: FetchRequest, version: i16, client: &Client, cx: &mut Cx<'_>) -> Step {
+pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, cx: &mut Cx<'_>) -> Step {
     if request.session_id != 0 {
         return Step::respond(
             FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code()),
@@ -128,7 +137,11 @@ pub(super) fn start(request: FetchRequest, version: i16, client: &Client, cx: &m
     let mut standing = cx.shared.polls.take(cx.current.connection);
     for (t, topic) in request.topics.into_iter().enumerate() {
         let route = client.topic(&topic.topic, Some(Right::StreamSubscribe), cx);
-        let keeps = route.as_ref().is_ok_and(|route| configs::keeps_compression(route.get().uid, cx));
+        let consumer = match route.as_ref().map(|route| configs::compression(route.get().uid, cx)) {
+            Ok(Compression::Default) => Some(consumer),
+            Ok(Compression::Requested) => Some(Consumer { has_every_codec: true, ..consumer }),
+            Ok(Compression::Off) | Err(_) => None,
+        };
         let results = Vec::with_capacity(topic.partitions.len());
         response
             .responses
@@ -149,7 +162,7 @@ pub(super) fn start(request: FetchRequest, version: i16, client: &Client, cx: &m
                 held: Offset(0)..Offset(0),
                 local_start: Offset(0),
                 records: BatchWriter::default(),
-                compressed_for: keeps.then_some(version),
+                consumer,
                 privileged: false,
                 confirm: false,
             };
@@ -213,10 +226,12 @@ impl Partition {
     /// The chunk as its producer compressed it, if the client may get that. As with Kafka, a client skips the records of
     /// its first batch that are below the offset it requested.
     fn whole_batch(&self, chunk: &Chunk, fetched: &Fetched) -> Option<KeptBatch> {
-        let (version, offsets) = (self.compressed_for?, chunk.offsets());
+        let (Consumer { fetch_version, has_every_codec }, offsets) = (self.consumer?, chunk.offsets());
         let first = if self.records.is_empty() { fetched.held.start } else { self.next };
         let is_wanted = first <= offsets.start && self.next < offsets.end && offsets.end <= fetched.next;
-        chunk.kafka_batch().filter(|batch| is_wanted && batch.suits(version))
+        chunk
+            .kafka_batch()
+            .filter(|batch| is_wanted && batch.suits(fetch_version) && (has_every_codec || batch.is_gzip()))
     }
 
     /// Adds the chunk's records below `end` uncompressed. Returns whether all of them fitted.

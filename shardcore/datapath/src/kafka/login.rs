@@ -58,6 +58,8 @@ pub(super) struct Login {
     mechanism: Option<Mechanism>,
     /// After version 0 of the handshake, the next frame is the SASL message itself.
     pub expects_bare_message: bool,
+    /// It has announced a client library that includes all compression codecs.
+    pub has_every_codec: bool,
     client: Option<Client>,
     pub key: Option<ServiceKey>,
     /// Whether the current authentication has requested its tenant's signing keys.
@@ -78,6 +80,7 @@ impl Login {
             certificates: Vec::new(),
             mechanism: None,
             expects_bare_message: false,
+            has_every_codec: false,
             client: None,
             key: None,
             has_requested_keys: false,

@@ -253,7 +253,7 @@ impl Produce {
         self.converted_bytes += bytes;
         let mut held_bytes = records.encoded_len();
         if cx.core.env.routes.cluster.packed_batches
-            && configs::keeps_compression(batch.place.get().shard.stream, cx)
+            && configs::compression(batch.place.get().shard.stream, cx) != configs::Compression::Off
             && let Some(compressed) = reader.compressed(&records, &mut cx.shared.convert_bytes)
         {
             held_bytes += compressed.bytes.len();

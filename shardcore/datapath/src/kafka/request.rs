@@ -60,14 +60,22 @@ impl Step {
     }
 }
 
+/// How the names begin that clients with built-in codecs announce. Others, such as kafkajs, need a plugin for each.
+const WITH_EVERY_CODEC: [&str; 5] = ["apache-kafka-java", "librdkafka", "confluent-kafka", "kgo", "sarama"];
+
 pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &mut Cx<'_>) -> Step {
     let version = header.version;
     let request = match request {
-        Request::ApiVersions(_) => return Step::respond(kafka::api_versions(None)),
+        Request::ApiVersions(request) => {
+            login.has_every_codec =
+                WITH_EVERY_CODEC.iter().any(|name| request.client_software_name.starts_with(name));
+            return Step::respond(kafka::api_versions(None));
+        }
         Request::SaslHandshake(request) => return login.handshake(&request, version),
         Request::SaslAuthenticate(request) => return login.authenticate(request, cx),
         other => other,
     };
+    let consumer = fetch::Consumer { fetch_version: version, has_every_codec: login.has_every_codec };
     let client = match login.client(cx) {
         Ok(client) => client,
         Err(why) => return Step::Close(why),
@@ -75,7 +83,7 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
     match request {
         Request::Produce(request) => produce::start(request, client, cx),
         Request::InitProducerId(request) => produce::init_producer_id(&request, cx),
-        Request::Fetch(request) => fetch::start(request, version, client, cx),
+        Request::Fetch(request) => fetch::start(request, consumer, client, cx),
         Request::ListOffsets(request) => offsets::start(request, client, cx),
         Request::Metadata(request) => metadata::metadata(request, version, client, cx),
         Request::DescribeCluster(request) => metadata::describe_cluster(&request, cx),

@@ -58,6 +58,10 @@ fn a_compressed_batch_is_fetched_whole_if_it_fits_and_the_client_may_have_it() {
             batches(&rig.call(client, version, &request))
         };
         let [plain, first, second] = [(0, PLAIN, 1), (1, ZSTD, 100), (101, ZSTD, 100)];
+        for (library, expected) in [("kafkajs", &[(50, PLAIN, 151)][..]), ("librdkafka", &[first, second])] {
+            rig.call(client, 3, &ApiVersionsRequest::default().with_client_software_name(name(library)));
+            assert_eq!(read(&mut rig, 12, 50, 50_000), expected, "{library}");
+        }
         assert_eq!(read(&mut rig, 12, 0, 50_000), [plain, first, second], "ring: {uses_ring}");
         assert_eq!(read(&mut rig, 10, 50, 50_000), [first, second]);
         assert_eq!(read(&mut rig, 9, 50, 50_000), [(50, PLAIN, 151)]);
