@@ -3,7 +3,7 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, CHECKSUM_DIGESTS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node,
+    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PACKED_BATCHES_FEATURE,
     PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
     SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
@@ -36,7 +36,7 @@ pub enum Feature {
     /// A new cluster enables it when its first broker registers.
     BatchRepair,
     /// A new cluster enables it when its first broker registers.
-    ChecksumDigests,
+    PackedBatches,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -67,7 +67,7 @@ impl Feature {
         Feature::Queues,
         Feature::Compaction,
         Feature::BatchRepair,
-        Feature::ChecksumDigests,
+        Feature::PackedBatches,
     ];
 
     pub fn name(self) -> &'static str {
@@ -81,7 +81,7 @@ impl Feature {
             Feature::Queues => QUEUES_FEATURE,
             Feature::Compaction => COMPACTION_FEATURE,
             Feature::BatchRepair => BATCH_REPAIR_FEATURE,
-            Feature::ChecksumDigests => CHECKSUM_DIGESTS_FEATURE,
+            Feature::PackedBatches => PACKED_BATCHES_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -136,7 +136,7 @@ impl Feature {
             | Feature::ShardScaling
             | Feature::Queues
             | Feature::Compaction => row::automatic_storage_features(),
-            Feature::BatchRepair | Feature::ChecksumDigests => row::automatic_repair_features(),
+            Feature::BatchRepair | Feature::PackedBatches => row::automatic_repair_features(),
             _ => row::automatic_features(),
         }
     }

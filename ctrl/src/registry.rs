@@ -121,7 +121,7 @@ const FIRST_FEATURES: [Feature; 6] = [
     Feature::Queues,
     Feature::Compaction,
     Feature::BatchRepair,
-    Feature::ChecksumDigests,
+    Feature::PackedBatches,
 ];
 
 /// Marks a serving node as draining.

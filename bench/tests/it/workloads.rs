@@ -59,6 +59,20 @@ async fn a_replay_sends_large_chunks_and_reads_each_byte_once() {
 }
 
 #[tokio::test]
+async fn published_batches_are_neither_copied_again_nor_hashed() {
+    let queue = Queue::start(1, &[]).await;
+    queue.publish_keyed(20_000, 870, BatchLimits::default()).await;
+    queue.read_bytes().await;
+    let [copied, hashed] =
+        ["publish_copied_bytes_total", "publish_hashed_bytes_total"].map(|name| queue.metric(name));
+    // The lone records that flush the metrics are both.
+    assert!(
+        (1..20_000 * 870 / 4).contains(&copied) && (1..20_000 * 870 / 100).contains(&hashed),
+        "{copied}, {hashed}"
+    );
+}
+
+#[tokio::test]
 async fn live_subscribers_never_read_the_log() {
     let queue = Queue::start(1, &[]).await;
     let mut subscriptions = futures::future::join_all((0..4).map(|_| queue.subscribe())).await;

@@ -28,7 +28,6 @@ use slab::Slab;
 
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
-use crate::projection::producer::DigestKind;
 use history::{Filter, Remote};
 pub use parked::ParkedRead;
 use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
@@ -230,8 +229,11 @@ pub struct Store {
     pub refused: BTreeMap<ShardKey, Arc<str>>,
     /// Starts that replicated logs are to move to, once their replicas agree.
     pub trims: Vec<(LogAt, Offset)>,
-    /// The kind of digest that the producers' snapshots may hold.
-    pub digests: DigestKind,
+    /// Streams may append packed batches.
+    pub packs_batches: bool,
+    /// The totals of the counters `PublishCopiedBytes` and `PublishHashedBytes`.
+    pub copied_bytes: u64,
+    pub hashed_bytes: u64,
     reads: Slab<PageWanted>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
@@ -280,7 +282,9 @@ impl Store {
         }
         Ok(Store {
             settings,
-            digests: DigestKind::default(),
+            packs_batches: false,
+            copied_bytes: 0,
+            hashed_bytes: 0,
             troubles: vec![None; engines.len()],
             engines,
             serving: BTreeMap::new(),

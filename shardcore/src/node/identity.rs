@@ -35,7 +35,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::control::QUEUES_FEATURE,
             felix_wire::control::COMPACTION_FEATURE,
             felix_wire::control::BATCH_REPAIR_FEATURE,
-            felix_wire::control::CHECKSUM_DIGESTS_FEATURE,
+            felix_wire::control::PACKED_BATCHES_FEATURE,
             felix_wire::control::ROUTES_REPORT_FEATURE,
         ]
         .map(str::to_owned)

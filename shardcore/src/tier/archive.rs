@@ -327,8 +327,11 @@ impl Packed {
         self.extent.add(batch);
         self.holes.note(batch.head());
         self.bytes.extend_from_slice(batch.bytes());
-        let last = batch.record_refs().last().filter(|_| has_records(batch));
-        self.records_end = last.map_or(self.records_end, |record| record.offset.0 + 1);
+        let records_end = match batch.head().kept {
+            Some(_) => batch.record_refs().last().map(|record| record.offset.0 + 1),
+            None => has_records(batch).then(|| batch.head().end().0),
+        };
+        self.records_end = records_end.unwrap_or(self.records_end);
         self.needs_end = self.needs_end.max(trace.needs_end.0);
         Ok(())
     }

@@ -189,7 +189,12 @@ impl Extent {
     /// Accounts for the next batch, which may begin before `end`.
     pub fn add(&mut self, batch: &Batch) {
         let head = batch.head();
-        if has_records(batch) {
+        if head.base.0 >= self.end && batch.compressed().is_some() {
+            let newest = batch.newest();
+            self.records += u64::from(head.count);
+            self.newest_ms = self.newest_ms.max(newest.appended_ms);
+            self.newest_event_ms = self.newest_event_ms.max(newest.event_ms);
+        } else if has_records(batch) {
             for record in batch.record_refs().filter(|record| record.offset.0 >= self.end) {
                 self.records += 1;
                 self.newest_ms = self.newest_ms.max(record.timestamp_ms);

@@ -139,6 +139,8 @@ counters! {
     LogsCompacting Gauge "log_compacting" "Logs that need compaction.";
     LogUnansweredEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
     LogUnanswered Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";
+    PublishCopiedBytes Counter "publish_copied_bytes" "Published bytes that were copied into a log batch, instead of being stored where they arrived.";
+    PublishHashedBytes Counter "publish_hashed_bytes" "Published bytes that were hashed to recognize a retry, because no checksum served as the digest.";
     LogReadBytes Counter "log_read_bytes" "Bytes read from segments.";
     LogTroubles Counter "log_disk_errors" "Disk operations that failed.";
     LogMemoryBytes Gauge "log_waiting_bytes" "Bytes waiting to reach their segments.";

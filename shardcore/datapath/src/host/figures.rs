@@ -52,6 +52,8 @@ const LOG_FIGURES: [Counter; 25] = [
 /// Copies the engines' statistics into the core's metrics.
 pub(super) fn set_log_figures(store: &Store, counters: &CoreCounters) {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    counters.set(Counter::PublishCopiedBytes, store.copied_bytes);
+    counters.set(Counter::PublishHashedBytes, store.hashed_bytes);
     let (mut free, mut writable) = (u64::MAX, true);
     let mut sums = [0u64; LOG_FIGURES.len()];
     let mut worst = [0u64; LOG_QUANTILES.len()];

@@ -33,7 +33,7 @@ impl Hosts {
     /// Closes the hosts that the new routes no longer name, and opens those that they add.
     pub fn apply_routes(&mut self, env: &Env) {
         if let Some(store) = self.store_mut() {
-            store.digests = env.routes.cluster.digests;
+            store.packs_batches = env.routes.cluster.packed_batches;
         }
         let stays = |host: &Host| {
             env.routes.owner(host.id) == Some(&Owner::Here { core: env.core, generation: host.generation })

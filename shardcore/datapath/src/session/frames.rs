@@ -2,8 +2,9 @@
 //! Scope: functions of a session. Invariants: anything before `auth` is refused; unknown flags fail only the frame; a
 //! broken envelope ends the stream; only repeated violations close the connection.
 
+use bytes::Bytes;
 use felix_runtime::quic::StreamId;
-use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, WriteTag, annotated};
+use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, WriteTag, annotated, compressed};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
@@ -107,6 +108,9 @@ impl Session {
         let Phase::Open { identity } = stream.phase else { return self.authenticate(id, frame, cx) };
         cx.counters.add(Counter::FramesIn, 1);
         let flags = Flags(frame.flags);
+        // Only a log has a use for the buffer, and a client keeps publishing to the same stream.
+        let is_logged = || stream.memo.as_ref().is_some_and(|memo| memo.granted.get().is_durable());
+        let buffer = stream.reader.take_buffer().filter(|_| is_logged());
         stream.asked.form = if flags == Flags::BINARY_MESSAGE { Form::Binary } else { Form::Json };
         if !stream.reader.knows(flags) {
             stream.asked.form = Form::Json;
@@ -114,13 +118,31 @@ impl Session {
             return self.refuse_frame(id, &Refusal::invalid("unknown frame flags"), cx);
         }
         if flags.contains(Flags::PUBLISH_BATCH) {
-            return self.binary_publish(id, identity, BinaryPublish::decode(frame.flags, &frame.payload), cx);
+            return self.binary_publish(
+                id,
+                identity,
+                with_buffer(BinaryPublish::decode(frame.flags, &frame.payload), buffer),
+                cx,
+            );
         }
         if let Some(inner) =
             annotated::inner(&frame).filter(|inner| Flags(inner.flags).contains(Flags::PUBLISH_BATCH))
         {
             stream.asked.form = Form::Json;
-            return self.binary_publish(id, identity, annotated::decode_publish(&inner), cx);
+            return self.binary_publish(
+                id,
+                identity,
+                with_buffer(annotated::decode_publish(&inner), buffer),
+                cx,
+            );
+        }
+        if let Some(envelope) = compressed::open(&frame) {
+            stream.asked.form = Form::Json;
+            let publish = match &envelope {
+                Ok(envelope) => envelope.publish(stream.reader.max_payload()),
+                Err(error) => Err(PublishDecodeError { request_id: None, error: *error }),
+            };
+            return self.binary_publish(id, identity, publish, cx);
         }
         if !matches!(flags, Flags::JSON | Flags::BINARY_MESSAGE) {
             self.violation(cx);
@@ -162,6 +184,16 @@ impl Session {
             None => cx.counters.add(Counter::PublishesDropped, 1),
         }
     }
+}
+
+/// Lets a log store the records in the buffer that their frame was reassembled in.
+#[inline]
+fn with_buffer(
+    decoded: Result<BinaryPublish<'_>, PublishDecodeError>,
+    buffer: Option<Bytes>,
+) -> Result<BinaryPublish<'_>, PublishDecodeError> {
+    let Some(buffer) = buffer else { return decoded };
+    decoded.map(|publish| BinaryPublish { records: publish.records.with_buffer(&buffer), ..publish })
 }
 
 fn refusal_of(error: DecodeError) -> Refusal {

@@ -171,7 +171,7 @@ fn with_publisher(records: &Records, subject: &str) -> Result<Records, Refusal> 
     }
     let mut run = RecordsBuilder::with_capacity(bytes);
     entries.for_each(|entry| run.push_entry(&entry));
-    Ok(run.finish_annotated())
+    Ok(run.finish_annotated().compressed_like(records))
 }
 
 /// What a client reads. `publishers` says whether it negotiated them for this kind of request.

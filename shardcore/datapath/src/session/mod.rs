@@ -33,6 +33,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Quic, ReadOutcome, StreamId, VarInt};
 use felix_wire::client::{Message, NotLeader, Records};
+use felix_wire::features::Features;
 use felix_wire::frame::FrameReader;
 use felix_wire::id::{CoreId, Generation, ProducerId, RequestId, Sequence};
 
@@ -199,6 +200,7 @@ pub struct SubscribeAction {
     /// The client is notified of offsets that hold no record.
     pub skips: bool,
     pub view: View,
+    pub features: Features,
     pub queue_frames: Option<u32>,
     pub identity: usize,
     /// The client picks up shards that are added.

@@ -192,6 +192,7 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
         offsets,
         skips: flags.contains(Flags::EVENT_SKIPPED),
         view: metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)),
+        features: stream.features,
         queue_frames: m.queue_capacity,
         identity,
         reads_moved: stream.features.contains(Features::SHARD_MOVED),

@@ -94,7 +94,7 @@ impl Shard {
             );
         } else if let Checked::Append = self.check_sequence(writer, sent, job.routed_by, cx) {
             let base =
-                self.append_to_log(writer, &Write { records, commit: None, producer: job.producer }, cx)?;
+                self.append_to_log(writer, &mut Write { records, commit: None, producer: job.producer }, cx)?;
             self.numbers.ids.appended(&ids, base, cx.unix_ms);
             self.numbers
                 .unstarted

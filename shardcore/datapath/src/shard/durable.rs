@@ -6,7 +6,9 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 
 use bytes::Bytes;
-use felix_logstore::record::{BATCH_HEAD_BYTES, Batch, BatchHead, BatchKind, Record};
+use felix_logstore::record::{
+    BATCH_HEAD_BYTES, BATCH_VERSION_PACKED, Batch, BatchHead, BatchKind, Record, packed_len,
+};
 use felix_wire::client::{Records, RecordsBuilder};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
@@ -19,12 +21,15 @@ use crate::count::load::append_work;
 use crate::logging::log;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::{Digest, OwnIds};
-use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
+use crate::projection::stream::ring::{CompressedSlot, Page, Ring, RingLimits, Slot};
 use crate::store::history::Summary;
 use crate::store::{PageFor, PageReader, Store};
 
 /// The largest record of which two fit a shared batch.
 const SHARED_RECORD_BYTES_MAX: usize = felix_logstore::limits::GROWN_BYTES_MAX / 2 - 64;
+
+/// A packed batch of this size reaches subscribers in the memory of its read. Smaller ones are copied into one run.
+const UNMERGED_BYTES_MIN: usize = 24 << 10;
 
 /// A batch to write.
 #[derive(Debug, Clone)]
@@ -49,8 +54,8 @@ pub struct Claimed {
 #[derive(Debug)]
 enum Kept {
     Sent(Records),
-    /// Without subscribers only the log's copy is kept. The next frame then reuses this frame's memory while it is still
-    /// in the CPU cache.
+    /// Only the log's copy is kept, if subscribers can share it or if there are none. The next frame then reuses any other
+    /// memory of this frame while it is still in the CPU cache.
     Stored(Batch),
 }
 
@@ -101,20 +106,28 @@ impl Shard {
     }
 
     /// Appends a batch to the log and returns its first offset. Readers see it, and `writer` gets its ack, once it is
-    /// committed.
+    /// committed. The log may take the records out of `write`, unless this fails.
     pub(super) fn append_to_log(
         &mut self,
         writer: Writer,
-        write: &Write,
+        write: &mut Write,
         cx: &mut ShardCx<'_>,
     ) -> Result<Offset, NoClaim> {
         let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
         let Write { records, commit, producer } = write;
-        let (count, annotated) = (records.count() as usize, records.is_annotated() && commit.is_none());
-        let info =
-            |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer, annotated };
+        let (count, annotated) = (records.count(), records.is_annotated() && commit.is_none());
+        let (producer, work) = (*producer, append_work(records));
+        let info = |kind, payload_bytes| BatchInfo {
+            kind,
+            count: count as usize,
+            payload_bytes,
+            producer,
+            annotated,
+        };
         let stored = |batch: Batch| (batch.head().base, Some(batch));
-        let (base, batch) = match (commit, records.iter().next()) {
+        let packs =
+            || cx.store.as_ref().is_some_and(|store| store.packs_batches) && packed_len(records).is_some();
+        let (base, batch) = match (&*commit, records.iter().next()) {
             (Some(commit), _) => stored(log.append_batch(
                 info(BatchKind::Commit, commit.len()),
                 std::iter::once(&commit[..]),
@@ -123,25 +136,34 @@ impl Shard {
             // Small single records share a batch, which saves a header and most of the work for each.
             (None, Some(record)) if count == 1 && record.len() <= SHARED_RECORD_BYTES_MAX => {
                 let append = if annotated { ShardLog::append_annotated } else { ShardLog::append };
-                (append(log, *producer, record, cx)?, None)
+                (append(log, producer, record, cx)?, None)
             }
+            _ if packs() => stored(log.append_packed(producer, records, cx)?),
             _ => stored(log.append_batch(
                 info(BatchKind::Data, records.payload_bytes()),
                 records.iter(),
                 cx,
             )?),
         };
-        let offsets = base..Offset(base.0 + count as u64);
+        let offsets = base..Offset(base.0 + u64::from(count));
         log.ack_after(offsets.clone(), writer, cx);
-        if let Some(producer) = *producer {
-            self.numbers.claimed(producer, base, records.count(), || match &batch {
-                Some(batch) => Digest::of_stored(batch, cx.digests()),
-                None => Digest::of_records(records, cx.digests()),
+        if let Some(producer) = producer {
+            self.numbers.claimed(producer, base, count, || match &batch {
+                Some(batch) => Digest::of_stored(batch),
+                None => Digest::of_entries(records.entries()),
             });
         }
-        let kept =
-            batch.filter(|_| !self.has_readers(cx)).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
-        self.appended += append_work(records);
+        let is_packed = batch.as_ref().is_some_and(|batch| batch.version() == BATCH_VERSION_PACKED);
+        if let Some(store) = cx.store.as_deref_mut() {
+            let left_bytes =
+                records.compressed().map_or(records.encoded_len(), |body| body.bytes.len()) as u64;
+            store.copied_bytes += left_bytes;
+            store.hashed_bytes += if producer.is_some() && !is_packed { left_bytes } else { 0 };
+        }
+        let is_readable = |batch: &Batch| is_packed && batch.compression().is_none();
+        let kept = (batch.filter(|batch| is_readable(batch) || !self.has_readers(cx)))
+            .map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
+        self.appended += work;
         self.claimed.push_back(Claimed { offsets, appended_ms: cx.unix_ms, kept, commit: commit.clone() });
         Ok(base)
     }
@@ -194,7 +216,7 @@ impl Shard {
             } else {
                 let records = match kept {
                     Kept::Sent(records) => records,
-                    Kept::Stored(batch) => records_of(&[batch]),
+                    Kept::Stored(batch) => batch.run().unwrap_or_else(|| records_of(&[batch])),
                 };
                 let (bytes, pin) = (records.encoded_len(), self.pin());
                 self.ring.make_room(bytes, pin);
@@ -248,24 +270,38 @@ impl Shard {
     }
 }
 
-/// Converts batches to a page that ends where the last batch does, or at `from` if there are none. Adjacent batches share
-/// a slot, which has the time of the first, so that small batches do not become small frames.
+/// Converts batches to a page that ends where the last batch does, or at `from` if there are none. Adjacent small batches
+/// share a slot, which has the time of the first, so that they do not become small frames.
 pub fn page_of(batches: &[Batch], from: Offset) -> Page {
     let has_records = |head: &BatchHead| matches!(head.kind, BatchKind::Data | BatchKind::Commit);
     let is_dense = |head: &BatchHead| has_records(head) && head.kept.is_none();
+    let stands_alone = |batch: &Batch| {
+        batch.version() == BATCH_VERSION_PACKED
+            && (batch.bytes().len() >= UNMERGED_BYTES_MIN || batch.compression().is_some())
+    };
     let joins = |a: &BatchHead, b: &BatchHead| {
         is_dense(a) && is_dense(b) && a.end() == b.base && a.annotated == b.annotated
     };
-    let mut slots = Vec::new();
-    for run in batches.chunk_by(|a, b| joins(a.head(), b.head())) {
-        let head = run[0].head();
-        if is_dense(head) {
-            slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records: records_of(run) });
+    let mut page =
+        Page { next: batches.last().map_or(from, |batch| batch.head().end().max(from)), ..Page::default() };
+    for run in batches.chunk_by(|a, b| joins(a.head(), b.head()) && !stands_alone(a) && !stands_alone(b)) {
+        let (first, head) = (&run[0], run[0].head());
+        if let Some(body) = first.compressed() {
+            page.compressed.push(CompressedSlot {
+                base: head.base,
+                count: head.count,
+                annotated: head.annotated,
+                body,
+            });
+        } else if is_dense(head) {
+            let records =
+                stands_alone(first).then(|| first.run()).flatten().unwrap_or_else(|| records_of(run));
+            page.slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records });
         } else if has_records(head) {
-            slots.extend(runs_of(&run[0]));
+            page.slots.extend(runs_of(first));
         }
     }
-    Page { slots, next: batches.last().map_or(from, |batch| batch.head().end().max(from)) }
+    page
 }
 
 /// The runs of consecutive records in a sparse batch.
@@ -283,7 +319,7 @@ fn runs_of(batch: &Batch) -> impl Iterator<Item = Slot> {
 
 /// What readers see of data or commit batches, which are either all annotated or all bare.
 fn records_of(batches: &[Batch]) -> Records {
-    let bytes = batches.iter().map(|batch| batch.bytes().len() - BATCH_HEAD_BYTES).sum();
+    let bytes = batches.iter().map(|batch| batch.uncompressed_len() - BATCH_HEAD_BYTES).sum();
     let mut run = RecordsBuilder::with_capacity(bytes);
     for batch in batches {
         match batch.head().kind {

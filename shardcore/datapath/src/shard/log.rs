@@ -14,11 +14,13 @@ use std::sync::Arc;
 use felix_logstore::engine::Engine;
 use felix_logstore::log::{AppendMeta, ClaimError, Log};
 use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::ShardCx;
 use super::instance::Instance;
 use crate::id::LogRole;
+use crate::projection::producer::{Digest, IdempotentBatch};
 use crate::store::{LogAt, NotWritten, PageReader, Store};
 use pending::Pending;
 use replay::Replay;
@@ -205,6 +207,29 @@ impl ShardLog {
         };
         let appended = engine.append(log, claim, meta, records.map(|record| (meta.timestamp_ms, record)));
         let batch = appended.expect("a log that granted a claim takes its append");
+        self.count_appended(batch.bytes().len(), cx);
+        Ok(batch)
+    }
+
+    /// Appends `records` as a packed batch. It may take over their buffer, which leaves them empty.
+    ///
+    /// # Errors
+    /// Nothing was appended, and the records are unchanged.
+    pub fn append_packed(
+        &mut self,
+        producer: Option<(ProducerId, Sequence)>,
+        records: &mut Records,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Batch, NoClaim> {
+        let (log, meta) = (self.at.log, self.meta(producer, cx));
+        let digest = |records: &Records, checksum| {
+            let digest = || Digest::of_run(records, checksum);
+            producer.map_or(0, |producer| IdempotentBatch::new(producer, NonZeroU32::MIN, digest).digest.0)
+        };
+        let batch = self
+            .engine(cx)?
+            .write_packed(log, meta, records, digest)
+            .map_err(|why| self.no_claim(why, cx))?;
         self.count_appended(batch.bytes().len(), cx);
         Ok(batch)
     }

@@ -38,7 +38,7 @@ use smallvec::SmallVec;
 use crate::count::load::append_work;
 use crate::growth::Gate;
 use crate::id::{Requester, ShardId, SubToken};
-use crate::projection::producer::{Digest, DigestKind};
+use crate::projection::producer::Digest;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use durable::{Claimed, Gap};
@@ -103,12 +103,6 @@ pub struct ShardCx<'a> {
     pub unix_ms: u64,
     pub now: Tick,
     pub out: &'a mut Outputs,
-}
-
-impl ShardCx<'_> {
-    fn digests(&self) -> DigestKind {
-        self.store.as_ref().map(|store| store.digests).unwrap_or_default()
-    }
 }
 
 /// One shard of a stream, in memory or with a log.
@@ -343,7 +337,7 @@ impl Shard {
     /// Appends to the ring and returns the first offset, if there was room.
     fn append(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
         let (token, count) = (job.token, job.records.count());
-        let digest = job.producer.map(|_| Digest::of_records(&job.records, DigestKind::Checksums));
+        let digest = job.producer.map(|_| Digest::of_run(&job.records, None));
         match self.append_records(job.records, cx.free_bytes) {
             Ok(base) => {
                 if let Some((producer, digest)) = job.producer.zip(digest) {
@@ -362,8 +356,8 @@ impl Shard {
     /// Appends to the log and returns the first offset, if any was claimed. The ack follows the commit.
     fn append_logged(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
         let writer = Writer::Publish(from, job.token);
-        let write = Write { records: job.records, commit: None, producer: job.producer };
-        let appended = self.append_to_log(writer, &write, cx);
+        let mut write = Write { records: job.records, commit: None, producer: job.producer };
+        let appended = self.append_to_log(writer, &mut write, cx);
         match appended {
             Ok(_) => {}
             Err(NoClaim::Full) => self.bounce(from, Job { records: write.records, ..job }, cx.out),
@@ -448,7 +442,7 @@ impl Shard {
         let reader = Reader::CatchUp(token);
         if let Some(log) = &self.log {
             if let Some(next) = self.after_gap(from) {
-                let page = Page { slots: Vec::new(), next };
+                let page = Page { next, ..Page::default() };
                 return self.instance.send(to, ShardOutput::Page { reader, page }, cx.out);
             }
             if from < self.ring.start() {

@@ -18,9 +18,7 @@ use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use crate::projection::dedup::{IdWindow, STORED_ID_BYTES};
-use crate::projection::producer::{
-    Digest, DigestKind, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict,
-};
+use crate::projection::producer::{Digest, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
 /// How far a shard's producer state has loaded.
@@ -269,16 +267,11 @@ impl Numbers {
     }
 
     /// Replays a page that ends at `next`. Returns the range left to read, or `None` once the producers are loaded.
-    pub fn take_page(
-        &mut self,
-        batches: &[Batch],
-        next: Offset,
-        digests: DigestKind,
-    ) -> Option<(Offset, Offset)> {
+    pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
         let State::Reading { producers, until, .. } = &mut self.state else { return None };
         for batch in batches.iter().filter(|batch| batch.head().base < *until) {
             self.ids.replay(batch);
-            if let Some((idempotent, base)) = IdempotentBatch::from_log_as(batch, digests) {
+            if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
                 producers.replay(&idempotent, base);
             }
         }

@@ -211,7 +211,7 @@ impl Shard {
             }
             return None;
         }
-        match self.append_to_log(writer, &write, cx) {
+        match self.append_to_log(writer, &mut write.clone(), cx) {
             Ok(base) => {
                 if write.commit.is_some() {
                     self.has_commits = true;
@@ -380,7 +380,10 @@ impl Shard {
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
             What::Fetch(fetch) => fetch.take(read),
-            What::Count(count) => count.take(read),
+            What::Count(count) => {
+                let log = self.log.as_ref().zip(cx.store.as_deref());
+                count.take(read, log.and_then(|(log, store)| store.log(log.at())))
+            }
             What::Time(time) => match time.use_index(self.log.as_ref().map(ShardLog::at), cx) {
                 true => time.step(),
                 false => time.take(read, end),

@@ -121,7 +121,7 @@ impl Shard {
                 self.has_commits |= batches.iter().any(|batch| batch.head().kind == BatchKind::Commit);
                 // An empty page is the end of the log, where skipped offsets may follow.
                 let next = batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end());
-                self.numbers.take_page(batches, next, cx.digests())
+                self.numbers.take_page(batches, next)
             }
             Err(PageLoss::TooOld(start)) => self.numbers.lost_until(start),
             Err(PageLoss::Damaged { next, .. }) => self.numbers.damaged_until(next),

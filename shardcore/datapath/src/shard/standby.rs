@@ -26,7 +26,7 @@ use crate::projection::commit::StateCore;
 use crate::projection::counter::{self, CounterCore};
 use crate::projection::dedup::IdWindow;
 use crate::projection::group::{GroupSettings, GroupsCore};
-use crate::projection::producer::{DigestKind, IdempotentBatch, ProducerCore};
+use crate::projection::producer::{IdempotentBatch, ProducerCore};
 use crate::store::{LogAt, PageReader, Store};
 
 /// Bytes read and applied in one step.
@@ -72,14 +72,14 @@ impl Projection {
     }
 
     /// Returns false if the batch cannot be applied.
-    fn apply(&mut self, batch: &Batch, digests: DigestKind) -> bool {
+    fn apply(&mut self, batch: &Batch) -> bool {
         match self {
             Projection::Producers { producers, ids, records_end } => {
                 ids.replay(batch);
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {
                     *records_end = batch.head().end();
                 }
-                if let Some((idempotent, base)) = IdempotentBatch::from_log_as(batch, digests) {
+                if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
                     producers.replay(&idempotent, base);
                 }
                 true
@@ -139,7 +139,6 @@ pub struct Standby {
     tail: VecDeque<Batch>,
     tail_bytes: usize,
     backlog: Backlog,
-    digests: DigestKind,
 }
 
 impl Standby {
@@ -167,7 +166,6 @@ impl Standby {
             tail: VecDeque::new(),
             tail_bytes: 0,
             backlog: Backlog::default(),
-            digests: store.digests,
         }
     }
 
@@ -241,7 +239,6 @@ impl Standby {
         if self.reading || self.projection.is_none() {
             return true;
         }
-        self.digests = store.digests;
         loop {
             let next = self.applied;
             let Some(batch) =
@@ -321,7 +318,7 @@ impl Standby {
         if batch.head().end() > self.applied {
             self.applied = batch.head().end();
             self.backlog.replayed(std::slice::from_ref(batch));
-            if self.projection.as_mut().is_some_and(|projection| !projection.apply(batch, self.digests)) {
+            if self.projection.as_mut().is_some_and(|projection| !projection.apply(batch)) {
                 self.take();
             }
         }

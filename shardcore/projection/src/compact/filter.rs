@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use felix_logstore::limits::BATCH_BYTES_MAX;
-use felix_logstore::record::{Batch, BatchHead, BatchKind, RecordRef, SparseBatch, Trace};
+use felix_logstore::record::{Batch, BatchHead, BatchKind, RecordRef, SparseBatch, Trace, encoded_len};
 use felix_logstore::segment::compacted::Rewriter;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
@@ -69,16 +69,21 @@ impl Filter {
             self.flush(out);
             return out.copy(batch);
         }
+        out.compress_like(batch);
         let earlier = batch.trace().unwrap_or_default();
         self.trace = Trace { digest: 0, needs_end: earlier.needs_end.max(self.end), ..earlier };
         let kept: Vec<RecordRef<'_>> =
             batch.record_refs().filter(|record| self.keeps(batch, record)).collect();
         let is_retried = self.retried.contains(&head.base);
-        if kept.len() == head.record_count() as usize && (is_retried || batch.bytes().len() >= MERGED_BYTES) {
+        if kept.len() == head.record_count() as usize
+            && (is_retried || batch.uncompressed_len() >= MERGED_BYTES)
+        {
             self.flush(out);
             return out.copy(batch);
         }
-        let fits = batch.bytes().len() + 4 * kept.len() + DIRECTORY_BYTES <= BATCH_BYTES_MAX as usize;
+        let payload_bytes = kept.iter().map(|record| record.payload.len()).sum();
+        let fits = encoded_len(kept.len(), payload_bytes) + 4 * kept.len() + DIRECTORY_BYTES
+            <= BATCH_BYTES_MAX as usize;
         if let Some((idempotent, _)) =
             (is_retried && fits).then(|| IdempotentBatch::from_log(batch)).flatten()
         {

@@ -68,10 +68,10 @@ impl Survey {
     /// Whether a restart would still need one of the batch's records, to remember its deduplication id.
     pub fn has_young_id(&self, batch: &Batch) -> bool {
         let head = batch.head();
-        let mut young = batch.record_refs().filter(|record| record.timestamp_ms > self.plan.ids_from_ms);
-        head.annotated
+        let young = || batch.record_refs().filter(|record| record.timestamp_ms > self.plan.ids_from_ms);
+        batch.may_have_ids()
             && (self.dirty_start..self.end).contains(&head.base)
-            && young.any(|record| Entry::has_headers(record.payload) && batch.entry(&record).id().is_some())
+            && young().any(|record| Entry::has_headers(record.payload) && batch.entry(&record).id().is_some())
     }
 
     pub fn take(&mut self, batch: &Batch) {

@@ -50,7 +50,7 @@ impl Sifted {
                     kept.push(record);
                 }
             }
-            self.records = kept.finish_annotated();
+            self.records = kept.finish_annotated().compressed_like(&self.records);
         }
         self
     }
@@ -89,7 +89,7 @@ impl IdWindow {
     #[inline]
     pub fn replay(&mut self, batch: &Batch) {
         let is_commit = batch.head().kind == BatchKind::Commit;
-        if !is_commit && !batch.head().annotated || planted::is(Defect::RecordIdsForgotten) {
+        if !is_commit && !batch.may_have_ids() || planted::is(Defect::RecordIdsForgotten) {
             return;
         }
         for record in batch.record_refs().filter(|record| is_commit || Entry::has_headers(record.payload)) {

@@ -1,9 +1,10 @@
 //! Distinguishes a retry from a different batch with the same sequence number. Scope: values.
-//! Invariants: the same payloads have the same digest in every build and on every machine. Snapshots and compacted
-//! batches store digests without their [`DigestKind`], so a retry is compared with every kind.
+//! Invariants: the same payloads have the same digest in every build and on every machine. A stored digest is either
+//! [`Digest::of_entries`] or [`Digest::of_run`], so a retry is compared with both.
 //! Not here: integrity of stored bytes, which is the log's checksum.
 
-use felix_logstore::record::{Batch, BatchKind, unseeded_checksum};
+use felix_logstore::checksum::extend;
+use felix_logstore::record::Batch;
 use felix_wire::client::{Entry, Records};
 
 /// 2^64 divided by the golden ratio: odd, with evenly spread bits.
@@ -11,21 +12,9 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The first digits of pi. Any nonzero value would do; it makes empty payloads count.
 const START: u64 = 0x243f_6a88_85a3_08d3;
 
-/// What the digests of new batches are computed from.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DigestKind {
-    /// Every payload byte. All releases know this kind.
-    #[default]
-    Payloads,
-    /// Each record's length and the CRC-32C that the log has already computed. Like the log's own check, it misses one in
-    /// 2^32 changes to a record. It needs the fleet feature `checksum_digests`. Commits, and records that name their
-    /// publisher, keep the other kind.
-    Checksums,
-}
-
 /// A 64-bit hash of the lengths and bytes of a batch's payloads, in order.
 ///
-/// The input words of [`DigestKind::Payloads`] are each payload's length and bytes (little-endian groups of 8, the last
+/// The input words are each payload's length and bytes (little-endian groups of 8, the last
 /// padded with zeros), then the number of payloads. Each goes through a 64 x 64 -> 128 bit multiplication whose halves
 /// are combined.
 ///
@@ -52,48 +41,35 @@ impl Digest {
         Digest(mix(state ^ count))
     }
 
-    /// The digest of a batch in the log.
-    pub fn of_stored(batch: &Batch, kind: DigestKind) -> Digest {
-        let head = batch.head();
-        let checksums = match batch.trace() {
-            Some(trace) => return Digest(trace.digest),
-            None if kind == DigestKind::Payloads || head.kind != BatchKind::Data => None,
-            None => of_checksums(batch.unseeded_checksums(), head.annotated),
-        };
-        checksums
-            .unwrap_or_else(|| Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record))))
+    /// The digest that a packed batch stores. It is derived from the CRC-32C of the run, which the log has usually computed
+    /// already, so it misses one in 2^32 changes. Records that name their publisher get [`Digest::of_entries`] instead,
+    /// since a checksum cannot leave that out.
+    pub fn of_run(records: &Records, checksum: Option<u32>) -> Digest {
+        if records.is_annotated() && records.iter().any(Entry::has_publisher) {
+            return Digest::of_entries(records.entries());
+        }
+        let checksum = checksum.unwrap_or_else(|| extend(0, records.bytes()));
+        let shape = u64::from(records.count()) << 1 | u64::from(records.is_annotated());
+        Digest(mix(mix(!START ^ shape) ^ ((records.encoded_len() as u64) << 32 | u64::from(checksum))))
     }
 
-    /// What [`Digest::of_stored`] returns once these records are stored.
-    pub fn of_records(records: &Records, kind: DigestKind) -> Digest {
-        let checksums = records.iter().map(|payload| (payload, unseeded_checksum(payload)));
-        let digest = (kind == DigestKind::Checksums).then(|| of_checksums(checksums, records.is_annotated()));
-        digest.flatten().unwrap_or_else(|| Digest::of_entries(records.entries()))
+    /// The digest of a batch in the log. Only a batch that is neither packed nor sparse has to be hashed.
+    pub fn of_stored(batch: &Batch) -> Digest {
+        let hash = || Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record)));
+        batch.digest().map_or_else(hash, Digest)
     }
 
     /// Whether `retry` repeats the batch that has this digest.
     pub fn matches(self, retry: &Records) -> bool {
-        let has_checksums_of = |records: &Records| self == Digest::of_records(records, DigestKind::Checksums);
+        let is_run = |records: &Records| self == Digest::of_run(records, None);
         // A broker may have added the publisher to the retry alone, which also turns bare values into entries.
         let sent = || retry.entries().map(|entry| Entry { publisher: None, ..entry });
-        has_checksums_of(retry)
-            || self == Digest::of_records(retry, DigestKind::Payloads)
-            || has_checksums_of(&Records::from_entries(sent()))
+        is_run(retry)
+            || self == Digest::of_entries(retry.entries())
+            || is_run(&Records::from_entries(sent()))
             || sent().all(|entry| entry.is_plain())
-                && has_checksums_of(&Records::from_payloads(sent().map(|entry| entry.payload())))
+                && is_run(&Records::from_payloads(sent().map(|entry| entry.payload())))
     }
-}
-
-/// `None` if a record names its publisher, which a checksum cannot leave out.
-fn of_checksums<'a>(records: impl Iterator<Item = (&'a [u8], u32)>, annotated: bool) -> Option<Digest> {
-    let mut state = mix(!START ^ u64::from(annotated));
-    for (payload, checksum) in records {
-        if annotated && Entry::has_publisher(payload) {
-            return None;
-        }
-        state = mix(state ^ ((payload.len() as u64) << 32 | u64::from(checksum)));
-    }
-    Some(Digest(state))
 }
 
 fn absorb_entry(state: u64, entry: Entry<'_>) -> u64 {

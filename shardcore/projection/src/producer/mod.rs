@@ -20,7 +20,7 @@ use std::ops::Range;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
 
-pub use digest::{Digest, DigestKind};
+pub use digest::Digest;
 use history::{History, Remembered};
 pub use kafka::{Strangers, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
@@ -140,18 +140,13 @@ impl IdempotentBatch {
         is_kafka(self.sequence)
     }
 
-    /// The identity and base offset of a logged batch, or `None` if it names no producer. Reads every payload.
+    /// The identity and base offset of a logged batch, or `None` if it names no producer.
     pub fn from_log(batch: &Batch) -> Option<(IdempotentBatch, Offset)> {
-        IdempotentBatch::from_log_as(batch, DigestKind::Payloads)
-    }
-
-    /// The same with a digest of this kind.
-    pub fn from_log_as(batch: &Batch, kind: DigestKind) -> Option<(IdempotentBatch, Offset)> {
         let head = batch.head();
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
-        let digest = || Digest::of_stored(batch, kind);
+        let digest = || Digest::of_stored(batch);
         Some((IdempotentBatch::new((producer, sequence), count, digest), head.base))
     }
 }

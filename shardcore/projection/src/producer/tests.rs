@@ -272,12 +272,8 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         "as the client's own batch"
     );
     assert_eq!(base, Offset(40));
-    let checksums = Digest::of_records(&Records::from_payloads(payloads), DigestKind::Checksums);
-    assert_eq!(format!("{:016x}", checksums.0), "3c0615ee4f39d107", "snapshots store it");
-    for (epoch, timestamp_ms) in [(4, 5), (77, 5), (77, 3)] {
-        let replica = batch(head).encoded_again(BatchHead { timestamp_ms, ..head }, Epoch(epoch));
-        assert_eq!(Digest::of_stored(&replica, DigestKind::Checksums), checksums);
-    }
+    let of_run = Digest::of_run(&Records::from_payloads(payloads), None);
+    assert_eq!(format!("{:016x}", of_run.0), "3858eac78f5893ad", "packed batches store it");
     let commit = batch(BatchHead { kind: BatchKind::Commit, ..head });
     assert_eq!(IdempotentBatch::from_log(&commit), Some((found, base)), "a commit is numbered like records");
     assert_eq!(IdempotentBatch::from_log(&batch(BatchHead { producer: None, ..head })), None);
@@ -297,13 +293,14 @@ fn a_retry_matches_either_kind_of_digest_whichever_attempt_names_its_publisher()
     };
     let batches =
         [attempts(None, b"x"), attempts(None, b"y"), attempts(None, b"\0x"), attempts(Some(b"k"), b"x")];
-    for kind in [DigestKind::Payloads, DigestKind::Checksums] {
+    for is_packed in [false, true] {
         for attempts in &batches {
             for first in attempts {
-                let digest = Digest::of_records(first, kind);
+                let digest =
+                    if is_packed { Digest::of_run(first, None) } else { Digest::of_entries(first.entries()) };
                 assert!(
                     batches.iter().flatten().filter(|retry| digest.matches(retry)).eq(attempts),
-                    "{kind:?} {first:?}"
+                    "packed: {is_packed}, {first:?}"
                 );
             }
         }

@@ -1,12 +1,13 @@
 //! Reads one shard for all subscribers of one core. Sans-io.
 //! Scope: one per core and generation of a shard with subscribers there. Owns: how far the core has read, and whether a
 //! pull is in flight.
-//! Invariants: frames arrive once and in offset order; no pull is sent while a Block subscriber's queue is full, so the
+//! Invariants: plain frames arrive once and in offset order; no pull is sent while a Block subscriber's queue is full, so the
 //! owner keeps the unread records and stops claiming at its limit.
 //! Not here: the subscribers' queues (`subscription`), the ring (`shard`).
 
 use std::sync::Arc;
 
+use felix_wire::compression::Format;
 use felix_wire::id::{CoreId, Offset};
 
 use super::frame::{Frame, FrameLimits, cut};
@@ -72,6 +73,10 @@ impl Feed {
     pub fn take_rest(&mut self, page: &Page, limits: FrameLimits, mut each: impl FnMut(Arc<Frame>)) {
         let from = self.end();
         for slot in page.slots.iter().filter(|s| s.end() > from) {
+            // A subscriber that takes the whole batch in this form passes over the plain frames that follow.
+            if let Some(whole) = slot.compressed().filter(|whole| whole.body.format != Format::Kafka) {
+                each(Arc::new(Frame::compressed(whole, 0)));
+            }
             cut(slot, from, limits, &mut each);
         }
         self.end = Some(from.max(page.next));

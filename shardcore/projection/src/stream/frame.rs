@@ -1,15 +1,17 @@
 //! Event frames, encoded once per core for all its subscribers. Scope: values.
-//! Invariants: a frame holds from 1 record up to the limit, and exceeds the byte limit only with a single record; only
-//! offsets that will never have a record are reported as skipped.
+//! Invariants: a frame holds from 1 record up to the limit, and exceeds the byte limit only with a single record,
+//! unless it is a compressed batch; only offsets that will never have a record are reported as skipped.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{EventBatch, Records, RecordsBuilder, annotated, encode_shared_head};
+use felix_wire::client::{
+    EventBatch, RECORD_PREFIX_LEN, Records, RecordsBuilder, annotated, compressed, encode_shared_head,
+};
 use felix_wire::id::Offset;
 use felix_wire::limits::PUBLISHER_LEN_MAX;
 
-use super::ring::Slot;
+use super::ring::{CompressedSlot, Slot};
 
 /// Records and bytes a frame may hold.
 #[derive(Clone, Copy, Debug)]
@@ -34,8 +36,9 @@ pub enum View {
 pub struct Frame {
     pub base: Offset,
     pub count: u32,
-    /// The record run as it was published.
+    /// The record run as it was published; empty in a compressed frame.
     run: Records,
+    compressed: Option<Box<CompressedSlot>>,
     plain_head: Bytes,
     offset_head: Bytes,
     /// Set if the run is annotated.
@@ -68,7 +71,35 @@ impl Frame {
         let stripped = run.is_annotated().then(|| {
             Box::new(Stripped { skipped, value_bytes: OnceLock::new(), frames: Default::default() })
         });
-        Frame { base, count, run, plain_head, offset_head, stripped }
+        Frame { base, count, run, compressed: None, plain_head, offset_head, stripped }
+    }
+
+    /// A whole batch, for clients that read its codec. It must not be a Kafka batch.
+    pub fn compressed(slot: CompressedSlot, skipped: u64) -> Frame {
+        let (CompressedSlot { base, count, annotated, body }, mut buf) =
+            (&slot, BytesMut::with_capacity(128));
+        let (base, count, annotated) = (*base, *count, *annotated);
+        let mut head = |base, skipped| {
+            compressed::wrap_head(&mut buf, body, annotated, |out| {
+                encode_shared_head(out, count, body.run_len, base, skipped);
+            });
+            buf.split().freeze()
+        };
+        let (plain_head, offset_head) = (head(None, 0), head(Some(base), skipped));
+        let compressed = Some(Box::new(slot));
+        Frame { base, count, run: Records::default(), compressed, plain_head, offset_head, stripped: None }
+    }
+
+    /// The batch of a compressed frame.
+    #[inline]
+    pub fn compressed_slot(&self) -> Option<&CompressedSlot> {
+        self.compressed.as_deref()
+    }
+
+    /// The bytes after the head.
+    #[inline]
+    fn body(&self) -> &Bytes {
+        self.compressed.as_ref().map_or(self.run.bytes(), |slot| &slot.body.bytes)
     }
 
     /// One past the last offset.
@@ -78,7 +109,7 @@ impl Frame {
 
     /// Bytes that the frame costs in a subscriber's queue.
     pub fn cost(&self) -> usize {
-        self.run.encoded_len() + 64
+        self.compressed.as_ref().map_or(self.run.encoded_len(), |slot| slot.body.padded_len()) + 64
     }
 
     /// Bytes of the records alone, as a client with this view gets them.
@@ -87,7 +118,9 @@ impl Frame {
             Some(stripped) if view != View::Entries => *stripped
                 .value_bytes
                 .get_or_init(|| self.run.entries().map(|entry| entry.payload().len()).sum()),
-            _ => self.run.payload_bytes(),
+            _ => self.compressed.as_ref().map_or(self.run.payload_bytes(), |slot| {
+                slot.body.run_len.saturating_sub(RECORD_PREFIX_LEN * slot.count as usize)
+            }),
         }
     }
 
@@ -103,7 +136,7 @@ impl Frame {
             }
             _ => {
                 let head = if offsets { &self.offset_head } else { &self.plain_head };
-                (head.clone(), self.run.bytes().clone())
+                (head.clone(), self.body().clone())
             }
         }
     }
@@ -134,10 +167,13 @@ impl Frame {
 
     /// The same frame, preceded by `skipped` offsets that hold no record.
     pub fn behind_gap(&self, skipped: u64) -> Frame {
-        Frame::new(self.base, self.run.clone(), skipped)
+        match self.compressed_slot() {
+            Some(slot) => Frame::compressed(slot.clone(), skipped),
+            None => Frame::new(self.base, self.run.clone(), skipped),
+        }
     }
 
-    /// The part of the frame from `offset` on. `offset` must lie inside the frame.
+    /// The part of a plain frame from `offset` on. `offset` must lie inside the frame.
     pub fn from_offset(&self, offset: Offset) -> Frame {
         let skip = u32::try_from(offset.0 - self.base.0).unwrap_or(self.count);
         let (_, rest) = self.run.split_at_record(skip);

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroU32;
 
 use felix_wire::client::Records;
+use felix_wire::compression::Compressed;
 use felix_wire::id::Offset;
 
 /// What a slot costs besides its bytes.
@@ -54,7 +55,31 @@ impl Slot {
 
     /// Bytes that the slot costs in a budget.
     pub fn cost(&self) -> usize {
-        self.records.encoded_len() + SLOT_OVERHEAD_BYTES
+        self.records.encoded_len()
+            + self.records.compressed().map_or(0, |body| body.bytes.len())
+            + SLOT_OVERHEAD_BYTES
+    }
+
+    /// The batch in the form in which it was published, if that was compressed.
+    pub fn compressed(&self) -> Option<CompressedSlot> {
+        let (count, annotated) = (self.records.count(), self.records.is_annotated());
+        Some(CompressedSlot { base: self.base, count, annotated, body: self.records.compressed()?.clone() })
+    }
+}
+
+/// A batch that is decompressed only for a subscriber that needs it plain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CompressedSlot {
+    pub base: Offset,
+    pub count: u32,
+    pub annotated: bool,
+    pub body: Compressed,
+}
+
+impl CompressedSlot {
+    /// One past the last offset.
+    pub fn end(&self) -> Offset {
+        Offset(self.base.0 + u64::from(self.count))
     }
 }
 
@@ -69,6 +94,8 @@ pub struct RingLimits {
 #[derive(Debug, Default)]
 pub struct Page {
     pub slots: Vec<Slot>,
+    /// The compressed batches among them, in order. Only a page of a log has any.
+    pub compressed: Vec<CompressedSlot>,
     /// The offset to request next; equal to the shard's end when nothing follows.
     pub next: Offset,
 }
@@ -178,7 +205,7 @@ impl Ring {
     /// Slots from the one that holds `from` (or the oldest, when `from` is gone) up to `bytes_max` bytes, at least one.
     pub fn page(&self, from: Offset, bytes_max: usize) -> Page {
         let first = self.slots.partition_point(|s| s.end() <= from);
-        let mut page = Page { slots: Vec::new(), next: from.max(self.start()).min(self.end) };
+        let mut page = Page { next: from.max(self.start()).min(self.end), ..Page::default() };
         let mut bytes = 0;
         for slot in self.slots.iter().skip(first) {
             if bytes > 0 && bytes + slot.cost() > bytes_max {

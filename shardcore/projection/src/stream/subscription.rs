@@ -2,20 +2,24 @@
 //! Scope: one per subscription, on the core of its connection. Owns: its queue of shared frames and the bytes being
 //! written.
 //! Invariants: frames leave in offset order, and no offset is sent twice; the queue exceeds its limit only by one pull
-//! (policy Block) or by a history page that is a single batch (other pages are requested at a quarter of the limit);
+//! (policy Block) or by one batch of a history page (pages are requested at a quarter of the limit);
 //! every skipped record is counted in `dropped`; a durable stream skips none, because a slow subscriber reads from the
 //! log.
 //! Not here: when the shard is read (`feed`), the QUIC stream (`turn`).
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_runtime::planted::{self, Defect};
+use felix_wire::compression::Format;
+use felix_wire::features::Features;
 use felix_wire::id::Offset;
+use felix_wire::limits::EXPANSION_MAX;
 
 use super::frame::{Frame, FrameLimits, View, cut};
-use super::ring::Page;
+use super::ring::{CompressedSlot, Page, Slot};
 
 /// The policy for a subscriber that does not keep up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,6 +54,8 @@ pub struct SubscriptionKind {
     /// The client is also notified of offsets without records.
     pub skips: bool,
     pub view: View,
+    /// What the client announced, which includes its codecs.
+    pub features: Features,
 }
 
 /// Frame limits for history and for live records, which are divided at the shard's end when the subscription began.
@@ -89,6 +95,10 @@ pub struct Subscription {
     live_from: Offset,
     /// Offsets without records right before the next frame.
     gap: u64,
+    /// By how much pages are made smaller, because they grow when they are decompressed.
+    page_divisor: usize,
+    /// A stored batch that could not be decompressed.
+    unreadable: Option<Range<Offset>>,
     /// DropNew: skipping until half of the queue is free.
     skipping: bool,
     /// Chunks of the frame being written to the stream.
@@ -117,6 +127,8 @@ impl Subscription {
             kind,
             live_from: end,
             gap: 0,
+            page_divisor: 1,
+            unreadable: None,
             skipping: false,
             staged: VecDeque::from([hello]),
             undelivered: start,
@@ -186,13 +198,13 @@ impl Subscription {
     /// The offset and size of the page that the caller should pull from the owner, if any. A page is requested while
     /// the previous one is being sent, so that reading and sending overlap.
     pub fn wants_page(&mut self) -> Option<(Offset, usize)> {
-        let bytes_max = (self.kind.limits.bytes_max / 4).clamp(1, PAGE_BYTES_MAX);
+        let bytes_max = self.page_bytes();
         let frames_max = self.kind.limits.frames_max / 2;
         let room = self.queue.is_empty() || (self.queue_bytes <= bytes_max && self.queue.len() <= frames_max);
         match self.phase {
             Phase::CatchUp { requested: false } if room && self.ending.is_none() => {
                 self.phase = Phase::CatchUp { requested: true };
-                Some((self.next, bytes_max))
+                Some((self.next, bytes_max.div_ceil(self.page_divisor)))
             }
             _ => None,
         }
@@ -203,20 +215,86 @@ impl Subscription {
         if self.phase != (Phase::CatchUp { requested: true }) || self.ending.is_some() {
             return false;
         }
-        for slot in &page.slots {
-            if slot.end() <= self.next {
-                continue; // for another subscription of the core
-            }
-            self.pass(slot.base);
-            let from = self.next.max(slot.base);
-            self.next = slot.end();
-            let limits = if from < self.live_from { limits.history } else { limits.live };
-            cut(slot, from, limits, |frame| self.push(frame));
+        if self.queue_page(page, limits) {
+            self.pass(page.next);
         }
-        self.pass(page.next);
         let live = self.next >= feed_end;
         self.phase = if live { Phase::Live } else { Phase::CatchUp { requested: false } };
         live
+    }
+
+    /// The offsets of a batch that stopped the last page. The caller must end the subscription.
+    pub fn take_unreadable(&mut self) -> Option<Range<Offset>> {
+        self.unreadable.take()
+    }
+
+    fn page_bytes(&self) -> usize {
+        (self.kind.limits.bytes_max / 4).clamp(1, PAGE_BYTES_MAX)
+    }
+
+    /// Returns false if the rest of the page has to be read again.
+    fn queue_page(&mut self, page: &Page, limits: PageLimits) -> bool {
+        let (mut slots, mut compressed) = (page.slots.iter().peekable(), page.compressed.iter().peekable());
+        let (before, page_bytes) = (self.queue_bytes, self.page_bytes());
+        while slots.peek().is_some() || compressed.peek().is_some() {
+            if self.kind.logged && self.queue_bytes - before >= 2 * page_bytes {
+                self.page_divisor = EXPANSION_MAX.min(2 * self.page_divisor);
+                return false;
+            }
+            if let Some(slot) =
+                slots.next_if(|slot| compressed.peek().is_none_or(|next| slot.base < next.base))
+            {
+                self.queue_slot(slot, limits);
+            } else if let Some(slot) = compressed.next().filter(|slot| !self.queue_compressed(slot, limits)) {
+                self.unreadable = Some(slot.base..slot.end());
+                return false;
+            }
+        }
+        if self.queue_bytes - before < page_bytes / 2 {
+            self.page_divisor = self.page_divisor.div_ceil(2);
+        }
+        true
+    }
+
+    fn queue_slot(&mut self, slot: &Slot, limits: PageLimits) {
+        if slot.end() <= self.next || slot.compressed().is_some_and(|whole| self.queue_whole(&whole)) {
+            return;
+        }
+        self.pass(slot.base);
+        let from = self.next.max(slot.base);
+        self.next = slot.end();
+        let limits = if from < self.live_from { limits.history } else { limits.live };
+        cut(slot, from, limits, |frame| self.push(frame));
+    }
+
+    /// Returns false if the batch cannot be decompressed.
+    fn queue_compressed(&mut self, slot: &CompressedSlot, limits: PageLimits) -> bool {
+        if slot.end() <= self.next || self.queue_whole(slot) {
+            return true;
+        }
+        let Some(records) = slot.body.records(slot.count, slot.annotated) else { return false };
+        self.queue_slot(&Slot { base: slot.base, appended_ms: 0, records }, limits);
+        true
+    }
+
+    /// Queues a batch without decompressing it, if the client can take it so.
+    fn queue_whole(&mut self, slot: &CompressedSlot) -> bool {
+        let takes = self.takes_compressed(slot);
+        if takes {
+            self.pass(slot.base);
+            self.next = slot.end();
+            self.push(Arc::new(Frame::compressed(slot.clone(), 0)));
+        }
+        takes
+    }
+
+    /// Whether the client reads the batch's codec and metadata, and wants all its records.
+    fn takes_compressed(&self, slot: &CompressedSlot) -> bool {
+        let SubscriptionKind { features, view, .. } = self.kind;
+        let Format::Run(codec) = slot.body.format else { return false };
+        features.contains(codec.feature() | Features::BINARY_MESSAGES)
+            && (view == View::Entries || !slot.annotated)
+            && slot.base >= self.next
     }
 
     /// Advances to `offset` if that is ahead. The skipped offsets are a gap in a log, or lost records in a ring.
@@ -254,6 +332,9 @@ impl Subscription {
     /// Offers a frame from the feed. Returns true if the subscription has new work.
     pub fn offer(&mut self, frame: &Arc<Frame>) -> bool {
         if self.phase != Phase::Live || self.ending.is_some() || frame.end() <= self.next {
+            return false;
+        }
+        if frame.compressed_slot().is_some_and(|slot| !self.takes_compressed(slot)) {
             return false;
         }
         if self.kind.logged {

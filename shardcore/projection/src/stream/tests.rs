@@ -4,14 +4,16 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use felix_wire::Features;
 use felix_wire::client::{EventBatch, Records};
+use felix_wire::compression::{Codec, Compressed};
 use felix_wire::frame::FrameReader;
 use felix_wire::id::{CoreId, Offset};
 use proptest::prelude::*;
 
 use super::feed::Feed;
 use super::frame::{Frame, FrameLimits, View, cut};
-use super::ring::{Page, Slot};
+use super::ring::{CompressedSlot, Page, Slot};
 use super::subscription::{
     Delivered, PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
 };
@@ -22,7 +24,15 @@ const PAGE: PageLimits = PageLimits { history: LIVE, live: LIVE };
 
 /// A subscription of a stream in memory.
 fn kind(limits: QueueLimits, policy: SlowSubscriber) -> SubscriptionKind {
-    SubscriptionKind { limits, policy, logged: false, offsets: true, skips: true, view: View::Values }
+    SubscriptionKind {
+        limits,
+        policy,
+        logged: false,
+        offsets: true,
+        skips: true,
+        view: View::Values,
+        features: Features::NONE,
+    }
 }
 
 /// A batch whose payloads contain their offsets.
@@ -117,7 +127,7 @@ fn a_feed_pulls_once_and_ignores_an_unrequested_page() {
     assert_eq!(feed.wants_pull(|_| false), None, "it does not know where to begin");
     feed.confirmed(Offset(5));
     feed.confirmed(Offset(9));
-    let page = Page { slots: vec![slot(3, 4, 8)], next: Offset(7) };
+    let page = Page { slots: vec![slot(3, 4, 8)], next: Offset(7), ..Page::default() };
     let mut seen = Vec::new();
     feed.take_page(&page, LIVE, |frame| seen.push(frame.base.0));
     assert_eq!((seen.len(), feed.end()), (0, Offset(5)));
@@ -220,7 +230,7 @@ impl World {
         let held: Vec<Slot> = self.ring.iter().filter(|s| s.end().0 > from).take(2).cloned().collect();
         let next = held.last().map_or(Offset(self.end), Slot::end);
         self.overdraft = held.iter().map(|s| s.records.encoded_len() + 64 * 3).sum();
-        self.sub.take_page(&Page { slots: held, next }, Offset(self.feed_end), PAGE);
+        self.sub.take_page(&Page { slots: held, next, ..Page::default() }, Offset(self.feed_end), PAGE);
     }
 
     /// Evicts the ring's oldest batch, except that the shard keeps a Block subscriber's history.
@@ -358,14 +368,15 @@ fn history_that_has_gone_altogether_is_counted_as_lost() {
     let kind = kind(limits, SlowSubscriber::DropNew);
     let mut sub = Subscription::new(Offset(2), Offset(9), kind, Bytes::new());
     assert_eq!(requested_from(&mut sub), Some(Offset(2)));
-    assert!(sub.take_page(&Page { slots: Vec::new(), next: Offset(9) }, Offset(9), PAGE));
+    assert!(sub.take_page(&Page { slots: Vec::new(), next: Offset(9), ..Page::default() }, Offset(9), PAGE));
     assert_eq!(sub.dropped(), 7);
 }
 
 #[test]
 fn the_rest_of_a_moved_shard_is_given_once_whatever_it_holds_for_others() {
     let limits = QueueLimits { frames_max: 100, bytes_max: 1 << 20 };
-    let rest = Page { slots: (0..5).map(|i| slot(i * 3, 3, 20)).collect(), next: Offset(15) };
+    let rest =
+        Page { slots: (0..5).map(|i| slot(i * 3, 3, 20)).collect(), next: Offset(15), ..Page::default() };
     for (start, end) in [(0, 9), (4, 9), (9, 15), (15, 15)] {
         let block = SlowSubscriber::Block;
         let mut sub = Subscription::new(Offset(start), Offset(end), kind(limits, block), Bytes::new());
@@ -394,10 +405,18 @@ fn a_durable_subscription_that_does_not_keep_up_reads_the_log_and_loses_nothing(
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1]);
     assert_eq!(requested_from(&mut sub), Some(Offset(2)));
     assert_eq!(requested_from(&mut sub), None, "one page at a time");
-    assert!(!sub.take_page(&Page { slots: vec![slot(2, 4, 8)], next: Offset(6) }, Offset(10), PAGE));
+    assert!(!sub.take_page(
+        &Page { slots: vec![slot(2, 4, 8)], next: Offset(6), ..Page::default() },
+        Offset(10),
+        PAGE
+    ));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [2, 3, 4, 5]);
     assert_eq!(requested_from(&mut sub), Some(Offset(6)));
-    assert!(sub.take_page(&Page { slots: vec![slot(6, 4, 8)], next: Offset(10) }, Offset(10), PAGE));
+    assert!(sub.take_page(
+        &Page { slots: vec![slot(6, 4, 8)], next: Offset(10), ..Page::default() },
+        Offset(10),
+        PAGE
+    ));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [6, 7, 8, 9]);
     assert!(offer(&mut sub, 10), "it is live again");
     assert_eq!((sub.dropped(), read_events(&drain(&mut sub, usize::MAX))), (0, vec![10]));
@@ -408,10 +427,10 @@ fn the_next_page_is_requested_while_the_previous_one_is_sent() {
     let mut sub = logged(0, 100);
     let (from, bytes_max) = sub.wants_page().unwrap();
     assert_eq!(from, Offset(0));
-    let small = Page { slots: vec![slot(0, 1, bytes_max / 2)], next: Offset(1) };
+    let small = Page { slots: vec![slot(0, 1, bytes_max / 2)], next: Offset(1), ..Page::default() };
     assert!(!sub.take_page(&small, Offset(100), PAGE));
     assert_eq!(requested_from(&mut sub), Some(Offset(1)), "less than a page is queued");
-    let large = Page { slots: vec![slot(1, 1, bytes_max)], next: Offset(2) };
+    let large = Page { slots: vec![slot(1, 1, bytes_max)], next: Offset(2), ..Page::default() };
     assert!(!sub.take_page(&large, Offset(100), PAGE));
     assert_eq!(requested_from(&mut sub), None, "more than a page is queued");
     drain(&mut sub, usize::MAX);
@@ -423,7 +442,11 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
     let mut sub = logged(0, 0);
     assert!(offer(&mut sub, 5), "it has to be looked at");
     assert_eq!(requested_from(&mut sub), Some(Offset(0)));
-    assert!(sub.take_page(&Page { slots: vec![slot(0, 6, 8)], next: Offset(6) }, Offset(6), PAGE));
+    assert!(sub.take_page(
+        &Page { slots: vec![slot(0, 6, 8)], next: Offset(6), ..Page::default() },
+        Offset(6),
+        PAGE
+    ));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1, 2, 3, 4, 5]);
     assert_eq!(sub.dropped(), 0);
 }
@@ -432,7 +455,7 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
 fn offsets_without_records_are_reported_as_skipped_not_lost() {
     let mut sub = logged(0, 9);
     assert_eq!(requested_from(&mut sub), Some(Offset(0)));
-    let page = Page { slots: vec![slot(0, 1, 8)], next: Offset(9) };
+    let page = Page { slots: vec![slot(0, 1, 8)], next: Offset(9), ..Page::default() };
     assert!(sub.take_page(&page, Offset(9), PAGE));
     assert!(offer(&mut sub, 9));
     assert_eq!(sub.dropped(), 0);
@@ -457,4 +480,56 @@ fn a_change_of_publisher_starts_a_frame_and_only_the_first_reports_the_gap() {
         .map(|batch| (batch.base_offset, batch.skipped_before, batch.count(), batch.publisher))
         .collect();
     assert_eq!(shapes, [(Some(Offset(10)), 4, 2, Some("a".into())), (Some(Offset(12)), 0, 1, None)]);
+}
+
+/// Batches of 100 records, each 100 KB when uncompressed.
+fn compressed_page(batches: std::ops::Range<u64>) -> Page {
+    let compress = |index: u64| {
+        let Slot { base, records, .. } = slot(index * 100, 100, 1_000);
+        CompressedSlot {
+            base,
+            count: 100,
+            annotated: false,
+            body: Compressed::new(Codec::Lz4, records.bytes()).unwrap(),
+        }
+    };
+    Page { next: Offset(batches.end * 100), compressed: batches.map(compress).collect(), ..Page::default() }
+}
+
+fn replay_from(start: u64, features: Features) -> Subscription {
+    let limits = QueueLimits { frames_max: 1_000, bytes_max: 1 << 20 };
+    let kind = SubscriptionKind { logged: true, features, ..kind(limits, SlowSubscriber::Block) };
+    Subscription::new(Offset(start), Offset(5_000), kind, Bytes::new())
+}
+
+#[test]
+fn only_the_batch_that_a_reader_starts_in_is_decompressed_if_it_has_the_codec() {
+    let mut sub = replay_from(90, Features::LZ4 | Features::BINARY_MESSAGES);
+    sub.wants_page().unwrap();
+    assert!(sub.take_page(&compressed_page(0..50), Offset(5_000), PAGE));
+    assert_eq!(sub.depth(), 50);
+    assert!(drain(&mut sub, 1_000).len() < 200_000);
+    assert_eq!(sub.take_delivered(), Delivered { frames: 50, records: 4_910, payload_bytes: 4_910_000 });
+}
+
+#[test]
+fn a_reader_without_the_codec_keeps_its_queue_limit_and_asks_for_smaller_pages() {
+    let (mut sub, mut sizes) = (replay_from(0, Features::ZSTD | Features::BINARY_MESSAGES), Vec::new());
+    while let Some((from, bytes)) = sub.wants_page() {
+        sizes.push(bytes);
+        sub.take_page(&compressed_page(from.0 / 100..50), Offset(5_000), PAGE);
+        assert!(sub.queue_bytes() <= 1 << 20);
+        drain(&mut sub, 1_000);
+    }
+    assert_eq!(sizes[..3], [256 << 10, 128 << 10, 64 << 10]);
+    assert_eq!((sub.take_delivered().records, sub.dropped()), (5_000, 0));
+}
+
+#[test]
+fn a_batch_that_cannot_be_decompressed_is_reported_and_not_skipped() {
+    let (mut sub, mut page) = (replay_from(0, Features::NONE), compressed_page(0..3));
+    page.compressed[1].body.run_len += 1;
+    sub.wants_page().unwrap();
+    assert!(!sub.take_page(&page, Offset(300), PAGE));
+    assert_eq!((sub.next(), sub.take_unreadable()), (Offset(100), Some(Offset(100)..Offset(200))));
 }

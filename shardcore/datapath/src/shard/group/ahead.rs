@@ -1,8 +1,8 @@
 //! Read-ahead for polls: keeps pages that hold the next polls' records, and prefetches more. Scope: one per shard's
 //! groups.
 //! Owns: the most recently read batches, the read that brings the next ones, and the fetches that wait for it.
-//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, and nothing while there are no polls; at most one read-ahead is in
-//! flight, and its waiters continue when it ends, even if it fails.
+//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, and as much again, or the batches of one poll, in decompressed form;
+//! nothing is kept while there are no polls; at most one read-ahead is in flight, and its waiters continue when it ends, even if it fails.
 //! Not here: which records a poll gets (`projection::group`), extracting them from a page (`fetch`).
 
 use felix_logstore::record::Batch;
@@ -36,6 +36,7 @@ pub(super) struct Ahead {
     /// Consecutive batches.
     batches: Vec<Batch>,
     bytes: usize,
+    has_compressed: bool,
     /// The midpoint of the newest page.
     half: Offset,
     /// A poll has reached `half`.
@@ -52,6 +53,12 @@ impl Ahead {
     /// The kept batches, starting with the one that holds `from`.
     pub fn batches(&mut self, from: Offset) -> Option<&[Batch]> {
         let place = self.batches.partition_point(|batch| batch.head().end() <= from);
+        if self.has_compressed
+            && self.batches.iter().map(Batch::decompressed_bytes).sum::<usize>() > KEPT_BYTES_MAX
+        {
+            let others = self.batches.iter_mut().enumerate().filter(|(index, _)| *index != place);
+            others.for_each(|(_, batch)| batch.forget_decompressed());
+        }
         let batches = self.batches.get(place..)?;
         batches.first().filter(|batch| batch.head().base <= from)?;
         self.used = true;
@@ -132,6 +139,7 @@ impl Ahead {
         self.batches.drain(..gone);
         self.batches.extend_from_slice(batches);
         self.bytes += bytes;
+        self.has_compressed |= batches.iter().any(|batch| batch.compression().is_some());
         let mut before_half = 0;
         let half = batches.iter().find(|batch| {
             before_half += batch.bytes().len();

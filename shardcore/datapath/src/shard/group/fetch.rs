@@ -183,7 +183,7 @@ impl Fetching {
             {
                 let Some(place) = self.unknown(record.offset) else { continue };
                 let (timestamp_ms, annotated) = (record.timestamp_ms, batch.head().annotated);
-                let stored = batch.bytes().slice_ref(record.payload);
+                let stored = batch.share(record.payload);
                 let payload = if kind == BatchKind::Commit { event_of(&stored).ok() } else { Some(stored) };
                 self.bytes += payload.as_ref().map_or(0, Bytes::len);
                 self.found[place] =
@@ -194,7 +194,7 @@ impl Fetching {
 
     /// Copies the payloads, so that they do not pin their batches.
     fn copy_all(&mut self, batches: &[Batch]) {
-        let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
+        let bytes: usize = batches.iter().map(Batch::uncompressed_len).sum();
         let mut copy = Copied {
             found: Vec::new(),
             bytes: BytesMut::with_capacity(bytes.min(READ_ANSWER_BYTES_MAX)),

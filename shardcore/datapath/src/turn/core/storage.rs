@@ -20,7 +20,7 @@ impl Core {
         now: Tick,
     ) -> Result<(), &'static str> {
         let mut store = Store::open(settings, self.cx.env.core, volumes, pool, now)?;
-        store.digests = self.cx.env.routes.cluster.digests;
+        store.packs_batches = self.cx.env.routes.cluster.packed_batches;
         self.cx.hosts.open_store(store, now);
         Ok(())
     }

@@ -308,7 +308,7 @@ impl Readers {
         cx: &mut Context,
     ) {
         let Some((outlet, sub)) = self.subs.get(token) else { return };
-        let SubscribeAction { offsets, skips, view, queue_frames, .. } = sub.request;
+        let SubscribeAction { offsets, skips, view, features, queue_frames, .. } = sub.request;
         let (key, env) = (FeedKey::of(&outlet.place), &cx.env);
         let kind = SubscriptionKind {
             limits: sub.queue,
@@ -317,6 +317,7 @@ impl Readers {
             offsets,
             skips,
             view,
+            features,
         };
         let response = Message::Subscribed(Subscribed {
             subscription_id: outlet.id(env),
@@ -362,7 +363,11 @@ impl Readers {
         let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else { return };
         let key = FeedKey::of(&outlet.place);
         let Some(feed) = self.feeds.get(&key) else { return };
-        match cursor.take_page(page, feed.end(), page_limits(&cx.env.limits)) {
+        let is_live = cursor.take_page(page, feed.end(), page_limits(&cx.env.limits));
+        if let Some(Range { start: from, end: next }) = cursor.take_unreadable() {
+            return self.page_lost(token, PageLoss::Damaged { from, next }, cx);
+        }
+        match is_live {
             true => self.release(key, token, cx),
             false => self.pull(key, cx),
         }
