@@ -104,6 +104,8 @@ pub struct Model {
     pub went_on: u64,
     /// Subscriptions whose resume offset had already been removed.
     pub too_old: u64,
+    /// Event frames that arrived compressed.
+    pub compressed_events: u64,
     /// Offsets that were reported to subscriptions as holding no record.
     pub skipped: u64,
     /// The count that the control plane routes the growing stream by, and the count that each of its lanes declared.

@@ -27,6 +27,7 @@ pub use self::state::State;
 use crate::broker::{Machine, UNIX_S};
 use crate::catalog::Catalog;
 use crate::check::Model;
+use crate::compression;
 use crate::history::Histories;
 use crate::plan::{ClientPlan, Plan};
 use crate::publisher::Publisher;
@@ -150,6 +151,8 @@ pub struct Surroundings<'a> {
     pub catalog: &'a Catalog,
     /// Not every core has the newest routes.
     pub moving: bool,
+    /// As in the plan.
+    pub compresses: bool,
     /// The faults so far that explain refusals and losses.
     pub excuses: &'a Excuses,
 }
@@ -291,14 +294,14 @@ impl Client {
     fn open(&mut self, role: Role, around: &mut Surroundings<'_>) -> Option<WireKey> {
         let up = self.up();
         let conn = *up.get(around.rng.below(up.len() as u64) as usize)?;
-        let key = self.open_on(conn, role, around.now)?;
+        let key = self.open_on(conn, role, around)?;
         around.trace.note(around.now, "opened", [self.index as u64, key.1.index(), role.number()]);
         Some(key)
     }
 
-    fn open_on(&mut self, conn: ConnKey, role: Role, now: Tick) -> Option<WireKey> {
+    fn open_on(&mut self, conn: ConnKey, role: Role, around: &Surroundings<'_>) -> Option<WireKey> {
         let stream = self.quic.open_bi(conn)?;
-        let token = self.token(now);
+        let token = self.token(around.now);
         let hi = if self.plan.ours {
             PYTHON_FEATURES_HI | Features::CORE_HINTS.hi | Features::POSITIONS.hi
         } else {
@@ -306,6 +309,8 @@ impl Client {
         };
         let repeats = matches!(role, Role::Requests(at) if self.askers[at].plan.repeats);
         let hi = if repeats { hi | Features::BINARY_MESSAGES.hi | Features::QUEUES.hi } else { hi };
+        let compresses = around.compresses && matches!(role, Role::Publish(_) | Role::Ask(_));
+        let hi = if compresses { hi | compression::FEATURES[stream.index() as usize % 2].hi } else { hi };
         let auth = Auth {
             tenant_id: TENANT.into(),
             token: (&*token).into(),
@@ -314,9 +319,6 @@ impl Client {
             client_features_hi: Some(hi),
         };
         let mut wire = Wire { expires_s: self.token.0, ..Wire::new(role) };
-        if repeats {
-            wire.reader.take_binary_messages();
-        }
         Message::Auth(auth).encode_frame(&mut wire.out);
         self.wires.insert((conn, stream), wire);
         Some((conn, stream))
@@ -669,7 +671,7 @@ impl Client {
             let authed = |c: &ConnKey| self.wires.iter().any(|(key, wire)| key.0 == *c && wire.ready);
             let conns: Vec<ConnKey> = self.up().into_iter().filter(authed).collect();
             for conn in conns {
-                self.open_on(conn, Role::Renew, around.now);
+                self.open_on(conn, Role::Renew, around);
             }
         }
         for at in 0..self.subscribers.len() {
@@ -779,9 +781,11 @@ impl Client {
 
 impl Wire {
     fn new(role: Role) -> Wire {
+        let mut reader = FrameReader::new(16 << 20);
+        reader.take_binary_messages();
         Wire {
             role,
-            reader: FrameReader::new(16 << 20),
+            reader,
             out: BytesMut::new(),
             front: Bytes::new(),
             ready: false,

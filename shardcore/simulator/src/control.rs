@@ -16,7 +16,6 @@ use felix_datapath::cluster::{
     Broker, Cluster, FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport, ReplicaRoute,
 };
 use felix_datapath::id::{LogRole, ShardId};
-use felix_datapath::projection::producer::DigestKind;
 use felix_datapath::snapshot::{Owner, StreamRoute, salted};
 
 /// The shortest term, and how long a leader may wait for votes.
@@ -265,7 +264,7 @@ impl View {
             record_metadata: true,
             counter_delete: true,
             batch_repair: true,
-            digests: DigestKind::Checksums,
+            packed_batches: true,
             queues: true,
             ..Cluster::default()
         };

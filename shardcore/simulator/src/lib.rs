@@ -23,6 +23,7 @@ mod catalog;
 mod check;
 mod client;
 pub mod cluster_plan;
+mod compression;
 mod control;
 pub mod damage;
 mod disks;

@@ -50,10 +50,12 @@ pub enum Feature {
     DoubleFaults,
     Damage,
     Scrub,
+    /// Unlike those before it, this one needs no cluster.
+    Compression,
 }
 
 /// The share of seeds that have each feature. Add new features at the end, so that seeds keep their others.
-pub const PERCENTAGES: [(Feature, u32); 23] = [
+pub const PERCENTAGES: [(Feature, u32); 24] = [
     (Feature::Requests, 50),
     (Feature::Deduplication, 40),
     (Feature::Queue, 35),
@@ -77,6 +79,7 @@ pub const PERCENTAGES: [(Feature, u32); 23] = [
     (Feature::DoubleFaults, 50),
     (Feature::Damage, 50),
     (Feature::Scrub, 50),
+    (Feature::Compression, 40),
 ];
 
 /// The features of a seed.
@@ -111,6 +114,7 @@ pub fn plan(seed: u64, features: &[Feature]) -> Plan {
     mixer.add(Feature::CoreMoves, |plan, _| pins::add(plan));
     mixer.add(Feature::Volumes, |plan, _| volumes::add_events(plan, true));
     mixer.add(Feature::Damage, damage::add);
+    mixer.add(Feature::Compression, |plan, _| plan.compresses = true);
     mixer.finish()
 }
 

@@ -226,6 +226,8 @@ pub struct Plan {
     pub damage: Option<DamagePlan>,
     /// The faults may leave a shard without a majority for good. The run then checks only safety.
     pub double_faults: bool,
+    /// Clients compress most binary publishes, and read compressed events.
+    pub compresses: bool,
 }
 
 impl Plan {
@@ -255,6 +257,7 @@ impl Plan {
             table: None,
             damage: None,
             double_faults: false,
+            compresses: false,
         }
     }
 

@@ -10,7 +10,7 @@ use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::client::{
     AckCode, AckMode, AckOutcome, AckRequest, Message, ProducerInit, PublishAck, PublishBatch, PublishHead,
-    PublishIdempotent, PublishWidth, Records, RefusalReason, encode_publish,
+    PublishIdempotent, PublishWidth, Records, RefusalReason,
 };
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
@@ -21,6 +21,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
+use crate::compression;
 use crate::idempotent::{Batch, IdempotentProducer};
 use crate::plan::{PublisherPlan, Rerouting};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
@@ -231,13 +232,19 @@ impl Publisher {
                     "publish again",
                     [u64::from(batch.first.lane), u64::from(batch.shard.1), batch.sequence.0],
                 );
-                self.send_idempotent(producer, &batch, shards)
+                self.send_idempotent(producer, &batch, shards, around)
             }
             None => self.publish(shards, around),
         }
     }
 
-    fn send_idempotent(&mut self, producer: ProducerId, batch: &Batch, shards: u32) -> BytesMut {
+    fn send_idempotent(
+        &mut self,
+        producer: ProducerId,
+        batch: &Batch,
+        shards: u32,
+        around: &mut Surroundings<'_>,
+    ) -> BytesMut {
         let Batch { shard, sequence, first, json, .. } = *batch;
         self.next_request += 1;
         let request_id = self.next_request;
@@ -248,7 +255,7 @@ impl Publisher {
         let payloads = batch.lens.iter().enumerate().map(|(at, len)| record(id(at), shard, *len));
         let payloads: Vec<_> = payloads.collect();
         let number = Some((producer, batch.sequence));
-        encode(shard, shards, &payloads, (Some(RequestId(request_id)), number), json)
+        encode(shard, shards, &payloads, (Some(RequestId(request_id)), number), json, around)
     }
 
     fn publish(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
@@ -275,7 +282,7 @@ impl Publisher {
             && let Some(producer) = numbered.producer
         {
             let batch = numbered.push(shard, first, lens, json);
-            return self.send_idempotent(producer, &batch, shards);
+            return self.send_idempotent(producer, &batch, shards, around);
         }
         let id = |at: usize| RecordId { lane: first.lane, seq: first.seq + at as u64 };
         let payloads: Vec<_> = lens.iter().enumerate().map(|(at, len)| record(id(at), shard, *len)).collect();
@@ -285,7 +292,7 @@ impl Publisher {
             self.unanswered.push_back(Unanswered { request_id, shard, first, count, json, sequence: None });
         }
         let request = acked.then_some(RequestId(request_id));
-        encode(shard, shards, &payloads, (request, None), json)
+        encode(shard, shards, &payloads, (request, None), json, around)
     }
 
     /// Handles a reply.
@@ -578,6 +585,7 @@ fn encode(
     payloads: &[Vec<u8>],
     (id, number): (Option<RequestId>, Option<(ProducerId, Sequence)>),
     json: bool,
+    around: &mut Surroundings<'_>,
 ) -> BytesMut {
     let mut out = BytesMut::new();
     let stream = stream_name(shard.0);
@@ -621,8 +629,8 @@ fn encode(
         acked: id.map(|id| (id, AckMode::PerBatch)),
         producer: number,
     };
-    encode_publish(&head, payloads.iter().map(Vec::as_slice), &mut out).expect("names and keys are short");
-    out
+    let codec = compression::draw(around.compresses, around.rng);
+    compression::encode_publish(&head, &Records::from_payloads(payloads), codec)
 }
 
 /// The contents of a reply.

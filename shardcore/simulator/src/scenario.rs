@@ -41,6 +41,7 @@ pub struct Shared {
     pub trace: Trace,
     histories: Histories,
     heal_at: Tick,
+    compresses: bool,
     excuses: Excuses,
 }
 
@@ -62,6 +63,7 @@ impl Shared {
             trace: &mut self.trace,
             catalog,
             moving,
+            compresses: self.compresses,
             excuses: &self.excuses,
         }
     }
@@ -126,6 +128,7 @@ impl Scenario {
             histories: Histories::new(&caches, plan.asks.as_ref().map_or(0, |asks| asks.keys)),
             trace: Trace::default(),
             heal_at: plan.heal_at,
+            compresses: plan.compresses,
             excuses: Excuses::new(&plan),
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
@@ -545,5 +548,8 @@ impl Scenario {
             ("expired", u64::from(!self.unacked_count())),
         ];
         report.met.extend(met.into_iter().filter(|(what, _)| self.may_meet(what)).chain(self.met_durable()));
+        report.met.extend(
+            self.plan.compresses.then_some(("compressed events", self.shared.model.compressed_events)),
+        );
     }
 }

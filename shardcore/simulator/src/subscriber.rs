@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::ConnKey;
-use felix_wire::client::{EventBatch, Message, ShardMoved, StartPosition, Subscribe, Subscribed};
+use felix_wire::client::{EventBatch, Message, ShardMoved, StartPosition, Subscribe, Subscribed, compressed};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex};
@@ -251,7 +251,11 @@ impl Subscriber {
     }
 
     fn events(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let batch = EventBatch::decode(frame.flags, &frame.payload).map_err(|error| error.to_string())?;
+        let envelope = compressed::open(frame);
+        around.model.compressed_events += u64::from(envelope.is_some());
+        let batch = envelope
+            .map_or_else(|| EventBatch::decode(frame.flags, &frame.payload), |envelope| envelope?.events());
+        let batch = batch.map_err(|error| error.to_string())?;
         let shard = self.shard();
         let Some(reader) = self.reader else { return Err("events without a subscription".to_owned()) };
         if batch.is_empty() || batch.base_offset.is_some() != self.positions {

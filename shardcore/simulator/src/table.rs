@@ -9,15 +9,14 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_datapath::cluster::TopicSettings;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Delivery, SimNet, SimRng};
-use felix_wire::client::{
-    AckMode, AckOutcome, Message, PublishAck, PublishHead, StreamRead, annotated, encode_publish,
-};
+use felix_wire::client::{AckMode, AckOutcome, Message, PublishAck, PublishHead, StreamRead};
+use felix_wire::compression::Codec;
 use felix_wire::control::{Cleanup, CleanupPolicy};
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence, ShardIndex};
@@ -26,6 +25,7 @@ use self::history::{History, Scan, Update};
 use crate::broker::Machine;
 use crate::catalog::stream_name;
 use crate::cluster_plan::ClusterFault;
+use crate::compression;
 use crate::plan::{Plan, ScheduledEvent, chance};
 use crate::queues::link::{Channel, Link, encode};
 use crate::storage_plan::ScheduledStorageEvent;
@@ -108,6 +108,7 @@ struct Publish {
 /// The clients of a table, and its history.
 pub struct Table {
     pub plan: TablePlan,
+    compresses: bool,
     link: Link,
     history: History,
     /// It is sent until it is acknowledged.
@@ -131,6 +132,7 @@ impl Table {
     pub fn new(table: TablePlan, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Table {
         Table {
             plan: table,
+            compresses: plan.compresses,
             link: Link::new(plan.queue.map_or(0, |queue| queue.workers + 1), plan, machine, rng),
             history: History::default(),
             pending: None,
@@ -207,7 +209,8 @@ impl Table {
             self.pending = Some(self.draw(rng));
         }
         if let Some(publish) = self.pending.as_ref().filter(|_| self.link.is_idle(Channel::Requests)) {
-            self.link.send(Channel::Requests, publish.encode(self.plan.stream), now);
+            let codec = compression::draw(self.compresses, rng);
+            self.link.send(Channel::Requests, publish.encode(self.plan.stream, codec), now);
         }
         Ok(())
     }
@@ -293,7 +296,7 @@ impl Table {
 }
 
 impl Publish {
-    fn encode(&self, stream: usize) -> Bytes {
+    fn encode(&self, stream: usize, codec: Option<Codec>) -> Bytes {
         let head = PublishHead {
             tenant: TENANT,
             namespace: NAMESPACE,
@@ -302,10 +305,11 @@ impl Publish {
             acked: Some((RequestId(1), AckMode::PerBatch)),
             producer: Some((self.producer, self.sequence)),
         };
-        let (mut out, entries) = (BytesMut::new(), Vec::from_iter(self.updates.iter().map(Update::entry)));
-        annotated::wrap(&mut out, 0, |out| {
-            encode_publish(&head, entries.iter().map(|entry| &entry[..]), out).expect("the names are short");
-        });
-        out.freeze()
+        compression::encode_publish(
+            &head,
+            &compression::entries(self.updates.iter().map(Update::entry)),
+            codec,
+        )
+        .freeze()
     }
 }

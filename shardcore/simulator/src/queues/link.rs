@@ -56,6 +56,8 @@ pub struct Link {
     /// The first is the current one.
     brokers: Vec<SocketAddr>,
     auth: Bytes,
+    /// The plan adds shards to a stream.
+    has_growth: bool,
     conn: Option<ConnKey>,
     dial_at: Tick,
     /// By channel, once it is connected.
@@ -84,6 +86,7 @@ impl Link {
             batch: Transmits::new(16),
             brokers: machine.cluster(plan).map(Machine::addr).collect(),
             auth: encode(&Message::Auth(auth)),
+            has_growth: plan.growth.is_some(),
             conn: None,
             dial_at: Tick::ZERO,
             streams: Vec::new(),
@@ -154,7 +157,7 @@ impl Link {
             stream.reader.push(bytes);
         }
         match stream.reader.next().map_err(|error| error.to_string())? {
-            Some(frame) if !is_refusal(&frame, stream.authenticated)? => {
+            Some(frame) if !is_refusal(&frame, stream.authenticated, self.has_growth)? => {
                 stream.sent_at = None;
                 return Ok(
                     std::mem::replace(&mut stream.authenticated, true).then_some(Response { frame, sent_at })
@@ -200,7 +203,7 @@ pub fn encode(message: &Message<'_>) -> Bytes {
     out.freeze()
 }
 
-fn is_refusal(frame: &Frame, authenticated: bool) -> Result<bool, String> {
+fn is_refusal(frame: &Frame, authenticated: bool, has_growth: bool) -> Result<bool, String> {
     let code = if Flags(frame.flags).contains(Flags::PUBLISH_ACK) {
         match PublishAck::decode(frame.flags, &frame.payload).map_err(|error| error.to_string())?.outcome {
             AckOutcome::Error { code, .. } => code.map(|coded| coded.code),
@@ -218,6 +221,8 @@ fn is_refusal(frame: &Frame, authenticated: bool) -> Result<bool, String> {
     };
     match code {
         Some(ErrorCode::Internal) if !authenticated => Ok(true),
+        // A forward carries the shard count that its sender knew, even if the publish has no key.
+        Some(ErrorCode::StaleWidth) if has_growth => Ok(true),
         Some(
             ErrorCode::Overloaded
             | ErrorCode::ShardUnavailable

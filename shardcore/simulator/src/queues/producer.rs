@@ -1,14 +1,12 @@
 //! Configures the group, publishes jobs until the faults end, and waits for the group to finish. Scope: one per queue.
 //! Invariants: a publish is never repeated, so each job has at most one offset.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER};
 use felix_wire::client::group::details::{self, DetailsRequest, GroupOptions};
 use felix_wire::client::group::status::Body;
-use felix_wire::client::{
-    AckMode, Entry, GroupRequest, Headers, Message, PublishHead, annotated, encode_publish,
-};
+use felix_wire::client::{AckMode, Entry, GroupRequest, Headers, Message, PublishHead};
 use felix_wire::frame::Frame;
 use felix_wire::id::RequestId;
 
@@ -18,6 +16,7 @@ use super::{MS, QueuePlan};
 use crate::broker::UNIX_S;
 use crate::check::RecordId;
 use crate::client::Surroundings;
+use crate::compression;
 use crate::plan::{chance, on};
 use crate::publisher::record;
 
@@ -109,11 +108,8 @@ impl Producer {
             acked: Some((RequestId(lane.into()), AckMode::PerBatch)),
             producer: None,
         };
-        let mut out = BytesMut::new();
-        annotated::wrap(&mut out, 0, |out| {
-            encode_publish(&head, entries.iter().map(|entry| &entry[..]), out).expect("the names are short");
-        });
-        out.freeze()
+        let codec = compression::draw(around.compresses, around.rng);
+        compression::encode_publish(&head, &compression::entries(entries), codec).freeze()
     }
 
     /// Adds a job to the batch, and returns its entry.

@@ -26,6 +26,7 @@ mod slow {
             "damaged bodies",
             "damage on every replica",
             "damage while stopped",
+            "compressed events",
         ];
         // `make long-mixed-seeds` runs more.
         run_seeds((0..).take(SEEDS), Kind::Mixed, SEEDS, &events);
