@@ -73,7 +73,7 @@ pub struct CampaignArgs {
     /// TOML file whose top-level keys replace the campaign's, such as trials and mtu.
     #[arg(long, value_name = "FILE")]
     pub site: Option<PathBuf>,
-    /// Run only the cell with this name, or else those whose names start with it; may be repeated.
+    /// Run only the cells whose names start with this; may be repeated.
     #[arg(long = "cell", value_name = "PREFIX")]
     pub cells: Vec<String>,
     /// Only list the cells and the expected time, after checking the file and the settings of new brokers. Hosts, agents

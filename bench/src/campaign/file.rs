@@ -255,21 +255,18 @@ impl Campaign {
         }
     }
 
-    /// Keeps the cells with these names, or all cells if there are none. A name that no cell has is a prefix.
+    /// Keeps the cells whose names start with one of `prefixes`, or all cells if there are no prefixes.
     ///
     /// # Errors
     /// A prefix matches no cell.
-    pub fn select(&mut self, names: &[String]) -> Result<(), FileError> {
-        let mut kept = BTreeSet::new();
-        for name in names {
-            let all = self.cells.iter().map(|cell| cell.name.clone());
-            let matching = Vec::from_iter(all.filter(|own| own.starts_with(name)));
-            if matching.is_empty() {
-                return Err(FileError::NoCell(name.clone()));
-            }
-            kept.extend(if matching.contains(name) { vec![name.clone()] } else { matching });
+    pub fn select(&mut self, prefixes: &[String]) -> Result<(), FileError> {
+        let unused = |prefix: &&String| !self.cells.iter().any(|cell| cell.name.starts_with(*prefix));
+        if let Some(prefix) = prefixes.iter().find(unused) {
+            return Err(FileError::NoCell(prefix.clone()));
         }
-        self.cells.retain(|cell| names.is_empty() || kept.contains(&cell.name));
+        self.cells.retain(|cell| {
+            prefixes.is_empty() || prefixes.iter().any(|prefix| cell.name.starts_with(prefix))
+        });
         Ok(())
     }
 
@@ -612,15 +609,6 @@ mod tests {
         }
         assert!(campaign.needs_disk());
         assert!((campaign.load_seconds() - 2.0 * (4.0 * 3.5 + 4.0 * 2.0)).abs() < 1e-9);
-    }
-
-    #[test]
-    fn an_exact_name_selects_only_its_cell() {
-        for (name, expected) in [("a-s1", &["a-s1"][..]), ("a-s", &["a-s1", "a-s10"])] {
-            let mut campaign = parse("name = 'x'\n[[cells]]\nname = 'a'\nshards = [1, 10]").unwrap();
-            campaign.select(&[name.to_owned()]).unwrap();
-            assert_eq!(names(&campaign), expected);
-        }
     }
 
     #[test]

@@ -65,7 +65,7 @@ def test_a_cluster_cell_and_nats_pairs_run_on_five_hosts():
     cells = ["cluster.quorum-r256-b1", "nats.latency-memory-r256"]
     cells += [f"nats.{pair}-r256-nats" for pair in ["synced-batch", "periodic", "unacked"]]
     with SshHosts(5) as hosts:
-        command = f"{ALL} --cell {' --cell '.join(cells)} --cell {cells[1]}-nats"
+        command = f"{ALL} --cell {' --cell '.join(cells)}"
         found = interrupt_and_resume(hosts, command, after=2)
         assert "Felix and NATS" in saved(hosts, "report.html")
     quorum, cpus = found[cells[0]], len(os.sched_getaffinity(0))
