@@ -8,7 +8,7 @@ use felix_runtime::file::BLOCK_BYTES;
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, Encoded, RECORD_HEAD_BYTES, checksummed,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, Encoded, PACKED_HEAD_BYTES, RECORD_HEAD_BYTES, checksummed,
     encoded_len, flag,
 };
 use crate::checksum::{Epoch, extend};
@@ -196,11 +196,11 @@ pub(super) fn seal(batch: &mut [u8], head: &BatchHead, epoch: Epoch, record_chec
     checksum
 }
 
-/// Encodes the header with a zero checksum.
+/// Encodes the header with a zero checksum, and with room for the fields of a packed batch.
 pub(super) fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Vec<u8> {
     let flags = if head.producer.is_some() { flag::PRODUCER } else { 0 };
     let (producer, sequence) = head.producer.map_or((0, 0), |(producer, sequence)| (producer.0, sequence.0));
-    let mut out = Vec::with_capacity(BATCH_HEAD_BYTES);
+    let mut out = Vec::with_capacity(PACKED_HEAD_BYTES);
     Writer::new(&mut out)
         .bytes(&BATCH_MAGIC)
         .u8(head.version())
