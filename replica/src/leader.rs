@@ -165,9 +165,10 @@ impl Leader {
     }
 
     /// Fences a follower again, unless it has voted in a later session than the one that it left.
+    /// A replica that was reopened does not know which session it left, and sends the number 0.
     pub fn detached(&mut self, node: &NodeId, session: Session, storage: &mut Storage) {
         match self.peers.iter_mut().find(|peer| peer.member.node == *node) {
-            Some(peer) if peer.session == session => self.link_failed(node, storage),
+            Some(peer) if peer.session == session || session.number == 0 => self.link_failed(node, storage),
             Some(peer) => peer.fence_at = Tick::ZERO,
             None => {}
         }
