@@ -3,6 +3,8 @@
 //! Not here: what the numbers mean.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use bytes::BufMut;
+
 /// Reads numbers one after the other.
 #[derive(Debug, Clone, Copy)]
 pub struct Fields<'a> {
@@ -45,23 +47,23 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Appends numbers to the end of `out`.
-pub struct Writer<'a> {
-    out: &'a mut Vec<u8>,
+/// Appends numbers to a vector, or fills a slice, which must have room for them.
+pub struct Writer<'a, Out = Vec<u8>> {
+    out: &'a mut Out,
 }
 
-impl<'a> Writer<'a> {
-    pub fn new(out: &'a mut Vec<u8>) -> Writer<'a> {
+impl<'a, Out: BufMut> Writer<'a, Out> {
+    pub fn new(out: &'a mut Out) -> Self {
         Writer { out }
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        self.out.extend_from_slice(bytes);
+        self.out.put_slice(bytes);
         self
     }
 
     pub fn zeros(&mut self, count: usize) -> &mut Self {
-        self.out.resize(self.out.len() + count, 0);
+        self.out.put_bytes(0, count);
         self
     }
 

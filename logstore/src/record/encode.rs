@@ -8,7 +8,7 @@ use felix_runtime::file::BLOCK_BYTES;
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, Encoded, PACKED_HEAD_BYTES, RECORD_HEAD_BYTES, checksummed,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, Encoded, RECORD_HEAD_BYTES, checksummed,
     encoded_len, flag,
 };
 use crate::checksum::{Epoch, extend};
@@ -196,12 +196,18 @@ pub(super) fn seal(batch: &mut [u8], head: &BatchHead, epoch: Epoch, record_chec
     checksum
 }
 
-/// Encodes the header with a zero checksum, and with room for the fields of a packed batch.
-pub(super) fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Vec<u8> {
+/// Encodes the header with a zero checksum.
+pub(super) fn head_bytes(
+    head: &BatchHead,
+    epoch: Epoch,
+    total: usize,
+    stored: usize,
+) -> [u8; BATCH_HEAD_BYTES] {
     let flags = if head.producer.is_some() { flag::PRODUCER } else { 0 };
     let (producer, sequence) = head.producer.map_or((0, 0), |(producer, sequence)| (producer.0, sequence.0));
-    let mut out = Vec::with_capacity(PACKED_HEAD_BYTES);
-    Writer::new(&mut out)
+    let mut out = [0; BATCH_HEAD_BYTES];
+    let mut unwritten = &mut out[..];
+    Writer::new(&mut unwritten)
         .bytes(&BATCH_MAGIC)
         .u8(head.version())
         .u8(head.kind.code())
@@ -220,6 +226,6 @@ pub(super) fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: u
         .u64(epoch.0)
         .u32(stored as u32)
         .u32(head.kept.unwrap_or(0));
-    debug_assert_eq!(out.len(), BATCH_HEAD_BYTES);
+    debug_assert!(unwritten.is_empty());
     out
 }

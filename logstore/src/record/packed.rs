@@ -315,19 +315,18 @@ impl Packing {
     /// Writes the header and the padding around the body in `buffer`.
     fn seal(&self, head: BatchHead, epoch: Epoch, mut buffer: BytesMut) -> Encoded {
         let len = total_len(self.padded_len());
-        let mut header =
-            head_bytes(&head, epoch, len, PACKED_HEAD_BYTES - BATCH_HEAD_BYTES + self.padded_len());
-        Writer::new(&mut header)
+        let header = &mut buffer[..PACKED_HEAD_BYTES];
+        Writer::new(&mut &mut *header)
+            .bytes(&head_bytes(&head, epoch, len, PACKED_HEAD_BYTES - BATCH_HEAD_BYTES + self.padded_len()))
             .u64(self.event_ms)
             .u64(self.digest)
             .u32(self.body_len as u32)
             .u32(self.body_checksum);
         header[VERSION_AT] = BATCH_VERSION_PACKED;
         header[FLAGS_AT..][..2].copy_from_slice(&self.flags(&head).to_le_bytes());
-        patch_u32(&mut header, UNCOMPRESSED_LEN_AT, self.uncompressed_len as u32);
-        let checksum = extend(epoch.seed(), &header);
-        patch_u32(&mut header, CHECKSUM_AT, checksum);
-        buffer[..PACKED_HEAD_BYTES].copy_from_slice(&header);
+        patch_u32(header, UNCOMPRESSED_LEN_AT, self.uncompressed_len as u32);
+        let checksum = extend(epoch.seed(), header);
+        patch_u32(header, CHECKSUM_AT, checksum);
         let is_large = len >= DIRECT_BYTES;
         buffer.resize(if is_large { len.next_multiple_of(BLOCK_BYTES) } else { len }, 0);
         let blocks = buffer.freeze();
