@@ -90,6 +90,10 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
         until(f"{stream} expires", lambda stream=stream: stats(cluster, stream)["start"] >= 10, RECOVERY_S)
         cluster.run(f"stream set {stream} {flag} none")
         change_leader(cluster, stream)
+    # Brokers apply the old limits until they read the catalog again, which they have done once they hold a newer stream.
+    cluster.run("stream create newer --durable --replication-factor 3")
+    publish(cluster, "newer", 1)
+    until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
     for stream in streams:
         publish(cluster, stream, 5)
     for stream in ["cut", "cut-tier"]:
