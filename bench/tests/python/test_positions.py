@@ -90,7 +90,7 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
         until(f"{stream} expires", lambda stream=stream: stats(cluster, stream)["start"] >= 10, RECOVERY_S)
         cluster.run(f"stream set {stream} {flag} none")
         change_leader(cluster, stream)
-    # Brokers apply the old limits until they read the catalog again, which they have done once they hold a newer stream.
+    # Brokers apply the old limits until they next read the catalog, which they must do to hold a newer stream.
     cluster.run("stream create newer --durable --replication-factor 3")
     publish(cluster, "newer", 1)
     until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
