@@ -42,17 +42,25 @@ async fn a_replay_sends_large_chunks_and_reads_each_byte_once() {
     for (shards, records, bytes, batch) in
         [(48, 10_000, 870, batched), (8, 4_000, 8_700, batched), (1, 10_000, 30, singly)]
     {
-        let queue = Queue::start(shards, &[]).await;
+        let mut queue = Queue::start(shards, &[]).await;
         queue.publish_keyed(records, bytes, batch).await;
+        if shards == 1 {
+            // Each run of records that is still in the commit file is a page of its own, and their number depends on timing.
+            queue.dev.restart_broker();
+            let log = queue.client.log("q").unwrap();
+            until("the restarted broker", async || log.stats(0).await.ok()).await;
+        }
         read(&mut queue.subscribe().await, records).await;
         let [chunks, delivered] =
-            ["delivered_chunks_total", "delivered_bytes_total"].map(|name| queue.metric(name));
+            ["felix_delivered_chunks_total", "felix_delivered_bytes_total"].map(|name| queue.metric(name));
+        eprintln!("{shards} shard(s): {chunks} chunks for {delivered} bytes");
         assert!(
             (1..=128).contains(&(chunks * 1_000_000 / delivered)),
             "{chunks} chunks for {delivered} bytes"
         );
         if shards == 8 {
             let read = queue.read_bytes().await;
+            eprintln!("{read} bytes read");
             assert!((50..=103).contains(&(100 * read / delivered)), "{read} bytes read for {delivered}");
         }
     }

@@ -258,21 +258,22 @@ impl Outlet {
         SubscriptionId(u64::from(env.core.0) << 40 | self.serial())
     }
 
-    /// Writes the chunks of `source` to the event stream.
+    /// Writes the chunks of `source` to the event stream. `is_shared` means that other readers may have the same chunks.
     fn write<S>(
         &mut self,
         source: &mut S,
+        is_shared: bool,
         next: impl Fn(&mut S) -> Option<&mut Bytes>,
         cx: &mut Context,
     ) -> Wrote {
         let Some(stream) = self.stream else { return Wrote::Everything };
-        let (mut written, mut chunks, was_blocked) = (0, 0, !self.unwritten.is_empty());
+        let (mut written, mut chunks, may_be_lone) = (0, 0, is_shared && self.unwritten.is_empty());
         while written < WRITE_QUANTUM_BYTES {
             if self.unwritten.is_empty() {
                 let Some(chunk) = next(source).map(std::mem::take) else { return Wrote::Everything };
                 // The two chunks of a lone frame stay shared between its subscribers.
                 self.unwritten =
-                    if chunks < 2 && !was_blocked { chunk } else { join_small(chunk, source, &next) };
+                    if chunks < 2 && may_be_lone { chunk } else { join_small(chunk, source, &next) };
                 chunks += 1;
             }
             let outcome = cx.clients.quic().write(self.conn, stream, &mut self.unwritten);

@@ -228,6 +228,11 @@ impl Subscription {
         self.unreadable.take()
     }
 
+    /// Whether it gets its frames from the feed.
+    pub fn is_live(&self) -> bool {
+        self.phase == Phase::Live
+    }
+
     fn page_bytes(&self) -> usize {
         (self.kind.limits.bytes_max / 4).clamp(1, PAGE_BYTES_MAX)
     }

@@ -210,7 +210,8 @@ impl Readers {
     pub(super) fn write_subscription(&mut self, token: SubToken, cx: &mut Context) {
         let Some((outlet, Sub { cursor: Some(cursor), tenant, .. })) = self.subs.get(token) else { return };
         let key = FeedKey::of(&outlet.place);
-        let wrote = outlet.write(cursor, Subscription::chunk, cx);
+        let is_live = cursor.is_live();
+        let wrote = outlet.write(cursor, is_live, Subscription::chunk, cx);
         let delivered = cursor.take_delivered();
         cx.env.counters.add(Counter::EventFrames, delivered.frames);
         cx.clients.tenants().add(*tenant, TenantCount::DeliveredRecords, delivered.records);

@@ -110,7 +110,7 @@ impl Readers {
                 Refusal::limit("the shard has too many watches")
             }
             WatchReply::Refused(WatchNo::Refused(WatchRefused::TooMuch)) => {
-                Refusal::limit("too many current values for one watch; use a longer prefix")
+                Refusal::limit("the shard's watches hold too many current values; retry later")
             }
             WatchReply::Refused(WatchNo::Broken(why)) => Refusal::no_log(&why),
         };
@@ -140,7 +140,7 @@ impl Readers {
         let bytes_max =
             (cx.env.limits.watch_bytes_max() / self.watch_count().max(1)).clamp(PULL_BYTES_MIN, PULL_BYTES);
         let Some((outlet, Watch { delivery: Some(delivery), .. })) = self.watches.get(token) else { return };
-        let wrote = outlet.write(delivery, Delivery::chunk, cx);
+        let wrote = outlet.write(delivery, true, Delivery::chunk, cx);
         cx.env.counters.add(Counter::EventFrames, delivery.take_frames());
         match wrote {
             Wrote::Closed => return self.end(token, cx),
