@@ -4,12 +4,13 @@
 //! Invariants: a startup failure is returned by [`spawn_core`], never later; the wait returns at once while anything is
 //! ready; no wakeup is lost; a panic ends the core and is reported by [`CoreJoin::join`] (release builds abort the
 //! process instead).
-//! Not here: what a turn does, and in which order cores are stopped.
+//! Not here: what a turn does, in which order cores are stopped, and the executors of volumes (`background`).
 //!
 //! `glommio-ng`, glommio's community fork, starts and pins the cores; it compiles no C, and glommio 0.9 does not build with
 //! glibc 2.43. Cores do not sleep in its reactor, which rearms preemption timers and issues a process-wide `membarrier` for
 //! every sleep. A plain thread replaces it where io_uring or locked memory is lacking.
 
+pub(crate) mod background;
 mod buffers;
 mod poller;
 mod sockets;
@@ -30,6 +31,7 @@ use glommio::{
 use crate::clock::{Clock, Tick};
 use crate::udp::{PortSocket, UdpIo};
 use crate::waker::CoreWaker;
+pub use background::Background;
 pub use poller::{Interest, WatchKey};
 pub(crate) use sockets::TCP_OPERATION;
 use wait::Wait;
@@ -37,7 +39,7 @@ pub use wait::Wake;
 
 /// Effectively disables the executor's preemption: a core has one task, which blocks in the kernel itself.
 const PREEMPT: Duration = Duration::from_secs(60);
-/// The minimum registered memory for an executor, which does no disk I/O.
+/// The minimum registered memory for an executor. It counts against the memlock limit; larger buffers come from the heap.
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 /// How long a core may take to start before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(20);

@@ -29,6 +29,7 @@ pub(super) enum Answer {
     },
     Listed(Vec<Entry>),
     Mapped(bytes::Bytes),
+    Scanned(std::sync::Arc<dyn std::any::Any + Send + Sync>),
     Space(Space),
 }
 

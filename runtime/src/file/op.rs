@@ -3,6 +3,9 @@
 //! completion to its operation.
 //! Not here: executing operations.
 
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,6 +69,32 @@ pub enum LockKind {
     Exclusive,
 }
 
+/// What a bulk read or write is for. Each job has its own share of the volume's executor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BulkJob {
+    Scrub,
+    Copy,
+}
+
+/// A pure function of the bytes that [`Op::Scan`] has read. It runs on another thread.
+pub struct Inspector(Box<dyn FnOnce(Bytes) -> Arc<dyn Any + Send + Sync> + Send>);
+
+impl Inspector {
+    pub fn new<T: Any + Send + Sync>(inspect: impl FnOnce(Bytes) -> T + Send + 'static) -> Inspector {
+        Inspector(Box::new(|bytes| Arc::new(inspect(bytes))))
+    }
+
+    pub(crate) fn run(self, bytes: Bytes) -> Arc<dyn Any + Send + Sync> {
+        (self.0)(bytes)
+    }
+}
+
+impl fmt::Debug for Inspector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Inspector")
+    }
+}
+
 /// A disk operation.
 #[derive(Debug)]
 pub enum Op {
@@ -84,6 +113,10 @@ pub enum Op {
     /// Returns `Read` with at most as many bytes as fit in `room`. After a short read, read again from where it ended;
     /// an empty read means that `at` is at or past the end of the file.
     Read { file: FileId, at: u64, room: ReadRoom },
+    /// Reads `len` bytes, or up to the end of the file, and inspects them. Neither happens on the core. Returns `Scanned`.
+    Scan { file: FileId, at: u64, len: usize, job: BulkJob, inspector: Inspector },
+    /// Like `Write` without `dsync`, for a copy. The core does not touch the bytes, which need no alignment in memory.
+    BulkWrite { file: FileId, at: u64, data: Bytes },
     /// Makes durable the operations that completed before this one was submitted: their data, and the length needed to
     /// read it. Returns `Done`.
     Sync { file: FileId },
@@ -122,8 +155,8 @@ impl Op {
             Op::Open { .. } => "open",
             Op::Close { .. } => "close",
             Op::Lock { .. } => "lock",
-            Op::Write { .. } => "write",
-            Op::Read { .. } => "read",
+            Op::Write { .. } | Op::BulkWrite { .. } => "write",
+            Op::Read { .. } | Op::Scan { .. } => "read",
             Op::Sync { .. } => "sync",
             Op::Presize { .. } => "presize",
             Op::SetLen { .. } => "set-len",
@@ -151,6 +184,8 @@ pub enum Outcome {
         len: u64,
     },
     Read(ReadBuf),
+    /// The result of an [`Inspector`].
+    Scanned(Arc<dyn Any + Send + Sync>),
     Mapped(Bytes),
     Len(u64),
     /// Sorted by name.

@@ -75,6 +75,16 @@ impl<A: Send + 'static> Threads<A> {
         Ok(())
     }
 
+    /// Returns a function that delivers the result of a job that runs elsewhere. `volume` must have had a job before.
+    pub fn expect(&mut self, volume: VolumeId) -> impl FnOnce(A) + Send + use<A> {
+        self.lanes.entry(volume).and_modify(|lane| lane.busy += 1);
+        let (answer, bell) = (self.answer.clone(), self.bell.clone());
+        move |result| {
+            let _ = answer.send(Answer { volume, result: Ok(result) });
+            bell.wake();
+        }
+    }
+
     /// The next available result. If the job panicked, the panic resumes here.
     pub fn next(&mut self) -> Option<A> {
         let answer = self.answers.try_recv().ok()?;

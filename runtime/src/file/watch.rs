@@ -65,7 +65,7 @@ impl Watch {
             Op::Open { path, flags } if matches!(flags.mode, OpenMode::Create | OpenMode::CreateNew) => {
                 Some(format!("create.{}", place(path)))
             }
-            Op::Write { file, at, .. } => {
+            Op::Write { file, at, .. } | Op::BulkWrite { file, at, .. } => {
                 let open = self.files.get(file)?;
                 let how = if open.dsync { "write-sync" } else { "write" };
                 let head = if *at < BLOCK_BYTES as u64 { "-head" } else { "" };
@@ -86,6 +86,7 @@ impl Watch {
             Op::Open { .. }
             | Op::Lock { .. }
             | Op::Read { .. }
+            | Op::Scan { .. }
             | Op::Len { .. }
             | Op::List { .. }
             | Op::Map { .. }

@@ -27,8 +27,7 @@ use self::machine::{Action, Machine, Ticket};
 use self::names::Inode;
 use crate::clock::Tick;
 use crate::file::{
-    BLOCK_BYTES, Disk, DiskError, DiskPath, Done, FileId, Full, LockKind, Op, Outcome, ReadRoom, Token,
-    VolumeId,
+    BLOCK_BYTES, Disk, DiskError, DiskPath, Done, FileId, Full, LockKind, Op, Outcome, Token, VolumeId,
 };
 use crate::sim::SimRng;
 
@@ -316,7 +315,14 @@ impl SimDisk {
     fn begin(&mut self, op: Op, fault: Option<Fault>) -> (Vec<Ticket>, Result<Outcome, DiskError>) {
         let failed = if let Some(Fault::Error(error)) = fault { Some(error) } else { None };
         let action = match op {
-            Op::Read { file, at, room } => return (Vec::new(), self.read(file, at, room, fault)),
+            Op::Read { file, at, room } => {
+                let read = self.read(file, at, room.bytes(), fault);
+                return (Vec::new(), read.map(|bytes| Outcome::Read(room.filled_by(&bytes))));
+            }
+            Op::Scan { file, at, len, inspector, .. } => {
+                let read = self.read(file, at, len, fault.filter(|fault| !matches!(fault, Fault::ShortRead)));
+                return (Vec::new(), read.map(|bytes| Outcome::Scanned(inspector.run(bytes.into()))));
+            }
             Op::Map { path, bytes_max } => {
                 return (Vec::new(), failed.map_or_else(|| self.map(&path, bytes_max), Err));
             }
@@ -335,15 +341,8 @@ impl SimDisk {
                     failed.map_or_else(|| self.machine.space(volume), Err).map(Outcome::Space),
                 );
             }
-            Op::Write { file, at, data } => {
-                if let Err(error) = whole_blocks(at, data.len()) {
-                    return (Vec::new(), Err(error));
-                }
-                if let Some(error) = failed {
-                    return self.write_part(file, at, &data, error);
-                }
-                Action::Write { file, at, bytes: Arc::from(&data[..]) }
-            }
+            Op::Write { file, at, data } => return self.write(file, at, &data, failed),
+            Op::BulkWrite { file, at, data } => return self.write(file, at, &data, failed),
             Op::Open { path, flags } => {
                 self.files += 1;
                 Action::Open { file: FileId(self.files), path, flags }
@@ -374,18 +373,34 @@ impl SimDisk {
         }
     }
 
+    fn write(
+        &mut self,
+        file: FileId,
+        at: u64,
+        data: &[u8],
+        failed: Option<DiskError>,
+    ) -> (Vec<Ticket>, Result<Outcome, DiskError>) {
+        let begun = match (whole_blocks(at, data.len()), failed) {
+            (Ok(()), Some(error)) => return self.write_part(file, at, data, error),
+            (aligned, _) => {
+                aligned.and_then(|()| self.machine.begin(Action::Write { file, at, bytes: data.into() }))
+            }
+        };
+        begun.map_or_else(|error| (Vec::new(), Err(error)), |ticket| (vec![ticket], Ok(Outcome::Done)))
+    }
+
     fn read(
         &mut self,
         file: FileId,
         at: u64,
-        room: ReadRoom,
+        len: usize,
         fault: Option<Fault>,
-    ) -> Result<Outcome, DiskError> {
-        whole_blocks(at, room.bytes())?;
+    ) -> Result<Vec<u8>, DiskError> {
+        whole_blocks(at, len)?;
         if let Some(Fault::Error(error)) = fault {
             return Err(error);
         }
-        let mut bytes = self.machine.read(file, at, room.bytes())?;
+        let mut bytes = self.machine.read(file, at, len)?;
         match fault {
             Some(Fault::ShortRead) => {
                 let sectors = (bytes.len() / SECTOR_BYTES) as u64;
@@ -399,7 +414,7 @@ impl SimDisk {
             _ => {}
         }
         self.counts.read_bytes += bytes.len() as u64;
-        Ok(Outcome::Read(room.filled_by(&bytes)))
+        Ok(bytes)
     }
 
     fn map(&mut self, path: &DiskPath, bytes_max: usize) -> Result<Outcome, DiskError> {
@@ -498,6 +513,8 @@ fn file_of(op: &Op) -> Option<FileId> {
         | Op::Lock { file, .. }
         | Op::Write { file, .. }
         | Op::Read { file, .. }
+        | Op::Scan { file, .. }
+        | Op::BulkWrite { file, .. }
         | Op::Sync { file }
         | Op::Presize { file, .. }
         | Op::SetLen { file, .. }

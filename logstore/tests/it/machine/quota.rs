@@ -51,6 +51,7 @@ impl Quota {
         let fits = match &op {
             Op::Presize { file, len } => self.grow(*file, *len),
             Op::Write { file, at, data } => self.grow(*file, at + data.len() as u64),
+            Op::BulkWrite { file, at, data } => self.grow(*file, at + data.len() as u64),
             _ => true,
         };
         if !fits {

@@ -125,6 +125,9 @@ fn what_of(op: &Op) -> Option<What> {
         }
         Op::Close { file } => Action::Close { file: *file },
         Op::Write { file, at, data } => Action::Write { file: *file, at: *at, bytes: Arc::from(&data[..]) },
+        Op::BulkWrite { file, at, data } => {
+            Action::Write { file: *file, at: *at, bytes: Arc::from(&data[..]) }
+        }
         Op::Sync { file } => Action::Sync { file: *file },
         Op::Presize { file, len } => Action::Grow { file: *file, len: *len },
         Op::SetLen { file, len } => Action::SetLen { file: *file, len: *len },
@@ -135,6 +138,7 @@ fn what_of(op: &Op) -> Option<What> {
         Op::Unlink { path } => Action::Unlink { path: path.clone() },
         Op::Lock { .. }
         | Op::Read { .. }
+        | Op::Scan { .. }
         | Op::Len { .. }
         | Op::List { .. }
         | Op::Map { .. }
