@@ -7,6 +7,7 @@
 //! Not here: executing operations. The queue and the scripts share state through `Rc`, because a script outlives the
 //! call that started it.
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -17,8 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::file::{
-    AlignedBuf, BufPool, DiskError, DiskPath, Done, Entry, FileId, LockKind, Op, OpenFlags, OpenMode,
-    Outcome, ReadBuf, ReadRoom, SharedBuf, Token,
+    AlignedBuf, BufPool, BulkJob, DiskError, DiskPath, Done, Entry, FileId, Inspector, LockKind, Op,
+    OpenFlags, OpenMode, Outcome, ReadBuf, ReadRoom, SharedBuf, Token,
 };
 
 use crate::engine::Reservations;
@@ -289,6 +290,26 @@ impl DiskQueue {
         }
         out.truncate(bytes);
         Ok(out)
+    }
+
+    /// Reads `len` bytes from `at`, or up to the end of the file, and passes them to `inspect` away from the core.
+    pub async fn scan<T: Any + Clone + Send + Sync>(
+        &self,
+        job: BulkJob,
+        file: FileId,
+        at: u64,
+        len: usize,
+        inspect: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> Result<T, DiskError> {
+        match self.ask(Op::Scan { file, at, len, job, inspector: Inspector::new(inspect) }).await? {
+            Outcome::Scanned(result) => result.downcast_ref().cloned().ok_or_else(mismatch),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Writes whole blocks of a copy, away from the core.
+    pub async fn bulk_write(&self, file: FileId, at: u64, data: Bytes) -> Result<(), DiskError> {
+        self.ask(Op::BulkWrite { file, at, data }).await.and_then(done)
     }
 
     /// Whether the file ends at or before byte `at`.

@@ -14,6 +14,7 @@ mod copy;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 use felix_runtime::planted::{self, Defect};
@@ -57,7 +58,7 @@ pub enum Step {
     Write {
         file: LogFile,
         at: u64,
-        bytes: Vec<u8>,
+        bytes: Bytes,
     },
     Sync(LogFile),
     Remove(LogFile),
@@ -72,7 +73,7 @@ pub enum Step {
 }
 
 /// The bytes that a `Read` returned; empty for other steps.
-pub type StepResult = Result<Vec<u8>, TransferError>;
+pub type StepResult = Result<Bytes, TransferError>;
 
 /// Why a log did not move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

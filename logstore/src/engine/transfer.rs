@@ -2,7 +2,8 @@
 //! Invariants: every step ends with one `Event::Transferred`; only the temporary directory is written or removed.
 //! Not here: the order of the steps (`crate::transfer`).
 
-use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode, VolumeId};
+use bytes::Bytes;
+use felix_runtime::file::{BLOCK_BYTES, BulkJob, DiskError, DiskPath, FileId, OpenFlags, OpenMode, VolumeId};
 
 use super::scripts::{self, Ended};
 use super::stop::Closing;
@@ -61,7 +62,7 @@ async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step
             return with_file(disk_queue, path, OpenMode::Read, read).await;
         }
         Step::Write { file, at, bytes } => {
-            let write = async |file| Ok(disk_queue.write_bytes(file, at, &bytes).await?);
+            let write = async |file| Ok(disk_queue.bulk_write(file, at, bytes).await?);
             with_file(disk_queue, inside(&temporary, file.name())?, OpenMode::Create, write).await?;
         }
         Step::Sync(file) => {
@@ -75,7 +76,7 @@ async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step
         Step::Discard => discard(disk_queue, temporary).await?,
         Step::Record(_) => unreachable!("a round writes the mark"),
     }
-    Ok(Vec::new())
+    Ok(Bytes::new())
 }
 
 async fn with_file<T>(
@@ -93,15 +94,26 @@ async fn with_file<T>(
 /// The original is removed afterwards, so one bad read must not become permanent. Checksums would also reject damage
 /// that is on the disk, and such a log could then never leave its drive.
 async fn read_twice(disk_queue: &DiskQueue, file: FileId, at: u64, len: usize) -> StepResult {
-    let mut previous = disk_queue.read_all(file, at, len).await?;
+    let mut previous = disk_queue.scan(BulkJob::Copy, file, at, len, whole_blocks).await?;
     for _ in 0..READ_TRIES {
-        let bytes = disk_queue.read_all(file, at, len).await?;
-        if bytes == previous {
-            return Ok(bytes);
+        let compare = move |bytes| match whole_blocks(bytes) {
+            bytes if bytes == previous => Ok(bytes),
+            bytes => Err(bytes),
+        };
+        match disk_queue.scan(BulkJob::Copy, file, at, len, compare).await? {
+            Ok(bytes) => return Ok(bytes),
+            Err(bytes) => previous = bytes,
         }
-        previous = bytes;
     }
     Err(TransferError::Unstable)
+}
+
+/// Pads the end of a file with zeros.
+fn whole_blocks(bytes: Bytes) -> Bytes {
+    match bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len() {
+        0 => bytes,
+        padding => [&bytes[..], &[0; BLOCK_BYTES][..padding]].concat().into(),
+    }
 }
 
 async fn rename(disk_queue: &DiskQueue, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {

@@ -5,14 +5,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use felix_runtime::clock::Tick;
 
 use super::{LogFile, Step, StepResult, TransferError};
 use crate::checksum::Epoch;
+use crate::limits::BLOCK;
 use crate::log::Log;
 
-/// Bytes per step in the first pass: little enough not to delay the core. It doubles up to three times.
-const STEP_BYTES_FIRST: usize = 256 << 10;
+/// Bytes in the first step. Later steps take as much as has been copied, up to the limit, or an eighth of a second's worth.
+const STEP_BYTES_MIN: u64 = 256 << 10;
+const STEP_BYTES_MAX: u64 = 8 << 20;
 /// The copy is ready after a pass of at most this size. It doubles with every fourth pass, up to five times.
 const READY_BYTES_FIRST: u64 = 2 << 20;
 /// The pause between passes once it is ready.
@@ -41,7 +44,7 @@ enum Task {
 
 #[derive(Debug)]
 enum Chunk {
-    Read(Vec<u8>),
+    Read(Bytes),
     Unreadable(TransferError),
     Writing(u64),
 }
@@ -107,8 +110,7 @@ impl Copier {
             let needed = log.into_iter().flat_map(epochs).any(|current| Some(current) == planned);
             match self.chunk.take() {
                 None if at < len => {
-                    let most = STEP_BYTES_FIRST << self.passes.min(3);
-                    let len = usize::try_from(len - at).map_or(most, |left| left.min(most));
+                    let len = (len - at).min(self.step_bytes()).next_multiple_of(BLOCK) as usize;
                     return Ok(Some(Step::Read { file, at, len }));
                 }
                 Some(Chunk::Read(bytes)) if !bytes.is_empty() => {
@@ -129,7 +131,7 @@ impl Copier {
         match (self.tasks.front_mut(), self.chunk.take()) {
             (Some(Task::Copy { file, at, .. }), Some(Chunk::Writing(bytes))) => {
                 result?;
-                *at += bytes.next_multiple_of(crate::limits::BLOCK);
+                *at += bytes.next_multiple_of(BLOCK);
                 self.copied.insert(*file, *at);
                 self.progress.copied_bytes += bytes;
                 if self.bytes_per_sec > 0 && !self.last_pass {
@@ -157,6 +159,14 @@ impl Copier {
                 LogFile::Sidecar(sidecar) => _ = log.sidecars.insert(sidecar, *bytes),
             }
         }
+    }
+
+    fn step_bytes(&self) -> u64 {
+        let paced = match self.bytes_per_sec {
+            rate @ 1.. if !self.last_pass => (rate / 8).saturating_mul(1 << self.passes.min(16)),
+            _ => u64::MAX,
+        };
+        paced.min(self.progress.copied_bytes).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
     }
 
     fn plan(&mut self, log: Option<&Log>) {
