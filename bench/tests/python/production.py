@@ -35,7 +35,7 @@ class Production(Instances, Clients):
         self.history, self.nodes = self.files / "history", {}
         # Whether the brokers that are started from now on have the store.
         self.offloads = True
-        self.cores = cores
+        self.cores, self.settings = cores, SETTINGS
 
     def expiry(self, age: str) -> list[str]:
         """The flags that a stream needs besides `--retention-age` for its records to be deleted."""
@@ -61,7 +61,7 @@ class Production(Instances, Clients):
             token.write_text(self.run("node", "invite", name).stdout)
         listeners = ["quic-bind", "peer-bind", "metrics-bind", "kafka-listen"]
         own += [f"--{listener}=127.0.0.1:{port + at}" for at, listener in enumerate(listeners)]
-        own += [f"--{key}={value}" for key, value in (SETTINGS | {"cores": self.cores}).items()]
+        own += [f"--{key}={value}" for key, value in (self.settings | {"cores": self.cores}).items()]
         own += [f"--offload-dir={self.history}"] if self.offloads else []
         self.nodes[name] = self.server("felix-broker", name, *own, *flags)
         self.broker_addresses.append(f"127.0.0.1:{port}")

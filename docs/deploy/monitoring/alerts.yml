@@ -89,6 +89,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot compact a stream, so it keeps growing"
           description: The broker's log names the stream and the cause. Compaction needs free space for one segment.
+      - alert: FelixScrubOverdue
+        expr: felix_volume_scrub_overdue > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not verified all logs on {{ $labels.volume }} in time"
+          description: "`felix volume ls` shows the progress. If there is none, check the drive and the broker's log."
       - alert: FelixSlowFsync
         expr: histogram_quantile(0.99, rate(felix_log_sync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -17,12 +17,14 @@ use super::agent::{Agent, KafkaCalls, TopicReply};
 use super::links::Links;
 use super::peers::PeerCertificate;
 use super::ready_file::ReadyFile;
+use super::scrub_file::ScrubFile;
 use super::shutdown::{Shutdown, Step};
 use super::status::{NodeStatus, Readiness};
 use super::tenants::SharedTenants;
 use super::tier::TierLink;
 use super::tls::{CertificateFiles, FileWatch};
 use crate::admin::logs::LogBook;
+use crate::count::load::CoreSample;
 use crate::snapshot::{FromCore, ToCore};
 
 /// How soon a full lane is retried.
@@ -74,6 +76,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub links: Links,
     pub tier: TierLink,
     pub logs: LogBook,
+    pub scrub: ScrubFile,
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
     pub certificate: Option<Certificate>,
@@ -195,6 +198,11 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         }
     }
 
+    fn take_load(&mut self, mut sample: CoreSample) {
+        self.scrub.update(std::mem::take(&mut sample.scrub_marks), self.logs.keys(), self.clock.now());
+        self.agent.take_load(sample);
+    }
+
     fn take(&mut self, event: Event) -> Result<(), NodeError> {
         let now = self.clock.now();
         match event {
@@ -222,7 +230,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             }
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
-            Event::Core(FromCore::Load(sample)) => self.agent.take_load(*sample),
+            Event::Core(FromCore::Load(sample)) => self.take_load(*sample),
             Event::Core(FromCore::Boundary(shard, boundary)) => {
                 self.agent.load.take_boundary(shard, boundary)
             }

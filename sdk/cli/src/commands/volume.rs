@@ -325,7 +325,19 @@ pub(super) fn list(api: &Api, node_id: Option<&str>) -> Outcome<Vec<VolumeView>>
 }
 
 pub(super) fn show(format: Format, volumes: &[VolumeView]) -> Outcome {
-    let headers = ["NODE", "PATH", "STATE", "SIZE", "FREE", "SHARD_BYTES", "LEADERS", "REPLICAS", "FULL_IN"];
+    let headers = [
+        "NODE",
+        "PATH",
+        "STATE",
+        "SIZE",
+        "FREE",
+        "SHARD_BYTES",
+        "LEADERS",
+        "REPLICAS",
+        "FULL_IN",
+        "SCRUB",
+        "SCRUB_AGE",
+    ];
     let dash = || "-".to_owned();
     format.rows(volumes, &headers, |volume| {
         vec![
@@ -338,6 +350,14 @@ pub(super) fn show(format: Format, volumes: &[VolumeView]) -> Outcome {
             volume.leaders.to_string(),
             volume.replicas.to_string(),
             volume.full_in_seconds.map_or_else(dash, show_roughly),
+            volume.scrub.map_or_else(dash, |scrub| {
+                let left =
+                    (100 * u128::from(scrub.remaining_bytes)).div_ceil(scrub.total_bytes.max(1).into());
+                format!("{}%", 100u128.saturating_sub(left))
+            }),
+            volume.scrub.map_or_else(dash, |scrub| {
+                show_roughly(scrub.age_seconds) + if scrub.overdue { " (overdue)" } else { "" }
+            }),
         ]
     })
 }
