@@ -23,7 +23,7 @@ mod value;
 
 pub use address::{host_port, socket_addr};
 pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token, sync_parent, write_private};
-pub use text::{escape, excerpt, shell_quote};
+pub use text::{escape, excerpt, scaled, shell_quote, show_bytes};
 #[cfg(feature = "input")]
 pub use value::{
     TimeUnit, boolean, choice, duration, is_unlimited, number, positive_duration, seconds, show_seconds,

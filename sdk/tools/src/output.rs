@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
 use felix_wire::input::escape;
+pub use felix_wire::input::{scaled, show_bytes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use serde_json::Value;
@@ -238,20 +239,6 @@ pub fn cell(value: &Value) -> String {
         Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
-}
-
-/// A size in decimal units, to one decimal place.
-pub fn show_bytes(value: u64) -> String {
-    scaled(value, &["B", "kB", "MB", "GB", "TB", "PB"])
-}
-
-/// Each unit is 1,000 times the previous one.
-pub fn scaled(value: u64, units: &[&str]) -> String {
-    let (mut value, mut unit) = (value as f64, 0);
-    while value >= 999.95 && unit + 1 < units.len() {
-        (value, unit) = (value / 1_000.0, unit + 1);
-    }
-    format!("{value:.*}{}", usize::from(unit > 0), units[unit])
 }
 
 /// A duration, rounded down to minutes, hours or days.

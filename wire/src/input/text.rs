@@ -40,3 +40,17 @@ pub fn shell_quote(text: &str) -> String {
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-,:".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
+
+/// A size in decimal units, to one decimal place.
+pub fn show_bytes(value: u64) -> String {
+    scaled(value, &["B", "kB", "MB", "GB", "TB", "PB"])
+}
+
+/// Each unit is 1,000 times the previous one.
+pub fn scaled(value: u64, units: &[&str]) -> String {
+    let (mut value, mut unit) = (value as f64, 0);
+    while value >= 999.95 && unit + 1 < units.len() {
+        (value, unit) = (value / 1_000.0, unit + 1);
+    }
+    format!("{value:.*}{}", usize::from(unit > 0), units.get(unit).unwrap_or(&""))
+}
