@@ -17,6 +17,8 @@ const CANDIDATES_MAX: usize = 1_024;
 pub(super) const SHARD_PERCENT_MIN: f64 = 0.5;
 /// A shard is copied only from a broker whose cores are this many times as busy as the destination's.
 const COPY_RATIO: f64 = 1.25;
+/// A copy of this size must help twice as much as that of an empty shard to be preferred.
+const COPY_COST_BYTES: f64 = (1 << 30) as f64;
 /// How many of the best moves a plan may find refused before it ends.
 const REFUSALS_MAX: usize = 16;
 
@@ -61,6 +63,13 @@ pub struct Move {
     pub from_core: u16,
     /// The loads that justify it, for an event.
     pub reason: String,
+}
+
+/// One way to move a shard: by copying it to another broker, or without a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Choice {
+    pub shard: ShardRef,
+    pub copies: bool,
 }
 
 /// Where a shard goes.
@@ -143,7 +152,9 @@ impl Loads {
     pub fn balance(&self, supervisor: &Supervisor, node_id: Option<&str>, now: Duration) -> CorePlan {
         let before = self.core_loads(supervisor, now);
         let (mut after, mut plan) = (before.clone(), CorePlan::default());
-        let held = |row: &Assignment| node_id.is_none_or(|id| row.has_member(id));
+        let held = |Choice { shard, .. }| {
+            node_id.is_none_or(|id| supervisor.row(shard).is_some_and(|row| row.has_member(id)))
+        };
         for Move { row, to, percent, from_core, .. } in
             self.plan_on(&mut after, supervisor, Rules::CORES, &held, now)
         {
@@ -169,15 +180,28 @@ impl Loads {
         plan
     }
 
-    /// The moves of `movable` shards that even out the load.
+    /// The moves that even out the load, of those that are `allowed`.
     pub fn plan(
         &self,
         supervisor: &Supervisor,
         rules: Rules,
-        movable: &dyn Fn(&Assignment) -> bool,
+        allowed: &dyn Fn(Choice) -> bool,
         now: Duration,
     ) -> Vec<Move> {
-        self.plan_on(&mut self.core_loads(supervisor, now), supervisor, rules, movable, now)
+        self.plan_on(&mut self.core_loads(supervisor, now), supervisor, rules, allowed, now)
+    }
+
+    /// The moves that would each help now, if no other were made.
+    pub(super) fn helpful(&self, supervisor: &Supervisor, rules: Rules, now: Duration) -> Vec<Choice> {
+        let (cores, mut choices) = (self.core_loads(supervisor, now), Vec::new());
+        for shard in self.candidates(supervisor, &|_| true, now) {
+            let helps = |choice: &Choice| {
+                let targets = shard.targets(supervisor, rules, choice.copies, &cores);
+                targets.into_iter().any(|target| shard.gain(target, rules, &cores).is_some())
+            };
+            choices.extend(Choice::both(shard.row).into_iter().filter(helps));
+        }
+        choices
     }
 
     /// The load of the busiest core over the last few seconds.
@@ -198,28 +222,24 @@ impl Loads {
         cores: &mut Cores<'a>,
         supervisor: &'a Supervisor,
         rules: Rules,
-        movable: &dyn Fn(&Assignment) -> bool,
+        allowed: &dyn Fn(Choice) -> bool,
         now: Duration,
     ) -> Vec<Move> {
-        let mut rows = Vec::from_iter(supervisor.rows().filter(|row| self.is_busy(row, now) && movable(row)));
-        let percent = |row: &Assignment| {
-            self.measured(&row.leader, row.shard_ref(), now).map_or(0.0, |own| own.average_percent)
-        };
-        rows.sort_by(|a, b| percent(b).total_cmp(&percent(a)));
-        let found = rows.iter().filter_map(|row| self.candidate(supervisor, row.shard_ref(), now).ok());
-        let left = Vec::from_iter(found.take(CANDIDATES_MAX));
+        let left = self.candidates(supervisor, allowed, now);
         let (mut moves, mut refused, mut moved) = (Vec::new(), Vec::new(), vec![false; left.len()]);
         while moves.len() < rules.moves_max && refused.len() < REFUSALS_MAX {
             let best = |copies: bool| {
-                let shards = left.iter().enumerate().filter(|(at, _)| !moved[*at]);
+                let shards = left.iter().enumerate().filter(|(at, own)| {
+                    !moved[*at] && allowed(Choice { shard: own.row.shard_ref(), copies })
+                });
                 let options = shards.flat_map(|(at, shard)| {
                     shard
                         .targets(supervisor, rules, copies, cores)
                         .into_iter()
                         .map(move |target| (at, target))
                 });
-                let allowed = options.filter(|option| !refused.contains(option));
-                let gains = allowed
+                let gains = options
+                    .filter(|option| !refused.contains(option))
                     .filter_map(|(at, target)| Some((left[at].gain(target, rules, cores)?, at, target)));
                 gains.max_by(|a, b| a.0.total_cmp(&b.0))
             };
@@ -249,6 +269,24 @@ impl Loads {
             }
         }
         moves
+    }
+
+    /// The busiest shards that can move, the busiest first.
+    fn candidates<'a>(
+        &'a self,
+        supervisor: &'a Supervisor,
+        allowed: &dyn Fn(Choice) -> bool,
+        now: Duration,
+    ) -> Vec<Candidate<'a>> {
+        let is_movable =
+            |row: &&Assignment| self.is_busy(row, now) && Choice::both(row).into_iter().any(allowed);
+        let mut rows = Vec::from_iter(supervisor.rows().filter(is_movable));
+        let percent = |row: &Assignment| {
+            self.measured(&row.leader, row.shard_ref(), now).map_or(0.0, |own| own.average_percent)
+        };
+        rows.sort_by(|a, b| percent(b).total_cmp(&percent(a)));
+        let found = rows.iter().filter_map(|row| self.candidate(supervisor, row.shard_ref(), now).ok());
+        found.take(CANDIDATES_MAX).collect()
     }
 
     fn core_loads<'a>(&self, supervisor: &'a Supervisor, now: Duration) -> Cores<'a> {
@@ -287,6 +325,12 @@ impl Loads {
             ))),
         };
         Ok(Candidate { row, replicas: row.members().map(replica).collect::<Result<_, _>>()? })
+    }
+}
+
+impl Choice {
+    fn both(row: &Assignment) -> [Choice; 2] {
+        [false, true].map(|copies| Choice { shard: row.shard_ref(), copies })
     }
 }
 
@@ -353,7 +397,7 @@ impl<'a> Candidate<'a> {
         shifts.filter(|shift| shift.from != shift.to)
     }
 
-    /// How much a move would help, if it helps and is allowed.
+    /// How much a move would help for what it copies, if it helps and is allowed.
     fn gain(&self, target: Target<'a>, rules: Rules, cores: &Cores<'a>) -> Option<f64> {
         let (mut gain, mut relieves) = (0.0, false);
         for Shift { from, to, percent } in self.shifts(target, cores) {
@@ -361,6 +405,9 @@ impl<'a> Candidate<'a> {
             (to.room > 0 || matches!(target, Target::Leader(_))).then_some(())?;
             relieves |= from.percent >= rules.busy_percent.max(to.percent * rules.ratio);
             gain += percent * (from.percent - to.percent - percent - rules.margin_percent);
+        }
+        if let Target::Broker(_) = target {
+            gain /= 1.0 + self.replicas[0].1.sample.size_bytes as f64 / COPY_COST_BYTES;
         }
         (relieves && gain > 0.0).then_some(gain)
     }

@@ -21,7 +21,12 @@ struct Loaded {
     /// The percentage of a core that each shard's leader needs.
     demand: Vec<f64>,
     rng: StdRng,
-    seconds: u64,
+    /// The size of each shard, if it is not empty.
+    sizes: Vec<u64>,
+    /// A broker that reports only a fifth of its load.
+    understates: Option<usize>,
+    /// The reports that each broker has sent.
+    reports: [u64; 4],
 }
 
 impl Loaded {
@@ -35,19 +40,36 @@ impl Loaded {
         let unit = 800.0 / f64::from(shards);
         let mut draw = |_| unit * rng.random_range(0.5..1.5) * if rng.random_bool(0.2) { 5.0 } else { 1.0 };
         let demand = (0..shards).map(&mut draw).collect();
-        Loaded { world, loads: Loads::default(), balancer: Balancer::default(), demand, rng, seconds: 0 }
+        Loaded::of(world, demand, rng)
+    }
+
+    /// Three brokers with one core each, just after two of three equal shards have left the first.
+    fn small() -> Loaded {
+        let mut cluster = Loaded::of(World::serving(3, 3), vec![25.0; 3], StdRng::seed_from_u64(0));
+        while cluster.world.leaders() != [1, 1, 1] {
+            cluster.run(1, true);
+            assert!(cluster.reports[0] < 60, "{:?}", cluster.world.leaders());
+        }
+        cluster
+    }
+
+    fn of(world: World, demand: Vec<f64>, rng: StdRng) -> Loaded {
+        let (loads, balancer, sizes, understates, reports) = Default::default();
+        Loaded { world, loads, balancer, demand, rng, sizes, understates, reports }
     }
 
     /// What a broker would report, with each shard's load off by up to `noise`.
     fn report(&mut self, node: usize, noise: f64) -> LoadReport {
-        let mut cores = Vec::from_iter((0..CORES).map(|core| CoreLoad { core, ..CoreLoad::default() }));
+        let (count, scale) =
+            (self.world.brokers[node].cores, if self.understates == Some(node) { 0.2 } else { 1.0 });
+        let mut cores = Vec::from_iter((0..count).map(|core| CoreLoad { core, ..CoreLoad::default() }));
         let mut shards = Vec::new();
-        for row in self.world.supervisor.rows() {
+        for row in self.world.supervisor.rows().filter(|row| row.has_member(&node.to_string())) {
             let (core, leader) =
-                (ShardCores::of(row, false).position() % u64::from(CORES), row.leader == node.to_string());
+                (ShardCores::of(row, false).position() % u64::from(count), row.leader == node.to_string());
             let percent = self.demand[row.key.shard as usize] * (1.0 + self.rng.random_range(-noise..=noise));
             let own = &mut cores[core as usize];
-            own.busy_percent += if leader { percent } else { percent * FOLLOWER_SHARE };
+            own.busy_percent += scale * if leader { percent } else { percent * FOLLOWER_SHARE };
             own.shards += 1;
             let requests = if leader { percent * 1_000.0 } else { percent * 1_000.0 * FOLLOWER_SHARE };
             let per_second = Traffic { requests: requests as u64, ..Traffic::default() };
@@ -56,11 +78,12 @@ impl Loaded {
                 core: own.core,
                 leader,
                 per_second,
+                size_bytes: self.sizes.get(row.key.shard as usize).copied().unwrap_or(0),
                 ..ShardSample::default()
             });
         }
         let process = RandomId(self.world.brokers[node].process);
-        LoadReport { process, seq: self.seconds, cores, shards, ..LoadReport::default() }
+        LoadReport { process, seq: self.reports[node], cores, shards, ..LoadReport::default() }
     }
 
     /// The load of the busiest core, to that of the idlest.
@@ -77,11 +100,11 @@ impl Loaded {
         for _ in 0..seconds {
             self.world.now += Duration::from_secs(1) - STEP;
             moved += self.world.step().len();
-            for node in 0..3 {
+            for node in 0..self.world.brokers.len() {
                 let report = self.report(node, 0.1);
                 self.loads.report(&self.world.supervisor, &node.to_string(), report, self.world.now).unwrap();
+                self.reports[node] += 1;
             }
-            self.seconds += 1;
             let round = self.balancer.round(&self.loads, &mut self.world.supervisor, enabled, self.world.now);
             self.world.supervisor.policy.balanced_by_load = round.balanced_by_load;
             moved += round.moves.len();
@@ -123,4 +146,35 @@ fn nothing_moves_for_load_while_balancing_is_off_or_placement_is_paused() {
     cluster.world.supervisor.policy.paused = false;
     assert_eq!(cluster.run(15, true), 0, "an imbalance must last");
     assert!(cluster.run(15, true) > 0);
+}
+
+#[test]
+fn a_short_imbalance_after_a_move_causes_no_further_move() {
+    let mut cluster = Loaded::small();
+    cluster.understates = Some(1);
+    assert_eq!(cluster.run(12, true), 0);
+    cluster.understates = None;
+    assert_eq!(cluster.run(120, true), 0);
+}
+
+#[test]
+fn a_move_that_turns_out_badly_is_undone() {
+    let mut cluster = Loaded::small();
+    cluster.understates = Some(1);
+    cluster.run(35, true);
+    assert_eq!(cluster.world.leaders(), [0, 2, 1]);
+    cluster.understates = None;
+    cluster.run(60, true);
+    assert_eq!(cluster.world.leaders(), [1, 1, 1]);
+}
+
+#[test]
+fn a_copy_needs_evidence_in_proportion_to_its_size() {
+    let mut cluster = Loaded::small();
+    cluster.sizes = vec![1 << 40, 4 << 30, 1 << 40];
+    cluster.world.join(|_| {});
+    assert_eq!(cluster.run(80, true), 0);
+    cluster.run(300, true);
+    let copied = cluster.world.supervisor.rows().map(|row| row.has_member("3"));
+    assert_eq!(Vec::from_iter(copied), [false, true, false]);
 }

@@ -86,7 +86,7 @@ impl World {
         causes
     }
 
-    fn join(&mut self, change: impl FnOnce(&mut Model)) {
+    pub(super) fn join(&mut self, change: impl FnOnce(&mut Model)) {
         let mut broker = Model::new(self.brokers.len() as u64 + 1);
         change(&mut broker);
         self.brokers.push(broker);
