@@ -17,7 +17,7 @@ use felix_logstore::transfer::{Progress, TransferError};
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::control::{Allowance, AuthSnapshot, Boundary, TopicChanged, TopicRequest, Usage};
+use felix_wire::control::{Allowance, AuthSnapshot, Boundary, CopyOrders, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::limits;
 use felix_wire::routing::KeyMapping;
@@ -508,6 +508,8 @@ pub enum LogOrder {
     Transfer(ShardKey, TransferOrder),
     /// Replaces what the core knows about its logs that are running out of space.
     VolumeUse(BTreeMap<ShardKey, LogUse>),
+    /// How fast the core may copy logs from now on.
+    Copies(CopyOrders),
 }
 
 /// What only the admin thread knows about a log's space.

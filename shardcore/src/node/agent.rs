@@ -40,7 +40,7 @@ use felix_wire::control::{
     Allowance, AuthSnapshot, Heartbeat, Jwks, LoadAck, NodeProcess, NodeStorage, OrphanOrders, PerCore,
     RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention, RoutesReport,
 };
-use felix_wire::id::{CoreId, Incarnation, NodeId};
+use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
 use self::api::Admission;
@@ -61,11 +61,11 @@ use super::status::NodeStatus;
 use super::succession::Succession;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
-use crate::admin::logs::{CarriesOrders, LogBook};
+use crate::admin::logs::LogBook;
 use crate::admin::transfers::VolumeMoves;
 use crate::count::load::CoreSample;
 use crate::id::Resource;
-use crate::snapshot::{LogOrder, MoveId, MoveReport, Routes, StreamName};
+use crate::snapshot::{MoveId, MoveReport, Routes, StreamName};
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
@@ -616,9 +616,7 @@ impl Agent {
             self.load.note_moving(self.routes.moves.moving());
             links.measure();
         }
-        for (logs, core) in self.load.volume_use(&self.routes.last).into_iter().flatten().zip(0..) {
-            links.order(CoreId(core), LogOrder::VolumeUse(logs));
-        }
+        self.send_limits(links);
         if self.update_tenure(now) | self.routes.moves.needs_routes(now) | self.volume_moves.needs_routes(now)
         {
             self.catalog.touch();

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, TierTotals};
+use super::{Assignment, CopyEstimate, TierTotals};
 
 /// An item of `GET /v1/shard-assignments`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +35,9 @@ pub struct ReplicaView {
     pub state: String,
     /// Committed offsets that it lacks, if known.
     pub lag: Option<u64>,
+    /// Present while it is `rebuilding` from a leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyEstimate>,
 }
 
 /// Response of `GET /v1/cluster/health`.
@@ -53,6 +56,9 @@ pub struct ClusterHealth {
     /// Present if a stream has a tier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierTotals>,
+    /// Present while a copy runs. It includes the copies that wait for their turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyEstimate>,
     /// Most severe first.
     pub findings: Vec<Finding>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, AssignmentKey, MoveReason, is_default};
+use super::{Assignment, AssignmentKey, CopyEstimate, MoveReason, is_default};
 
 /// Body of `POST /v1/shard-moves`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +69,8 @@ pub struct MoveView {
     pub caught_up: bool,
     /// The leader has paused its writes.
     pub drained: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copy: Option<CopyEstimate>,
 }
 
 /// What placement does, or cannot do, about one shard.
@@ -84,6 +86,9 @@ pub struct PlanItem {
     #[serde(default, skip_serializing_if = "is_default")]
     pub to: Vec<String>,
     pub reason: String,
+    /// Present if the shard is being copied, or has yet to be.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copy: Option<CopyEstimate>,
 }
 
 /// Response of `GET /v1/nodes/{id}/drain`.
@@ -95,6 +100,9 @@ pub struct DrainStatus {
     pub remaining: usize,
     /// Those that cannot be moved first, and at most 1,000.
     pub items: Vec<PlanItem>,
+    /// All the copies that the drain still needs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copy: Option<CopyEstimate>,
 }
 
 impl PlanItem {

@@ -145,6 +145,9 @@ pub struct ReplicaStatus {
     /// The size of its logs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bytes: u64,
+    /// The part of `bytes` that holds records.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub used_bytes: u64,
     /// Its files have lost records, so it should be rebuilt.
     #[serde(default, skip_serializing_if = "is_default")]
     pub damaged: bool,

@@ -124,6 +124,7 @@ impl Hosts {
             // The core handles these.
             LogOrder::Move(..) => {}
             LogOrder::Transfer(key, order) => self.apply_transfer_order(key, order, env),
+            LogOrder::Copies(orders) => self.replicas.pace.order(orders),
             LogOrder::VolumeUse(bytes) => self.set_volume_use(bytes, env),
             LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
             LogOrder::Delete { key, volume, source } => {
@@ -306,7 +307,7 @@ impl Host {
         store.serve(counters.at(), self.id, LogRole::Counters);
         let mut cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
         warm.into_iter().for_each(|projection| cache.adopt(projection));
-        cache.read_on(&mut shared.cx(env));
+        cache.load(&mut shared.cx(env));
         Some(cache)
     }
 

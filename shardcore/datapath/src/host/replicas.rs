@@ -10,16 +10,17 @@ use felix_logstore::engine::Event;
 use felix_logstore::id::ShardKey;
 use felix_replica::{Batch, Read, Replica};
 use felix_runtime::clock::Tick;
+use felix_wire::id::NodeId;
 use slab::Slab;
 
+use super::copies::CopyPace;
 use super::replica::LocalReplica;
-use super::scrub::Scrub;
 use crate::cluster::{Envelope, PeerCore, ReplicaReport};
 use crate::env::Env;
 use crate::projection::hash::Map;
 use crate::shard::standby::Standby;
-use crate::store::replica_disk::size;
-use crate::store::{LogAt, PageFor, PageReader, Store};
+use crate::store::replica_disk::{PAGE_BYTES, size};
+use crate::store::{LogAt, PageFor, PageReader, RebuildRate, Store};
 
 /// Bytes from peers that may wait for the disk, per replica, and per core and volume.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
@@ -28,6 +29,8 @@ const VOLUME_QUEUED_BYTES_MAX: usize = 128 << 20;
 const READS_MAX: usize = 4;
 /// No page for a learner starts while this many are being read.
 const LEARNER_READS_MAX: usize = 2;
+/// How long a copy that requests no page keeps other copies from reading ahead.
+const AHEAD_KEPT: Duration = Duration::from_secs(1);
 /// How often progress is reported, and how many standbys may save a snapshot each time.
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 const SNAPSHOTS_MAX: usize = 16;
@@ -41,6 +44,13 @@ const CONVERT_RETRY: Duration = Duration::from_millis(5);
 pub(super) struct ReplicaLog {
     pub slot: usize,
     pub log: usize,
+}
+
+/// The one copy whose next page a core reads while the last is in flight. Several copies overlap by themselves.
+struct Ahead {
+    slot: usize,
+    peer: NodeId,
+    until: Tick,
 }
 
 /// What waits for one volume.
@@ -65,7 +75,6 @@ pub(super) struct Replicas {
     pub resigning: bool,
     /// The logs are closing, so no replica runs any more.
     pub closed: bool,
-    pub scrub: Scrub,
     #[cfg(any(test, feature = "sim"))]
     pub steps: Option<Vec<super::ReplicaStep>>,
     due: VecDeque<usize>,
@@ -79,7 +88,8 @@ pub(super) struct Replicas {
     waiting_reads: BTreeMap<PeerCore, VecDeque<(usize, Read)>>,
     /// Pages for learners. No commit waits for them, so they are paced.
     learner_reads: VecDeque<(usize, PeerCore, Read)>,
-    learners_paused_until: Option<Tick>,
+    pub pace: CopyPace,
+    ahead: Option<Ahead>,
 }
 
 impl VolumeQueue {
@@ -162,7 +172,7 @@ impl Replicas {
             } else if let Some(slot) = self.queues.iter_mut().find_map(VolumeQueue::pop_starved) {
                 self.wake(slot);
             } else {
-                self.learners_paused_until.take_if(|until| *until <= now);
+                self.pace.paused_until.take_if(|until| *until <= now);
                 self.start_read()?;
             }
         }
@@ -181,14 +191,7 @@ impl Replicas {
             return None;
         }
         let progress = (!self.changed.is_empty()).then_some(self.next_progress);
-        self.timers
-            .first()
-            .map(|(at, _)| *at)
-            .into_iter()
-            .chain(progress)
-            .chain(self.learners_paused_until)
-            .chain(self.scrub.due())
-            .min()
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(progress).chain(self.pace.paused_until).min()
     }
 
     /// Passes an engine's event to the replica whose log it is about.
@@ -228,15 +231,29 @@ impl Replicas {
     }
 
     /// Delays the next page for a learner. Live writes are not charged, or a busy log could never be copied.
-    pub fn pace(&mut self, slot: usize, read: &Read, batches: &[Batch], bytes_per_sec: u64, now: Tick) {
-        let replica = &mut *self.all[slot];
-        if bytes_per_sec > 0
-            && replica.protocol.as_ref().is_some_and(|protocol| protocol.is_learner(&read.peer))
-        {
-            let bytes = batches.iter().map(size).sum::<usize>();
-            let bytes = bytes.saturating_sub(std::mem::take(&mut replica.tracked.live_bytes));
-            *self.learners_paused_until.get_or_insert(now) +=
-                Duration::from_secs_f64(bytes as f64 / bytes_per_sec as f64);
+    pub fn charge_page(&mut self, slot: usize, read: &Read, batches: &[Batch], rate: RebuildRate, env: &Env) {
+        let LocalReplica { protocol, tracked, .. } = &mut *self.all[slot];
+        if protocol.as_ref().is_some_and(|protocol| protocol.is_learner(&read.peer)) {
+            let (bytes, live) =
+                (batches.iter().map(size).sum::<usize>(), tracked.live_bytes.min(2 * PAGE_BYTES));
+            tracked.live_bytes = live.saturating_sub(bytes);
+            self.pace.charge(bytes.saturating_sub(live), rate, env.now, env.unix_ms);
+            if let Some(last) = batches.last().filter(|_| self.pace.paused_until.is_none()) {
+                self.read_ahead(slot, Read { from: last.offsets.end, ..read.clone() }, env.now);
+            }
+        }
+    }
+
+    fn read_ahead(&mut self, slot: usize, read: Read, now: Tick) {
+        let is_free = |old: &Ahead| (old.slot, &old.peer) == (slot, &read.peer) || now >= old.until;
+        if !self.ahead.as_ref().is_none_or(is_free) {
+            return;
+        }
+        let old = self.ahead.replace(Ahead { slot, peer: read.peer.clone(), until: now + AHEAD_KEPT });
+        for (slot, read) in old.map(|old| (old.slot, None)).into_iter().chain([(slot, Some(read))]) {
+            if let Some(files) = self.all.get_mut(slot).and_then(|replica| replica.files.as_mut()) {
+                files.disk.read_ahead(read);
+            }
         }
     }
 
@@ -343,9 +360,12 @@ impl Replicas {
         });
         let (slot, read) = match ready.min_by_key(|(_, reads)| reads.len()) {
             Some((_, reads)) => reads.pop_front()?,
-            None if self.reads >= LEARNER_READS_MAX || self.learners_paused_until.is_some() => return None,
+            None if self.reads >= LEARNER_READS_MAX => return None,
             None => {
-                let at = self.learner_reads.iter().position(|(_, peer, _)| !self.congested.contains(peer))?;
+                let at = self.learner_reads.iter().position(|(slot, peer, _)| {
+                    let is_free = self.all[*slot].tracked.live_bytes >= PAGE_BYTES;
+                    (self.pace.paused_until.is_none() || is_free) && !self.congested.contains(peer)
+                })?;
                 self.learner_reads.remove(at).map(|(slot, _, read)| (slot, read))?
             }
         };

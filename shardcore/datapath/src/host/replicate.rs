@@ -150,6 +150,7 @@ impl Hosts {
         let (mut opened, caches) = (false, self.shared.caches);
         self.collect_writes(env);
         while let Some(slot) = self.replicas.poll_due(env.now) {
+            self.repeats.has_run = true;
             self.run_replica(slot, env);
             if self.replicas.all[slot].protocol.is_none() {
                 self.borrow_terms(slot, env);
@@ -158,7 +159,6 @@ impl Hosts {
             self.replicas.finish(slot, env);
             self.collect_writes(env);
         }
-        self.run_scrub(env);
         if self.shared.caches > caches {
             self.share_cache_memory(env);
         }
@@ -241,8 +241,9 @@ impl Hosts {
                 idle = false;
                 match &event {
                     DiskEvent::Page { read, batches } => {
-                        let rate = self.store().map_or(0, |store| store.settings().rebuild_bytes_per_sec);
-                        self.replicas.pace(slot, read, batches, rate, env.now);
+                        if let Some(store) = &self.shared.store {
+                            self.replicas.charge_page(slot, read, batches, store.settings().rebuild, env);
+                        }
                         self.replicas.reads_ended(slot, 1);
                     }
                     DiskEvent::Failed { .. } => self.replicas.reads_ended(slot, usize::MAX),

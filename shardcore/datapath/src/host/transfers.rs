@@ -40,7 +40,7 @@ impl Hosts {
         match order {
             TransferOrder::Start { shard, from, to } => {
                 self.open_stored_log(shard, key, env);
-                let rate = self.store().map_or(0, |store| store.settings().rebuild_bytes_per_sec);
+                let rate = self.copy_bytes_per_sec();
                 self.transfers.insert(key, Job::new(Transfer::new(from, to, rate), None));
             }
             TransferOrder::Finish => {

@@ -24,6 +24,7 @@ use felix_wire::id::{Generation, Offset};
 
 use super::{LogAt, Store};
 pub use batches::{size, to_replica, to_stored};
+pub(crate) use pages::PAGE_BYTES;
 use pages::Pages;
 pub use terms::TermSearch;
 
@@ -201,6 +202,14 @@ impl ReplicaDisk {
         }
     }
 
+    /// Starts on the page that a peer will request next, or on none. The previous such page is dropped.
+    pub fn read_ahead(&mut self, read: Option<Read>) {
+        self.pages.iter_mut().for_each(Pages::forget_ahead);
+        if let Some(read) = read.filter(|_| !self.has_ended()) {
+            self.pages[read.log].read_ahead(read);
+        }
+    }
+
     /// The offset at which an engine read continues a page, if it still belongs to one.
     pub fn reads_from(&self, log: usize, read: ReadId) -> Option<Offset> {
         self.pages[log].reads_from(read)
@@ -298,6 +307,7 @@ impl ReplicaDisk {
     /// Whether it waits for nothing from the engines of its logs.
     pub fn can_relocate(&self) -> bool {
         self.is_idle()
+            && !self.pages.iter().any(Pages::is_reading)
             && match &self.phase {
                 Phase::Open | Phase::Ended => true,
                 Phase::Opening(opening) => !opening.searches.iter().any(TermSearch::is_reading),
@@ -308,6 +318,7 @@ impl ReplicaDisk {
     /// Follows its logs to another engine.
     pub fn relocate(&mut self, logs: [LogAt; LOGS]) {
         self.logs = logs;
+        self.read_ahead(None);
         self.pages.iter_mut().zip(logs).for_each(|(pages, at)| pages.at = at);
         if let Phase::Opening(opening) = &mut self.phase {
             opening.searches.iter_mut().zip(logs).for_each(|(search, at)| search.at = at);

@@ -4,15 +4,16 @@ use std::path::PathBuf;
 
 use felix_logstore::id::ShardKey;
 use felix_wire::control::LoadAck;
+use felix_wire::id::CoreId;
 use felix_wire::storage::VolumeMove;
 
 use super::Agent;
 use super::definitions::Definitions;
 use super::memberships::Memberships;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::{CarriesOrders, LogBook};
 use crate::node::log_names::LogNames;
 use crate::node::volumes::Volumes;
-use crate::snapshot::TransferReport;
+use crate::snapshot::{LogOrder, TransferReport};
 
 impl Agent {
     /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `ask`.
@@ -36,6 +37,16 @@ impl Agent {
             self.set_draining(&orders.draining);
             let wanted = |VolumeMove { shard, to, .. }: &VolumeMove| Some((*shard, self.volume_of(to)?));
             self.volume_moves.want(orders.moves.iter().filter_map(wanted).collect());
+        }
+    }
+
+    /// Sends the cores what has changed about their space and the speed of copies.
+    pub(super) fn send_limits(&mut self, links: &mut impl CarriesOrders) {
+        for (logs, core) in self.load.volume_use(&self.routes.last).into_iter().flatten().zip(0..) {
+            links.order(CoreId(core), LogOrder::VolumeUse(logs));
+        }
+        if let Some(orders) = self.load.copy_orders() {
+            (0..self.process.cores).for_each(|core| links.order(CoreId(core), LogOrder::Copies(orders)));
         }
     }
 

@@ -41,6 +41,9 @@ impl SettingType for Option<SocketAddr> {
 impl SettingType for Size {
     const KIND: Kind = Kind::Size;
 }
+impl SettingType for Option<Size> {
+    const KIND: Kind = Kind::Size;
+}
 impl SettingType for CoreList {
     const KIND: Kind = Kind::List;
 }

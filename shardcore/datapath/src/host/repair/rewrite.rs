@@ -83,7 +83,7 @@ impl Repairs {
 
 impl Hosts {
     /// Remembers damage in a replicated or tiered log.
-    pub(super) fn note_damage(
+    pub(in crate::host) fn note_damage(
         &mut self,
         at: LogAt,
         segment: SegmentSeq,
@@ -204,7 +204,8 @@ impl Hosts {
                     RewriteStep::Install(_) => Operation::Install,
                     RewriteStep::Discard => Operation::Discard,
                 });
-                if let bytes_per_sec @ 1.. = store.settings().rebuild_bytes_per_sec {
+                if let bytes_per_sec @ 1.. = self.replicas.pace.local_bytes_per_sec(store.settings().rebuild)
+                {
                     damage.due += time_for(step.bytes(), bytes_per_sec);
                 }
                 store.rewrite(at, step);

@@ -17,7 +17,7 @@ use crate::store::{LogAt, Store};
 
 /// Bytes of a page that come from the engine, unless its only batch is larger. A follower fetches one page per round
 /// trip, so a page must exceed what publishers have in flight.
-const PAGE_BYTES: usize = 4 << 20;
+pub const PAGE_BYTES: usize = 4 << 20;
 /// A page that reaches the tail may grow to this size, so that a follower catches up with a busy leader.
 const LAST_PAGE_BYTES: usize = 8 << 20;
 
@@ -28,9 +28,15 @@ struct Page {
     attempt: Attempt,
     /// No further batch fits or follows.
     closed: bool,
+    /// The peer has not requested it yet.
+    ahead: bool,
 }
 
 impl Page {
+    fn new(read: Read, closed: bool, ahead: bool) -> Page {
+        Page { read, batches: Vec::new(), bytes: 0, attempt: Attempt::default(), closed, ahead }
+    }
+
     fn end(&self) -> Offset {
         self.batches.last().map_or(self.read.from, |last| last.offsets.end)
     }
@@ -143,7 +149,7 @@ impl Pages {
             return None;
         }
         // A read keeps the batches that settle meanwhile, or it would never reach the tail of a busy log.
-        let kept_bytes = if self.reading.is_empty() { 0 } else { LAST_PAGE_BYTES };
+        let kept_bytes = if self.reading.iter().all(|page| page.ahead) { 0 } else { LAST_PAGE_BYTES };
         while self.tail_bytes > kept_bytes
             && let Some(batch) = self.tail.pop_front_if(|batch| batch.offsets.end <= self.settled)
         {
@@ -158,7 +164,26 @@ impl Pages {
 
     pub fn request(&mut self, read: Read) {
         let closed = read.from < self.offsets.start;
-        self.reading.push(Page { read, batches: Vec::new(), bytes: 0, attempt: Attempt::default(), closed });
+        match self.reading.iter_mut().find(|page| page.ahead && page.read == read) {
+            Some(page) => page.ahead = false,
+            None => self.reading.push(Page::new(read, closed, false)),
+        }
+    }
+
+    /// Starts on a page before its request, unless its batches are in the tail.
+    pub fn read_ahead(&mut self, read: Read) {
+        if (self.offsets.start..self.tail_start()).contains(&read.from) {
+            self.reading.push(Page::new(read, false, true));
+        }
+    }
+
+    pub fn forget_ahead(&mut self) {
+        self.reading.retain(|page| !page.ahead);
+    }
+
+    /// Whether an engine read is in flight.
+    pub fn is_reading(&self) -> bool {
+        self.reading.iter().any(|page| page.attempt.id.is_some())
     }
 
     pub fn page_read(&mut self, id: ReadId, batches: &[record::Batch]) {
@@ -181,7 +206,7 @@ impl Pages {
 
     /// Continues the reads, and returns a finished page.
     pub fn poll_page(&mut self, store: &mut Store) -> Option<DiskEvent> {
-        let tail_start = self.tail.front().map_or(self.offsets.end, |first| first.offsets.start);
+        let tail_start = self.tail_start();
         for (index, page) in self.reading.iter_mut().enumerate().filter(|(_, page)| page.attempt.id.is_none())
         {
             let from = page.end();
@@ -189,6 +214,8 @@ impl Pages {
             if !page.closed && from < tail_start && page.bytes < PAGE_BYTES / 2 {
                 page.attempt.id =
                     Some(store.read_for_replica(self.at, from..tail_start, PAGE_BYTES - page.bytes));
+                continue;
+            } else if page.ahead {
                 continue;
             }
             let first = self.tail.partition_point(|batch| batch.offsets.end <= from);
@@ -198,5 +225,9 @@ impl Pages {
             return Some(DiskEvent::Page { read, batches });
         }
         None
+    }
+
+    fn tail_start(&self) -> Offset {
+        self.tail.front().map_or(self.offsets.end, |first| first.offsets.start)
     }
 }

@@ -144,6 +144,25 @@ fn a_reader_reaches_the_end_of_a_log_that_keeps_growing() {
 }
 
 #[test]
+fn a_page_that_was_read_ahead_is_ready_at_its_request_unless_it_was_trimmed() {
+    let mut world = filled(Fsync::OnCommit, 20);
+    world.request(0, Offset(4));
+    world.until(|world| matches!(world.events.last(), Some(DiskEvent::Page { .. })));
+    let Some(DiskEvent::Page { read, batches }) = world.events.pop() else { panic!("no page") };
+    let start = Position { term: Generation(9), end: Offset(10) };
+    for (op, expected) in [(None, batches), (Some(DiskOp::Trim { log: 0, start }), Vec::new())] {
+        world.replicas[0].read_ahead(Some(read.clone()));
+        world.poll(0);
+        assert!(!world.replicas[0].can_relocate());
+        world.until(|world| world.replicas[0].can_relocate());
+        op.into_iter().for_each(|op| world.push(op));
+        assert_eq!(world.take_page(), None);
+        world.request(0, Offset(4));
+        assert_eq!(world.take_page(), Some(expected));
+    }
+}
+
+#[test]
 fn a_page_that_starts_inside_a_batch_has_the_rest_of_it() {
     let page = filled(Fsync::OnCommit, 4).read(0, Offset(5));
     let offsets: Vec<_> = page.into_iter().map(|batch| batch.offsets).collect();
@@ -362,7 +381,7 @@ fn a_snapshot_survives_only_a_cut_at_or_above_it() {
     let cut = |end| DiskOp::Truncate { log: 0, end: Offset(end) };
     for (op, survives) in [(cut(22), true), (cut(20), true), (cut(18), false), (reset, false)] {
         let mut world = filled(Fsync::OnCommit, 20);
-        let (at, saved) = (world.replicas[0].logs[0], Snapshot { end: Offset(20), body: "state".into() });
+        let (at, saved) = (world.replicas[0].logs[0], Snapshot::new(Offset(20), "state".into()));
         world.store.engine_for_work(at).save_snapshot(at.log, Kind::Producers, saved.clone());
         world.pass(1);
         world.push(op);
