@@ -51,6 +51,7 @@ impl Tracker {
         let policy = &mut self.supervisor.policy;
         policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
+        policy.limits = ledger.get(row::copy_limits())?.unwrap_or_default();
         policy.unconfirmed = ledger.view(Hold::read)?.is_some_and(|hold| !hold.is_drill());
         policy.balanced_by_load = ledger.get(row::balanced_by_load())?.unwrap_or(false);
         self.load_specs(ledger, now)?;

@@ -134,6 +134,7 @@ impl Plan {
             from: None,
             to,
             reason: reason.into(),
+            copy: None,
         };
         let placed = self
             .seats

@@ -387,6 +387,11 @@ pub fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])
 }
 
+/// An operator's limits on copies between brokers.
+pub fn copy_limits() -> Key {
+    key(&["cluster", "copy-limits"])
+}
+
 /// An operator's choice whether to balance by load. Without one, only a new cluster does.
 pub fn auto_balance() -> Key {
     key(&["cluster", "auto-balance"])

@@ -6,9 +6,10 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Assignment, AssignmentKey, MoveAnswer, MoveRequest, MoveView, Object, PlacementList, PlanItem,
-    ResourceKind, ShardRef,
+    Action, Assignment, AssignmentKey, COPIES_MAX, CopyLimits, MoveAnswer, MoveRequest, MoveView, Object,
+    PlacementList, PlanItem, ResourceKind, ShardRef,
 };
+use felix_wire::input::show_size;
 use serde_json::{Value, json};
 
 use super::auth::Caller;
@@ -24,6 +25,9 @@ use crate::{assignment, clock, events, failover, reconcile, row};
 /// An order is decided again if its row changed in the meantime.
 pub(super) const ATTEMPTS_MAX: usize = 5;
 
+/// A page has 4 MiB, and a copy that gets none for two minutes is given up.
+const BYTES_PER_SEC_MIN: u64 = 1 << 20;
+
 type ShardPath = Path<(String, String, String, u32)>;
 
 pub fn routes(routes: &mut Routes) {
@@ -33,6 +37,8 @@ pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/placement/plan", "Show what placement would do", plan);
     routes.add("POST /v1/placement/pause", "Pause drains and balancing", pause);
     routes.add("POST /v1/placement/resume", "Resume drains and balancing", resume);
+    routes.add("GET /v1/placement/limits", "Show the limits on copies between brokers", limits);
+    routes.add("PUT /v1/placement/limits", "Replace the limits on copies between brokers", set_limits);
     routes.add(&format!("DELETE /v1/shard-moves/{shard}"), "Cancel a move", cancel);
     routes.add(&format!("POST /v1/placement/abandon/{shard}"), "Restart a lost shard empty", abandon);
     routes.add(
@@ -66,7 +72,7 @@ async fn plan(
     caller.require(Action::NodeView, Object::Cluster)?;
     let mut items = reconcile::plan(&plane).await?.items();
     let paused = plane.supervise(|supervisor, now| {
-        items.extend(supervisor.plan(None, now).iter().map(PlanItem::from));
+        items.extend(supervisor.plan(None, now).iter().map(|step| supervisor.plan_item(step, now)));
         supervisor.policy.paused
     })?;
     Ok(Json(PlacementList { paused, items }))
@@ -99,6 +105,41 @@ async fn set_paused(plane: Arc<Plane>, caller: Caller, paused: bool) -> Result<J
     });
     written.await?;
     Ok(Json(json!({"paused": paused})))
+}
+
+async fn limits(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<CopyLimits>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    Ok(Json(plane.ledger.get(row::copy_limits())?.unwrap_or_default()))
+}
+
+async fn set_limits(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<CopyLimits>,
+) -> Result<Json<CopyLimits>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let limits: CopyLimits = body.raw().await?.parse(&[])?;
+    if let Some(rate @ 1..BYTES_PER_SEC_MIN) = limits.bytes_per_sec {
+        return Err(ApiError::invalid(format!(
+            "bytes_per_sec is {rate}; use at least 1MiB, or 0 for no limit"
+        )));
+    } else if let Some(copies) = limits.copies.filter(|copies| !(1..=COPIES_MAX).contains(copies)) {
+        return Err(ApiError::invalid(format!("copies is {copies}; use 1 to {COPIES_MAX}")));
+    }
+    let written = caller.author.write(&plane, move |tx| {
+        if tx.get::<CopyLimits>(&row::copy_limits())?.unwrap_or_default() != limits {
+            tx.put(row::copy_limits(), &limits);
+            let [rate, copies] =
+                [limits.bytes_per_sec.map(show_size), limits.copies.map(|own| own.to_string())]
+                    .map(|limit| limit.unwrap_or_else(|| "auto".to_owned()));
+            let message = format!("bytes_per_sec is now {rate}, and copies is {copies}");
+            events::record(tx, clock::wall_millis(), "copy_limits_set", "cluster", message)?;
+        }
+        Ok::<_, WriteError>(())
+    });
+    written.await?;
+    plane.reported.notify_one();
+    Ok(Json(limits))
 }
 
 async fn start(

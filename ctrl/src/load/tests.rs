@@ -1,4 +1,4 @@
-use felix_wire::control::{AssignmentKey, ClusterLoad, GroupSample, ResourceKind};
+use felix_wire::control::{AssignmentKey, ClientWork, ClusterLoad, CopySample, GroupSample, ResourceKind};
 use serde_json::{from_value, json};
 
 use super::history::Subject;
@@ -46,6 +46,7 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         blocked: false,
         opening: false,
         commits: false,
+        condition: Default::default(),
     };
     LoadReport {
         process: RandomId(1),
@@ -133,4 +134,47 @@ fn history_has_the_means_of_fifteen_minutes_and_forgets_a_deleted_stream() {
     assert_eq!(last(&loads, &Subject::Cluster).unwrap().busy_percent, Some(2.0));
     loads.report(&cluster(0, 0), "b", report(0, &[]), at(2_010));
     assert_eq!(last(&loads, &stream), None);
+}
+
+/// A broker that is copying, or not, while its clients would be served `bytes_per_ms`. Inside the window they lose
+/// `loss_percent` of that.
+struct Phase {
+    copies: bool,
+    bytes_per_ms: u64,
+    loss_percent: u64,
+    seconds: u64,
+}
+
+/// The window after each second of the last phase.
+fn windows(phases: &[Phase]) -> Vec<u64> {
+    let (supervisor, mut loads) = (cluster(0, 0), Loads::default());
+    let (mut seq, mut window, mut windows) = (0, 100, Vec::new());
+    for Phase { copies, bytes_per_ms, loss_percent, seconds } in phases {
+        windows.clear();
+        for _ in 0..*seconds {
+            let work = |ms: u64, percent: u64| ClientWork { bytes: bytes_per_ms * ms * percent / 100, ms };
+            let (inside, outside) = (work(window * 10, 100 - loss_percent), work(1_000 - window * 10, 100));
+            let mut report = report(seq, &[]);
+            report.cores[1].copies = CopySample { copied_bytes: u64::from(*copies), inside, outside };
+            let ack = loads.report(&supervisor, "b", report, NOW + Duration::from_secs(seq)).unwrap();
+            (seq, window) = (seq + 1, ack.copies.window_percent.unwrap().into());
+            windows.push(window);
+        }
+    }
+    windows
+}
+
+#[test]
+fn copies_get_as_much_time_as_clients_can_spare() {
+    const BUSY: Phase = Phase { copies: false, bytes_per_ms: 50_000, loss_percent: 0, seconds: 2 };
+    let copying = |bytes_per_ms, loss_percent| Phase { copies: true, bytes_per_ms, loss_percent, seconds: 8 };
+    assert_eq!(windows(&[copying(0, 0)]), [100; 8], "no clients");
+    assert_eq!(windows(&[copying(100, 50)]), [90; 8], "a few records a second");
+    assert_eq!(windows(&[BUSY]), [10; 2], "the next copy starts slowly");
+    assert_eq!(windows(&[BUSY, copying(50_000, 0)]), [10, 15, 22, 33, 50, 75, 80, 80], "capacity to spare");
+    assert_eq!(windows(&[BUSY, copying(50_000, 30)]), [10, 15, 22, 26, 26, 26, 26, 26]);
+    assert_eq!(windows(&[BUSY, copying(50_000, 95)]), [10; 8], "a copy never starves");
+    assert_eq!(windows(&[copying(0, 0), copying(50_000, 95)]), [10; 8], "clients arrive");
+    assert!(windows(&[BUSY, copying(50_000, 0), copying(50_000, 95)])[0] < 25, "the load rises");
+    assert_eq!(windows(&[copying(50_000, 95), copying(0, 0)])[..3], [10, 10, 100], "clients leave");
 }

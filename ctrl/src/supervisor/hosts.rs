@@ -4,14 +4,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use felix_wire::control::{Lifecycle, MoveReason, Node};
+use felix_wire::control::{COPIES_MAX, Lifecycle, MoveReason, Node};
 
 use super::{Contact, Shard, Spec, Supervisor};
 use crate::placement::share::Load;
 
-/// Copies that one broker receives at a time, and how many of them may be large.
-const COPIES_MAX: u32 = 64;
-const LARGE_COPIES_MAX: u32 = 2;
+/// A copy keeps a core busy for about half of the time, because it waits for each page.
+const LARGE_COPIES_PER_CORE: u32 = 2;
 const LARGE_BYTES: u64 = 64 << 20;
 /// Balancing gives a broker nothing for this long after it has started, or after its peers could not reach it.
 const SETTLE_AFTER_START: Duration = Duration::from_secs(5);
@@ -167,7 +166,10 @@ impl<'a> Hosts<'a> {
 
     /// Whether the broker can start copying the shard now.
     pub fn has_slot(&self, at: usize, shard: &Shard) -> bool {
-        self.all[at].copies < COPIES_MAX && (self.all[at].large_copies < LARGE_COPIES_MAX || !is_large(shard))
+        let host = &self.all[at];
+        let cores = u32::from(self.supervisor.cores(&host.node.node_id).max(1));
+        let large_max = self.supervisor.policy.limits.copies.unwrap_or(LARGE_COPIES_PER_CORE * cores);
+        host.copies < COPIES_MAX && (host.large_copies < large_max || !is_large(shard))
     }
 
     pub fn add_copy(&mut self, at: usize, shard: &Shard) {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, DrainStatus, Lifecycle, MoveAnswer, MoveReason, MoveView, PlanItem, Quorum, ReplicaPhase,
+    Assignment, CopyEstimate, DrainStatus, Lifecycle, MoveAnswer, MoveReason, MoveView, Quorum, ReplicaPhase,
     ReplicaStatus, ShardRef, Takeover, Voter,
 };
 
@@ -366,7 +366,7 @@ impl Supervisor {
         let mut items = Vec::new();
         for step in self.plan_drain(node_id, now) {
             let shard = &self.shards[&step.row.shard_ref()];
-            let mut item = PlanItem::from(&step);
+            let mut item = self.plan_item(&step, now);
             if let Some(view) = self.describe_move(shard, now).filter(|_| is_moving(step.row)) {
                 item.to.extend(view.destination);
                 item.reason = view
@@ -381,9 +381,10 @@ impl Supervisor {
             row.quorum.iter().flat_map(|own| &own.deletions).any(|order| order.node_id == node_id)
         });
         let remaining = items.len() + if self.is_up(node_id, now) { deleting.count() } else { 0 };
+        let copy = CopyEstimate::total(items.iter().filter_map(|item| item.copy));
         items.sort_by_key(|item| !item.is_stuck());
         items.truncate(DRAIN_ITEMS_MAX);
-        DrainStatus { draining, remaining, items }
+        DrainStatus { draining, remaining, items, copy }
     }
 
     /// Checks that a drain can move every replicated shard or, if `strict`, every shard, and that none loses a zone.
@@ -545,6 +546,7 @@ impl Supervisor {
             lag_records: follower.and_then(|follower| follower.lag),
             caught_up: serving.zip(destination).is_some_and(|(serving, id)| serving.in_sync(id).is_some()),
             drained: serving.is_some_and(|serving| serving.leader.phase == ReplicaPhase::HandingOver),
+            copy: CopyEstimate::total(shard.copies(now)),
         })
     }
 

@@ -490,6 +490,6 @@ impl From<&Step<'_>> for PlanItem {
             Some(Blocked::Stuck(why)) => (PlanItem::UNPLACEABLE, why.clone()),
         };
         let (from, to) = (change.from(row).cloned(), change.to());
-        PlanItem { key: row.key.clone(), action: action.to_owned(), from, to, reason }
+        PlanItem { key: row.key.clone(), action: action.to_owned(), from, to, reason, copy: None }
     }
 }

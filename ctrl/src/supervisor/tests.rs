@@ -1,6 +1,8 @@
 mod balance;
+mod copies;
 mod losses;
 mod moves;
+mod readiness;
 mod repairs;
 mod volumes;
 
@@ -29,6 +31,8 @@ struct Model {
     halted: bool,
     in_sync: bool,
     end: u64,
+    /// The size of each of its replicas.
+    bytes: u64,
     tails: Option<[LogTail; 2]>,
     intact: bool,
     /// The salts of its replicas that are damaged, and that have diverged.
@@ -61,6 +65,7 @@ impl Model {
             repairing: false,
             in_sync: true,
             end: 0,
+            bytes: 0,
             tails: None,
             intact: true,
             damaged: None,
@@ -139,7 +144,8 @@ impl World {
             end: broker.end,
             followers: row.members().filter(|member| **member != name).map(follower).collect(),
             salt: quorum.salt_of(&name),
-            bytes: 0,
+            bytes: broker.bytes,
+            used_bytes: broker.bytes,
             damaged: broker.damaged == Some(quorum.salt_of(&name)),
             repairing: broker.repairing,
             lost_records: 0,

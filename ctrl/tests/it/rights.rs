@@ -246,6 +246,8 @@ fn load_routes() -> Vec<Route> {
         route("GET", "/v1/stores", None, &["node.view:cluster:*", "stream.manage:stream:t/n/s"], NO_LOAD),
         route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
         route("POST", "/v1/placement/balance", Some(json!({"dry_run": true})), MANAGE, NO_MANAGE),
+        route("GET", "/v1/placement/limits", None, VIEW, NO_VIEW),
+        route("PUT", "/v1/placement/limits", Some(json!({"copies": 4})), MANAGE, NO_MANAGE),
         route("GET", "/v1/placement/auto-balance", None, VIEW, NO_VIEW),
         route("PUT", "/v1/placement/auto-balance", Some(json!({"enabled": false})), MANAGE, NO_MANAGE),
         route("POST", "/v1/shard-pins", Some(pin), MANAGE, NO_MANAGE),

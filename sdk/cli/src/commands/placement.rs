@@ -3,8 +3,10 @@
 use clap::{Args, Subcommand};
 use felix_sdk_tools::failure::{Failure, Kind};
 use felix_wire::control::{
-    AssignmentKey, AutoBalance, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind, ShardView,
+    AssignmentKey, AutoBalance, CopyLimits, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind,
+    ShardView,
 };
+use felix_wire::input;
 use serde_json::Value;
 use ureq::http::Method;
 
@@ -27,6 +29,8 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Show or change how fast shards are copied between brokers
+    Limits(LimitsArgs),
     /// Give up a shard that has no usable replica, and restart it empty on another broker
     Abandon {
         #[command(flatten)]
@@ -35,6 +39,39 @@ pub enum Verb {
         #[arg(long)]
         yes: bool,
     },
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct LimitsArgs {
+    /// Rate per core, such as 200MiB, or `unlimited`. `auto` returns to `rebuild_bytes_per_sec`, or else to idle capacity
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    bytes_per_sec: Option<Limit<u64>>,
+    /// Large shards that a broker receives at a time, or `auto` for two per core
+    #[arg(long, value_name = "COUNT", value_parser = parse_copies)]
+    copies: Option<Limit<u32>>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// A limit's new value, or `None` for `auto`.
+#[derive(Clone, Copy, Debug)]
+struct Limit<T>(Option<T>);
+
+fn parse_rate(text: &str) -> Result<Limit<u64>, String> {
+    match text {
+        "auto" => Ok(Limit(None)),
+        _ if input::is_unlimited(text) => Ok(Limit(Some(0))),
+        _ => input::size(text).map(|rate| Limit(Some(rate))),
+    }
+}
+
+fn parse_copies(text: &str) -> Result<Limit<u32>, String> {
+    match text {
+        "auto" => Ok(Limit(None)),
+        _ => {
+            text.parse().map(|count| Limit(Some(count))).map_err(|_| "expected a number or `auto`".to_owned())
+        }
+    }
 }
 
 /// The shard that an order is about.
@@ -121,6 +158,7 @@ impl Verb {
             | Verb::Pause(output)
             | Verb::Resume(output)
             | Verb::AutoBalance { output, .. } => *output,
+            Verb::Limits(args) => args.output,
             Verb::Abandon { shard, .. } => shard.output,
         }
     }
@@ -141,6 +179,7 @@ impl Verb {
                 };
                 context.format.one(&setting)
             }
+            Verb::Limits(args) => args.run(context.format, &api),
             Verb::Abandon { shard, yes } => shard.accept_loss(context, &api, "abandon", yes),
             Verb::Plan(_) => {
                 let plan: PlacementList<PlanItem> = api.get(&["v1", "placement", "plan"])?;
@@ -153,6 +192,26 @@ impl Verb {
                 }
             }
         }
+    }
+}
+
+impl LimitsArgs {
+    fn run(&self, format: Format, api: &Api) -> Outcome {
+        let path = ["v1", "placement", "limits"];
+        let mut limits: CopyLimits = api.get(&path)?;
+        if self.bytes_per_sec.is_some() || self.copies.is_some() {
+            limits.bytes_per_sec = self.bytes_per_sec.map_or(limits.bytes_per_sec, |Limit(rate)| rate);
+            limits.copies = self.copies.map_or(limits.copies, |Limit(count)| count);
+            limits = api.send(&Method::PUT, &path, &limits)?;
+        }
+        if format == Format::Json {
+            return format.one(&limits);
+        }
+        format.rows(&[limits], &["BYTES_PER_SEC", "COPIES"], |limits| {
+            let show_rate = |rate| if rate == 0 { "unlimited".to_owned() } else { input::show_size(rate) };
+            let cells = [limits.bytes_per_sec.map(show_rate), limits.copies.map(|count| count.to_string())];
+            cells.map(|cell| cell.unwrap_or_else(|| "auto".to_owned())).into()
+        })
     }
 }
 
@@ -298,8 +357,14 @@ fn show(format: Format, answer: &MoveAnswer) -> Outcome {
 }
 
 pub(super) fn show_items(items: &[PlanItem]) -> Outcome {
-    Format::Table.rows(items, &["SHARD", "ACTION", "FROM", "TO", "REASON"], |item| {
+    let copies = items.iter().any(|item| item.copy.is_some());
+    let mut headers = vec!["SHARD", "ACTION", "FROM", "TO", "REASON"];
+    headers.extend(copies.then_some("COPY"));
+    Format::Table.rows(items, &headers, |item| {
         let from = item.from.clone().unwrap_or_else(|| "-".to_owned());
-        vec![item.key.to_string(), item.action.clone(), from, joined(&item.to), item.reason.clone()]
+        let mut cells =
+            vec![item.key.to_string(), item.action.clone(), from, joined(&item.to), item.reason.clone()];
+        cells.extend(copies.then(|| item.copy.map_or_else(|| "-".to_owned(), |copy| copy.to_string())));
+        cells
     })
 }

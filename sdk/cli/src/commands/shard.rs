@@ -7,7 +7,7 @@ use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::client::ShardKind;
-use felix_wire::control::{Assignment, ResourceKind, ShardView};
+use felix_wire::control::{Assignment, CopyEstimate, ResourceKind, ShardView};
 use serde::Serialize;
 
 use super::advise::AdviseArgs;
@@ -193,6 +193,11 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
     if cores {
         headers.extend(["PINNED", "BUSY"]);
     }
+    let copy = |row: &Row| {
+        CopyEstimate::total(row.view.status.iter().flat_map(|own| &own.replicas).filter_map(|own| own.copy))
+    };
+    let copies = rows.iter().any(|row| copy(row).is_some());
+    headers.extend(copies.then_some("COPY"));
     context.format.rows(rows, &headers, |row| {
         let mut cells = cells(&row.view);
         if cores {
@@ -207,6 +212,7 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
             let pinned = if row.view.assignment.pinned_core.is_some() { "yes" } else { "no" };
             cells.extend([pinned.to_owned(), row.busy_percent.map_or_else(|| "-".to_owned(), percent)]);
         }
+        cells.extend(copies.then(|| copy(row).map_or_else(|| "-".to_owned(), |copy| copy.to_string())));
         cells
     })
 }

@@ -25,6 +25,9 @@ pub(super) fn health(format: Format, api: &Api) -> Outcome {
         health.under_replicated_shards,
         health.max_lag
     );
+    if let Some(copy) = health.copy {
+        summary += &format!("; copies: {copy}");
+    }
     if let Some(tier) = health.tier {
         let [local, remote, lag] = [tier.local_bytes, tier.remote_bytes, tier.lag_bytes].map(show_bytes);
         summary += &format!("; tiered: {local} local, {remote} remote, {lag} not uploaded");

@@ -130,6 +130,7 @@ impl DrainArgs {
             .items
             .first()
             .map_or("deleting old replicas".to_owned(), |item| format!("{}: {}", item.key, item.reason));
-        format!("{} still has {} shard(s) ({next})", self.node_id, status.remaining)
+        let copy = status.copy.map(|copy| format!("; copies: {copy}")).unwrap_or_default();
+        format!("{} still has {} shard(s) ({next}){copy}", self.node_id, status.remaining)
     }
 }

@@ -1,0 +1,100 @@
+//! Estimates the bytes and the time that copies between brokers still need, from the sizes that replicas report.
+//! Invariants: a rate counts only what a copy gains on its leader, so a copy that cannot keep up has no time left.
+
+use std::time::Duration;
+
+use felix_wire::control::{CopyEstimate, PlanItem, ReplicaStatus};
+
+use super::planner::Step;
+use super::{Reported, Shard, Supervisor};
+
+/// A rate covers between one and two of these.
+const SPAN: Duration = Duration::from_secs(10);
+/// A shorter time gives no rate.
+const SPAN_MIN: Duration = Duration::from_secs(1);
+
+/// What a copy had left at two earlier times.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    older: Mark,
+    newer: Mark,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Mark {
+    at: Duration,
+    bytes_left: u64,
+}
+
+impl Supervisor {
+    /// Describes a step of the plan for operators.
+    pub fn plan_item(&self, step: &Step<'_>, now: Duration) -> PlanItem {
+        let running = self.shards[&step.row.shard_ref()].copies(now);
+        let copy = CopyEstimate::total(running.chain(self.planned_copies(step)));
+        PlanItem { copy, ..PlanItem::from(step) }
+    }
+
+    /// All the copies that are running or waiting, if any is running.
+    pub fn copies_left(&self, now: Duration) -> Option<CopyEstimate> {
+        let running = CopyEstimate::total(self.shards.values().flat_map(|shard| shard.copies(now)))?;
+        let steps = self.plan(None, now);
+        CopyEstimate::total(steps.iter().flat_map(|step| self.planned_copies(step)).chain([running]))
+    }
+
+    fn planned_copies(
+        &self,
+        Step { row, change, .. }: &Step<'_>,
+    ) -> impl Iterator<Item = CopyEstimate> + use<> {
+        let unreplicated = || Some(self.storage(&row.leader)?.logs.get(&row.shard_ref())?.size_bytes);
+        let bytes = self.shards[&row.shard_ref()].leader_status().map(size).or_else(unreplicated);
+        let count = change.add.len() + usize::from(change.rebuild.is_some());
+        std::iter::repeat_n(bytes, count).flatten().map(|bytes| CopyEstimate::new(bytes, 0))
+    }
+}
+
+impl Shard {
+    /// The copy to a member, if the member does not vote yet and the leader's size is known.
+    pub(super) fn copy_to(&self, node_id: &str, now: Duration) -> Option<CopyEstimate> {
+        let report = self.reports.iter().find(|report| report.node_id == node_id);
+        let bytes_left = self.bytes_left(node_id, report.map(|report| &report.status))?;
+        let rate = report.and_then(|report| report.progress).and_then(|Progress { older, .. }| {
+            let elapsed = Some(now.saturating_sub(older.at)).filter(|elapsed| *elapsed >= SPAN_MIN)?;
+            Some(older.bytes_left.saturating_sub(bytes_left) as f64 / elapsed.as_secs_f64())
+        });
+        Some(CopyEstimate::new(bytes_left, rate.unwrap_or(0.0) as u64))
+    }
+
+    /// The copies that are running.
+    pub(super) fn copies(&self, now: Duration) -> impl Iterator<Item = CopyEstimate> {
+        self.row.replicas.iter().filter_map(move |node_id| self.copy_to(node_id, now))
+    }
+
+    /// The progress to store with a report that has just arrived.
+    pub(super) fn note_progress(&self, report: &Reported) -> Option<Progress> {
+        let mark =
+            Mark { at: report.since, bytes_left: self.bytes_left(&report.node_id, Some(&report.status))? };
+        let is_same = |old: &&Reported| old.node_id == report.node_id && old.process == report.process;
+        Some(match self.reports.iter().find(is_same).and_then(|old| old.progress) {
+            Some(old) if mark.at < old.newer.at + SPAN => old,
+            Some(old) => Progress { older: old.newer, newer: mark },
+            None => Progress { older: mark, newer: mark },
+        })
+    }
+
+    fn bytes_left(&self, node_id: &str, own: Option<&ReplicaStatus>) -> Option<u64> {
+        let votes = self.may_vote(node_id) && !own.is_some_and(|own| self.is_lost(node_id, own));
+        if votes || node_id == self.row.leader {
+            return None;
+        }
+        Some(size(self.leader_status()?).saturating_sub(own.map_or(0, size)))
+    }
+
+    fn leader_status(&self) -> Option<&ReplicaStatus> {
+        self.reports.iter().find(|report| report.node_id == self.row.leader).map(|report| &report.status)
+    }
+}
+
+/// Older brokers report only the size of their files, which includes preallocated space.
+fn size(status: &ReplicaStatus) -> u64 {
+    if status.used_bytes > 0 || status.end == 0 { status.used_bytes } else { status.bytes }
+}
