@@ -46,7 +46,7 @@ impl<T> Blocking<T> {
 
     pub fn begin(&mut self, note: T, work: Work) -> Call {
         let (file, kind) = match &work {
-            Work::Write { file, at, data, .. } => {
+            Work::Write { file, at, data } => {
                 (file, Kind::Write { from: data.as_ptr(), len: data.len(), at: *at })
             }
             Work::Read { file, at, into } => {

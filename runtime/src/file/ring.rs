@@ -26,21 +26,9 @@ use super::buffer::Filling;
 /// An operation for the kernel.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// `in_worker` keeps the kernel from starting the write on the core's thread.
-    Write {
-        file: Arc<File>,
-        at: u64,
-        data: SharedBuf,
-        in_worker: bool,
-    },
-    Read {
-        file: Arc<File>,
-        at: u64,
-        into: Filling,
-    },
-    Sync {
-        file: Arc<File>,
-    },
+    Write { file: Arc<File>, at: u64, data: SharedBuf },
+    Read { file: Arc<File>, at: u64, into: Filling },
+    Sync { file: Arc<File> },
 }
 
 /// A completed operation and its result: a byte count or a negated errno.
@@ -100,14 +88,15 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Queues `work`. [`Ring::hand_over`] submits it to the kernel.
+    /// Queues `work`. [`Ring::hand_over`] submits it to the kernel. With `in_worker`, a kernel worker starts it instead of
+    /// the core's thread.
     ///
     /// # Panics
     /// If the ring is full.
-    pub fn enqueue(&self, note: T, work: Work) {
+    pub fn enqueue(&self, note: T, work: Work, in_worker: bool) {
         let mut in_flight = self.in_flight.borrow_mut();
         assert!(in_flight.len() < self.entries, "a ring of {} entries takes no more", self.entries);
-        let entry = entry(&work);
+        let entry = entry(&work).flags(if in_worker { squeue::Flags::ASYNC } else { squeue::Flags::empty() });
         let number = in_flight.insert((note, work));
         let mut ring = self.ring.borrow_mut();
         // SAFETY: the entry points to heap memory and an open descriptor. `in_flight` holds both until the operation
@@ -199,10 +188,9 @@ pub(crate) fn open_cooperative(entries: u32) -> io::Result<IoUring> {
 fn entry(work: &Work) -> squeue::Entry {
     let fd = |file: &Arc<File>| types::Fd(file.as_raw_fd());
     match work {
-        Work::Write { file, at, data, in_worker } => {
+        Work::Write { file, at, data } => {
             let len = u32::try_from(data.len()).expect("a buffer of the pool is below 4 GiB");
-            let flags = if *in_worker { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
-            opcode::Write::new(fd(file), data.as_ptr(), len).offset(*at).build().flags(flags)
+            opcode::Write::new(fd(file), data.as_ptr(), len).offset(*at).build()
         }
         Work::Read { file, at, into } => {
             let len = u32::try_from(into.len()).expect("a buffer of the pool is below 4 GiB");
@@ -257,17 +245,14 @@ mod tests {
         for round in 0..20 {
             for note in 0..ENTRIES {
                 let data = pattern(&pool, (round + note) as u8);
-                ring.enqueue(
-                    note,
-                    Work::Write { file: file.clone(), at: at(note), data, in_worker: round % 2 == 0 },
-                );
+                ring.enqueue(note, Work::Write { file: file.clone(), at: at(note), data }, round % 2 == 0);
             }
             assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 4096))));
-            (0..ENTRIES).for_each(|note| ring.enqueue(note, Work::Sync { file: file.clone() }));
+            (0..ENTRIES).for_each(|note| ring.enqueue(note, Work::Sync { file: file.clone() }, false));
             assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 0))));
             for note in 0..ENTRIES {
                 let into = pool.read_room(BLOCK_BYTES).expect("room").into_memory();
-                ring.enqueue(note, Work::Read { file: file.clone(), at: at(note), into });
+                ring.enqueue(note, Work::Read { file: file.clone(), at: at(note), into }, round % 2 == 0);
             }
             for Finished { note, work, result } in answers(ring) {
                 let Work::Read { into, .. } = work else { panic!("{work:?}") };
@@ -295,7 +280,7 @@ mod tests {
     fn a_ring_that_is_dropped_keeps_the_memory_that_the_kernel_has() {
         let (file, pool) = (file(), BufPool::new(ENTRIES * BLOCK_BYTES));
         let ring = Ring::open(ENTRIES).expect("a ring");
-        ring.enqueue(1, Work::Write { file, at: 0, data: pattern(&pool, 1), in_worker: false });
+        ring.enqueue(1, Work::Write { file, at: 0, data: pattern(&pool, 1) }, false);
         ring.hand_over();
         drop(ring);
         assert_eq!(pool.used_bytes(), BLOCK_BYTES);

@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use super::queue::DriveQueue;
 use super::{DiskError, OpenFlags, OpenMode};
 use crate::probe::volume::{PROBE_FILE, disable_copy_on_write};
 
@@ -28,6 +29,7 @@ pub enum VolumeError {
 
 pub(super) struct Volume {
     root: PathBuf,
+    pub queue: DriveQueue,
 }
 
 impl Volume {
@@ -38,7 +40,7 @@ impl Volume {
         let real = fs::canonicalize(root).map_err(failed)?;
         let probe = write_probe(&real).map_err(failed)?;
         open_direct(&probe, OpenFlags::plain(OpenMode::Write)).map_err(unusable)?;
-        Ok(Volume { root: real })
+        Ok(Volume { root: real, queue: DriveQueue::of(&probe) })
     }
 
     pub(super) fn root(&self) -> &Path {
