@@ -7,6 +7,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::{DiskError, SharedBuf};
 use felix_runtime::planted::{self, Defect};
 
+use super::ready::Wait;
 use super::scripts::{Ended, Written};
 use super::slots::SlotState;
 use super::{Engine, Event, LogId, Note, NoteThen};
@@ -56,40 +57,60 @@ impl Engine {
         let able = self.take_ready();
         self.directs.look_again();
         // A lone log skips the commit file, so its bytes are written once. The page cache acknowledges sooner, though.
-        let alone = able.len() == 1 && !self.config.buffered;
-        let threshold = if self.slots.behind() { DIRECT_BYTES_BEHIND } else { DIRECT_BYTES };
-        let mut packed = Vec::new();
-        for log in able {
-            let Some(shard) = self.logs.get(&log) else { continue };
-            let bytes = shard.log.submittable();
-            let (direct, in_round) = shard.log.in_flight();
-            // A direct write is padded to a block, which would undo much of a small batch's compression.
-            let wastes_space = || {
-                bytes.next_multiple_of(BLOCK as usize) - bytes > bytes / 8 && shard.log.next_is_compressed()
-            };
-            let goes_direct = bytes >= threshold || (alone && bytes as u64 >= BLOCK && !wastes_space());
-            if goes_direct {
-                let depth = if bytes >= DEEP_BYTES { self.config.direct_depth } else { SMALL_DEPTH };
-                let allowed = in_round == 0 && direct < depth.min(self.config.direct_depth);
-                let waits = allowed && bytes < DEEP_BYTES && self.directs.are_enough(now);
-                if allowed && !waits && self.write_direct(log, now) {
-                    self.due.insert(log);
-                } else {
-                    self.requeue(log, false);
-                }
-            } else if direct == 0 && in_round == 0 && !self.is_stalled(log) && !self.gathers(log, now) {
-                packed.push(log);
-            } else {
-                self.requeue(log, false);
+        let alone = able.len() + self.ready.len() == 1 && !self.config.buffered;
+        while !self.ready.of(Wait::Direct).is_empty()
+            && !self.directs.are_enough(now)
+            && let Some(log) = self.dequeue(Wait::Direct)
+        {
+            if self.route(log, alone, now) {
+                // It may also be among `able`, and a round takes a log once.
+                self.due.insert(log);
             }
         }
+        let mut packed = able;
+        packed.retain(|log| self.route(*log, alone, now));
         if self.round.is_none() {
             packed = self.write_round(packed, now);
         }
         // Logs that did not fit in this round go first in the next.
-        for log in packed.into_iter().rev() {
-            self.requeue(log, true);
+        for log in packed {
+            self.queue(log, Wait::Round);
         }
+    }
+
+    /// Returns true if the next piece of a log belongs in a round. Otherwise writes it directly, or makes the log wait.
+    fn route(&mut self, log: LogId, alone: bool, now: Tick) -> bool {
+        self.counts.routed += 1;
+        let Some(shard) = self.logs.get(&log).filter(|shard| shard.log.submittable() > 0) else {
+            return false;
+        };
+        let bytes = shard.log.submittable();
+        let (direct, in_round) = shard.log.in_flight();
+        let threshold = if self.slots.behind() { DIRECT_BYTES_BEHIND } else { DIRECT_BYTES };
+        // A direct write is padded to a block, which would undo much of a small batch's compression.
+        let wastes_space =
+            || bytes.next_multiple_of(BLOCK as usize) - bytes > bytes / 8 && shard.log.next_is_compressed();
+        let goes_direct = bytes >= threshold || (alone && bytes as u64 >= BLOCK && !wastes_space());
+        let depth = if bytes >= DEEP_BYTES { self.config.direct_depth } else { SMALL_DEPTH };
+        let wait = if in_round > 0 {
+            Wait::Round
+        } else if !goes_direct {
+            if direct == 0 && !self.is_stalled(log) && !self.gathers(log, now) {
+                return true;
+            }
+            Wait::Turn
+        } else if direct >= depth.min(self.config.direct_depth) {
+            Wait::Turn
+        } else if bytes < DEEP_BYTES && self.directs.are_enough(now) {
+            Wait::Direct
+        } else if self.write_direct(log, now) {
+            self.due.insert(log);
+            return false;
+        } else {
+            Wait::Turn
+        };
+        self.queue(log, wait);
+        false
     }
 
     /// Whether a log with few batches waits for more instead of going into a round.
@@ -98,26 +119,6 @@ impl Engine {
         let oldest = shard.log.oldest_at();
         shard.gathers = oldest.is_some_and(|oldest| self.directs.gathers(oldest, now));
         shard.gathers
-    }
-
-    /// Drains the ready queue and returns, in order, the logs that have batches to submit.
-    fn take_ready(&mut self) -> Vec<LogId> {
-        let mut able = Vec::with_capacity(self.ready.len());
-        while let Some(log) = self.ready.pop_front() {
-            if let Some(shard) = self.logs.get_mut(&log) {
-                shard.queued = false;
-                if shard.log.submittable() > 0 {
-                    able.push(log);
-                }
-            }
-        }
-        able
-    }
-
-    fn requeue(&mut self, log: LogId, first: bool) {
-        let Some(shard) = self.logs.get_mut(&log).filter(|shard| !shard.queued) else { return };
-        shard.queued = true;
-        if first { self.ready.push_front(log) } else { self.ready.push_back(log) }
     }
 
     /// Writes the next piece of a log directly to its segment. Returns false if no buffer is available.
@@ -171,6 +172,7 @@ impl Engine {
                 self.counts.direct(bytes, started, now);
                 self.latencies.written(batches, bytes);
                 if self.is_on_commit(log) {
+                    self.pool.earn(bytes);
                     self.latencies.synced(now.saturating_since(started));
                 }
                 self.with(log, |log| log.set_front_dirty());

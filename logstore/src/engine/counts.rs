@@ -20,6 +20,8 @@ pub struct Counts {
     pub direct: u64,
     pub direct_bytes: u64,
     pub direct_time: Duration,
+    /// How often the engine chose between writing a log directly, in a round or later.
+    pub routed: u64,
     /// Bytes copied from slots to segments.
     pub spilled_bytes: u64,
     /// Flushes of logs that settle before they are durable.
@@ -74,6 +76,8 @@ pub struct Gauges {
     /// Files kept for reuse as segments, and their bytes.
     pub pooled: usize,
     pub pool_bytes: u64,
+    /// Memory of the cached indexes of segments.
+    pub index_bytes: u64,
     /// Reads in flight.
     pub reads: usize,
     /// Operations that have been in flight for at least 5 s.

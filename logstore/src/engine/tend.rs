@@ -7,6 +7,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 
 use super::changes::Change;
+use super::ready::Wait;
 use super::scripts::{self, Ended, NewSegment};
 use super::space::{Reserve, SegmentSpace};
 use super::stop::Closing;
@@ -47,11 +48,8 @@ impl Engine {
         self.request_ceiling(log);
         self.tend_change(log);
         self.close_idle_files(log);
-        if let Some(shard) = self.logs.get_mut(&log)
-            && shard.log.submittable() > 0
-            && !std::mem::replace(&mut shard.queued, true)
-        {
-            self.ready.push_back(log);
+        if self.log(log).is_some_and(|log| log.submittable() > 0) {
+            self.queue(log, Wait::Turn);
         }
     }
 
@@ -64,7 +62,7 @@ impl Engine {
         let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
             let result = disk_queue.write_bytes(files.dsync, 0, &head.encode()).await;
-            Ended::HeadWritten { log, head, result }
+            Ended::HeadWritten { log, head: Box::new(head), result }
         });
     }
 

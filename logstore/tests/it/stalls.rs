@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::*;
 use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::AppendMeta;
+use felix_logstore::log::{AppendMeta, LogConfig};
 use felix_logstore::record::BatchKind;
 use felix_runtime::file::DiskError;
 use felix_runtime::sim::{Fault, OpKind, SimRng};
@@ -273,4 +273,26 @@ fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
     world.pass(Duration::from_secs(60));
     assert_eq!(world.engine.gauges().unanswered, 0);
     assert!(world.events.iter().all(|event| !matches!(event, Event::Unanswered { .. })));
+}
+
+#[test]
+fn logs_that_wait_for_a_slow_disk_cost_nothing_per_turn() {
+    // Small batches wait for the round in flight, and larger ones for a place among the direct writes.
+    for (len, count) in [(100, 200), (70_000, 40)] {
+        let mut world = World::empty(1);
+        let logs: Vec<LogId> = (1..=count).map(|name| world.create(key(name, 1), Fsync::OnCommit)).collect();
+        for log in &logs {
+            world
+                .engine
+                .configure(*log, LogConfig { segment_bytes_first: 256 << 10, ..log_config(Fsync::OnCommit) });
+            world.publish(*log, &[vec![1; 100]]);
+            world.settle(*log);
+        }
+        // No time passes, so nothing completes.
+        let before = world.engine.counts().routed;
+        logs.iter().for_each(|log| assert!(try_publish(&mut world, *log, &vec![2; len])));
+        let routed = world.engine.counts().routed - before;
+        assert!(routed <= 3 * count as u64, "{routed} looks at {count} logs");
+        logs.iter().for_each(|log| world.settle(*log));
+    }
 }
