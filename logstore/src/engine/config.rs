@@ -54,6 +54,8 @@ pub struct EngineConfig {
     pub pool_fill_bytes: u64,
     /// The limit on sealed segments that are open for reading.
     pub read_files_max: usize,
+    /// The limit on cached indexes. 1 MiB covers 2 GiB of segments.
+    pub index_bytes_max: u64,
     /// The limit on concurrent reads.
     pub reads_max: usize,
 }
@@ -84,6 +86,7 @@ impl EngineConfig {
             pool_fill: 2,
             pool_fill_bytes: 64 << 20,
             read_files_max: 256,
+            index_bytes_max: 4 << 20,
             reads_max: 1_024,
         }
     }

@@ -1,11 +1,12 @@
 //! Maps the index files of sealed segments for reads, and rebuilds missing ones. Scope: part of [`Engine`].
-//! Owns: a bounded cache of mappings, and the one rebuild in progress.
+//! Owns: a bounded cache of indexes, the one rebuild in progress, and how far each search by event time has scanned.
 //! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing,
 //! unless they search by event time.
 //! Not here: searching without an index (`seek`), writing the files (`sidecars`).
 //!
-//! Sealing a segment of at least 1 MiB writes its index. Random reads map and lock it, up to 4 MiB per core and volume, and
-//! use the heap if locking fails.
+//! Sealing a segment of at least 1 MiB writes its index. Random reads map and lock it, and use the heap if locking fails.
+
+mod cache;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,21 +23,21 @@ use crate::id::SegmentSeq;
 use crate::limits::{BLOCK, INDEX_SPACING, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
 use crate::log::{Extent, FilePlan};
 use crate::names;
+use crate::record::Batch;
 use crate::script::DiskQueue;
 use crate::segment::index::{Entries, Index, entry_bytes_max};
 use crate::sidecar::{Contents, Kind, Sidecar, file_bytes};
+use cache::Cache;
 
-/// Mapped bytes per engine, enough for about 8 GiB of segments.
-const MAPPED_BYTES_MAX: u64 = 4 << 20;
 /// Bytes of a segment that a rebuild reads in one step.
 const STEP_BYTES: usize = 512 << 10;
 
 type Key = (LogId, SegmentSeq);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Indexes {
-    mapped: BTreeMap<Key, Mapped>,
-    clock: u64,
+    pub cache: Cache,
+    scans: BTreeMap<LogId, Scan>,
     /// Segments whose index file failed to load.
     unusable: BTreeSet<Key>,
     /// Segments for which a rebuild was started. It is tried once, because the segment may be damaged.
@@ -48,52 +49,51 @@ pub(super) struct Indexes {
     scanning: bool,
 }
 
-#[derive(Debug)]
-struct Mapped {
-    entries: Bytes,
-    used: u64,
+/// The part of a segment that a search has passed, while the segment's newest event time is unknown.
+#[derive(Debug, Clone, Copy)]
+struct Scan {
+    segment: SegmentSeq,
+    end: Offset,
+    /// The newest event time below `end`.
+    event_ms: u64,
 }
 
 impl Indexes {
+    pub fn new(bytes_max: u64) -> Indexes {
+        Indexes {
+            cache: Cache::new(bytes_max),
+            scans: BTreeMap::new(),
+            unusable: BTreeSet::new(),
+            attempted: BTreeSet::new(),
+            wanted: BTreeSet::new(),
+            rebuild: None,
+            scanning: false,
+        }
+    }
+
     /// Forgets the segments of `log` that `keep` rejects.
     pub fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
+        self.cache.retain(log, &keep);
         let keep = |key: &Key| key.0 != log || keep(key.1);
-        self.mapped.retain(|key, _| keep(key));
+        self.scans.retain(|log, scan| keep(&(*log, scan.segment)));
         self.unusable.retain(keep);
         self.attempted.retain(keep);
         self.wanted.retain(keep);
         self.rebuild.take_if(|rebuild| !keep(&(rebuild.log, rebuild.plan.segment)));
     }
 
-    pub fn is_mapped(&self, key: Key) -> bool {
-        self.mapped.contains_key(&key)
-    }
-
     /// The complete index of a segment, if it is in memory.
     fn entries<'a>(&'a self, log: LogId, extent: &Extent<'a>) -> Option<Entries<'a>> {
         match extent.index.is_complete() {
             true => Some(extent.index.entries()),
-            false => Some(Entries::from_bytes(&self.mapped.get(&(log, extent.seq))?.entries)),
+            false => self.cache.mapped((log, extent.seq)),
         }
     }
 
     /// Stops using the index file of a segment.
     pub fn reject(&mut self, key: Key) {
-        self.mapped.remove(&key);
+        self.cache.remove(key);
         self.unusable.insert(key);
-    }
-
-    /// Caches a mapping. At the limit the older half goes at once, because unmapping interrupts the other cores.
-    pub fn insert(&mut self, key: Key, entries: Bytes) {
-        self.clock += 1;
-        self.mapped.insert(key, Mapped { entries, used: self.clock });
-        while self.mapped.values().map(|mapped| file_bytes(mapped.entries.len())).sum::<u64>()
-            > MAPPED_BYTES_MAX
-        {
-            let mut used: Vec<u64> = self.mapped.values().map(|mapped| mapped.used).collect();
-            let median = *used.select_nth_unstable(self.mapped.len() / 2).1;
-            self.mapped.retain(|_, mapped| mapped.used > median);
-        }
     }
 }
 
@@ -193,35 +193,69 @@ impl Engine {
                 from = extent.end;
                 continue;
             }
-            let Some(entries) = self.indexes.entries(log, &extent) else {
+            let mut passed_ms = (from == extent.base).then_some(0);
+            if let Some(entries) = self.indexes.entries(log, &extent) {
+                // If the newest time first occurs before `from`, perhaps in a trimmed record, this skips nothing.
+                let newest_ms = entries.newest_event_time(range.end.min(extent.end)).filter(|_| newest);
+                from = from.max(entries.skip_event_times(at_ms.max(newest_ms.unwrap_or(0))).min(extent.end));
+                passed_ms = entries.event_time_before(from);
+            } else {
                 self.indexes.wanted.insert((log, extent.seq));
-                break;
-            };
-            // If the newest time first occurs before `from`, perhaps in a trimmed record, this skips nothing.
-            let newest_ms = entries.newest_event_time(range.end.min(extent.end)).filter(|_| newest);
-            from = from.max(entries.skip_event_times(at_ms.max(newest_ms.unwrap_or(0))).min(extent.end));
+            }
+            if let Some(event_ms) = passed_ms.filter(|_| extent.index.event_ms_max().is_none()) {
+                self.indexes.scans.insert(log, Scan { segment: extent.seq, end: from, event_ms });
+            }
             break;
         }
         from
     }
 
-    /// Narrows `plan` with a mapped index, or returns the file that the read should map first.
+    /// Extends the scan of a segment with a page. At the segment's end its newest event time is known, so later searches
+    /// can skip it.
+    pub(super) fn scan_event_times(&mut self, log: LogId, segment: SegmentSeq, batches: &[Batch]) {
+        let Some(scan) = self.indexes.scans.get_mut(&log).filter(|scan| scan.segment == segment) else {
+            return;
+        };
+        for batch in batches {
+            if batch.head().base == scan.end {
+                (scan.end, scan.event_ms) = (batch.head().end(), scan.event_ms.max(batch.newest().event_ms));
+            }
+        }
+        let sealed = self.logs.get_mut(&log).and_then(|shard| shard.log.sealed_mut(segment));
+        if let Some(sealed) = sealed.filter(|sealed| sealed.end.offset == scan.end) {
+            sealed.index.set_event_ms_max(scan.event_ms);
+            self.indexes.scans.remove(&log);
+        }
+    }
+
+    /// Remembers where a read found batches, unless the segment has a complete index in memory or in a usable file.
+    pub(super) fn note_batches(&mut self, log: LogId, segment: SegmentSeq, batches: &[(Offset, u64)]) {
+        let Some(machine) = self.logs.get_mut(&log).map(|shard| &mut shard.log) else { return };
+        let has_file = machine.has_index_file(segment) && !self.indexes.unusable.contains(&(log, segment));
+        if !has_file && machine.index_mut(segment).is_some_and(|index| !index.is_complete()) {
+            self.indexes.cache.note((log, segment), batches);
+        }
+    }
+
+    /// Narrows `plan` with a cached index, or returns the file that the read should map first.
     pub(super) fn consult_index(
         &mut self,
         log: LogId,
         plan: &mut FilePlan,
         page_bytes: usize,
     ) -> Option<IndexFile> {
-        let by_time = self.indexes.wanted.remove(&(log, plan.segment));
+        // A rebuilt index stays in the heap until there is space for its file.
+        let can_save = self.is_roomy();
+        let (indexes, segment) = (&mut self.indexes, plan.segment);
+        let by_time = indexes.wanted.remove(&(log, segment));
+        if let Some(entries) = indexes.cache.lookup((log, segment)) {
+            narrow(plan, entries);
+        }
         if plan.hint.0 == plan.wanted && !by_time && !needs_page_end(plan, page_bytes) {
             return None;
         }
-        let (indexes, segment) = (&mut self.indexes, plan.segment);
-        if let Some(mapped) = indexes.mapped.get_mut(&(log, segment)) {
-            indexes.clock += 1;
-            mapped.used = indexes.clock;
-            narrow(plan, Entries::from_bytes(&mapped.entries));
-            choose_page_end(plan, Entries::from_bytes(&mapped.entries), page_bytes);
+        if let Some(entries) = indexes.cache.mapped((log, segment)) {
+            choose_page_end(plan, entries, page_bytes);
             return None;
         }
         let machine = &mut self.logs.get_mut(&log)?.log;
@@ -235,7 +269,7 @@ impl Engine {
                 names::sidecar(self.config.volume, machine.key(), Sidecar { kind: Kind::Index, segment });
             return Some(IndexFile { path, end: end.offset });
         }
-        let free = indexes.rebuild.is_none() && !indexes.scanning;
+        let free = can_save && indexes.rebuild.is_none() && !indexes.scanning;
         let searches = by_time || plan.hint.0 != plan.wanted && !seek::is_near(plan);
         let wanted = end.byte >= INDEXED_BYTES_MIN && searches && !machine.has_runs_of(segment);
         if free && wanted && indexes.attempted.insert((log, segment)) {
@@ -271,22 +305,8 @@ impl Engine {
                 self.logs.get_mut(&done.log).and_then(|shard| shard.log.index_mut(done.plan.segment))
         {
             self.indexes.unusable.remove(&(done.log, done.plan.segment));
+            self.indexes.cache.remove((done.log, done.plan.segment));
             *index = done.index;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_cache_stays_within_its_limit_and_keeps_the_newest_mappings() {
-        let (mut indexes, entries) = (Indexes::default(), Bytes::from(vec![0; 128 << 10]));
-        for number in 0..100 {
-            indexes.insert((LogId(1), SegmentSeq(number)), entries.clone());
-            assert!((indexes.mapped.len() * entries.len()) as u64 <= MAPPED_BYTES_MAX);
-            assert!(indexes.is_mapped((LogId(1), SegmentSeq(number.saturating_sub(10)))));
         }
     }
 }

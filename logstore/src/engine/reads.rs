@@ -181,7 +181,7 @@ impl Engine {
         }
         if let Some(index) = self.logs.get_mut(&log).and_then(|shard| shard.log.index_mut(segment)) {
             match mapped {
-                Some(Some(entries)) => self.indexes.insert((log, segment), entries),
+                Some(Some(entries)) => self.indexes.cache.insert_mapped((log, segment), entries),
                 Some(None) => self.indexes.reject((log, segment)),
                 None => {}
             }
@@ -189,12 +189,9 @@ impl Engine {
                 index.clear();
                 self.indexes.reject((log, segment));
             }
-            if !self.indexes.is_mapped((log, segment)) {
-                for (base, byte) in seen {
-                    index.note(base, byte);
-                }
-            }
         }
+        self.note_batches(log, segment, &seen);
+        self.scan_event_times(log, segment, &batches);
         self.note_holes(log, &batches);
         self.with(log, |log| log.sample(segment, &batches));
         let event = match error {

@@ -103,6 +103,13 @@ impl<'a> Entries<'a> {
         self.around(|entry| event_time_of(entry) < at_ms).0.map_or(Offset(0), base_of)
     }
 
+    /// The newest event time among the records before `base`, if an indexed batch starts there.
+    #[must_use]
+    pub fn event_time_before(self, base: Offset) -> Option<u64> {
+        let entry = self.around(|entry| base_of(entry) <= base).0.filter(|entry| base_of(entry) == base)?;
+        Some(event_time_of(entry)).filter(|time| *time != u64::MAX)
+    }
+
     /// The newest event time among the records before the last indexed batch that starts at or below `end`.
     #[must_use]
     pub fn newest_event_time(self, end: Offset) -> Option<u64> {
@@ -115,7 +122,8 @@ impl<'a> Entries<'a> {
 pub struct Index {
     entries: Vec<Entry>,
     complete: bool,
-    /// No record of the segment has a later event time. It is known once the index has been complete.
+    /// No record of the segment has a later event time. It is known once the index has been complete, or from a header or
+    /// a scan.
     event_ms_max: Option<u64>,
 }
 
@@ -124,6 +132,27 @@ impl Index {
     #[must_use]
     pub fn complete() -> Index {
         Index { entries: Vec::new(), complete: true, event_ms_max: Some(0) }
+    }
+
+    /// An index without entries, of a segment whose newest event time may be known.
+    #[must_use]
+    pub fn empty(event_ms_max: Option<u64>) -> Index {
+        Index { event_ms_max, ..Index::default() }
+    }
+
+    #[must_use]
+    pub fn event_ms_max(&self) -> Option<u64> {
+        self.event_ms_max
+    }
+
+    pub fn set_event_ms_max(&mut self, event_ms: u64) {
+        self.event_ms_max = Some(event_ms);
+    }
+
+    /// The memory allocated for its entries.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<Entry>()
     }
 
     #[must_use]
@@ -176,7 +205,7 @@ impl Index {
 
     /// Frees all entries, which leaves a partial index.
     pub fn clear(&mut self) {
-        *self = Index { event_ms_max: self.event_ms_max, ..Index::default() };
+        *self = Index::empty(self.event_ms_max);
     }
 
     /// Removes the entries at or after `offset`.
