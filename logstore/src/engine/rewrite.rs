@@ -22,7 +22,7 @@ use crate::log::{Sealed, StopReason};
 use crate::names;
 use crate::script::DiskQueue;
 use crate::segment::compacted::{Blocks, Original, Replacement};
-use crate::segment::format::SegmentHead;
+use crate::segment::format::{EventTimes, SegmentHead};
 use crate::segment::size_class;
 
 /// A step of writing a compacted segment.
@@ -315,13 +315,15 @@ async fn complete(
     replacement: &mut Replacement,
 ) -> Result<(), RewriteError> {
     let Replacement { first, last, epoch, compacted, .. } = *replacement;
-    let SegmentHead { base, before, .. } = read_head(disk_queue, path_of(first.seq), first).await?;
+    let SegmentHead { base, before, event_times, .. } =
+        read_head(disk_queue, path_of(first.seq), first).await?;
     let head = SegmentHead {
         epoch,
         base,
         before,
         size_bytes: size_class(compacted.end.byte, 0, SEGMENT_BYTES_MAX),
         compacted: Some(compacted),
+        event_times: EventTimes { own_ms: replacement.index.event_ms_max(), ..event_times },
         ..read_head(disk_queue, path_of(last.seq), last).await?
     };
     let tail = Blocks { at: replacement.tail.at, bytes: std::mem::take(&mut replacement.tail.bytes) };

@@ -14,7 +14,7 @@ use crate::checksum::Epoch;
 use crate::id::{Fsync, Place, SegmentSeq};
 use crate::limits::{BLOCK, CEILING_STEP, DEEP_BYTES};
 use crate::script::Handles;
-use crate::segment::format::{SegmentEnd, SegmentHead};
+use crate::segment::format::{EventTimes, SegmentEnd, SegmentHead};
 use crate::segment::index::Index;
 use felix_runtime::clock::Tick;
 
@@ -113,7 +113,7 @@ impl Sealed {
             end: state.end,
             size_bytes: state.size_bytes,
             removed: state.compacted.map_or(0, |compacted| compacted.removed),
-            index: Index::default(),
+            index: Index::empty(state.event_ms_max),
             sample: Sample::default(),
             files: None,
         }
@@ -283,6 +283,7 @@ impl Log {
             return None;
         }
         let before = self.sealed.back().map(|last| last.end);
+        let before_ms = self.sealed.back().and_then(|last| last.index.event_ms_max());
         let ceiling = match self.has_ceiling() {
             false => Offset(0),
             true => self.ceiling.max(Offset(self.submitted.0 + 2 * CEILING_STEP)),
@@ -305,6 +306,7 @@ impl Log {
             policy,
             before,
             compacted: None,
+            event_times: EventTimes { before_ms, own_ms: None },
         };
         Some((head, open.files))
     }

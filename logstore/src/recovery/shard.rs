@@ -301,7 +301,8 @@ impl Shard<'_> {
         let lineage = mark.map_or(0, |mark| mark.lineage.0).max(newest.map_or(0, |head| head.lineage.0));
         let segments: Vec<SealedState> = chain
             .iter()
-            .filter_map(|link| {
+            .enumerate()
+            .filter_map(|(at, link)| {
                 let (head, end) = (link.head, link.end?);
                 // Replaying pieces may have extended the file since its length was read.
                 let size_bytes = self
@@ -314,6 +315,7 @@ impl Shard<'_> {
                     end,
                     size_bytes,
                     compacted: head.compacted,
+                    event_ms_max: head.event_ms_max(chain.get(at + 1).map(|next| &next.head)),
                 })
             })
             .collect();

@@ -24,7 +24,7 @@ use crate::names;
 use crate::record::{Batch, BatchHead, BatchKind, Encoder};
 use crate::recovery::finish::rounds_of;
 use crate::recovery::layout::Scanned;
-use crate::segment::format::{SegmentEnd, SegmentHead};
+use crate::segment::format::{EventTimes, SegmentEnd, SegmentHead};
 use crate::segment::size_class;
 
 /// Locks the volume, creating the lock file if a backup left it out.
@@ -107,7 +107,10 @@ impl<'a> Volume<'a> {
         let start_term = plan.outcome.replica.map(|state| state.start_term);
         let (mut before, mut generation) = (None, Generation(0));
         for part in &plan.parts {
-            let head = SegmentHead { before: before.or(part.source.head.before), ..part.source.head };
+            let mut head = SegmentHead { before: before.or(part.source.head.before), ..part.source.head };
+            if head.before != part.source.head.before {
+                head.event_times.before_ms = None;
+            }
             before = Some(match part.rewrite {
                 true => self.write_segment(head, Some(part), Terms { start_term, generation })?,
                 false => self.relink(head, part).map_err(self.tree.io(&part.source.path))?,
@@ -136,7 +139,12 @@ impl<'a> Volume<'a> {
     ) -> Result<SegmentEnd, InspectError> {
         let path = names::segment(VOLUME, head.key, head.seq);
         let failed = self.tree.io(&path);
-        let head = SegmentHead { epoch: self.next_epoch(), compacted: None, ..head };
+        let head = SegmentHead {
+            epoch: self.next_epoch(),
+            compacted: None,
+            event_times: EventTimes::default(),
+            ..head
+        };
         let file = create_file(&self.partial()).map_err(&failed)?;
         let mut writer = SegmentWriter {
             out: BufWriter::new(&file),

@@ -18,7 +18,7 @@ use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
 use crate::names;
 use crate::recovery::evidence::Known;
 use crate::recovery::layout::{Link, Scanned, SegmentLayout, end_of};
-use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
+use crate::segment::format::{EventTimes, SegmentEnd, SegmentFault, SegmentHead};
 use crate::sidecar::{Kind, Sidecar};
 
 /// A segment of the repaired log.
@@ -226,6 +226,7 @@ fn new_head(
         policy: policy.unwrap_or_default(),
         before: None,
         compacted: None,
+        event_times: EventTimes::default(),
     }
 }
 

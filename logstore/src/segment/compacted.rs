@@ -16,6 +16,7 @@
 //!  168     8  number of removed records
 //!  176    48  three checkpoints, oldest first: the offset up to which the log was compacted (8), and when (8)
 //!  224     8  one past the first tombstone that will expire, or 0
+//!  232     8  newest event time, or 0 if unknown
 //! ```
 
 use felix_wire::compression::{Codec, Format};

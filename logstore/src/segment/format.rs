@@ -18,6 +18,7 @@
 //!   80     8  allocated file length: 64 KiB times a power of two
 //!   88     8  ceiling: lower offsets may have been used (0 with on_commit)
 //!   96     1  fsync mode: 0 on_commit, 1 periodic, 2 none
+//!   97     7  previous segment: newest event time, or 0 if unknown; ignored once that segment is compacted
 //!  104     8  previous segment: number, or 0
 //!  112     8  previous segment: end offset
 //!  120     8  previous segment: end byte
@@ -47,6 +48,7 @@ pub const SEGMENT_VERSION_COMPACTED: u32 = 2;
 pub const SEGMENT_HEAD_BYTES: usize = 240;
 
 const CHECKSUM_AT: usize = 12;
+const OWN_EVENT_TIME_AT: usize = 232;
 
 /// Where a segment ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +62,16 @@ pub struct SegmentEnd {
     pub newest_ms: u64,
     /// Checksum in the header of its last batch; 0 when it is empty.
     pub checksum: u32,
+}
+
+/// The newest event times that a header records, with which a search by event time skips whole segments. Readers that do
+/// not know them ignore their bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EventTimes {
+    /// Of the previous segment, as it was when this one began.
+    pub before_ms: Option<u64>,
+    /// Of this segment, if it is compacted.
+    pub own_ms: Option<u64>,
 }
 
 /// The header of a segment.
@@ -81,6 +93,7 @@ pub struct SegmentHead {
     /// The segment before it; none for the first of a log.
     pub before: Option<SegmentEnd>,
     pub compacted: Option<Compacted>,
+    pub event_times: EventTimes,
 }
 
 /// Why a block is not a valid segment header.
@@ -108,6 +121,8 @@ impl SegmentHead {
             newest_ms: 0,
             checksum: 0,
         });
+        // The time shares a word with the fsync mode. A time that needs all 8 bytes is left unknown.
+        let before_ms = self.event_times.before_ms.and_then(|time| time.max(1).checked_mul(256));
         Writer::new(&mut out)
             .bytes(&SEGMENT_MAGIC)
             .u32(if self.compacted.is_some() { SEGMENT_VERSION_COMPACTED } else { SEGMENT_VERSION })
@@ -121,16 +136,16 @@ impl SegmentHead {
             .u64(self.lineage_base.0)
             .u64(self.size_bytes)
             .u64(self.ceiling.0)
-            .u8(self.policy.code())
-            .zeros(7)
+            .u64(u64::from(self.policy.code()) | before_ms.unwrap_or(0))
             .u64(before.segment.0)
             .u64(before.offset.0)
             .u64(before.byte)
             .u64(before.newest_ms)
             .u32(before.checksum);
         self.compacted.iter().for_each(|compacted| compacted.encode(&mut out));
-        debug_assert!(out.len() <= SEGMENT_HEAD_BYTES);
-        out.resize(SEGMENT_HEAD_BYTES, 0);
+        debug_assert!(out.len() <= OWN_EVENT_TIME_AT);
+        out.resize(OWN_EVENT_TIME_AT, 0);
+        Writer::new(&mut out).u64(self.event_times.own_ms.map_or(0, |time| time.max(1)));
         let crc = extend(self.epoch.seed(), &out);
         patch_u32(&mut out, CHECKSUM_AT, crc);
         out
@@ -184,6 +199,16 @@ impl SegmentHead {
         own.filter(|own| recorded.is_none_or(|recorded| recorded.offset >= own.offset)).or(recorded)
     }
 
+    /// The newest event time of the segment's records, if this header or that of the `next` segment has it.
+    pub(crate) fn event_ms_max(&self, next: Option<&SegmentHead>) -> Option<u64> {
+        if self.compacted.is_some() {
+            return self.event_times.own_ms;
+        }
+        next.filter(|next| next.before.is_some_and(|before| before.segment == self.seq))?
+            .event_times
+            .before_ms
+    }
+
     /// Reads a header whose version field alone is damaged, which [`SegmentHead::decode`] takes for a later version.
     pub(crate) fn decode_ignoring_version(block: &[u8]) -> Option<SegmentHead> {
         let mut block = block.to_vec();
@@ -201,8 +226,8 @@ impl SegmentHead {
         let lineage_base = Offset(fields.u64()?);
         let size_bytes = fields.u64()?;
         let ceiling = Offset(fields.u64()?);
-        let policy = Fsync::from_code(fields.u8()?)?;
-        fields.bytes(7)?;
+        let word = fields.u64()?;
+        let (policy, before_ms) = (Fsync::from_code(word as u8)?, word >> 8);
         let before = SegmentEnd {
             segment: SegmentSeq(fields.u64()?),
             offset: Offset(fields.u64()?),
@@ -214,6 +239,9 @@ impl SegmentHead {
         if before.is_some_and(|before| before.segment >= seq || before.offset != base) {
             return None;
         }
+        let compacted = if is_compacted { Some(Compacted::decode(fields, seq)?) } else { None };
+        let own_ms = if is_compacted { fields.u64()? } else { 0 };
+        let known = |time: u64| (time > 0).then_some(time);
         Some(SegmentHead {
             key,
             seq,
@@ -225,7 +253,8 @@ impl SegmentHead {
             ceiling,
             policy,
             before,
-            compacted: if is_compacted { Some(Compacted::decode(fields, seq)?) } else { None },
+            compacted,
+            event_times: EventTimes { before_ms: known(before_ms), own_ms: known(own_ms) },
         })
     }
 }

@@ -11,7 +11,7 @@ use felix_logstore::commit::{
 use felix_logstore::id::{Fsync, Lineage, Place, RoundNumber, Run, SegmentSeq};
 use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder, SparseBatch, Trace};
 use felix_logstore::segment::compacted::{Checkpoint, Cleaned, Compacted};
-use felix_logstore::segment::format::{SegmentEnd, SegmentHead};
+use felix_logstore::segment::format::{EventTimes, SegmentEnd, SegmentHead};
 use felix_logstore::segment::walk::{Step, Walk};
 use felix_runtime::sim::SimRng;
 use felix_wire::client::{Entry, Headers};
@@ -83,6 +83,7 @@ pub fn segment_of(batches: &[Batch]) -> Vec<u8> {
         ceiling: Offset(131_113),
         policy: Fsync::Periodic,
         compacted: None,
+        event_times: EventTimes::default(),
         before: Some(SegmentEnd {
             segment: SegmentSeq(2),
             offset: Offset(41),

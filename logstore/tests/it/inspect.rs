@@ -17,7 +17,7 @@ use felix_logstore::inspect::{
 };
 use felix_logstore::names;
 use felix_logstore::recovery::RecoveryError;
-use felix_logstore::segment::format::{SegmentEnd, SegmentHead};
+use felix_logstore::segment::format::{EventTimes, SegmentEnd, SegmentHead};
 use felix_runtime::file::DiskPath;
 use felix_runtime::sim::{DiskImage, SimRng};
 use felix_wire::id::{CoreId, Offset};
@@ -519,6 +519,7 @@ fn some_segments(dir: &Dir, key: ShardKey, epoch: Epoch, rng: &mut SimRng) {
             policy,
             before,
             compacted: None,
+            event_times: EventTimes::default(),
         };
         let mut bytes = head.encode();
         bytes.resize(4_096 + rng.below(9_000) as usize, 0);

@@ -15,6 +15,7 @@ fn head() -> SegmentHead {
         ceiling: Offset(65_536),
         policy: Fsync::Periodic,
         compacted: None,
+        event_times: EventTimes { before_ms: Some(1_700_000_000_000), own_ms: None },
         before: Some(SegmentEnd {
             segment: SegmentSeq(8),
             offset: Offset(1_000),
@@ -30,6 +31,28 @@ fn a_head_comes_back_as_it_was_written() {
     assert_eq!(SegmentHead::decode(&head().encode()), Ok(head()));
     let first = SegmentHead { before: None, ..head() };
     assert_eq!(SegmentHead::decode(&first.encode()), Ok(first));
+}
+
+#[test]
+fn a_compacted_segment_has_its_own_event_time_instead_of_the_one_in_the_next_header() {
+    let (next, mut own) = (head(), SegmentHead { seq: SegmentSeq(8), before: None, ..head() });
+    assert_eq!(own.event_ms_max(Some(&next)), next.event_times.before_ms);
+    assert_eq!(SegmentHead { seq: SegmentSeq(7), ..own }.event_ms_max(Some(&next)), None);
+    own.compacted = next.before.map(|end| Compacted { end, removed: 0, cleaned: Default::default() });
+    for own_ms in [None, Some(u64::MAX)] {
+        own.event_times.own_ms = own_ms;
+        assert_eq!(SegmentHead::decode(&own.encode()).map(|own| own.event_ms_max(Some(&next))), Ok(own_ms));
+    }
+}
+
+#[test]
+fn an_event_time_that_does_not_fit_is_unknown() {
+    for (written, read) in
+        [(0, Some(1)), ((1 << 56) - 1, Some((1 << 56) - 1)), (1 << 56, None), (u64::MAX, None)]
+    {
+        let with = |before_ms| SegmentHead { event_times: EventTimes { before_ms, own_ms: None }, ..head() };
+        assert_eq!(SegmentHead::decode(&with(Some(written)).encode()), Ok(with(read)));
+    }
 }
 
 #[test]
