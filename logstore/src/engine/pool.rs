@@ -6,6 +6,10 @@
 //! readers is unlinked, never reused; the pool holds at most [`POOL_BYTES_MAX`], and after a sweep no more than the
 //! logs being written can use.
 //! Not here: which segments are retired (`log`), when a segment is created (`tend`).
+//!
+//! A synced write to a block that was never written also waits for a commit of the file system's journal. Filling avoids
+//! that, but writes every byte twice. So it is rationed: slow logs and small writes get filled files, and a log that grows
+//! quickly mostly does not.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -16,7 +20,7 @@ use felix_runtime::file::{DiskError, DiskPath, SharedBuf};
 use super::scripts::{self, Ended};
 use super::stop::Closing;
 use super::{Engine, LogId};
-use crate::limits::SEGMENT_BYTES_MIN;
+use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
 use crate::log::{Log, Sealed};
 use crate::names;
 use crate::script::{DiskQueue, Handles};
@@ -30,6 +34,10 @@ const LARGE_BYTES: u64 = 1 << 20;
 const FILL_BYTES: u64 = 256 << 10;
 /// The interval between fill writes while rounds or direct writes are in flight, which gives 25 MB/s.
 const FILL_EVERY: Duration = Duration::from_millis(10);
+/// The average rate of filling, besides what small writes earn.
+const FILL_BYTES_PER_MS: u64 = 2_000;
+/// A synced write of up to this size earns the filling of as many bytes, because its journal commit would write more.
+const EARNING_BYTES_MAX: u64 = 2 * BLOCK;
 /// The delay before retrying a failed fill.
 const FILL_AGAIN: Duration = Duration::from_secs(10);
 
@@ -48,6 +56,9 @@ pub(super) struct Pool {
     /// Files that are filled and being synced.
     filled: usize,
     not_before: Option<Tick>,
+    /// The filled bytes that neither time nor small writes had made up for at `owed_at`.
+    owed_bytes: u64,
+    owed_at: Tick,
 }
 
 /// What the logs that are being written can use from the pool.
@@ -135,6 +146,19 @@ impl Pool {
     fn give_up_smaller(&mut self, size_bytes: u64) -> Option<DiskPath> {
         let (at, (smallest, _)) = self.files.iter().enumerate().min_by_key(|(_, (size, _))| *size)?;
         (*smallest < size_bytes).then(|| self.files.swap_remove(at).1)
+    }
+
+    /// Records a synced direct write of `bytes`.
+    pub fn earn(&mut self, bytes: usize) {
+        let padded = (bytes as u64).next_multiple_of(BLOCK);
+        if padded <= EARNING_BYTES_MAX {
+            self.owed_bytes = self.owed_bytes.saturating_sub(padded);
+        }
+    }
+
+    fn owed_bytes(&self, now: Tick) -> u64 {
+        self.owed_bytes
+            .saturating_sub(now.saturating_since(self.owed_at).as_millis() as u64 * FILL_BYTES_PER_MS)
     }
 
     /// Called when a space check starts. Returns true if its result will reflect the removal of the pool's files.
@@ -353,7 +377,8 @@ impl Engine {
             return;
         }
         let there = pool.files.iter().filter(|(size, _)| *size >= bytes).count();
-        let early = pool.not_before.is_some_and(|at| now < at);
+        let owed_bytes = pool.owed_bytes(now);
+        let early = pool.not_before.is_some_and(|at| now < at) || owed_bytes > config.pool_fill_bytes;
         if early || there + pool.filled >= config.pool_fill || !self.is_roomy() {
             return;
         }
@@ -363,6 +388,7 @@ impl Engine {
             return;
         }
         self.pool.coming += 1;
+        (self.pool.owed_bytes, self.pool.owed_at) = (owed_bytes + bytes, now);
         let path = self.next_pooled();
         let disk_queue = self.disk_queue.clone();
         self.pool.fill = Some(Fill {

@@ -216,3 +216,37 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
     let files = world.disk.sim().image().files();
     assert!(files.iter().all(|(path, _)| !path.as_str().starts_with("shards/")), "{files:?}");
 }
+
+/// Publishes `total` bytes at 20 MB/s, and returns how many files were filled meanwhile.
+fn fills_for(batch_bytes: usize, total: u64) -> u64 {
+    let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = 1 << 20);
+    let log = world.create(key(1, 1), Fsync::OnCommit);
+    world
+        .engine
+        .configure(log, LogConfig { segment_bytes_first: 1 << 20, segment_bytes_max: 1 << 20, ..large() });
+    let fills = Rc::new(Cell::new(0));
+    let counted = fills.clone();
+    world.disk.sim().choose_faults(move |op| {
+        let is_pooled = op.path.is_some_and(|path| path.as_str().starts_with("pool/"));
+        counted.set(counted.get() + u64::from(is_pooled && op.kind == OpKind::Presize));
+        None
+    });
+    for _ in 0..total / batch_bytes as u64 {
+        let next = world.now() + Duration::from_nanos(50 * batch_bytes as u64);
+        world.publish(log, &[vec![1; batch_bytes]]);
+        world.settle(log);
+        while let Some(due) = world.disk.sim().next_due().filter(|due| *due < next) {
+            world.disk.sim().advance_to(due);
+            world.turn();
+        }
+        let next = next.max(world.now());
+        world.disk.sim().advance_to(next);
+    }
+    fills.get()
+}
+
+#[test]
+fn a_log_that_grows_quickly_gets_few_filled_files_unless_its_writes_are_small() {
+    let (large, small) = (fills_for(60_000, 30 << 20), fills_for(8_000, 30 << 20));
+    assert!((2..=6).contains(&large) && small >= 25, "{large} and {small} of 30 files");
+}
