@@ -100,6 +100,12 @@ impl Engine {
         self.waits.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
     }
 
+    /// The number of operations that have been in flight for at least 5 s.
+    #[must_use]
+    pub fn overdue_ops(&self) -> usize {
+        self.waits.count(self.now)
+    }
+
     /// The number of operations that `poll_op` has returned and that have not completed.
     #[must_use]
     pub fn ops_in_flight(&self) -> usize {

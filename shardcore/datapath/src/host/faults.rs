@@ -43,7 +43,7 @@ pub(super) struct Faults<'a> {
     volumes: &'a [VolumeSample],
     uncompacted: BTreeSet<LogAt>,
     /// No log has a fault, so none is looked up. With thousands of idle shards, lookups would dominate the core's work.
-    is_healthy: bool,
+    pub is_healthy: bool,
 }
 
 impl Hosts {
@@ -81,7 +81,7 @@ impl Hosts {
 
 fn volume_fault(store: &Store, engine: &Engine, volume: u16) -> Option<StorageFault> {
     match store.why_no_space(volume) {
-        _ if engine.gauges().unanswered > 0 => Some(StorageFault::Stalled),
+        _ if engine.overdue_ops() > 0 => Some(StorageFault::Stalled),
         _ if engine.is_writable() => None,
         NotWritten::NoSpace { .. } => Some(StorageFault::Full),
         _ => Some(StorageFault::Unwritable),

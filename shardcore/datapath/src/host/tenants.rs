@@ -40,6 +40,8 @@ pub(super) struct Tenancy {
     stored_max: BTreeMap<String, u64>,
     /// Only for the logs that are running out of space.
     on_volume: BTreeMap<ShardKey, LogUse>,
+    /// A log may have a [`SpaceLimit`].
+    has_limits: bool,
     add_up_at: Tick,
 }
 
@@ -140,6 +142,12 @@ impl Hosts {
     /// Makes the logs of large tenants, and those that wait for uploads, stop before their volume is full.
     fn set_headroom(&mut self, env: &Env) {
         let Some(store) = &mut self.shared.store else { return };
+        let needs_limits =
+            env.routes.tenant_count() > 1 || !self.tenancy.on_volume.is_empty() || store.has_histories();
+        // One more pass clears the limits.
+        if !std::mem::replace(&mut self.tenancy.has_limits, needs_limits) && !needs_limits {
+            return;
+        }
         let most = store.settings().space_low_bytes.saturating_mul(HEADROOM_MAX);
         let leaders = self.all.values().filter_map(|host| host.logs.first());
         // The logs of groups and counters are bounded by memory, and must take acks and deletes.
