@@ -21,7 +21,7 @@ use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
 use crate::logging::log;
-use crate::projection::compact::{Due, Pass, Plan, Rules, Schedule, Standing, Step};
+use crate::projection::compact::{Due, Pass, Plan, Rules, Schedule, Standing, Step, Surveyed};
 use crate::shard::mail::PageLoss;
 use crate::store::{LogAt, PageFor, PageReader};
 
@@ -55,6 +55,8 @@ struct Watched {
     rules: Rules,
     schedule: Schedule,
     plan: Option<Plan>,
+    /// From its last pass.
+    surveyed: Option<Surveyed>,
     failures: u32,
     retry_at: Tick,
 }
@@ -113,6 +115,12 @@ impl Cleaner {
     pub fn backlog(&self) -> usize {
         self.logs.values().filter(|log| log.plan.is_some()).count()
     }
+
+    /// The backlog of a shard's log, if compaction does not keep up with it, and otherwise 0.
+    pub fn behind_bytes(&self, shard: ShardId) -> u64 {
+        let behind = self.logs.get(&shard).filter(|log| log.schedule.is_behind());
+        behind.map_or(0, |log| log.schedule.backlog_bytes())
+    }
 }
 
 impl Hosts {
@@ -134,12 +142,15 @@ impl Hosts {
                 rules,
                 schedule: Schedule::default(),
                 plan: None,
+                surveyed: None,
                 failures: 0,
                 retry_at: env.now,
             });
             (watched.rules, watched.plan) = (rules, self.plan_pass(&candidate, &mut watched.schedule, env));
             self.cleaner.logs.insert(shard, watched);
         }
+        let backlog_bytes = self.cleaner.logs.values().map(|log| log.schedule.backlog_bytes()).sum();
+        env.counters.set(Counter::LogCompactionBacklogBytes, backlog_bytes);
         self.start_pass(env);
     }
 
@@ -247,7 +258,7 @@ impl Hosts {
             ..HURRY_BYTES => 1,
             _ => 4,
         });
-        let pass = Some(Pass::new(log, plan?, seed));
+        let pass = Some(Pass::new(log, plan?, seed, logs.get_mut(&shard)?.surveyed.take()));
         passes.insert(
             at.volume,
             Running {
@@ -296,9 +307,9 @@ impl Hosts {
             }
             Step::Done => {
                 env.counters.add(Counter::LogCompactionPasses, 1);
-                self.cleaner.logs.entry(shard).and_modify(|log| log.failures = 0);
+                let surveyed = running.pass.take().and_then(Pass::finish);
+                self.cleaner.logs.entry(shard).and_modify(|log| (log.failures, log.surveyed) = (0, surveyed));
                 // Retention may have overtaken a segment that was half written.
-                running.pass = None;
                 store.rewrite(at, RewriteStep::Discard);
             }
         }

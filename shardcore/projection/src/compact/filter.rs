@@ -11,7 +11,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
 use super::Plan;
-use super::survey::{Latest, Survey};
+use super::survey::{Latest, Survey, Surveyed};
 use crate::producer::IdempotentBatch;
 
 /// Small batches are merged up to this size. Reading one record means reading its whole batch.
@@ -22,12 +22,11 @@ const DIRECTORY_BYTES: usize = 64;
 #[derive(Debug)]
 pub(super) struct Filter {
     plan: Plan,
-    /// The batches from here on stay as they are.
-    pub end: Offset,
+    /// The batches from its end on stay as they are.
+    pub surveyed: Surveyed,
     latest: Latest,
     /// The bases of the batches that producers may retry.
     retried: BTreeSet<Offset>,
-    last_record: Option<Offset>,
     /// As in `Cleaned`.
     pub tombstone_end: Offset,
     merged: Option<SparseBatch>,
@@ -42,10 +41,9 @@ impl Filter {
             producers.bases().filter(|_| !planted::is(Defect::CompactionForgetsProducers)).collect();
         Filter {
             plan,
-            end,
+            surveyed: Surveyed { end, producers, last_record },
             latest,
             retried,
-            last_record,
             tombstone_end: Offset(0),
             merged: None,
             trace: Trace::default(),
@@ -57,6 +55,11 @@ impl Filter {
         self.merged = None;
     }
 
+    /// Whether [`Filter::take`] would remove one of the batch's records.
+    pub fn removes_from(&mut self, batch: &Batch) -> bool {
+        self.applies_to(batch.head()) && !batch.record_refs().all(|record| self.keeps(batch, &record))
+    }
+
     pub fn take(&mut self, batch: &Batch, out: &mut Rewriter) {
         let head = batch.head();
         self.trace = Trace::default();
@@ -65,13 +68,13 @@ impl Filter {
             let end = head.base.min(Offset(self.covered(out).0.saturating_add(u32::MAX.into())));
             self.merge_into(head, end, out).cover(end);
         }
-        if head.kind != BatchKind::Data || !head.annotated || head.base >= self.end {
+        if !self.applies_to(head) {
             self.flush(out);
             return out.copy(batch);
         }
         out.compress_like(batch);
         let earlier = batch.trace().unwrap_or_default();
-        self.trace = Trace { digest: 0, needs_end: earlier.needs_end.max(self.end), ..earlier };
+        self.trace = Trace { digest: 0, needs_end: earlier.needs_end.max(self.surveyed.end), ..earlier };
         let kept: Vec<RecordRef<'_>> =
             batch.record_refs().filter(|record| self.keeps(batch, record)).collect();
         let is_retried = self.retried.contains(&head.base);
@@ -107,6 +110,10 @@ impl Filter {
         }
     }
 
+    fn applies_to(&self, head: &BatchHead) -> bool {
+        head.kind == BatchKind::Data && head.annotated && head.base < self.surveyed.end
+    }
+
     fn keeps(&mut self, batch: &Batch, record: &RecordRef<'_>) -> bool {
         let (entry, end) = (batch.entry(record), Offset(record.offset.0 + 1));
         let Some(key) = entry.key else { return true };
@@ -114,7 +121,7 @@ impl Filter {
             return false;
         }
         // Readers find the end of a shard by its last record.
-        if entry.value.is_some() || Some(record.offset) == self.last_record {
+        if entry.value.is_some() || Some(record.offset) == self.surveyed.last_record {
             return true;
         }
         if end <= self.plan.purge_end {

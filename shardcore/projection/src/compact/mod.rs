@@ -1,11 +1,11 @@
 //! Compacts a stream's log to the latest record of each key. Sans-io. Scope: one [`Pass`] at a time per log.
-//! A pass surveys the log for each key's latest offset, then rewrites the segments, oldest first.
+//! A pass surveys the log for each key's latest offset, then rewrites the segments that lose a record, oldest first.
 //! Invariants: a record is removed only for a later one that is committed and durable here; a tombstone only after every
 //! replica has been free of its key's older records for the retention; no offset changes, and the last record stays.
 //! Not here: the files (`felix_logstore::engine`), pacing and agreeing with other replicas (`host::cleaner`).
 //!
-//! One pass covers up to 1.6 million keys, as keyed 128-bit hashes in about 50 MiB. A replica that was rolled back to before
-//! a removed tombstone is rebuilt.
+//! A pass holds its keys as keyed 128-bit hashes; see [`keys_in`]. It reads a segment until it finds a record to remove, and
+//! only then starts to rewrite it. A replica that was rolled back to before a removed tombstone is rebuilt.
 
 mod filter;
 mod schedule;
@@ -23,11 +23,14 @@ use felix_wire::id::Offset;
 use filter::Filter;
 pub use schedule::{Due, Rules, Schedule, Standing};
 use survey::Survey;
+pub use survey::{Surveyed, keys_in};
 
 /// Bytes of a new segment that are written at once.
 const WRITE_BYTES: usize = 512 << 10;
 /// Under an age limit, a compacted segment spans at most this fraction of it, because retention removes it whole.
 const AGE_SHARE: u64 = 8;
+/// An unchanged segment is rewritten to absorb the next one only if it is less than this many times as large.
+const MERGE_RATIO: u64 = 4;
 
 /// What a pass may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,13 +56,14 @@ pub enum Step {
     Rewrite(RewriteStep),
     /// A record's id is still needed. Call [`Schedule::found_ids`].
     Postponed,
+    /// Give [`Pass::finish`] to the log's next pass.
     Done,
 }
 
 #[derive(Debug)]
 enum Phase {
-    Survey(Survey),
-    Filter(Filter),
+    Survey(Box<Survey>),
+    Filter(Box<Filter>),
     Postponed,
 }
 
@@ -80,13 +84,26 @@ pub struct Pass {
     /// The next offset to read.
     at: Offset,
     output: Option<Output>,
+    /// The segment at `at` has a record to remove.
+    must_rewrite: bool,
 }
 
 impl Pass {
     /// `seed` must be unpredictable, so that no client can choose keys that collide.
-    pub fn new(log: &Log, plan: Plan, seed: Epoch) -> Pass {
-        let survey = Survey::new(log.cleaned().end(), plan, seed);
-        Pass { plan, phase: Phase::Survey(survey), at: log.start(), output: None }
+    pub fn new(log: &Log, plan: Plan, seed: Epoch, earlier: Option<Surveyed>) -> Pass {
+        let dirty_start = log.cleaned().end();
+        let earlier = earlier.filter(|earlier| earlier.end == dirty_start).unwrap_or_default();
+        let at = earlier.end.max(log.start());
+        let phase = Phase::Survey(Box::new(Survey::new(dirty_start, plan, seed, earlier)));
+        Pass { plan, phase, at, output: None, must_rewrite: false }
+    }
+
+    /// What saves the next pass from surveying the same offsets again.
+    pub fn finish(self) -> Option<Surveyed> {
+        match self.phase {
+            Phase::Filter(filter) => Some(filter.surveyed),
+            _ => None,
+        }
     }
 
     /// The next step. `epoch` must be unused, and `now_ms` is the steady time.
@@ -103,7 +120,8 @@ impl Pass {
                 return Step::Read(offsets);
             }
             Phase::Survey(survey) => {
-                (self.phase, self.at) = (Phase::Filter(Filter::new(survey, self.plan)), log.start());
+                (self.phase, self.at) =
+                    (Phase::Filter(Box::new(Filter::new(*survey, self.plan))), log.start());
             }
             filter => self.phase = filter,
         }
@@ -117,7 +135,11 @@ impl Pass {
                 (Phase::Survey(survey), _) if survey.has_young_id(batch) => self.phase = Phase::Postponed,
                 (Phase::Survey(survey), _) => survey.take(batch),
                 (Phase::Filter(filter), Some(output)) => filter.take(batch, &mut output.rewriter),
-                _ => {}
+                (Phase::Filter(filter), None) => self.must_rewrite = filter.removes_from(batch),
+                (Phase::Postponed, _) => {}
+            }
+            if self.must_rewrite {
+                return;
             }
             self.at = batch.head().end();
         }
@@ -125,14 +147,18 @@ impl Pass {
 
     fn rewrite(&mut self, log: &Log, rules: &Rules, epoch: Epoch, now_ms: u64) -> Step {
         let Phase::Filter(filter) = &mut self.phase else { return Step::Done };
-        let at = self.at;
-        let next = log.sealed().find(|sealed| sealed.end.offset > at).filter(|next| next.base < filter.end);
+        let (at, end) = (self.at, filter.surveyed.end);
+        let next = log.sealed().find(|sealed| sealed.end.offset > at).filter(|next| next.base < end);
         let Some(output) = &mut self.output else {
             let Some(first) = next else { return Step::Done };
+            if !std::mem::take(&mut self.must_rewrite) && may_stay(log, first, end) {
+                return Step::Read(at..first.end.offset);
+            }
             filter.restart();
+            self.at = first.base.max(log.start());
             let (rewriter, until) = (Rewriter::new(first, epoch), first.end.offset);
             self.output = Some(Output { rewriter, until, age_group: age_group(log, first) });
-            return Step::Read(at..until);
+            return Step::Read(self.at..until);
         };
         if let Some(blocks) = output.rewriter.take_blocks(WRITE_BYTES) {
             return Step::Rewrite(RewriteStep::Write(blocks));
@@ -152,11 +178,23 @@ impl Pass {
         filter.flush(&mut output.rewriter);
         let mut cleaned = log.cleaned();
         if next.is_none() {
-            cleaned.add(Checkpoint { end: filter.end, at_ms: now_ms }, rules.horizon_ms(now_ms));
+            cleaned.add(Checkpoint { end, at_ms: now_ms }, rules.horizon_ms(now_ms));
             cleaned.tombstone_end = filter.tombstone_end;
         }
         Step::Rewrite(RewriteStep::Install(Box::new(output.rewriter.finish(last, cleaned))))
     }
+}
+
+/// Whether a segment that loses no record can be left alone. The last one of a pass must take its checkpoint, and small ones
+/// are merged.
+fn may_stay(log: &Log, segment: &Sealed, end: Offset) -> bool {
+    let absorbs = |next: &Sealed| {
+        segment.end.byte < MERGE_RATIO * next.end.byte
+            && segment.end.byte + next.end.byte <= log.compacted_bytes_max()
+            && age_group(log, next) == age_group(log, segment)
+    };
+    segment.end.offset < end
+        && !log.sealed().find(|next| next.end.offset > segment.end.offset).is_some_and(absorbs)
 }
 
 fn age_group(log: &Log, sealed: &Sealed) -> u64 {

@@ -10,6 +10,12 @@ use super::Plan;
 
 /// Less new data than this waits for `Rules::segment_ms`, so that a consumer of a small stream sees every update.
 const DIRTY_BYTES_MIN: u64 = 16 << 20;
+/// Compaction is behind once a log has needed a pass for this long, and its backlog has grown to this multiple of its lowest
+/// in that time. A backlog that is steady varies by a factor of two, because a pass takes it all at once.
+const BEHIND_AFTER_MS: u64 = 15 * 60_000;
+const BEHIND_GROWTH: u64 = 3;
+/// A backlog of fewer segments is harmless. The log may only be waiting for another's pass.
+const BEHIND_SEGMENTS: u64 = 4;
 
 /// A stream's compaction settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +67,26 @@ pub struct Schedule {
     /// A deadline has passed for the records below it.
     overdue_end: Offset,
     has_ids: bool,
+    backlog: Option<Backlog>,
+}
+
+/// The uncompacted bytes of a log, while they are enough for a pass.
+#[derive(Debug, Clone, Copy)]
+struct Backlog {
+    bytes: u64,
+    lowest_bytes: u64,
+    since_ms: u64,
+    is_growing: bool,
+}
+
+impl Backlog {
+    fn after(before: Option<Backlog>, bytes: u64, segment_bytes: u64, now_ms: u64) -> Backlog {
+        let since_ms = before.map_or(now_ms, |before| before.since_ms);
+        let lowest_bytes = before.map_or(bytes, |before| before.lowest_bytes.min(bytes));
+        let is_growing = now_ms >= since_ms + BEHIND_AFTER_MS
+            && bytes >= (BEHIND_GROWTH * lowest_bytes).max(BEHIND_SEGMENTS * segment_bytes);
+        Backlog { bytes, lowest_bytes, since_ms, is_growing }
+    }
 }
 
 impl Schedule {
@@ -72,6 +98,16 @@ impl Schedule {
     /// Makes the committed records below `end` overdue.
     pub fn require(&mut self, end: Offset) {
         self.overdue_end = self.overdue_end.max(end);
+    }
+
+    /// The bytes that wait for a pass, if there are enough of them to start one.
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog.map_or(0, |backlog| backlog.bytes)
+    }
+
+    /// Whether records arrive faster than passes take them.
+    pub fn is_behind(&self) -> bool {
+        self.backlog.is_some_and(|backlog| backlog.is_growing)
     }
 
     pub fn due(&mut self, log: &Log, rules: &Rules, standing: Standing, timeline: &Timeline) -> Due {
@@ -110,8 +146,9 @@ impl Schedule {
         }
 
         let ready_bytes = bytes(dirty().take_while(is_ready));
-        let is_large =
-            ready_bytes >= DIRTY_BYTES_MIN.min(log.config().segment_bytes_max) && is_worthwhile(ready_bytes);
+        let segment_bytes = log.config().segment_bytes_max;
+        let is_large = ready_bytes >= DIRTY_BYTES_MIN.min(segment_bytes) && is_worthwhile(ready_bytes);
+        self.backlog = is_large.then(|| Backlog::after(self.backlog, ready_bytes, segment_bytes, now_ms));
         let is_overdue = self.overdue_end > dirty_start;
         let horizon_ms = rules.horizon_ms(now_ms);
         let purge_end = cleaned_everywhere.min(cleaned.end_at(horizon_ms));
@@ -130,4 +167,32 @@ impl Schedule {
 
 fn bytes<'a>(segments: impl Iterator<Item = &'a Sealed>) -> u64 {
     segments.map(|sealed| sealed.end.byte.saturating_sub(BLOCK)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The minutes in which a backlog of these sizes, in segments, counts as growing.
+    fn growing(size_at: impl Fn(u64) -> u64) -> Vec<u64> {
+        let mut backlog = None;
+        let is_growing = |minute: &u64| {
+            let now = Backlog::after(backlog, size_at(*minute), 1, minute * 60_000);
+            backlog.insert(now).is_growing
+        };
+        (0..30).filter(is_growing).collect()
+    }
+
+    #[test]
+    fn only_a_large_backlog_that_keeps_growing_is_behind() {
+        assert_eq!(growing(|minute| 14 + minute), [28, 29]);
+        assert_eq!(growing(|minute| 1 + 100 * minute)[0], 15, "a burst is given time");
+        assert_eq!(growing(|minute| 1_000 - 30 * minute), [0; 0], "it is large, but shrinks");
+        assert_eq!(
+            growing(|minute| 10 + minute % 10),
+            [0; 0],
+            "each pass takes what arrived during the last"
+        );
+        assert_eq!(growing(|minute| 1 + minute / 10), [0; 0], "it is small");
+    }
 }

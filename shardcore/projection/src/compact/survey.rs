@@ -16,6 +16,22 @@ use crate::producer::{Digest, IdempotentBatch, ProducerCore};
 
 /// The keys are spread over this many tables, so that growing one takes little time.
 const TABLES: u64 = 256;
+/// The smallest tables, and the keys that fit them.
+const TABLE_BYTES_MIN: u64 = 50 << 20;
+const KEYS_MIN: usize = 1_600_000;
+
+/// The keys that a pass may hold in this much memory. Tables grow by doubling, and always get 50 MiB.
+pub fn keys_in(memory_bytes: u64) -> usize {
+    KEYS_MIN << (memory_bytes / TABLE_BYTES_MIN).max(1).ilog2()
+}
+
+/// What a pass has learned about the log below `end`, apart from its keys.
+#[derive(Debug, Default)]
+pub struct Surveyed {
+    pub(super) end: Offset,
+    pub(super) producers: ProducerCore,
+    pub(super) last_record: Option<Offset>,
+}
 
 /// The latest offset of each key, by a 128-bit hash of the key.
 #[derive(Debug)]
@@ -59,10 +75,11 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub fn new(dirty_start: Offset, plan: Plan, seed: Epoch) -> Survey {
+    pub fn new(dirty_start: Offset, plan: Plan, seed: Epoch, earlier: Surveyed) -> Survey {
+        let Surveyed { producers, last_record, .. } = earlier;
         let tables = (0..TABLES).map(|_| HashTable::new()).collect();
         let latest = Latest { hasher: SipHasher13::new_with_keys(seed.0, !seed.0), tables, count: 0 };
-        Survey { plan, dirty_start, end: plan.end, latest, producers: ProducerCore::new(), last_record: None }
+        Survey { plan, dirty_start, end: plan.end, latest, producers, last_record }
     }
 
     /// Whether a restart would still need one of the batch's records, to remember its deduplication id.
@@ -92,5 +109,18 @@ impl Survey {
                 self.latest.insert(key, record.offset);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_pass_follow_its_memory() {
+        assert_eq!([0, 99, 100, 1_024].map(|mib| keys_in(mib << 20)), [1, 1, 2, 16].map(|n| n * KEYS_MIN));
+        // Some tables get a tenth more keys than the mean.
+        let fullest = HashTable::<Seen>::with_capacity(KEYS_MIN / TABLES as usize * 11 / 10);
+        assert!(fullest.allocation_size() as u64 * TABLES <= TABLE_BYTES_MIN + (1 << 20));
     }
 }
