@@ -68,6 +68,8 @@ pub const GROUP_POLL_RECORDS_MAX: u32 = 1_000;
 /// Payload bytes of one `group_poll` or `stream_read` response.
 pub const READ_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Consumer groups on one shard.
+pub const SHARD_GROUPS_MAX: usize = 1_024;
 /// Groups of one `group_list_page`: with the longest names it is less than 64 KiB.
 pub const GROUP_LIST_MAX: usize = 100;
 

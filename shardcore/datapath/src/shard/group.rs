@@ -454,6 +454,9 @@ impl GroupShard {
             if !self.unsaved.is_empty() && !self.log.is_full() {
                 self.go_on(cx);
             }
+            if !self.unsaved.holds_up() {
+                self.groups.expire(cx.now);
+            }
             self.shard_ends(end, cx);
             self.groups.rest(cx.now);
         }

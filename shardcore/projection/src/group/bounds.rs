@@ -29,6 +29,8 @@ pub struct Notice {
     pub rewind: Option<Rewind>,
     /// An ordered group has read only records without keys.
     pub lacks_keys: bool,
+    /// It was deleted, because nobody used it.
+    pub expired: bool,
 }
 
 impl GroupsCore {
@@ -46,6 +48,7 @@ impl GroupsCore {
             if let Some(rewind) = group.rewind(self.found_end, self.extent) {
                 self.notices.entry(name.clone()).or_default().rewind = Some(rewind);
             }
+            group.note_use(self.clock.now);
             let lost = group.shard_starts(self.extent.start, self.extent, &self.holes);
             let (now, found_end) = (self.clock.now, self.found_end);
             self.with(at, now, &mut Vec::new(), |group, _, _, _| group.await_holders(now, found_end));

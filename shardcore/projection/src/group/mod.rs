@@ -10,6 +10,7 @@ mod bounds;
 pub mod claims;
 mod compact;
 pub mod durable;
+mod idle;
 mod keys;
 mod one;
 mod progress;
@@ -45,7 +46,7 @@ use record::Change;
 pub use refusal::{GroupRefused, check_group_name, check_member_name};
 
 /// The most groups that one shard may have.
-pub const GROUPS_MAX: usize = 1_024;
+pub const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;
 /// The most polls per group that may be waiting or reading.
 pub const POLLS_MAX: usize = 4_096;
 /// The most dead-letter ranges per group. Records that would need more stay unfinished.
@@ -68,8 +69,6 @@ const VISIBILITY_MIN: Duration = Duration::from_millis(100);
 const UNPACKED_MAX: usize = 4_096;
 /// The most claims that expire in one step.
 const LAPSES_MAX: usize = 2_048;
-/// A group that is unused for this long keeps only its durable state.
-const IDLE: Duration = Duration::from_secs(600);
 
 /// How the groups of a shard behave.
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +81,8 @@ pub struct GroupSettings {
     pub attempts_max: u32,
     /// The most records per group in flight. No new records are delivered while this many are unfinished.
     pub in_flight_max: usize,
+    /// A group without its own settings is deleted once it has been unused this long.
+    pub expiry: Option<Duration>,
 }
 
 impl Default for GroupSettings {
@@ -91,6 +92,7 @@ impl Default for GroupSettings {
             visibility_max: Duration::from_secs(12 * 3_600),
             attempts_max: 5,
             in_flight_max: 10_000,
+            expiry: None,
         }
     }
 }
@@ -226,6 +228,8 @@ pub struct GroupsCore {
     claimed_end: Offset,
     compacting: Compacting,
     idle_next: usize,
+    /// When groups were last checked for expiry.
+    expired_at: Tick,
     spare_last_attempts: bool,
     full: bool,
     notices: BTreeMap<Box<str>, Notice>,
@@ -253,6 +257,7 @@ impl GroupsCore {
             claimed_end: Offset(0),
             compacting: Compacting::default(),
             idle_next: 0,
+            expired_at: Tick::ZERO,
             spare_last_attempts: false,
             full: false,
             notices: BTreeMap::new(),
@@ -329,7 +334,8 @@ impl GroupsCore {
     }
 
     fn add(&mut self, name: &str, durable: Durable) -> usize {
-        let group = Group::new(durable, self.extent, self.found_end);
+        let mut group = Group::new(durable, self.extent, self.found_end);
+        group.note_use(self.clock.now);
         let at = self.groups.insert((name.into(), group));
         self.names.insert(name.into(), at);
         at
@@ -350,6 +356,7 @@ impl GroupsCore {
     fn at(&mut self, name: &str) -> Result<usize, GroupRefused> {
         check_group_name(name)?;
         if let Some(at) = self.names.get(name) {
+            self.groups[*at].1.note_use(self.clock.now);
             return Ok(*at);
         }
         if self.groups.len() >= GROUPS_MAX {
@@ -696,25 +703,6 @@ impl GroupsCore {
             budget = budget.saturating_sub(spent.max(1));
             if budget == 0 {
                 return;
-            }
-        }
-    }
-
-    /// Checks some groups and drops the non-durable state of idle ones. Call it periodically.
-    pub fn rest(&mut self, now: Tick) {
-        let idle = IDLE.max(self.settings.visibility.saturating_mul(2));
-        let from = self.idle_next;
-        let some: Vec<usize> =
-            self.groups.iter().map(|(at, _)| at).filter(|at| *at >= from).take(64).collect();
-        self.idle_next = some.last().map_or(0, |last| last + 1);
-        for at in some {
-            let Some((_, group)) = self.groups.get_mut(at) else { continue };
-            group.shrink_backlog();
-            if group.idle_since().is_some_and(|since| since + idle <= now) {
-                group.rest(self.extent);
-                if group.durable == Durable::default() {
-                    self.remove(at);
-                }
             }
         }
     }

@@ -99,13 +99,21 @@ impl Group {
 
     /// When the group was last used, or `None` if it holds state that the log lacks.
     pub fn idle_since(&self) -> Option<Tick> {
-        let busy = self.claims.counts().in_flight > 0
-            || self.backlog.len() > 0
+        self.unused_since().filter(|_| self.backlog.len() == 0 && self.changes.is_empty())
+    }
+
+    /// When the group was last used, or `None` while a consumer polls it or may hold a record.
+    pub fn unused_since(&self) -> Option<Tick> {
+        let is_used = self.claims.counts().in_flight > 0
             || self.holders.next_deadline().is_some()
             || !self.waiting.is_empty()
-            || !self.reading.is_empty()
-            || !self.changes.is_empty();
-        (!busy).then_some(self.used)
+            || !self.reading.is_empty();
+        (!is_used).then_some(self.used)
+    }
+
+    /// Counts `now` as a use.
+    pub fn note_use(&mut self, now: Tick) {
+        self.used = self.used.max(now);
     }
 
     /// Roughly its memory. A delivered record counts with the attempt that is stored if its claim expires.

@@ -19,7 +19,10 @@ pub enum GroupRefused {
     NoRecords,
     #[error("an ack must cover 1 to {GROUP_POLL_RECORDS_MAX} records")]
     AckCount,
-    #[error("the shard has reached its limit of {GROUPS_MAX} groups")]
+    #[error(
+        "the shard has reached its limit of {GROUPS_MAX} groups; delete unused ones with `felix group rm`, or set \
+         group_expiry_seconds on the brokers"
+    )]
     TooManyGroups,
     #[error(
         "no room for new groups: the tenant has used up its share of group_memory_percent, or its storage quota"

@@ -6,6 +6,7 @@ use crate::record::RecordFault;
 use crate::test_log::TestLog;
 
 mod bounds;
+mod expiry;
 mod model;
 mod queues;
 mod records;
@@ -669,7 +670,7 @@ fn a_group_that_rests_remembers_its_lease_and_one_that_starts_again_does_not() {
     shard.poll_under(10, None).unwrap();
     shard.ack(0).unwrap();
     shard.ack(1).unwrap();
-    shard.now += IDLE * 2;
+    shard.now += idle::IDLE * 2;
     shard.core.rest(shard.now);
     assert_eq!(shard.poll_under(9, None), Err(GroupRefused::StaleLease));
     let mut again = shard.restarted();

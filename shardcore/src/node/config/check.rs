@@ -20,6 +20,8 @@ const ANNOUNCED_PAYLOAD_MIN: u64 = 4_096;
 const STREAMS_PER_CONN_MAX: u64 = 65_536;
 /// A shorter interval would only load the control plane.
 const SYNC_INTERVAL_MS_MIN: u64 = 50;
+/// A busy consumer may leave a shard unpolled for minutes.
+const GROUP_EXPIRY_SECONDS_MIN: u64 = 3_600;
 /// Every label costs each core a row that is copied once a second.
 const TENANT_METRICS_MAX: u64 = 10_000;
 /// The most drives that one broker can have.
@@ -45,6 +47,7 @@ impl Settings {
         self.check_frames(&mut problems);
         self.check_transport(&mut problems);
         self.check_counts(&mut problems);
+        self.check_times(&mut problems);
         self.check_storage(&mut problems);
         problems.extend(self.stores().err());
         self.check_tls(&mut problems);
@@ -259,9 +262,22 @@ impl Settings {
             ("cache_memory_percent", self.cache_memory_percent),
             ("key_memory_percent", self.key_memory_percent),
             ("group_memory_percent", self.group_memory_percent),
+            ("compaction_memory_percent", self.compaction_memory_percent),
         ] {
             refuse(!(1..=60).contains(&percent), format!("{name} is {percent}; it must be 1 to 60"));
         }
+        refuse(
+            self.tenant_metrics_max > TENANT_METRICS_MAX,
+            format!("tenant_metrics_max is {}; the maximum is {TENANT_METRICS_MAX}", self.tenant_metrics_max),
+        );
+    }
+
+    fn check_times(&self, problems: &mut Vec<String>) {
+        let mut refuse = |wrong: bool, text: String| {
+            if wrong {
+                problems.push(text)
+            }
+        };
         for (name, value, least) in [
             ("auth_timeout_ms", self.auth_timeout_ms, 1),
             ("publish_queue_wait_ms", self.publish_queue_wait_ms, 0),
@@ -280,8 +296,11 @@ impl Settings {
             );
         }
         refuse(
-            self.tenant_metrics_max > TENANT_METRICS_MAX,
-            format!("tenant_metrics_max is {}; the maximum is {TENANT_METRICS_MAX}", self.tenant_metrics_max),
+            (1..GROUP_EXPIRY_SECONDS_MIN).contains(&self.group_expiry_seconds),
+            format!(
+                "group_expiry_seconds is {}; it must be 0 or at least {GROUP_EXPIRY_SECONDS_MIN}",
+                self.group_expiry_seconds
+            ),
         );
         refuse(self.spin_us > 1_000_000, format!("spin_us is {}; the maximum is 1s", self.spin_us));
     }

@@ -10,6 +10,7 @@ const SETTINGS: GroupSettings = GroupSettings {
     visibility_max: Duration::from_secs(100),
     attempts_max: 3,
     in_flight_max: 40,
+    expiry: None,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 use felix_shardcore::access::Principal;
+use felix_shardcore::count::counters::Counter;
 use felix_shardcore::id::RequestToken;
 use felix_shardcore::projection::group::{ConnectionId, GRACE_MAX, GroupInfo, GroupRefused, Report, Seek};
 use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
@@ -491,4 +492,17 @@ fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     assert_eq!(poll_under(u64::MAX), never);
     assert_eq!(poll_under(now_us + 3_600_000_000), never);
     assert!(matches!(poll_under(now_us + 1), Reply::Polled(records) if records.len() == 1));
+}
+
+#[test]
+fn an_expired_group_is_counted_and_stays_deleted_after_a_kill() {
+    let mut world = world(Fsync::OnCommit, 5);
+    let mut limits = CoreLimits::default();
+    limits.groups.expiry = Some(MS * 5_000);
+    world.cores[0].env_mut().limits = Arc::new(limits);
+    polled(&mut world, 1);
+    ack(&mut world, 0);
+    world.run(MS * 20_000);
+    assert_eq!(world.cores[0].count(Counter::GroupsExpired), 1);
+    assert_eq!(polled(&mut restart(world, Fsync::OnCommit), 1), [(0, 0, 1)]);
 }
