@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, LoadAck, RandomId, ShardRef, Voter};
+use felix_wire::control::{Assignment, LoadAck, RandomId, ShardCondition, ShardRef, Voter};
 use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::Supervisor;
@@ -29,6 +29,8 @@ pub struct Storage {
     pub moves: BTreeMap<ShardRef, MoveProgress>,
     /// The records or keys of each shard that it serves.
     pub items: BTreeMap<ShardRef, u64>,
+    /// The key memory of all its cores, or 0 if the broker is older.
+    pub key_bytes_max: u64,
 }
 
 /// One broker's logs of a shard.
@@ -40,6 +42,7 @@ pub struct Logs {
     /// As in `ShardSample`.
     pub start: u64,
     pub blocked: bool,
+    pub condition: ShardCondition,
 }
 
 /// What is wrong with one replica's logs.

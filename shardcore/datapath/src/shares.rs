@@ -19,6 +19,13 @@ pub struct Capacity {
     pub tenants: usize,
 }
 
+impl Capacity {
+    /// The most that one tenant can take.
+    pub fn for_one_tenant(self) -> u64 {
+        if self.tenants <= 1 { self.max } else { self.max / (HELD_PER_FREE + 1) * HELD_PER_FREE }
+    }
+}
+
 /// What each tenant holds of one pool.
 #[derive(Clone, Debug, Default)]
 pub struct Holdings {
@@ -88,6 +95,7 @@ mod tests {
         let (mut pool, capacity) = (Holdings::default(), Capacity { max: 9_000, tenants: 3 });
         assert_eq!(pool.exhausted(Pool::Keys, capacity), None);
         assert_eq!(["a", "b"].map(|tenant| fill(&mut pool, tenant, capacity)), [8_000, 889]);
+        assert_eq!(capacity.for_one_tenant(), 8_000);
         assert!(pool.admits("c", capacity));
         assert_eq!(pool.exhausted(Pool::Keys, capacity).map(|full| full.tenant).as_deref(), Some("a"));
         pool.remove("a", 4_000);

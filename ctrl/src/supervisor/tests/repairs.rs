@@ -291,7 +291,13 @@ fn a_full_follower_is_rebuilt_only_if_a_trim_waits_behind_its_appends() {
         for (node, size_bytes, start, blocked) in [(0, 1, 7, false), (1, 100, start, blocked)] {
             world.report_fault(node, (node == 1).then_some(StorageFault::Full), 9);
             let broker = world.supervisor.brokers.get_mut(&node.to_string()).unwrap();
-            let logs = crate::supervisor::storage::Logs { volume: 0, size_bytes, start, blocked };
+            let logs = crate::supervisor::storage::Logs {
+                volume: 0,
+                size_bytes,
+                start,
+                blocked,
+                ..Default::default()
+            };
             broker.storage.as_mut().unwrap().logs.insert(FIRST, logs);
         }
         assert_eq!(world.supervisor.is_stuck_behind_trim(world.first(), "1"), is_stuck, "{start} {blocked}");

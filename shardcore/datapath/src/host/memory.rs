@@ -6,7 +6,6 @@ use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
-use crate::logging::log;
 use crate::projection::stream::ring::SLOT_OVERHEAD_BYTES;
 use crate::shard::Shard;
 use crate::shard::cache::CacheShard;
@@ -89,27 +88,6 @@ impl Hosts {
         let max = env.claim(Budget::CommitState, bytes);
         if let Some(shard) = largest.filter(|_| bytes > max) {
             shard.give_up_state(env.now);
-        }
-    }
-
-    /// Lets the largest standby go cold when its keys do not fit next to those of the served shards.
-    pub(super) fn bound_standbys(&mut self, env: &Env) {
-        let served: usize =
-            self.all.values_mut().filter_map(Host::cache).map(|cache| cache.keys_memory_bytes()).sum();
-        let mut bytes = 0;
-        let largest = self
-            .replicas
-            .standbys()
-            .inspect(|standby| bytes += standby.key_bytes())
-            .max_by_key(|standby| standby.key_bytes());
-        self.tenancy.standby_key_bytes = bytes as u64;
-        let max = env.claim(Budget::Keys, served + bytes);
-        if let Some(standby) = largest.filter(|standby| served + bytes > max && standby.key_bytes() > 0) {
-            log!(
-                WARN,
-                "a follower dropped its keys and will need longer to take over; raise key_memory_percent"
-            );
-            standby.take();
         }
     }
 
