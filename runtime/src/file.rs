@@ -16,6 +16,7 @@ mod files;
 mod map;
 mod op;
 mod path;
+mod queue;
 pub(crate) mod ring;
 mod threads;
 mod volume;
@@ -26,7 +27,10 @@ pub use buffer::{AlignedBuf, BLOCK_BYTES, BufPool, PoolEmpty, ReadBuf, ReadRoom,
 pub use descriptors::raise_descriptor_limit;
 pub use error::DiskError;
 pub use files::{Files, FilesSettings};
-pub use op::{Done, Entry, EntryKind, FileId, LockKind, Op, OpenFlags, OpenMode, Outcome, Space, Token};
+pub use op::{
+    BulkJob, Done, Entry, EntryKind, FileId, Inspector, LockKind, Op, OpenFlags, OpenMode, Outcome, Space,
+    Token,
+};
 pub use path::{BadPath, DiskPath, VolumeId};
 pub use volume::VolumeError;
 

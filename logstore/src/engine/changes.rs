@@ -279,7 +279,7 @@ impl Engine {
             NoteThen::Deleted { log } => self.deleted(log),
             NoteThen::Released { log } => self.released(log),
             NoteThen::Moving { key } => {
-                self.events.push_back(Event::Transferred { key, result: Ok(Vec::new()) })
+                self.events.push_back(Event::Transferred { key, result: Ok(bytes::Bytes::new()) })
             }
         }
     }
@@ -378,7 +378,7 @@ impl Engine {
         self.unmarked.remove(&log);
         self.due.remove(&log);
         self.unshipped.remove(&log);
-        self.ready.retain(|ready| *ready != log);
+        self.ready.remove(log);
         self.prior.retain(|prior| *prior != log);
     }
 

@@ -5,6 +5,7 @@
 //! opening a volume and [`Files::close`] block the core.
 //! Not here: writes, reads and syncs in flight (`ring`, `blocking`), work done on helper threads (`threads`, `carry`).
 
+mod bulk;
 mod parking;
 
 use std::collections::{HashMap, VecDeque};
@@ -20,6 +21,7 @@ use foldhash::fast::FixedState;
 use super::blocking::{Blocking, Returned};
 use super::carry::{self, Answer};
 use super::descriptors::{Descriptors, Origin};
+use super::queue::Requests;
 use super::ring::{Answering, Finished, Ring, Work};
 use super::threads::Threads;
 use super::volume::{Volume, VolumeError};
@@ -28,7 +30,7 @@ use super::{
     Token, VolumeId,
 };
 use crate::clock::{Clock, Tick};
-use crate::executor::CoreIo;
+use crate::executor::{Background, CoreIo};
 use crate::waker::CoreWaker;
 use parking::{Opened, Waiter};
 
@@ -77,7 +79,9 @@ struct Note {
     token: Token,
     volume: VolumeId,
     file: FileId,
+    flags: OpenFlags,
     tries: u32,
+    requests: Requests,
 }
 
 /// A helper thread's result.
@@ -96,6 +100,7 @@ enum Says {
     Locked(LockKind),
     Opened(Opened),
     Returned(Returned),
+    Bulk(Result<Answer, DiskError>, Requests),
 }
 
 struct LockTry {
@@ -117,6 +122,7 @@ pub struct Files {
     /// Completions that are ready to be polled.
     ready: VecDeque<Done>,
     volumes: Vec<Volume>,
+    backgrounds: HashMap<VolumeId, Background, FixedState>,
     handles: HashMap<FileId, Handle, FixedState>,
     descriptors: Descriptors,
     waiters: VecDeque<(Token, Waiter)>,
@@ -159,6 +165,7 @@ impl Files {
             bell: io.waker().clone(),
             ready: VecDeque::new(),
             volumes: Vec::new(),
+            backgrounds: HashMap::default(),
             handles: HashMap::default(),
             descriptors: Descriptors::new("", usize::MAX),
             waiters: VecDeque::new(),
@@ -238,9 +245,21 @@ impl Files {
     }
 
     /// Starts a write, a read or a sync.
-    fn enqueue(&mut self, note: Note, work: Work) {
+    fn enqueue(&mut self, mut note: Note, work: Work) {
+        let OpenFlags { buffered, dsync, .. } = note.flags;
+        let bytes = match &work {
+            Work::Write { data, .. } => data.len(),
+            Work::Read { into, .. } => into.len(),
+            // It writes back any amount of the page cache.
+            Work::Sync { .. } if buffered => usize::MAX,
+            Work::Sync { .. } => 0,
+        };
+        note.requests = self.volumes[usize::from(note.volume.0)].queue.enter(bytes, self.clock.now());
         if let Some(ring) = &self.ring {
-            return ring.enqueue(note, work);
+            // XFS and btrfs complete buffered writes on the submitting thread, where a sync would block the core.
+            // Without one, such a write does not enter the drive's queue.
+            let is_cached = buffered && matches!(work, Work::Write { .. });
+            return ring.enqueue(note, work, if is_cached { dsync } else { !note.requests.fit });
         }
         // A thread of the volume has opened the file, and threads never end, so the job is always accepted.
         let call = self.blocking.begin(note, work);
@@ -267,7 +286,8 @@ impl Files {
             return Ok(());
         };
         let volume = handle.volume;
-        let note = Note { token, volume, file: id, tries: 1 };
+        let note =
+            Note { token, volume, file: id, flags: handle.flags, tries: 1, requests: Requests::default() };
         match op {
             Op::Write { at, data, .. } => {
                 let whole = !data.is_empty() && data.len().is_multiple_of(BLOCK_BYTES);
@@ -275,9 +295,7 @@ impl Files {
                     return Err(DiskError::Misaligned);
                 }
                 handle.busy += 1;
-                // XFS and btrfs complete buffered writes on the submitting thread, where the sync would block the core.
-                let in_worker = handle.flags.buffered && handle.flags.dsync;
-                self.enqueue(note, Work::Write { file, at, data, in_worker });
+                self.enqueue(note, Work::Write { file, at, data });
             }
             Op::Read { at, room, .. } => {
                 if !at.is_multiple_of(BLOCK_BYTES as u64) {
@@ -285,6 +303,14 @@ impl Files {
                 }
                 handle.busy += 1;
                 self.enqueue(note, Work::Read { file, at, into: room.into_memory() });
+            }
+            Op::Scan { at, len, .. } if !bulk::is_aligned(at, len) => return Err(DiskError::Misaligned),
+            Op::BulkWrite { at, data, .. } if !bulk::is_aligned(at, data.len()) => {
+                return Err(DiskError::Misaligned);
+            }
+            Op::Scan { .. } | Op::BulkWrite { .. } => {
+                handle.busy += 1;
+                self.start_bulk(note, file, op);
             }
             Op::Len { .. } => self.answer_now(token, carry::len_of(&file).map(Outcome::Len)),
             Op::Sync { .. } => {
@@ -358,6 +384,11 @@ impl Files {
     /// Handles the completion of a write, read or sync, and resubmits one that completed only in part.
     fn take_finished(&mut self, finished: Finished<Note>) {
         let Finished { note, work, result } = finished;
+        let queue = &mut self.volumes[usize::from(note.volume.0)].queue;
+        queue.leave(note.requests);
+        if result >= 0 && !note.flags.buffered {
+            queue.responded(self.clock.now());
+        }
         let again = match (&work, result) {
             (_, result) if result == -libc::EINTR || result == -libc::EAGAIN => true,
             (Work::Write { data, .. }, 0..) => result.unsigned_abs() as usize != data.len(),
@@ -399,11 +430,16 @@ impl Files {
                 let finished = self.blocking.finish(returned);
                 return self.take_finished(finished);
             }
+            (Says::Bulk(result, requests), _) => {
+                self.volumes[usize::from(volume.0)].queue.leave(requests);
+                result
+            }
             (Says::Answer(answer), _) => answer,
         };
         self.finished_on(file);
         let result = answer.map(|answer| match answer {
             Answer::Done => Outcome::Done,
+            Answer::Scanned(result) => Outcome::Scanned(result),
             Answer::Mapped(bytes) => Outcome::Mapped(bytes),
             Answer::Listed(entries) => Outcome::Listed(entries),
             Answer::Space(space) => Outcome::Space(space),
@@ -457,6 +493,8 @@ impl Disk for Files {
             | Op::Lock { file, .. }
             | Op::Write { file, .. }
             | Op::Read { file, .. }
+            | Op::Scan { file, .. }
+            | Op::BulkWrite { file, .. }
             | Op::Sync { file }
             | Op::Presize { file, .. }
             | Op::SetLen { file, .. }
@@ -510,7 +548,7 @@ impl fmt::Debug for Files {
 fn allowed(op: &Op, mode: OpenMode) -> Result<(), DiskError> {
     let takes = match op {
         Op::Close { .. } | Op::Lock { .. } => true,
-        Op::Write { .. } | Op::Presize { .. } | Op::SetLen { .. } => {
+        Op::Write { .. } | Op::BulkWrite { .. } | Op::Presize { .. } | Op::SetLen { .. } => {
             !matches!(mode, OpenMode::Read | OpenMode::Directory)
         }
         _ => mode != OpenMode::Directory,
