@@ -12,10 +12,11 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
-    Boundary, CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+    Boundary, CopyOrders, CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef,
+    ShardSample, Traffic,
 };
 use felix_wire::id::ShardIndex;
-use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
+use felix_wire::storage::{MoveProgress, ScrubProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::storage;
 use crate::admin::logs::LogBook;
@@ -85,6 +86,9 @@ pub struct LoadReporter {
     /// From the last [`LoadAck`]. They end when the control plane does not respond, which could not lift them.
     refusing: BTreeSet<ShardRef>,
     lagging: BTreeSet<ShardRef>,
+    /// The window ends likewise, but a limit stays.
+    copies: CopyOrders,
+    copies_changed: bool,
 }
 
 impl LoadReporter {
@@ -135,6 +139,10 @@ impl LoadReporter {
                 own.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < own.low_bytes)
             })
         };
+        let has_news = self.was_short || !self.lagging.is_empty() || !self.refusing.is_empty();
+        if !has_news && !(0..).zip(&self.volumes).any(|(at, _)| is_short(&at)) {
+            return None;
+        }
         let place = |work: &ShardWork| {
             let volume = work.sample.volume.filter(is_short)?;
             Some((&*routes.route(work.id.stream)?.name.tenant, volume))
@@ -158,6 +166,11 @@ impl LoadReporter {
         }
         let is_short = cores.iter().any(|core| !core.is_empty());
         (std::mem::replace(&mut self.was_short, is_short) || is_short).then_some(cores)
+    }
+
+    /// How fast the cores may copy logs, if that has changed.
+    pub fn copy_orders(&mut self) -> Option<CopyOrders> {
+        std::mem::take(&mut self.copies_changed).then_some(self.copies)
     }
 
     /// When the cores are measured next.
@@ -190,11 +203,16 @@ impl LoadReporter {
             let growth = routes.route(id.stream).and_then(|route| route.growth.as_ref());
             growth.is_some_and(|growth| growth.needs_boundary(id.shard))
         });
+        let is_repeat = self.moving.is_empty() && samples.iter().all(|sample| sample.is_repeat);
         self.keep_moving_shards(&mut samples);
         self.update_volumes(&samples);
         self.mark_dead_drives(&mut samples);
-        self.add_up(&samples, routes);
         self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
+        self.due = true;
+        if is_repeat && !self.volumes.iter().any(|volume| volume.failed) {
+            return self.totals.lock().volumes.clone_from(&self.volumes);
+        }
+        self.add_up(&samples, routes);
         let measured = samples.into_iter().flat_map(|sample| sample.shards);
         let shards = measured.chain(self.without_logs(routes)).map(|work| (work.sample.shard, work));
         let before = std::mem::replace(&mut self.shards, shards.collect());
@@ -207,7 +225,6 @@ impl LoadReporter {
                 .map(|(shard, _)| shard)
                 .chain(before.keys().filter(|shard| !self.shards.contains_key(shard))),
         );
-        self.due = true;
     }
 
     /// Takes a shard's boundary, and reports it at once, because publishes are waiting for it.
@@ -252,6 +269,8 @@ impl LoadReporter {
         (self.in_flight, self.use_due) = (false, true);
         self.refusing = ack.iter().flat_map(|ack| &ack.refuse).copied().collect();
         self.lagging = ack.iter().flat_map(|ack| &ack.lag).copied().collect();
+        let copies = ack.map_or(CopyOrders { window_percent: None, ..self.copies }, |ack| ack.copies);
+        self.copies_changed |= std::mem::replace(&mut self.copies, copies) != copies;
         (self.seq, self.due) = match ack {
             Some(LoadAck { restart: false, .. }) => (self.seq + 1, self.due),
             Some(LoadAck { restart: true, .. }) => (0, self.seq > 0),
@@ -268,6 +287,7 @@ impl LoadReporter {
             volume.low_bytes = views().map(|view| view.low_bytes).max().unwrap_or(0);
             volume.fault = views().filter_map(|view| view.fault).min();
             volume.failed |= views().any(|view| view.failed);
+            volume.scrub = views().filter_map(|view| view.scrub).reduce(ScrubProgress::merge);
         }
     }
 
@@ -374,7 +394,14 @@ mod tests {
             }));
             let load = CoreLoad { core, shards: shards.len() as u32, ..CoreLoad::default() };
             reporter.take(
-                CoreSample { load, shards, volumes: Vec::new(), timings: Timings::default() },
+                CoreSample {
+                    load,
+                    shards,
+                    is_repeat: false,
+                    volumes: Vec::new(),
+                    scrub_marks: BTreeMap::new(),
+                    timings: Timings::default(),
+                },
                 2,
                 &Routes::default(),
             );
@@ -382,6 +409,18 @@ mod tests {
         let report = reporter.next().unwrap();
         reporter.answered(Some(&LoadAck::default()));
         report
+    }
+
+    #[test]
+    fn a_copy_limit_outlasts_the_control_plane_but_the_window_does_not() {
+        let mut reporter = LoadReporter::new(1, 10);
+        let copies = CopyOrders { bytes_per_sec: Some(1 << 20), window_percent: Some(100) };
+        let ack = LoadAck { copies, ..LoadAck::default() };
+        let orders = [Some(&ack), Some(&ack), None].map(|ack| {
+            reporter.answered(ack);
+            reporter.copy_orders()
+        });
+        assert_eq!(orders, [Some(copies), None, Some(CopyOrders { window_percent: None, ..copies })]);
     }
 
     #[test]

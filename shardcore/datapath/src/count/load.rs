@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use felix_logstore::engine::Histogram;
+use std::collections::BTreeMap;
+
+use felix_logstore::engine::{Histogram, ScrubMark};
+use felix_logstore::id::ShardKey;
 use felix_wire::client::Records;
 use felix_wire::control::{CoreLoad, ShardSample, Traffic};
 use felix_wire::storage::VolumeSample;
@@ -84,14 +87,18 @@ pub fn merge(total: &mut Histogram, other: &Histogram) {
 pub struct CoreSample {
     pub load: CoreLoad,
     pub shards: Vec<ShardWork>,
+    /// The core is idle, and `shards` is a copy from its previous measurement.
+    pub is_repeat: bool,
     /// Without their paths and sizes, which the admin thread adds.
     pub volumes: Vec<VolumeSample>,
+    /// Those that have changed since the last measurement.
+    pub scrub_marks: BTreeMap<ShardKey, ScrubMark>,
     /// Since the start.
     pub timings: Timings,
 }
 
 /// A shard's part of a [`CoreSample`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ShardWork {
     pub id: ShardId,
     /// What it did as the leader.

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use felix_logstore::engine::Histogram;
 use felix_logstore::log::Log;
-use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
+use felix_runtime::clock::Tick;
+use felix_wire::control::{
+    CoreLoad, GroupSample, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, Traffic,
+};
 use felix_wire::id::Offset;
+use felix_wire::storage::VolumeSample;
 
 use super::faults::Faults;
 use super::{Host, Hosts, Machine};
@@ -17,6 +21,38 @@ use crate::projection::group::GroupPage;
 use crate::shard::mail::{FromShard, ShardOutput};
 use crate::snapshot::StreamRoute;
 use crate::store::Store;
+
+/// Measuring visits every shard, so an idle core with many shards repeats its last samples for a while.
+const REPEAT_PER_SHARD: Duration = Duration::from_millis(1);
+const REPEAT_MAX: Duration = Duration::from_secs(5);
+
+/// The samples that an idle core repeats.
+#[derive(Default)]
+pub(super) struct Repeats {
+    /// A shard or a replica has run since the last measurement.
+    pub has_run: bool,
+    /// The number of hosts and replicas at the last measurement.
+    count: usize,
+    shards: Vec<ShardWork>,
+    until: Tick,
+}
+
+impl Repeats {
+    /// Starts a measurement of `count` hosts and replicas. Returns whether nothing has happened since the last.
+    fn is_idle(&mut self, count: usize) -> bool {
+        !std::mem::take(&mut self.has_run) & (std::mem::replace(&mut self.count, count) == count)
+    }
+
+    fn repeat(&self, is_idle: bool, now: Tick) -> Option<Vec<ShardWork>> {
+        (is_idle && now < self.until).then(|| self.shards.clone())
+    }
+
+    /// Takes new samples. Only those of an idle interval can be repeated, because their rates are zero.
+    fn keep(&mut self, shards: &[ShardWork], is_idle: bool, now: Tick) {
+        self.shards = if is_idle { shards.to_vec() } else { Vec::new() };
+        self.until = now + REPEAT_MAX.min(REPEAT_PER_SHARD * self.shards.len() as u32);
+    }
+}
 
 impl Hosts {
     /// The core's timings.
@@ -42,11 +78,45 @@ impl Hosts {
 
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
-        let volumes = self.measure_volumes(env.now);
-        let uncompacted = self.cleaner.failing(env.now);
-        let faults = Faults::new(&self.shared, &self.disk_faults, &volumes, uncompacted);
+        self.reload_standbys(env);
+        let mut volumes = self.measure_volumes(env.now);
+        for (index, volume) in volumes.iter_mut().enumerate() {
+            volume.scrub = self.scrub_progress(index, env);
+        }
+        let faults = Faults::new(&self.shared, &self.disk_faults, &volumes, self.cleaner.failing(env.now));
+        let count = self.all.len() + self.replicas.all.len();
+        let is_idle = self.repeats.is_idle(count) && !self.shared.active && faults.is_healthy;
+        let (repeated, mut total) = (self.repeats.repeat(is_idle, env.now), Traffic::default());
+        let is_repeat = repeated.is_some();
+        let shards = repeated.unwrap_or_else(|| {
+            let shards = self.measure_shards(elapsed, &volumes, &mut total, env);
+            self.repeats.keep(&shards, is_idle, env.now);
+            shards
+        });
+        let load = CoreLoad {
+            core: env.core.0,
+            shards: shards.len() as u32,
+            per_second: per_second(total, elapsed),
+            fsync_p99_us: self.collect_disk_timings(),
+            full_pools: self.exhausted_pools(env),
+            key_bytes_max: env.capacity(env.limits.keys_bytes_max).for_one_tenant(),
+            copies: self.replicas.pace.take_sample(elapsed, env.unix_ms),
+            ..CoreLoad::default()
+        };
+        let scrub_marks = self.scrub.take_marks();
+        CoreSample { load, shards, is_repeat, volumes, scrub_marks, timings: self.shared.timings.clone() }
+    }
+
+    /// Samples every shard and replica, and adds what they served to `total`.
+    fn measure_shards(
+        &mut self,
+        elapsed: Duration,
+        volumes: &[VolumeSample],
+        total: &mut Traffic,
+        env: &Env,
+    ) -> Vec<ShardWork> {
+        let faults = Faults::new(&self.shared, &self.disk_faults, volumes, self.cleaner.failing(env.now));
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
-        let mut total = Traffic::default();
         let start_of =
             |key| store.and_then(|store| store.log(store.find(key)?)).map_or(0, |log| log.start().0);
         for host in self.all.values_mut() {
@@ -56,7 +126,7 @@ impl Hosts {
             }
             let mut served = std::mem::take(&mut host.work);
             host.stream().into_iter().for_each(|shard| served += std::mem::take(&mut shard.appended));
-            total += served;
+            *total += served;
             let sample =
                 host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
             let volume = host.logs.first().and_then(|key| faults.volume(*key));
@@ -75,20 +145,15 @@ impl Hosts {
                     (faults.of_logs(&replica.route.logs), faults.volume(replica.route.logs[0]));
                 let (size_bytes, start) = (replica.tracked.log_bytes, start_of(replica.route.logs[0]));
                 let blocked = store.is_some_and(|store| store.is_copy_blocked(replica.route.logs[0]));
-                let sample = ShardSample { size_bytes, fault, volume, start, blocked, ..sample };
+                let condition = ShardCondition { readiness: Some(replica.readiness()), ..sample.condition };
+                let sample = ShardSample { size_bytes, fault, volume, start, blocked, condition, ..sample };
                 shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
             }
         }
-        let fsync_p99_us = self.collect_disk_timings();
-        let load = CoreLoad {
-            core: env.core.0,
-            shards: shards.len() as u32,
-            per_second: per_second(total, elapsed),
-            fsync_p99_us,
-            full_pools: self.exhausted_pools(env),
-            ..CoreLoad::default()
-        };
-        CoreSample { load, shards, volumes, timings: self.shared.timings.clone() }
+        for work in &mut shards {
+            work.sample.condition.uncompacted_bytes = self.cleaner.behind_bytes(work.id);
+        }
+        shards
     }
 
     /// Copies the engines' histograms, and returns the 99th percentile of the syncs since the last call.
@@ -120,10 +185,13 @@ impl Host {
                 (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(store));
                 sample.groups =
                     groups.iter().flat_map(|groups| group_samples(groups.list(LOAD_GROUPS_MAX))).collect();
+                sample.condition.groups = groups.as_ref().map_or(0, |groups| groups.counts().0);
                 records.ring_bytes()
             }
             Machine::Cache(cache) => {
                 (sample.items, sample.opening) = (cache.size().0 as u64, cache.is_replaying());
+                sample.condition.key_bytes = cache.keys_memory_bytes() as u64;
+                sample.condition.readiness = sample.opening.then_some(Readiness::Loading);
                 cache.size().1
             }
             Machine::Closed => 0,
@@ -154,4 +222,38 @@ fn per_second(work: Traffic, elapsed: Duration) -> Traffic {
         [work.requests, work.records, work.bytes_in, work.bytes_out]
             .map(|count| (count as f64 / elapsed.as_secs_f64().max(1e-3)).round() as u64);
     Traffic { requests, records, bytes_in, bytes_out }
+}
+
+#[cfg(test)]
+mod tests {
+    use felix_wire::id::ShardIndex;
+
+    use super::*;
+    use crate::id::StreamUid;
+
+    /// Measures `count` shards at a second, and returns whether the samples were repeated.
+    fn is_repeated(repeats: &mut Repeats, count: usize, second: u64) -> bool {
+        let work = ShardWork {
+            id: ShardId { stream: StreamUid(1), shard: ShardIndex(0) },
+            served: Traffic::default(),
+            sample: ShardSample::idle(ShardRef { incarnation: 1, index: 0 }, 0),
+        };
+        let (is_idle, now) = (repeats.is_idle(count), Tick::ZERO + Duration::from_secs(second));
+        let repeated = repeats.repeat(is_idle, now).inspect(|shards| assert_eq!(shards.len(), count));
+        if repeated.is_none() {
+            repeats.keep(&vec![work; count], is_idle, now);
+        }
+        repeated.is_some()
+    }
+
+    #[test]
+    fn only_an_idle_core_with_many_shards_repeats_samples_and_not_for_long() {
+        let repeats = &mut Repeats::default();
+        assert_eq!([0, 1, 2].map(|second| is_repeated(repeats, 1_000, second)), [false; 3]);
+        let many = [3, 4, 5, 8, 9, 10].map(|second| is_repeated(repeats, 8_000, second));
+        assert_eq!(many, [false, false, true, true, false, true]);
+        repeats.has_run = true;
+        assert_eq!([11, 12, 13].map(|second| is_repeated(repeats, 8_000, second)), [false, false, true]);
+        assert!(!is_repeated(repeats, 7_999, 14));
+    }
 }
