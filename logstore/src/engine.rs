@@ -15,8 +15,10 @@ mod flush;
 mod indexes;
 mod latency;
 mod page;
+mod parts;
 mod pool;
 mod reads;
+mod ready;
 mod replicated;
 mod reserve;
 mod rewrite;
@@ -30,15 +32,17 @@ mod stop;
 mod sweep;
 mod tend;
 mod transfer;
+mod verify;
 mod waits;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::num::NonZeroU32;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token};
 use felix_wire::id::Offset;
+use foldhash::fast::FixedState;
 
 use crate::checksum::Epoch;
 use crate::commit::{Mark, MarkKind, ReplicaState};
@@ -58,9 +62,11 @@ pub use reserve::Reservations;
 pub use rewrite::{RewriteError, RewriteStep};
 use scripts::Ended;
 pub(crate) use scripts::remove_log;
+pub use parts::{NextPart, SaveProgress};
 pub use sidecars::Snapshot;
 use slots::{Slots, Ways};
 pub use space::SpaceLimit;
+pub use verify::{Checkpoint, ScrubMark, Verified};
 
 /// One log may use at most this fraction (1/n) of the memory, so that a stalled log leaves the rest to the others.
 const LOG_MEMORY_SHARE: usize = 2;
@@ -91,8 +97,8 @@ struct Shard {
     memory_need: usize,
     /// A caller is waiting for `Event::Room`.
     wants_room: bool,
-    /// In the queue of logs with batches to submit.
-    queued: bool,
+    /// Which queues of logs with batches to submit it is in.
+    queued: ready::ByWait<bool>,
     /// Its last piece was a direct write of several batches, so the next piece gets time to gather batches too.
     gathers: bool,
     /// A mark that raises the ceiling is in flight.
@@ -134,7 +140,7 @@ pub struct Engine {
     disk_queue: DiskQueue,
     scripts: Scripts<Ended>,
     logs: BTreeMap<LogId, Shard>,
-    by_key: BTreeMap<ShardKey, LogId>,
+    by_key: HashMap<ShardKey, LogId, FixedState>,
     next_log: u64,
     next_epoch: u64,
     slots: Slots,
@@ -149,8 +155,7 @@ pub struct Engine {
     due: BTreeSet<LogId>,
     /// Logs to visit when the round in flight completes.
     due_after_round: BTreeSet<LogId>,
-    /// Logs with batches to submit, in arrival order.
-    ready: VecDeque<LogId>,
+    ready: ready::Ready,
     /// Marks of deleted and released logs, kept while an older slot may still name them.
     tombstones: Vec<changes::Tombstone>,
     spills: spill::Spills,
@@ -198,7 +203,7 @@ impl Engine {
             scripts: Scripts::new(disk_queue.clone()),
             disk_queue,
             logs: BTreeMap::new(),
-            by_key: BTreeMap::new(),
+            by_key: HashMap::default(),
             next_log: 1,
             next_epoch: config.entropy,
             slots: Slots::default(),
@@ -209,11 +214,11 @@ impl Engine {
             unmarked: BTreeSet::new(),
             due: BTreeSet::new(),
             due_after_round: BTreeSet::new(),
-            ready: VecDeque::new(),
+            ready: ready::Ready::default(),
             tombstones: Vec::new(),
             spills: spill::Spills::default(),
             reads: reads::Reads::default(),
-            indexes: indexes::Indexes::default(),
+            indexes: indexes::Indexes::new(config.index_bytes_max),
             jobs: sidecars::Jobs::default(),
             rewrite: None,
             memory_bytes: 0,
@@ -297,7 +302,7 @@ impl Engine {
             need_bytes: 0,
             memory_need: 0,
             wants_room: false,
-            queued: false,
+            queued: ready::ByWait::default(),
             gathers: false,
             ceiling_requested: false,
             flushing: false,
@@ -583,8 +588,9 @@ impl Engine {
             memory_bytes: self.memory_bytes,
             pooled: self.pool.len() + kept().count(),
             pool_bytes: self.pool.bytes() + kept().sum::<u64>(),
+            index_bytes: self.indexes.cache.bytes(),
             reads: self.reads.under_way(),
-            unanswered: self.waits.count(self.now),
+            unanswered: self.overdue_ops(),
             commit_bytes: (slots.slots - self.slots.missing.len()) as u64 * self.config.slot_bytes,
             ..slots
         }
@@ -622,7 +628,7 @@ impl Engine {
     /// Whether no work is in flight or pending.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        self.scripts.is_empty() && self.ready.is_empty() && self.notes.is_empty() && self.due.is_empty()
+        self.scripts.is_empty() && self.ready.len() == 0 && self.notes.is_empty() && self.due.is_empty()
     }
 
     /// The epoch for the next use of a file. SplitMix64, seeded with the startup entropy, never repeats a value.
@@ -676,10 +682,11 @@ impl Engine {
             Ended::Removed { key, result } => self.log_removed(key, result),
             Ended::LogClosed { log, machine } => self.events.push_back(Event::Released { log, machine }),
             Ended::Job { log, finished } => self.job_finished(log, finished),
-            Ended::SnapshotRead { read, log, sidecar, contents } => {
-                self.snapshot_read(read, log, sidecar, contents)
+            Ended::SnapshotRead { read, log, sidecar, loaded } => {
+                self.snapshot_read(read, log, sidecar, loaded)
             }
             Ended::Transferred { key, result } => self.events.push_back(Event::Transferred { key, result }),
+            Ended::Verified { log, verified } => self.events.push_back(Event::Verified { log, verified }),
             Ended::Tidied => {}
             Ended::AllClosed => self.all_closed(),
         }

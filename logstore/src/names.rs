@@ -10,7 +10,7 @@ use felix_runtime::file::{BadPath, DiskPath, VolumeId};
 use felix_wire::id::{CoreId, Incarnation};
 
 use crate::id::{Run, SegmentSeq, ShardKey};
-use crate::sidecar::Sidecar;
+use crate::sidecar::{Kind, Sidecar};
 
 /// The file that a process locks while it uses the volume.
 pub const LOCK: &str = "felix.lock";
@@ -130,6 +130,12 @@ pub fn sidecar(volume: VolumeId, key: ShardKey, sidecar: Sidecar) -> DiskPath {
 #[must_use]
 pub fn partial(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/partial.tmp"))
+}
+
+/// The snapshot in parts that is being written. No segment has its number, so the recovery of every release removes it.
+#[must_use]
+pub fn partial_state(volume: VolumeId, key: ShardKey) -> DiskPath {
+    sidecar(volume, key, Sidecar { kind: Kind::State, segment: SegmentSeq(0) })
 }
 
 /// The compacted segment that is being written.

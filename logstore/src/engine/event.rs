@@ -62,7 +62,7 @@ pub enum Event {
     Snapshot {
         read: ReadId,
         log: LogId,
-        snapshot: Option<Snapshot>,
+        snapshot: Option<Box<Snapshot>>,
     },
     /// The new start is durable.
     StartMoved {
@@ -101,6 +101,11 @@ pub enum Event {
     Rewritten {
         log: LogId,
         result: Result<(), RewriteError>,
+    },
+    /// The result of `Engine::verify`.
+    Verified {
+        log: LogId,
+        verified: Box<super::Verified>,
     },
     /// The result of `Engine::transfer`.
     Transferred {
@@ -149,6 +154,7 @@ impl Event {
             | Event::Rewritten { log, .. }
             | Event::Released { log, .. } => Some(*log),
             Event::Transferred { .. }
+            | Event::Verified { .. }
             | Event::Space { .. }
             | Event::DiskTrouble { .. }
             | Event::Unanswered { .. }

@@ -12,10 +12,10 @@ use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutPoint, Log, PieceId, Point, RunId};
 use crate::script::{DiskQueue, Handles};
 use crate::segment::format::SegmentHead;
-use crate::sidecar::{Contents, Sidecar};
+use crate::sidecar::Sidecar;
 
 use super::page::Page;
-use super::sidecars::Finished;
+use super::sidecars::{Finished, Loaded};
 
 /// A piece written straight to its segment.
 pub(super) struct Written {
@@ -63,7 +63,7 @@ pub(super) enum Ended {
     },
     HeadWritten {
         log: LogId,
-        head: SegmentHead,
+        head: Box<SegmentHead>,
         result: Result<(), DiskError>,
     },
     RunSpilled {
@@ -148,11 +148,15 @@ pub(super) enum Ended {
         read: ReadId,
         log: LogId,
         sidecar: Sidecar,
-        contents: Option<Contents>,
+        loaded: Option<Box<Loaded>>,
     },
     Transferred {
         key: ShardKey,
         result: crate::transfer::StepResult,
+    },
+    Verified {
+        log: LogId,
+        verified: Box<super::Verified>,
     },
     Tidied,
     AllClosed,

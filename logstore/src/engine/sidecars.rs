@@ -2,7 +2,8 @@
 //! Owns: the snapshots that wait for their records to become durable, and the jobs in flight.
 //! Invariants: a log runs one job at a time, and is not cut, moved or deleted during it; no append waits for a job. Files
 //! are replaced by rename and never synced, since a file that a power loss damages fails its checksum.
-//! Not here: which files a log should have (`log::sidecars`), using and rebuilding indexes (`indexes`).
+//! Not here: which files a log should have (`log::sidecars`), using and rebuilding indexes (`indexes`), snapshots
+//! in parts (`parts`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use felix_runtime::file::{DiskError, DiskPath, OpenFlags, OpenMode};
 use felix_wire::id::Offset;
 
 use super::indexes::Rebuild;
+use super::parts::{self, NextPart, PartWriters};
 use super::rewrite::Rewritten;
 use super::scripts::{self, Ended};
 use super::stop::Closing;
@@ -22,7 +24,7 @@ use crate::limits::BLOCK;
 use crate::log::Log;
 use crate::names;
 use crate::script::DiskQueue;
-use crate::sidecar::{Contents, Kind, SNAPSHOT_BYTES_MAX, Sidecar, file_bytes};
+use crate::sidecar::{Contents, Kind, SNAPSHOT_BYTES_MAX, Sidecar, encode_trailer, file_bytes};
 
 /// Jobs in flight. They share the core's four file threads with the creation of segments.
 const JOBS_MAX: usize = 2;
@@ -31,11 +33,30 @@ const CLOSING_JOBS_MAX: usize = 16;
 /// From this size of the active segment on, a snapshot also records the durable end, to shorten recovery's scan.
 const MARK_FROM_BYTES: u64 = 16 << 20;
 
-/// State derived from the records of a log below `end`.
+/// State derived from the records of a log below `end`, or one part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     pub end: Offset,
+    /// It may also reflect records from `end` up to here, if it was written in parts.
+    pub reach: Offset,
     pub body: Bytes,
+    /// An addition to the body that older releases ignore.
+    pub trailer: Bytes,
+    pub next: Option<NextPart>,
+}
+
+impl Snapshot {
+    /// A snapshot in one piece.
+    #[must_use]
+    pub fn new(end: Offset, body: Bytes) -> Snapshot {
+        Snapshot { end, reach: end, body, trailer: Bytes::new(), next: None }
+    }
+}
+
+/// A snapshot as it was read, before it is checked against its log.
+pub(super) struct Loaded {
+    pub snapshot: Snapshot,
+    pub resume: Option<(Offset, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -44,12 +65,17 @@ pub(super) struct Jobs {
     pub due: BTreeSet<LogId>,
     pub running: BTreeSet<LogId>,
     snapshots: BTreeMap<(LogId, Kind), Snapshot>,
+    pub parts: PartWriters,
+    /// Loads that wait for a job, which may replace their file.
+    loads: Vec<(ReadId, LogId)>,
 }
 
 impl Jobs {
     /// Drops the waiting snapshots of a log.
     pub fn cancel(&mut self, log: LogId) {
         self.snapshots.retain(|(of, _), _| *of != log);
+        self.parts.abandon(log);
+        self.due.insert(log);
     }
 }
 
@@ -57,6 +83,8 @@ impl Jobs {
 pub(super) enum Finished {
     /// With the length of the file.
     Written(Sidecar, Result<u64, DiskError>),
+    /// A part of a snapshot.
+    Part(Result<(), DiskError>),
     Removed,
     /// A step of a rebuild; `None` if the segment could not be read.
     Scanned(Option<Box<Rebuild>>),
@@ -80,8 +108,15 @@ impl Engine {
         self.jobs.snapshots.contains_key(&(log, kind))
     }
 
-    /// Loads the newest snapshot of a kind. [`Event::Snapshot`] follows.
+    /// Loads the newest snapshot of a kind, or its first part. [`Event::Snapshot`] follows.
     pub fn load_snapshot(&mut self, read: ReadId, log: LogId, kind: Kind) {
+        if kind == Kind::State {
+            // The file must stay until its last part has been read.
+            self.end_snapshot(log);
+            if self.jobs.running.contains(&log) {
+                return self.jobs.loads.push((read, log));
+            }
+        }
         let found = self.log(log).and_then(|machine| {
             let sidecar = machine.snapshot(kind)?;
             let extent = machine.extents().rfind(|extent| extent.seq == sidecar.segment)?;
@@ -92,9 +127,15 @@ impl Engine {
         };
         let disk_queue = self.disk_queue.clone();
         self.scripts.start(async move {
-            let file = read_file(&disk_queue, path).await.ok();
-            let contents = file.and_then(|file| Contents::decode(&file, kind, epoch));
-            Ended::SnapshotRead { read, log, sidecar, contents }
+            let first = match kind {
+                Kind::State => parts::read_first(&disk_queue, path.clone(), sidecar.segment, epoch).await,
+                _ => None,
+            };
+            let loaded = match first {
+                None => read_whole(&disk_queue, path, kind, epoch).await,
+                first => first,
+            };
+            Ended::SnapshotRead { read, log, sidecar, loaded: loaded.map(Box::new) }
         });
     }
 
@@ -103,17 +144,20 @@ impl Engine {
         read: ReadId,
         log: LogId,
         sidecar: Sidecar,
-        contents: Option<Contents>,
+        loaded: Option<Box<Loaded>>,
     ) {
-        let snapshot = contents.and_then(|Contents { end, resume, body }| {
+        let snapshot = loaded.and_then(|loaded| {
+            let Loaded { snapshot, resume } = *loaded;
             let machine = &mut self.logs.get_mut(&log)?.log;
             let extent = machine.extents().rfind(|extent| extent.seq == sidecar.segment)?;
             // Past the segment's end, the snapshot describes records that a crash or a cut removed.
-            if end <= machine.start() || end > extent.end {
+            if snapshot.end <= machine.start() || snapshot.reach > extent.end {
                 return None;
             }
-            machine.index_mut(sidecar.segment)?.note(resume.0, resume.1);
-            Some(Snapshot { end, body })
+            if let Some(resume) = resume {
+                machine.index_mut(sidecar.segment)?.note(resume.0, resume.1);
+            }
+            Some(Box::new(snapshot))
         });
         self.events.push_back(Event::Snapshot { read, log, snapshot });
     }
@@ -130,18 +174,13 @@ impl Engine {
                 self.update_sidecars(log);
             } else if let Some(((log, kind), snapshot)) = self.take_ready_snapshot() {
                 self.write_snapshot(log, kind, snapshot);
-            } else {
+            } else if !self.start_part_job() {
                 return self.continue_rebuild();
             }
         }
     }
 
     fn take_ready_snapshot(&mut self) -> Option<((LogId, Kind), Snapshot)> {
-        // Waiting until the records are durable keeps the file usable after a power loss.
-        let stored_end = |log: &Log| match log.config().policy {
-            Fsync::None => log.settled_end(),
-            Fsync::OnCommit | Fsync::Periodic => log.durable_end(),
-        };
         let (&key, _) = self.jobs.snapshots.iter().find(|((log, _), snapshot)| {
             !self.jobs.running.contains(log)
                 && self.log(*log).is_none_or(|log| stored_end(log) >= snapshot.end)
@@ -149,7 +188,7 @@ impl Engine {
         self.jobs.snapshots.remove_entry(&key)
     }
 
-    fn write_snapshot(&mut self, log: LogId, kind: Kind, Snapshot { end, body }: Snapshot) {
+    fn write_snapshot(&mut self, log: LogId, kind: Kind, Snapshot { end, body, trailer, .. }: Snapshot) {
         let Some(machine) = self.logs.get(&log).map(|shard| &shard.log) else { return };
         let Some(extent) = machine.extents().rfind(|extent| extent.base < end) else { return };
         if file_bytes(body.len()) > machine.snapshot_bytes_max() {
@@ -159,7 +198,7 @@ impl Engine {
             self.notes.push_back(Note { mark: machine.mark(MarkKind::State), then: NoteThen::Nothing });
         }
         let contents = Contents { end, resume: extent.index.locate(end, extent.base), body };
-        self.write_sidecar(log, Sidecar { kind, segment: extent.seq }, extent.epoch, contents);
+        self.write_sidecar(log, Sidecar { kind, segment: extent.seq }, extent.epoch, contents, trailer);
     }
 
     /// Removes the obsolete sidecars of a log or, if there are none, writes a missing index.
@@ -169,6 +208,9 @@ impl Engine {
             return;
         }
         let mut paths = Vec::new();
+        if self.jobs.parts.take_abandoned(log) {
+            paths.push(names::partial_state(self.config.volume, shard.log.key()));
+        }
         for sidecar in shard.log.obsolete_sidecars() {
             shard.log.sidecars.remove(&sidecar);
             paths.push(names::sidecar(self.config.volume, shard.log.key(), sidecar));
@@ -188,19 +230,33 @@ impl Engine {
             let body = Bytes::copy_from_slice(sealed.index.entries().as_bytes());
             let contents =
                 Contents { end: sealed.end.offset, resume: (sealed.end.offset, sealed.end.byte), body };
-            self.write_sidecar(log, sidecar, epoch, contents);
+            self.write_sidecar(log, sidecar, epoch, contents, Bytes::new());
         }
     }
 
-    fn write_sidecar(&mut self, log: LogId, sidecar: Sidecar, epoch: Epoch, contents: Contents) {
+    /// Whether the volume can spare `bytes` for a sidecar.
+    pub(super) fn can_spare(&self, bytes: u64) -> bool {
+        self.space_ok && self.counts.free_bytes >= self.config.space_high_bytes.saturating_add(bytes)
+    }
+
+    fn write_sidecar(
+        &mut self,
+        log: LogId,
+        sidecar: Sidecar,
+        epoch: Epoch,
+        contents: Contents,
+        trailer: Bytes,
+    ) {
         let Some(key) = self.log(log).map(Log::key) else { return };
-        let bytes = file_bytes(contents.body.len());
-        if !self.space_ok || self.counts.free_bytes < self.config.space_high_bytes.saturating_add(bytes) {
+        let header = contents.header(sidecar.kind, epoch);
+        let trailer = encode_trailer(&header, &trailer);
+        let bytes = file_bytes(contents.body.len() + trailer.len());
+        if !self.can_spare(bytes) {
             return;
         }
         let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
         self.start_job(log, async move {
-            let parts = vec![contents.header(sidecar.kind, epoch).into(), contents.body];
+            let parts = vec![header.into(), contents.body, trailer.into()];
             let partial = names::partial(volume, key);
             let result =
                 replace_file(&disk_queue, partial.clone(), names::sidecar(volume, key, sidecar), parts).await;
@@ -223,9 +279,14 @@ impl Engine {
         self.due.insert(log);
         match finished {
             Finished::Removed => {}
+            Finished::Part(result) => {
+                self.jobs.parts.finished(log, result.is_ok());
+                result.unwrap_or_else(|error| self.trouble("writing a snapshot", error));
+            }
             Finished::Rewritten(rewritten) => self.rewritten(log, rewritten),
             Finished::Scanned(rebuild) => self.rebuild_stepped(rebuild),
             Finished::Written(sidecar, result) => {
+                self.jobs.parts.finished(log, result.is_ok());
                 let Some(shard) = self.logs.get_mut(&log) else { return };
                 // Also after a failure, so that a broken disk is not retried in a loop.
                 if let (Kind::Index, Some(index)) = (sidecar.kind, shard.log.index_mut(sidecar.segment)) {
@@ -237,6 +298,16 @@ impl Engine {
                 }
             }
         }
+        let loads: Vec<_> = self.jobs.loads.extract_if(.., |(_, of)| *of == log).collect();
+        loads.into_iter().for_each(|(read, _)| self.load_snapshot(read, log, Kind::State));
+    }
+}
+
+/// A snapshot waits until its records are stored, which keeps the file usable after a power loss.
+pub(super) fn stored_end(log: &Log) -> Offset {
+    match log.config().policy {
+        Fsync::None => log.settled_end(),
+        Fsync::OnCommit | Fsync::Periodic => log.durable_end(),
     }
 }
 
@@ -253,10 +324,14 @@ async fn replace_file(
     disk_queue.rename(partial, path).await
 }
 
-async fn read_file(disk_queue: &DiskQueue, path: DiskPath) -> Result<Bytes, DiskError> {
-    let (file, len) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await?;
+async fn read_whole(disk_queue: &DiskQueue, path: DiskPath, kind: Kind, epoch: Epoch) -> Option<Loaded> {
+    let (file, len) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await.ok()?;
     let len = len.min(file_bytes(SNAPSHOT_BYTES_MAX)).next_multiple_of(BLOCK);
     let bytes = disk_queue.read_all(file, 0, len as usize).await;
     disk_queue.close(file).await;
-    bytes.map(Bytes::from)
+    let bytes = Bytes::from(bytes.ok()?);
+    let contents = Contents::decode(&bytes, kind, epoch)?;
+    let snapshot =
+        Snapshot { trailer: contents.trailer(&bytes), ..Snapshot::new(contents.end, contents.body) };
+    Some(Loaded { snapshot, resume: Some(contents.resume) })
 }

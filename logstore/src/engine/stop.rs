@@ -74,6 +74,7 @@ impl Engine {
                 let lost = self.slots.open().is_none() && self.slots.find(SlotState::Standing).is_none();
                 if self.round.is_none()
                     && self.jobs.running.is_empty()
+                    && !self.jobs.parts.expected
                     && (self.slots.is_open_marked() || lost)
                 {
                     self.close_files();

@@ -63,7 +63,16 @@ impl Log {
         self.sidecars.keys().rev().find(|sidecar| sidecar.kind == kind).copied()
     }
 
-    pub(crate) fn snapshot_bytes_max(&self) -> u64 {
+    /// Roughly the bytes that a replay from `from` would read.
+    #[must_use]
+    pub fn bytes_from(&self, from: Offset) -> u64 {
+        let after = self.extents().rev().take_while(|extent| extent.end > from);
+        after.map(|extent| extent.end_byte.saturating_sub(extent.index.locate(from, extent.base).1)).sum()
+    }
+
+    /// The size of the largest snapshot that it keeps.
+    #[must_use]
+    pub fn snapshot_bytes_max(&self) -> u64 {
         self.extents().map(|extent| extent.end_byte).sum::<u64>() / SNAPSHOT_SHARE
     }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_logstore::checksum::Epoch;
-use felix_logstore::engine::{Event, LogId, ReadId, Snapshot};
+use felix_logstore::engine::{EngineConfig, Event, LogId, ReadId, SaveProgress, Snapshot};
 use felix_logstore::id::Fsync;
 use felix_logstore::log::LogConfig;
 use felix_logstore::segment::index::{Entries, Index};
-use felix_logstore::sidecar::{Contents, Kind};
+use felix_logstore::sidecar::{Contents, Kind, PartPlace, PartsHead};
 use felix_runtime::file::{DiskError, DiskPath};
 use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
@@ -56,7 +56,8 @@ fn read_cost(world: &mut World, log: LogId, offset: u64) -> u64 {
 
 fn save(world: &mut World, log: LogId) -> Snapshot {
     let end = world.engine.log(log).unwrap().claimed_end();
-    let snapshot = Snapshot { end, body: format!("state at {end}").into() };
+    let snapshot =
+        Snapshot { trailer: "more".into(), ..Snapshot::new(end, format!("state at {end}").into()) };
     world.engine.save_snapshot(log, Kind::Producers, snapshot.clone());
     world.turn();
     snapshot
@@ -65,9 +66,13 @@ fn save(world: &mut World, log: LogId) -> Snapshot {
 fn load(world: &mut World, log: LogId) -> Option<Snapshot> {
     world.pass(PAUSE);
     world.engine.load_snapshot(ReadId(0), log, Kind::Producers);
+    loaded(world)
+}
+
+fn loaded(world: &mut World) -> Option<Snapshot> {
     world.pass(PAUSE);
     let loaded = world.events.drain(..).find_map(|event| match event {
-        Event::Snapshot { snapshot, .. } => Some(snapshot),
+        Event::Snapshot { snapshot, .. } => Some(snapshot.map(|snapshot| *snapshot)),
         _ => None,
     });
     loaded.expect("an answer")
@@ -142,6 +147,50 @@ fn an_index_file_replaces_the_search_and_a_bad_or_missing_one_is_rebuilt() {
     assert_eq!(world.engine.locate_time(log, Offset(0), 1_000), times);
 }
 
+/// A restarted engine with a log of 40 segments, which are too small for index files.
+fn small_segments(change: impl FnOnce(&mut EngineConfig)) -> (World, LogId) {
+    let mut world = World::empty(1);
+    let log = world.create(key(1, 1), Fsync::OnCommit);
+    while world.engine.log(log).unwrap().sealed().count() < 39 {
+        fill(&mut world, log, 1);
+    }
+    let world = World::start_with(world.close(), 1, change);
+    let log = world.engine.find(key(1, 1)).unwrap();
+    (world, log)
+}
+
+#[test]
+fn reading_everything_keeps_indexes_within_their_limit() {
+    let peak = |limit: u64| {
+        let (mut world, log) = small_segments(|config| config.index_bytes_max = limit);
+        let mut peak = 0;
+        for offset in 0..world.engine.log(log).unwrap().settled_end().0 {
+            assert_eq!(world.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
+            peak = peak.max(world.engine.gauges().index_bytes);
+        }
+        assert!(world.engine.log(log).unwrap().sealed().all(|sealed| sealed.index.is_empty()));
+        peak
+    };
+    assert!(peak(4_096) <= 4_096 && peak(1 << 20) > 3 * 4_096);
+}
+
+#[test]
+fn after_a_restart_a_search_by_event_time_scans_only_the_last_segment_and_only_once() {
+    let (mut world, log) = small_segments(|_| {});
+    let machine = world.engine.log(log).unwrap();
+    let (last, end) = (machine.sealed().next_back().unwrap().base, machine.settled_end());
+    // Every record has the time 1,000.
+    let skip = |world: &mut World, from, at_ms| world.engine.skip_event_times(log, from..end, at_ms, false);
+    let mut from = skip(&mut world, Offset(0), 1_001);
+    assert_eq!(from, last);
+    while from < end {
+        let read_to = world.read(log, from, 1).unwrap().last().unwrap().head().end();
+        from = skip(&mut world, read_to, 1_001);
+    }
+    assert_eq!(skip(&mut world, Offset(0), 1_001), end);
+    assert_eq!([Offset(0), last].map(|from| skip(&mut world, from, 1_000)), [Offset(0), last]);
+}
+
 #[test]
 fn sidecars_are_counted_and_go_with_their_segment_or_log() {
     let (mut world, log) = filled(Fsync::OnCommit, 10);
@@ -207,4 +256,101 @@ fn a_failed_snapshot_keeps_the_previous_one_and_the_log_writable() {
     assert_eq!(load(&mut world, log), Some(first));
     assert_eq!(files(&mut world, ".tmp"), []);
     fill(&mut world, log, 1);
+}
+
+#[test]
+fn golden_parts_and_trailers_round_trip_and_older_decoders_pass_over_them() {
+    let epoch = Epoch(0x0102_0304_0506_0708);
+    let file = Bytes::from(from_text(include_str!("../golden/v2-state.txt")));
+    assert_eq!(Contents::decode(&file, Kind::State, epoch), None);
+    assert_eq!(PartsHead::decode(&file, Epoch(1)), None);
+    let head = PartsHead::decode(&file, epoch).unwrap();
+    assert_eq!((head.from, head.reach, head.resume), (Offset(55), Offset(60), (Offset(50), 69_632)));
+    assert!(file.starts_with(&head.encode(epoch)));
+    let [mut read, mut written] = [PartPlace::first(head.from); 2];
+    assert_eq!(PartPlace::first(head.from).unframe(&file.slice(8_192..)), None, "parts have one order");
+    for _ in 0..2 {
+        let rest = file.slice(read.byte as usize..);
+        let part = read.unframe(&rest).unwrap();
+        assert!(rest.starts_with(&written.frame(&part)));
+    }
+    assert_eq!(read, PartPlace { byte: head.file_bytes, checksum: head.last_checksum });
+
+    let [plain, extended] =
+        [include_str!("../golden/v1-producers.txt"), include_str!("../golden/v1-producers-trailer.txt")]
+            .map(|golden| Bytes::from(from_text(golden)));
+    let contents = Contents::decode(&extended, Kind::Producers, epoch).unwrap();
+    assert_eq!(Contents::decode(&plain, Kind::Producers, epoch).as_ref(), Some(&contents));
+    assert_eq!(contents.trailer(&extended), [0_u64, 41, 43, 60].map(u64::to_le_bytes).as_flattened());
+    assert!(contents.trailer(&plain).is_empty());
+}
+
+/// Saves three parts filled with `byte`, and calls `between` after each.
+fn save_parts(world: &mut World, log: LogId, byte: u8, mut between: impl FnMut(&mut World)) -> SaveProgress {
+    world.engine.begin_snapshot(log, Offset(4));
+    for _ in 0..3 {
+        world.engine.save_part(log, vec![byte; 10_000].into());
+        world.pass(PAUSE);
+        between(world);
+    }
+    world.engine.finish_snapshot(log, Offset(8));
+    world.pass(PAUSE);
+    let progress = world.engine.save_progress(log);
+    world.engine.end_snapshot(log);
+    progress
+}
+
+/// The first byte of each part that can be read.
+fn load_parts(world: &mut World, log: LogId) -> Vec<u8> {
+    let mut found = Vec::new();
+    world.engine.load_snapshot(ReadId(0), log, Kind::State);
+    while let Some(Snapshot { end, reach, body, next, .. }) = loaded(world) {
+        assert_eq!((end, reach, body.len()), (Offset(4), Offset(8), 10_000));
+        found.push(body[0]);
+        let Some(next) = next else { break };
+        world.engine.load_part(ReadId(0), log, next);
+    }
+    found
+}
+
+#[test]
+fn a_snapshot_in_parts_is_replaced_only_by_a_complete_one_and_is_void_after_a_cut() {
+    let (mut world, log) = filled(Fsync::OnCommit, 10);
+    assert_eq!(save_parts(&mut world, log, 1, |world| fill(world, log, 1)), SaveProgress::Saved);
+    let cut_above = |world: &mut World| {
+        world.engine.cut(log, Offset(9));
+        world.pass(PAUSE);
+    };
+    assert_eq!(save_parts(&mut world, log, 2, cut_above), SaveProgress::Failed);
+    let full_disk = |world: &mut World| {
+        world.disk.sim().choose_faults(|op| {
+            let partial = op.path.is_some_and(|path| path.name() == "0000000000000000.state");
+            (partial && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace))
+        });
+    };
+    assert_eq!(save_parts(&mut world, log, 3, full_disk), SaveProgress::Failed);
+    fill(&mut world, log, 1);
+    let [path] = &files(&mut world, ".state")[..] else { panic!("an unfinished file was left") };
+    assert_eq!(load_parts(&mut world, log), [1; 3]);
+
+    let mut image = world.close().sim().image();
+    let (mut world, log) = start(image.clone());
+    world.engine.cut(log, Offset(6));
+    world.pass(PAUSE);
+    fill(&mut world, log, 10);
+    assert!(load_parts(&mut world, log).is_empty(), "it reflects offsets 6 and 7");
+
+    image.flip_bit(path, 20_000 * 8).unwrap();
+    let (mut world, log) = start(image);
+    assert_eq!(load_parts(&mut world, log), [1]);
+}
+
+#[test]
+fn recovery_removes_an_unfinished_snapshot() {
+    let (mut world, log) = filled(Fsync::OnCommit, 10);
+    world.engine.begin_snapshot(log, Offset(4));
+    world.engine.save_part(log, "part".into());
+    assert_eq!(files(&mut world, ".state").len(), 1);
+    let (mut world, _) = start(world.close().sim().image());
+    assert_eq!(files(&mut world, ".state"), []);
 }
