@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadId, Reservations, RewriteStep};
+use felix_logstore::engine::{Checkpoint, ScrubMark, Engine, EngineConfig, Event, LogId, NextPart, ReadId, Reservations, RewriteStep};
 use felix_logstore::id::{Fsync, Run, ShardKey};
 use felix_logstore::limits::DEEP_BYTES;
 use felix_logstore::log::{Log, LogConfig, LogState};
@@ -57,6 +57,8 @@ pub struct StoreSettings {
     pub slot_bytes: u64,
     /// Bytes in flight to the disk, per core and volume. Publishes wait at this limit.
     pub memory_bytes_max: usize,
+    /// Memory for the cached indexes of segments, per core.
+    pub index_bytes_max: u64,
     /// Writes are refused below this much free space, and resume above `space_high_bytes`.
     pub space_low_bytes: u64,
     pub space_high_bytes: u64,
@@ -67,12 +69,31 @@ pub struct StoreSettings {
     pub compact_bytes_per_sec: u64,
     /// The keys that one pass over a compacted stream's log may hold.
     pub compact_keys_max: usize,
-    /// What a core sends to learners beyond the live write rate, and what it reads to find damage. 0 lifts the first limit
-    /// and disables the second.
-    pub rebuild_bytes_per_sec: u64,
+    pub rebuild: RebuildRate,
+    /// What a core reads to find damage; 0 disables that.
     pub scrub_bytes_per_sec: u64,
+    /// The scrub runs faster if that is needed to verify every log within this time. Zero keeps it at its rate.
+    pub scrub_period: Duration,
+    /// Where the scrub of the previous process stopped.
+    pub scrub_marks: Arc<BTreeMap<ShardKey, ScrubMark>>,
     /// How long a record of a tiered stream waits for its segment to be sealed before it is uploaded anyway.
     pub offload_after: Duration,
+}
+
+/// What a core sends to learners beyond the live write rate.
+#[derive(Clone, Copy, Debug)]
+pub struct RebuildRate {
+    /// 0 is unlimited.
+    pub bytes_per_sec: u64,
+    /// No operator has chosen that rate, so copies use idle capacity when they can.
+    pub adapts: bool,
+}
+
+impl RebuildRate {
+    /// Takes the setting `rebuild_bytes_per_sec`.
+    pub fn new(setting: Option<u64>) -> RebuildRate {
+        RebuildRate { bytes_per_sec: setting.unwrap_or(64 << 20), adapts: setting.is_none() }
+    }
 }
 
 /// A volume's state after recovery.
@@ -138,7 +159,7 @@ pub enum PageReader {
     /// A follower's projection of this log.
     Standby(LogAt),
     /// The search for damage.
-    Scrub,
+    Scrub { volume: u16 },
     /// A member that cannot read these offsets from its own log.
     Loan { slot: usize },
     /// The copy that replaces a damaged segment of this log.
@@ -213,6 +234,7 @@ struct PageWanted {
 enum Wanted {
     Batches { until: Offset, bytes_max: usize, filter: Filter },
     Snapshot(Kind),
+    Part(NextPart),
 }
 
 struct WaitingRewrite {
@@ -270,6 +292,7 @@ impl Store {
                 slot_bytes: settings.slot_bytes,
                 buffered: settings.policy != Fsync::OnCommit,
                 memory_bytes_max: settings.memory_bytes_max,
+                index_bytes_max: settings.index_bytes_max / volumes.len() as u64,
                 flush_every: settings.flush_every,
                 space_low_bytes: settings.space_low_bytes,
                 space_high_bytes: settings.space_high_bytes,
@@ -502,9 +525,20 @@ impl Store {
     /// Loads a log's snapshot. It counts as a read, and an event delivers the result.
     pub fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
         if !self.load_remote_snapshot(at, page, kind) {
-            self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
-            self.start_reads();
+            self.load_local_snapshot(at, page, kind);
         }
+    }
+
+    /// Like `load_snapshot`, without trying an object store.
+    pub fn load_local_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
+        self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
+        self.start_reads();
+    }
+
+    /// Loads a later part of a snapshot.
+    pub fn load_part(&mut self, at: LogAt, page: PageFor, next: NextPart) {
+        self.waiting.push_back(PageWanted { at, page, what: Wanted::Part(next) });
+        self.start_reads();
     }
 
     fn start_reads(&mut self) {
@@ -519,6 +553,7 @@ impl Store {
                         engine.read(read, at.log, page.from, until, bytes_max)
                     }
                     Wanted::Snapshot(kind) => engine.load_snapshot(read, at.log, kind),
+                    Wanted::Part(next) => engine.load_part(read, at.log, next),
                 }
                 self.poll_due = true;
             }
@@ -541,6 +576,11 @@ impl Store {
     pub fn transfer(&mut self, volume: u16, key: ShardKey, step: Step) {
         self.poll_due = true;
         self.engines[usize::from(volume)].transfer(key, step);
+    }
+
+    /// Starts a check of the scrub. `Event::Verified` follows.
+    pub fn verify(&mut self, at: LogAt, from: Checkpoint, until: Offset, bytes_max: usize) {
+        self.engine_for_work(at).verify(at.log, from, until, bytes_max);
     }
 
     /// Starts a step of writing a compacted or repaired segment.
@@ -660,7 +700,7 @@ impl Store {
     }
 
     /// The engine of an open log, for work that makes `poll` due.
-    fn engine_for_work(&mut self, at: LogAt) -> &mut Engine {
+    pub fn engine_for_work(&mut self, at: LogAt) -> &mut Engine {
         self.poll_due = true;
         &mut self.engines[usize::from(at.volume)]
     }
@@ -718,6 +758,12 @@ impl Store {
         for engine in &mut self.engines {
             engine.close();
         }
+    }
+
+    /// Sets whether closing waits for more snapshots.
+    pub fn expect_snapshots(&mut self, expected: bool) {
+        self.engines.iter_mut().for_each(|engine| engine.expect_snapshots(expected));
+        self.poll_due = true;
     }
 
     /// Whether everything is written and closed.

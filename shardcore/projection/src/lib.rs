@@ -12,6 +12,7 @@ pub mod id;
 pub mod keys;
 pub mod producer;
 pub mod record;
+pub mod snapshot;
 pub mod stream;
 #[cfg(any(test, feature = "sim"))]
 pub mod test_log;

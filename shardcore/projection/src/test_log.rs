@@ -1,9 +1,15 @@
 //! A log in memory, for the tests of projections: batches with offsets, pages, a start that moves.
 
+use std::ops::Range;
+
 use felix_logstore::checksum::Epoch;
+use felix_logstore::holes::Holes;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
+
+use crate::record::RecordFault;
+use crate::snapshot::{Keyed, Restoring, Walk};
 
 #[derive(Debug, Clone, Default)]
 pub struct TestLog {
@@ -77,5 +83,50 @@ impl TestLog {
         log.batches.retain(|batch| batch.head().end() <= end);
         log.end = log.batches.last().map_or(log.start, |batch| batch.head().end());
         log
+    }
+}
+
+/// A snapshot that a test takes a few slots at a time, between writes.
+#[derive(Debug)]
+pub struct TestSnapshot {
+    walk: Walk,
+    pub parts: Vec<Vec<u8>>,
+    pub reflected: Range<Offset>,
+    is_complete: bool,
+}
+
+impl TestSnapshot {
+    /// Saves the first part.
+    pub fn begin(projection: &mut dyn Keyed) -> TestSnapshot {
+        let walk = Walk { slots: 3, ..Walk::default() };
+        let mut snapshot =
+            TestSnapshot { walk, parts: Vec::new(), reflected: projection.reflected(), is_complete: false };
+        snapshot.step(projection);
+        snapshot
+    }
+
+    /// Saves another part. Returns whether the snapshot is complete.
+    pub fn step(&mut self, projection: &mut dyn Keyed) -> bool {
+        if !self.is_complete {
+            let mut part = Vec::new();
+            self.is_complete = !projection.save_part(&mut self.walk, &mut part);
+            self.parts.push(part);
+            self.reflected.end = projection.reflected().end;
+        }
+        self.is_complete
+    }
+
+    /// Restores it for a log that begins at `start`.
+    ///
+    /// # Errors
+    /// The first part that is rejected.
+    pub fn restore(
+        &self,
+        projection: &mut dyn Keyed,
+        start: Offset,
+        holes: &Holes,
+    ) -> Result<(), RecordFault> {
+        let log = Restoring { start, reflected: self.reflected.clone(), holes };
+        self.parts.iter().try_for_each(|part| projection.restore_part(part, &log))
     }
 }

@@ -11,7 +11,7 @@ use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
 use super::tier::ToTier;
-use super::{Host, Hosts, Machine, Shared};
+use super::{Hosts, Machine, Shared};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::LogRole;
@@ -43,6 +43,7 @@ impl Hosts {
     /// Takes the log engines, before the first order about a log.
     pub fn open_store(&mut self, store: Store, now: Tick) {
         self.next_retention = now + store.settings().retain_every;
+        self.scrub = super::scrub::Scrub::new(&store, now);
         self.shared.store = Some(store);
     }
 
@@ -50,6 +51,7 @@ impl Hosts {
     pub fn close_store(&mut self) {
         self.stop_compaction();
         self.save_snapshots(None);
+        self.save_keys_at_shutdown();
         if let Some(store) = &mut self.shared.store {
             self.replicas.standbys().for_each(|standby| _ = standby.save_snapshot(None, store));
             self.replicas.closed = true;
@@ -122,7 +124,7 @@ impl Hosts {
             Event::ReadFailed { log, read, error } => self.handle_read_error(at(log), read, &error, env),
             Event::Snapshot { read, snapshot, .. } => {
                 if let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) {
-                    self.deliver_snapshot(page, snapshot.as_ref(), env);
+                    self.deliver_snapshot(page, snapshot.as_deref(), env);
                 }
             }
             Event::CreateFailed { log, error } => {
@@ -137,6 +139,7 @@ impl Hosts {
                 self.close_log_owner(at(log), Ending::Moved, env);
                 self.log_released(machine.key(), volume, LogSource::Moved(machine), env.now);
             }
+            Event::Verified { log, verified } => self.log_verified(at(log), &verified, env),
             Event::Transferred { key, result } => {
                 if let Some(job) = self.transfers.get_mut(&key) {
                     job.transfer.complete(result, env.now);
@@ -218,12 +221,17 @@ impl Hosts {
     }
 
     pub(super) fn deliver_snapshot(&mut self, page: PageFor, snapshot: Option<&Snapshot>, env: &Env) {
-        if let Some(standby) = self.replicas.standby(&page) {
-            standby.snapshot_loaded(snapshot);
-        } else if let Some(shard) = self.all.get_mut(&page.shard).and_then(Host::stream)
-            && shard.instance().number == page.life
-        {
-            self.shared.stream(shard, env, |shard, cx| shard.snapshot_loaded(page, snapshot, cx));
+        if let Some((standby, store)) = self.replicas.standby(&page).zip(self.shared.store.as_mut()) {
+            return standby.snapshot_loaded(page, snapshot, store);
+        }
+        match self.all.get_mut(&page.shard).map(|host| &mut host.machine) {
+            Some(Machine::Stream { records, .. }) if records.instance().number == page.life => {
+                self.shared.stream(records, env, |shard, cx| shard.snapshot_loaded(page, snapshot, cx));
+            }
+            Some(Machine::Cache(cache)) if cache.instance().number == page.life => {
+                self.shared.cache(cache, env, |cache, cx| cache.snapshot_loaded(page, snapshot, cx));
+            }
+            _ => {}
         }
     }
 
@@ -234,7 +242,7 @@ impl Hosts {
                 self.shared.to_tier.push_back(ToTier::Page { token, page });
             }
             PageReader::Cleaner { volume } => self.cleaner_page(volume, read, env),
-            PageReader::Scrub => self.replicas.scrub.page_read(read.unwrap_or_default()),
+            PageReader::Scrub { volume } => self.scrub.page_read(volume, read),
             PageReader::Loan { slot } => _ = self.loan_read(slot, read, env),
             PageReader::Rewrite(at) => _ = self.rewrite_read(at, read.unwrap_or_default(), env),
             _ => self.deliver_to_projection(page, read, env),

@@ -7,6 +7,7 @@ mod cleaner;
 mod commit;
 mod compaction;
 mod confirm;
+mod copies;
 mod dedup;
 mod faults;
 mod figures;
@@ -23,6 +24,8 @@ mod replicas;
 mod replicate;
 mod scrub;
 mod serve;
+mod snapshots;
+mod standbys;
 pub mod tenants;
 pub mod tier;
 mod timers;
@@ -104,11 +107,14 @@ pub struct Hosts {
     compaction: Compaction,
     cleaner: cleaner::Cleaner,
     repairs: repair::Repairs,
+    saves: snapshots::Saves,
+    scrub: scrub::Scrub,
     next_retention: Tick,
     /// The bytes written to segments when retention last ran.
     retained_at_bytes: u64,
     figures_at: Option<Tick>,
     next_idle_sweep: Tick,
+    repeats: load::Repeats,
     /// The last read error that was logged.
     read_error: Option<LoggedError>,
     disk_faults: faults::DiskFaults,
@@ -163,14 +169,19 @@ struct Grant {
 impl Hosts {
     /// Runs the logs, due timers and background work. Returns whether a shard opened.
     pub fn run(&mut self, env: &Env) -> bool {
+        self.count_client_work(env);
         let mut opened = self.run_replicas(env);
         self.run_logs(env);
         self.run_repairs(env);
+        self.run_scrub(env);
         self.run_transfers(env);
         opened |= self.open_waiting(env);
         self.run_timers(env);
         self.run_caches(env);
         self.run_compaction(env);
+        if !self.saves.is_idle() {
+            self.run_saves(env);
+        }
         if !self.cleaner.is_idle() {
             self.run_cleaner(env);
         }
@@ -231,6 +242,8 @@ impl Hosts {
             self.compaction.due(),
             self.cleaner.due(),
             self.repairs.due(),
+            self.saves.due(),
+            self.scrub.due(),
             self.replicas.next_timeout(),
             self.next_transfer_timeout(),
         ]

@@ -13,6 +13,7 @@ use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::Shared;
 use super::commit::committed_by;
+use super::standbys::Unloaded;
 use crate::cluster::{Phase, ReplicaReport, ReplicaRoute};
 use crate::count::load::request_work;
 use crate::env::Env;
@@ -79,12 +80,14 @@ pub(super) struct Tracked {
     pub reads: usize,
     /// The log has damaged segments that are not replaced yet.
     pub repairing: [bool; LOGS],
-    /// Appended since a learner was last sent a page.
+    /// Appended bytes that no page for a learner has been credited with.
     pub live_bytes: usize,
     pub log_bytes: u64,
+    pub used_bytes: u64,
     /// What it has appended as a follower since the last measurement.
     pub work: Traffic,
     pub reported: Option<ReplicaReport>,
+    pub unloaded: Option<Unloaded>,
 }
 
 impl LocalReplica {
@@ -174,8 +177,9 @@ impl LocalReplica {
 
     /// Updates the size that it reports.
     pub fn measure(&mut self, store: &Store) {
-        let logs = self.files.iter().flat_map(|files| files.logs).filter_map(|at| store.log(at));
-        self.tracked.log_bytes = logs.map(|log| log.disk_bytes()).sum();
+        let logs = || self.files.iter().flat_map(|files| files.logs).filter_map(|at| store.log(at));
+        self.tracked.log_bytes = logs().map(|log| log.disk_bytes()).sum();
+        self.tracked.used_bytes = logs().map(|log| log.used_bytes()).sum();
     }
 
     /// Passes its assignment to the protocol, once it has both and the shard has voters.
@@ -210,8 +214,8 @@ impl LocalReplica {
         let Some(files) = &mut self.files else { return };
         if let DiskOp::Truncate { log, end } = op {
             for standby in self.standbys.iter_mut().skip(log).step_by(LOGS) {
-                standby.take_if(|standby| standby.applied() > end);
-                standby.iter_mut().for_each(Standby::truncated);
+                standby.take_if(|standby| standby.depends_on(end));
+                standby.iter_mut().for_each(|standby| standby.truncated(end));
             }
         } else if let DiskOp::Reset { log, .. } = op {
             self.standbys.iter_mut().skip(log).step_by(LOGS).for_each(|standby| *standby = None);
@@ -273,6 +277,7 @@ impl LocalReplica {
             followers: protocol.map(Replica::followers).unwrap_or_default(),
             salt: self.route.salt,
             bytes: self.tracked.log_bytes,
+            used_bytes: self.tracked.used_bytes,
             damaged: self.damaged,
             repairing: self.tracked.repairing.contains(&true),
             lost_records: self.lost_records,
@@ -300,6 +305,9 @@ impl LocalReplica {
         };
         if batch.head().kind == BatchKind::Commit && self.standbys[STATE].is_none() {
             self.standbys[STATE] = shared.open_standby(self.id, files.logs[0], Projection::state);
+            if let [Some(producers), .., Some(state)] = &mut self.standbys {
+                state.skip_plain_spans(producers);
+            }
         }
         self.standbys
             .iter_mut()

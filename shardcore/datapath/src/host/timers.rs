@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use felix_logstore::engine::Engine;
 use felix_logstore::log::Log;
-use felix_logstore::sidecar::Kind;
-use felix_runtime::clock::Tick;
 
 use super::commit::committed_in;
 use super::figures::set_log_figures;
@@ -23,8 +21,6 @@ const FIGURES_EVERY: Duration = Duration::from_millis(250);
 /// Retention also runs once a core has written this much, so that old segments are reused one by one. A whole interval's
 /// worth would overflow the pool, and writes to new files are slower.
 const RETAIN_EVERY_BYTES: u64 = 128 << 20;
-/// Snapshots saved per sweep, so that their cost does not grow with the number of shards.
-const SNAPSHOTS_PER_SWEEP: usize = 2;
 
 /// A sweep visits every shard, so an idle core with many shards sweeps less often.
 const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
@@ -55,6 +51,7 @@ impl Hosts {
         if !self.shared.active && env.now < self.next_idle_sweep {
             return;
         }
+        self.repeats.has_run |= self.shared.active;
         let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
         let pause = IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
         let figures_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_FIGURES_PAUSES };
@@ -64,6 +61,7 @@ impl Hosts {
         self.bound_caches(env);
         self.bound_tenants(env);
         self.save_snapshots(Some(env.now));
+        self.check_saves(env.now);
         self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
         self.sweep_tiers(env);
         self.find_streams_to_compact(env);
@@ -170,31 +168,11 @@ impl Hosts {
             set_log_figures(store, &env.counters);
         }
     }
-
-    /// Saves the due snapshots with the largest backlogs. `None` for `now` means at shutdown, which saves all of them.
-    pub(super) fn save_snapshots(&mut self, now: Option<Tick>) {
-        let Some(store) = &mut self.shared.store else { return };
-        let mut due = Vec::new();
-        for shard in self.all.values_mut().filter_map(Host::stream) {
-            for kind in [Kind::Producers, Kind::State] {
-                due.extend(
-                    shard.snapshot_due(kind, now, store).map(|backlog| (backlog, shard.instance().id, kind)),
-                );
-            }
-        }
-        due.sort_unstable();
-        let count = if now.is_some() { SNAPSHOTS_PER_SWEEP } else { due.len() };
-        for (_, id, kind) in due.into_iter().rev().take(count) {
-            if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
-                shard.save_snapshot(kind, store);
-            }
-        }
-    }
 }
 
-/// Logs and counts a loss or a rewind. A loss to a trim was intended, so it is not counted.
+/// Logs and counts a loss, a rewind or an expiry. A loss to a trim was intended, so it is not counted.
 fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: bool) {
-    let Notice { lost, rewind, lacks_keys } = notice;
+    let Notice { lost, rewind, lacks_keys, expired } = notice;
     let Some(name) = env.routes.route(id.stream).map(|route| &route.name) else { return };
     let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
     let (records, dead_letters) = (lost.records, lost.dead_letters);
@@ -220,6 +198,10 @@ fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: b
             dead_letters,
             "retention removed records that a group had not finished; raise the limit with `felix stream set`"
         );
+    }
+    if expired {
+        env.counters.add(Counter::GroupsExpired, 1);
+        log!(INFO, stream, shard, group, "deleted a group that was unused for group_expiry_seconds");
     }
     if lacks_keys {
         log!(

@@ -89,7 +89,7 @@ impl CacheShard {
         CacheShard::new(Instance { id, generation, number: 0 }, cache, counters, None)
     }
 
-    /// A durable shard. Call `read_on` next.
+    /// A durable shard. Call `load` next.
     pub fn over_logs(
         cache_log: ShardLog,
         counter_log: ShardLog,
@@ -101,7 +101,7 @@ impl CacheShard {
         CacheShard::new(cache_log.instance(), cache, counters, Some([cache_log, counter_log]))
     }
 
-    /// Takes over from a standby, before `read_on`.
+    /// Takes over from a standby, before `load`.
     pub fn adopt(&mut self, projection: Projection) {
         match (projection, &mut self.logs) {
             (Projection::Cache(cache), Some([log, _])) => {
@@ -193,11 +193,6 @@ impl CacheShard {
     pub fn is_idle(&self) -> bool {
         let logs = self.logs.iter().flatten().all(ShardLog::is_idle);
         logs && self.reads.is_empty() && self.watchers.reads() == 0
-    }
-
-    /// Starts reading the first page of each log.
-    pub fn read_on(&self, cx: &mut ShardCx<'_>) {
-        self.logs.iter().flatten().for_each(|log| log.read_on(cx));
     }
 
     /// Handles a request.

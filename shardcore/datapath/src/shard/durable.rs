@@ -80,6 +80,7 @@ impl Shard {
                 own_ids,
             ),
             gap: Some(Gap { offsets: log.committed_end()..next, records_end: stored.records_end() }),
+            plain: log.committed_end().into(),
             log: Some(log),
             ..Shard::open(instance.id, instance.generation, limits)
         })
@@ -87,10 +88,11 @@ impl Shard {
 
     /// Takes over from a standby, which leaves `load` nothing to do.
     pub fn adopt(&mut self, projection: Projection) {
-        if let (Projection::Producers { producers, ids, records_end }, Some(gap)) =
+        if let (Projection::Producers { producers, ids, records_end, plain }, Some(gap)) =
             (projection, &mut self.gap)
         {
             self.numbers.adopt(producers, *ids);
+            self.plain = plain;
             gap.records_end = gap.records_end.min(records_end);
         }
     }
@@ -256,7 +258,7 @@ impl Shard {
                 };
                 self.instance.send(to, output, cx.out);
             }
-            PageReader::Numbers => self.producers_page(read, cx),
+            PageReader::Numbers => self.producers_page(page.from, read, cx),
             _ => self.request_page(page, read, cx),
         }
     }

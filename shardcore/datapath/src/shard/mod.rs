@@ -11,6 +11,7 @@ pub mod durable;
 mod gate;
 pub mod group;
 pub mod instance;
+pub mod keyed;
 pub mod log;
 pub mod mail;
 pub mod membership;
@@ -18,7 +19,7 @@ mod numbers;
 mod records;
 mod released;
 pub mod request;
-mod snapshots;
+pub(crate) mod snapshots;
 pub mod standby;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ use smallvec::SmallVec;
 use crate::count::load::append_work;
 use crate::growth::Gate;
 use crate::id::{Requester, ShardId, SubToken};
+use crate::projection::commit::spans::PlainSpans;
 use crate::projection::producer::Digest;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
@@ -131,6 +133,7 @@ pub struct Shard {
     gated_at: Offset,
     /// It has appended or replayed an atomic commit.
     has_commits: bool,
+    plain: PlainSpans,
 }
 
 impl Shard {
@@ -155,6 +158,7 @@ impl Shard {
             gate: Gate::default(),
             gated_at: Offset(0),
             has_commits: false,
+            plain: PlainSpans::default(),
         }
     }
 

@@ -334,7 +334,7 @@ pub fn encode_snapshot(
         ids.stored(0..u64::MAX).for_each(|id| body.extend_from_slice(&id));
     }
     producers.encode(end, &mut body);
-    Snapshot { end, body: body.into() }
+    Snapshot::new(end, body.into())
 }
 
 /// The producers of a snapshot, and the end of the damaged ranges. Its ids are added to `ids`.
@@ -369,7 +369,7 @@ mod tests {
         let digits = dump.split_whitespace().last().unwrap();
         let bytes =
             (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
-        let snapshot = Snapshot { end: Offset(60), body: bytes.skip(header_bytes).collect() };
+        let snapshot = Snapshot::new(Offset(60), bytes.skip(header_bytes).collect());
         let mut numbers = Numbers::in_log(snapshot.end, OwnIds::new(5, 1));
         assert!(numbers.begin_load(Offset(0), snapshot.end));
         assert_eq!(numbers.restore(Some(&snapshot), Offset(0)), None);

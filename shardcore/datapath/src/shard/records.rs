@@ -24,6 +24,7 @@ use felix_wire::client::Records;
 use felix_wire::id::Offset;
 use slab::Slab;
 
+use super::keyed::{Part, Savable};
 use super::log::{Failure, NoClaim, ShardLog, Timeouts, Writer};
 use super::logged::Write;
 use super::mail::{Ending, PageLoss};
@@ -31,7 +32,6 @@ use super::numbers::{Content, Sent};
 use super::request::{ExclusiveWriter, Fetch, Parked, Reply, Request, RequestRefused, StreamRequest};
 use super::{Checked, Outputs, Shard, ShardCx};
 use crate::id::Requester;
-use crate::projection::commit::StateCore;
 use crate::projection::commit::record::{event_of, id_of};
 use crate::projection::dedup::{Fingerprint, Sifted};
 use crate::projection::hash::Map;
@@ -215,6 +215,7 @@ impl Shard {
             Ok(base) => {
                 if write.commit.is_some() {
                     self.has_commits = true;
+                    self.plain.appended(base..Offset(base.0 + 1));
                     self.numbers.ids.appended(&[id], base, cx.unix_ms);
                     self.track_state(cx);
                 }
@@ -244,19 +245,33 @@ impl Shard {
         }
     }
 
-    /// Continues loading the state after its snapshot, or from the start of the log.
-    pub(super) fn restore_state(&mut self, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
-        let held = (self.start(cx.store.as_deref()), self.ring.end());
-        if let Some((from, until)) =
-            self.requests.as_mut().and_then(|requests| requests.state.restore(snapshot, held))
+    /// Takes a part of the state's snapshot, and continues with the next part or with the log.
+    pub(super) fn restore_state(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut())
+            && let Some(requests) = &mut self.requests
+            && requests.state.restore(Part { at, page, snapshot }, store)
         {
-            self.read_page(PageReader::State, from..until, state::PAGE_BYTES, cx);
+            self.replay_state(cx);
+        }
+    }
+
+    /// Reads the next page that may have commits, if there is one.
+    fn replay_state(&mut self, cx: &mut ShardCx<'_>) {
+        let end = self.ring.end();
+        // The spans describe the local log only.
+        let local = self.log().zip(cx.store.as_deref()).map_or(end, |(at, store)| store.complete_from(at));
+        let unknown = |at| if at < local { at..local.min(end) } else { self.plain.next_unknown(at..end) };
+        if let Some(page) = self.requests.as_mut().and_then(|requests| requests.state.next_page(unknown)) {
+            self.read_page(PageReader::State, page, state::PAGE_BYTES, cx);
         }
     }
 
     /// The state, if a snapshot of it can be taken.
-    pub(super) fn savable_state(&self) -> Option<&StateCore> {
-        self.requests.as_ref()?.state.savable()
+    pub fn savable_state(&mut self) -> Option<Savable<'_>> {
+        let committed_end = self.log.as_ref().filter(|log| !log.is_stopped())?.committed_end();
+        let projection = self.requests.as_mut()?.state.savable()?;
+        projection.reach(committed_end);
+        Some(Savable { projection, committed_end })
     }
 
     /// Whether the state takes memory although no client has read it recently.
@@ -369,9 +384,11 @@ impl Shard {
         let slot = match page.reader {
             PageReader::Asked { slot } => slot,
             _ => {
-                self.snapshots.state.replayed(read.as_deref().unwrap_or_default());
-                if let Some((from, until)) = requests.state.take_page(page.from, read, end, cx.now) {
-                    self.read_page(PageReader::State, from..until, state::PAGE_BYTES, cx);
+                // A log from an older release is read only once, because the producers' snapshot keeps what this learns.
+                self.plain.replayed(page.from, read.as_deref().unwrap_or_default());
+                self.snapshots.producers.replayed(read.as_deref().unwrap_or_default());
+                if requests.state.take_page(page.from, read, cx.now) {
+                    self.replay_state(cx);
                 }
                 return;
             }

@@ -1,11 +1,11 @@
-//! Loads a durable shard's producers, and decides when its snapshots are due. Sans-io. Scope: one per shard.
-//! Owns: the backlog of each snapshot, which is the bytes of the log that a restart would replay after it.
+//! Loads a durable shard's producers, and decides when their snapshot is due. Sans-io. Scope: one per shard.
+//! Owns: the snapshot's backlog, which is the bytes of the log that a restart would replay after it.
 //! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
-//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `records`), pacing a core (`host::timers`).
+//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`), pacing a core and the snapshots of keys
+//! (`host::snapshots`).
 //!
 //! A shard with at least 128 KiB of new records saves a snapshot after 2 seconds or 32 MiB, and at shutdown. Large snapshots
-//! are saved less often, and a core saves at most 40 per second. No snapshot is kept that would exceed 64 MiB or a third
-//! of its log.
+//! are saved less often, and a core saves at most 40 per second. No snapshot is kept that would exceed a third of its log.
 
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
-use super::log::ShardLog;
 use super::mail::PageLoss;
 use super::numbers::Numbering;
 use super::{Shard, ShardCx};
@@ -24,26 +23,19 @@ use crate::store::{PageFor, PageReader, Store};
 /// Bytes of the log replayed at once.
 const PAGE_BYTES: usize = 4 << 20;
 /// A smaller backlog is replayed about as fast as a snapshot is loaded.
-const BACKLOG_BYTES_MIN: u64 = 128 << 10;
+pub const BACKLOG_BYTES_MIN: u64 = 128 << 10;
 /// A backlog is saved when it reaches this size, or after [`BACKLOG_AGE_MAX`].
 const BACKLOG_BYTES_MAX: u64 = 32 << 20;
 const BACKLOG_AGE_MAX: Duration = Duration::from_secs(2);
 /// While serving, the backlog must be this many times the size of the last snapshot, which bounds the extra writes.
 const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
 
-/// The snapshot schedule of one shard's producers and commit state.
+/// The snapshot schedule of one shard's producers.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    producers: Backlog,
-    pub state: Backlog,
-    /// A snapshot of the producers that waits for its commit, because a replica may have to truncate what it covers.
+    pub producers: Backlog,
+    /// A snapshot that waits for its commit, because a replica may have to truncate what it covers.
     uncommitted: Option<Snapshot>,
-}
-
-impl Snapshots {
-    fn backlog(&mut self, kind: Kind) -> &mut Backlog {
-        if kind == Kind::State { &mut self.state } else { &mut self.producers }
-    }
 }
 
 #[derive(Debug, Default)]
@@ -105,19 +97,20 @@ impl Shard {
     /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
     pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
         if matches!(page.reader, PageReader::State) {
-            self.snapshots.state = Backlog::after(snapshot);
-            return self.restore_state(snapshot, cx);
+            return self.restore_state(page, snapshot, cx);
         }
+        snapshot.inspect(|snapshot| self.plain.restore(&snapshot.trailer));
         self.snapshots.producers = Backlog::after(snapshot);
         let left = self.numbers.restore(snapshot, self.local_start(cx.store.as_deref()));
         self.replay_producers(left, cx);
     }
 
     /// Takes a page that was read to load the producers. Afterwards `flush` must run.
-    pub fn producers_page(&mut self, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+    pub fn producers_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let left = match read {
             Ok(batches) => {
                 self.snapshots.producers.replayed(batches);
+                self.plain.replayed(from, batches);
                 self.has_commits |= batches.iter().any(|batch| batch.head().kind == BatchKind::Commit);
                 // An empty page is the end of the log, where skipped offsets may follow.
                 let next = batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end());
@@ -139,29 +132,22 @@ impl Shard {
         self.read_page(PageReader::Numbers, from..until, PAGE_BYTES, cx);
     }
 
-    /// The backlog in bytes, if a snapshot of `kind` is due at `now`. `None` for `now` means at shutdown.
-    pub fn snapshot_due(&mut self, kind: Kind, now: Option<Tick>, store: &mut Store) -> Option<u64> {
+    /// The backlog in bytes, if a snapshot of the producers is due at `now`. `None` for `now` means at shutdown.
+    pub fn snapshot_due(&mut self, now: Option<Tick>, store: &mut Store) -> Option<u64> {
         let log = self.log.as_mut().filter(|log| !log.is_stopped())?;
-        let (at, appended) = (log.at(), log.take_appended_bytes());
-        self.snapshots.producers.bytes += appended;
-        self.snapshots.state.bytes += appended;
-        let loaded =
-            if kind == Kind::State { self.savable_state().is_some() } else { self.numbers.is_loaded() };
-        let backlog = self.snapshots.backlog(kind);
+        let (at, backlog) = (log.at(), &mut self.snapshots.producers);
+        backlog.bytes += log.take_appended_bytes();
         // Replacing a snapshot that waits for a flush could postpone it forever.
-        let due = loaded
+        let due = self.numbers.is_loaded()
             && backlog.is_due(now)
-            && (now.is_none() || !store.engine(at)?.is_saving_snapshot(at.log, kind));
+            && (now.is_none() || !store.engine(at)?.is_saving_snapshot(at.log, Kind::Producers));
         due.then_some(backlog.bytes)
     }
 
-    /// Hands a snapshot to the log, which writes it in the background.
-    pub fn save_snapshot(&mut self, kind: Kind, store: &mut Store) {
+    /// Hands a snapshot of the producers to the log, which writes it in the background.
+    pub fn save_snapshot(&mut self, store: &mut Store) {
         let Some((at, log)) = self.log().and_then(|at| Some((at, store.log(at)?))) else { return };
-        let snapshot = if kind == Kind::State {
-            let end = self.log.as_ref().map_or(Offset(0), ShardLog::committed_end);
-            self.savable_state().map(|state| Snapshot { end, body: state.encode().into() })
-        } else if log.is_replicated() {
+        let snapshot = if log.is_replicated() {
             // Ending at the last record tells a standby where the records end.
             let end = if self.claimed.is_empty() { self.records_end() } else { log.claimed_end() };
             let snapshot = self.snapshots.uncommitted.take().or_else(|| self.numbers.snapshot(end));
@@ -170,9 +156,10 @@ impl Shard {
         } else {
             self.numbers.snapshot(log.claimed_end())
         };
-        if let Some((snapshot, engine)) = snapshot.zip(store.engine(at)) {
-            *self.snapshots.backlog(kind) = Backlog::after(Some(&snapshot));
-            engine.save_snapshot(at.log, kind, snapshot);
+        if let Some((mut snapshot, engine)) = snapshot.zip(store.engine(at)) {
+            snapshot.trailer = self.plain.encode(snapshot.end).into();
+            self.snapshots.producers = Backlog::after(Some(&snapshot));
+            engine.save_snapshot(at.log, Kind::Producers, snapshot);
         }
     }
 }

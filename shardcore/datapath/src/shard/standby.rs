@@ -11,11 +11,13 @@ use std::collections::VecDeque;
 use felix_logstore::engine::Snapshot;
 use felix_logstore::log::Log;
 use felix_logstore::record::{Batch, BatchKind};
-use felix_logstore::sidecar::{Kind, SNAPSHOT_BYTES_MAX};
+use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
+use felix_wire::control::Readiness;
 use felix_wire::id::Offset;
 
 use super::instance::Instance;
+use super::keyed::{Part, Restored, Savable};
 use super::log::Committed;
 use super::mail::PageLoss;
 use super::numbers::{decode_snapshot, encode_snapshot};
@@ -23,11 +25,13 @@ use super::snapshots::Backlog;
 use crate::id::LogRole;
 use crate::projection::cache::{CacheCore, Keeping};
 use crate::projection::commit::StateCore;
+use crate::projection::commit::spans::PlainSpans;
 use crate::projection::counter::{self, CounterCore};
 use crate::projection::dedup::IdWindow;
 use crate::projection::group::{GroupSettings, GroupsCore};
 use crate::projection::producer::{IdempotentBatch, ProducerCore};
-use crate::store::{LogAt, PageReader, Store};
+use crate::projection::snapshot::Keyed;
+use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes read and applied in one step.
 const PAGE_BYTES: usize = 512 << 10;
@@ -41,6 +45,7 @@ pub enum Projection {
         producers: Box<ProducerCore>,
         ids: Box<IdWindow>,
         records_end: Offset,
+        plain: PlainSpans,
     },
     /// Kept only for its snapshots, which a leader loads on demand.
     State(Box<StateCore>),
@@ -53,9 +58,12 @@ impl Projection {
     /// The main projection of a log that begins at `start`.
     pub fn new(role: LogRole, start: Offset, groups: GroupSettings) -> Projection {
         match role {
-            LogRole::Records => {
-                Projection::Producers { producers: Box::default(), ids: Box::default(), records_end: start }
-            }
+            LogRole::Records => Projection::Producers {
+                producers: Box::default(),
+                ids: Box::default(),
+                records_end: start,
+                plain: start.into(),
+            },
             LogRole::Groups => Projection::Groups(Box::new(GroupsCore::new(groups, Offset(0), Offset(0)))),
             LogRole::Cache => {
                 Projection::Cache(Box::new(CacheCore::new(Keeping::Logged { hot_bytes_max: 0 }, start)))
@@ -74,8 +82,11 @@ impl Projection {
     /// Returns false if the batch cannot be applied.
     fn apply(&mut self, batch: &Batch) -> bool {
         match self {
-            Projection::Producers { producers, ids, records_end } => {
+            Projection::Producers { producers, ids, records_end, plain } => {
                 ids.replay(batch);
+                if batch.head().kind == BatchKind::Commit {
+                    plain.appended(batch.head().base..batch.head().end());
+                }
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {
                     *records_end = batch.head().end();
                 }
@@ -106,21 +117,36 @@ impl Projection {
     fn snapshot_kind(&self) -> Option<Kind> {
         match self {
             Projection::Producers { .. } => Some(Kind::Producers),
-            Projection::State(_) => Some(Kind::State),
-            _ => None,
+            Projection::State(_) | Projection::Cache(_) | Projection::Counters(_) => Some(Kind::State),
+            Projection::Groups(_) => None,
         }
     }
 
-    fn restore(&mut self, snapshot: &Snapshot, start: Offset) -> Option<()> {
+    fn keyed(&mut self) -> Option<&mut dyn Keyed> {
         match self {
-            Projection::State(state) => **state = StateCore::decode(&snapshot.body, 0, start..snapshot.end)?,
-            _ => {
-                let mut ids = Box::default();
-                let (producers, _) =
-                    decode_snapshot(snapshot, &mut ids).filter(|(_, damage_end)| *damage_end <= start)?;
-                *self = Projection::Producers { producers, ids, records_end: snapshot.end };
-            }
+            Projection::State(state) => Some(&mut **state),
+            Projection::Cache(cache) => Some(&mut **cache),
+            Projection::Counters(counters) => Some(&mut **counters),
+            Projection::Producers { .. } | Projection::Groups(_) => None,
         }
+    }
+
+    /// Drops what was restored from an unusable snapshot.
+    fn reset(&mut self, start: Offset) {
+        match self {
+            Projection::State(_) => *self = Projection::state(start),
+            Projection::Cache(cache) => cache.reset(start),
+            Projection::Counters(counters) => counters.reset(start),
+            Projection::Producers { .. } | Projection::Groups(_) => {}
+        }
+    }
+
+    fn restore_producers(&mut self, snapshot: &Snapshot, start: Offset) -> Option<()> {
+        let (mut ids, mut plain) = (Box::default(), PlainSpans::from(snapshot.end));
+        let (producers, _) =
+            decode_snapshot(snapshot, &mut ids).filter(|(_, damage_end)| *damage_end <= start)?;
+        plain.restore(&snapshot.trailer);
+        *self = Projection::Producers { producers, ids, records_end: snapshot.end, plain };
         self.log_starts(start);
         Some(())
     }
@@ -135,6 +161,14 @@ pub struct Standby {
     projection: Option<Projection>,
     start: Offset,
     applied: Offset,
+    /// Its snapshot may reflect records up to here. All ones while that is being read.
+    reach: Offset,
+    /// Offsets that it need not read.
+    skipped: PlainSpans,
+    /// Where the log ended when it was opened.
+    found_end: Offset,
+    /// The memory that its keys took when it went cold for lack of more.
+    dropped_bytes: usize,
     reading: bool,
     tail: VecDeque<Batch>,
     tail_bytes: usize,
@@ -154,7 +188,7 @@ impl Standby {
         let snapshot =
             projection.snapshot_kind().filter(|_| store.log(at).is_some_and(|log| log.claimed_end() > start));
         if let Some(kind) = snapshot {
-            store.load_snapshot(at, instance.page(PageReader::Standby(at), start), kind);
+            store.load_snapshot(at, instance.page(PageReader::Standby(at), Offset(0)), kind);
         }
         Standby {
             instance,
@@ -162,6 +196,10 @@ impl Standby {
             projection: Some(projection),
             start,
             applied: start,
+            reach: if snapshot.is_some() { Offset(u64::MAX) } else { start },
+            skipped: PlainSpans::default(),
+            found_end: store.log(at).map_or(start, Log::claimed_end),
+            dropped_bytes: 0,
             reading: snapshot.is_some(),
             tail: VecDeque::new(),
             tail_bytes: 0,
@@ -179,9 +217,30 @@ impl Standby {
         self.at = to(self.at);
     }
 
-    /// One past the last offset that it has applied.
-    pub fn applied(&self) -> Offset {
-        self.applied
+    /// Whether it may reflect records from `end` on.
+    pub fn depends_on(&self, end: Offset) -> bool {
+        self.applied.max(self.reach) > end
+    }
+
+    /// Lets a standby of commit state skip the offsets in which the standby of the producers found no commit.
+    pub fn skip_plain_spans(&mut self, of: &Standby) {
+        if let Some(Projection::Producers { plain, .. }) = &of.projection {
+            self.skipped.restore(&plain.encode(of.applied));
+        }
+    }
+
+    /// Its log.
+    pub fn at(&self) -> LogAt {
+        self.at
+    }
+
+    /// Its projection, if that has keys of which a snapshot can be taken.
+    pub fn savable(&mut self) -> Option<Savable<'_>> {
+        let projection = self.projection.as_mut().filter(|_| self.applied >= self.reach)?;
+        if let Projection::State(state) = projection {
+            state.has_commits().then(|| state.reach(self.applied))?;
+        }
+        Some(Savable { projection: projection.keyed()?, committed_end: self.applied })
     }
 
     /// Whether it has applied everything below `end`, or never will.
@@ -192,6 +251,28 @@ impl Standby {
     /// Whether it is reading its log.
     pub fn is_reading(&self) -> bool {
         self.reading && self.projection.is_some()
+    }
+
+    /// Whether it has loaded what its log held at first. Reading recent batches back, as it does under heavy load, does
+    /// not count as loading.
+    pub fn readiness(&self) -> Readiness {
+        match self.projection {
+            None if self.dropped_bytes > 0 => Readiness::NoMemory,
+            None => Readiness::Failed,
+            Some(_) if self.applied < self.found_end => Readiness::Loading,
+            Some(_) => Readiness::Loaded,
+        }
+    }
+
+    /// Goes cold to free key memory.
+    pub fn drop_keys(&mut self) {
+        self.dropped_bytes = self.key_bytes();
+        self.take();
+    }
+
+    /// What [`Standby::drop_keys`] has freed.
+    pub fn dropped_bytes(&self) -> usize {
+        self.dropped_bytes
     }
 
     /// Takes the projection, which leaves the standby cold.
@@ -228,8 +309,9 @@ impl Standby {
         }
     }
 
-    /// Forgets the batches that it has not applied, because some were truncated.
-    pub fn truncated(&mut self) {
+    /// Forgets the batches that it has not applied, because the log was truncated at `end`.
+    pub fn truncated(&mut self, end: Offset) {
+        self.found_end = self.found_end.min(end);
         (self.tail, self.tail_bytes) = Default::default();
     }
 
@@ -239,6 +321,8 @@ impl Standby {
         if self.reading || self.projection.is_none() {
             return true;
         }
+        let unknown = self.skipped.next_unknown(self.applied..committed.end);
+        self.applied = unknown.start;
         loop {
             let next = self.applied;
             let Some(batch) =
@@ -262,7 +346,7 @@ impl Standby {
             store.read(
                 self.at,
                 self.instance.page(PageReader::Standby(self.at), self.applied),
-                committed.end,
+                if unknown.end > self.applied { unknown.end } else { committed.end },
                 PAGE_BYTES,
             );
         }
@@ -279,34 +363,36 @@ impl Standby {
         }
     }
 
-    /// Takes the snapshot that `open` requested.
-    pub fn snapshot_loaded(&mut self, snapshot: Option<&Snapshot>) {
-        self.reading = false;
-        if let Some((snapshot, projection)) = snapshot.zip(self.projection.as_mut())
-            && snapshot.end > self.start
-            && projection.restore(snapshot, self.start).is_some()
+    /// Takes the snapshot that `open` requested, or a part of it.
+    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, store: &mut Store) {
+        (self.reading, self.reach) = (false, self.start);
+        let Some(projection) = &mut self.projection else { return };
+        if let Some(keyed) = projection.keyed() {
+            match (Part { at: self.at, page, snapshot }).restore(keyed, self.start, store) {
+                Restored::Partly => (self.reading, self.reach) = (true, Offset(u64::MAX)),
+                Restored::Whole { from, reach } => (self.applied, self.reach) = (from, reach),
+                Restored::Unusable => projection.reset(self.start),
+            }
+        } else if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.end > self.start)
+            && projection.restore_producers(snapshot, self.start).is_some()
         {
             (self.applied, self.backlog) = (snapshot.end, Backlog::after(Some(snapshot)));
         }
     }
 
-    /// Saves a snapshot if one is due, and returns whether it did. `None` for `now` means at shutdown.
+    /// Saves a snapshot of the producers if one is due, and returns whether it did. `None` for `now` means at shutdown.
     pub fn save_snapshot(&mut self, now: Option<Tick>, store: &mut Store) -> bool {
-        let kind =
-            self.projection.as_ref().and_then(Projection::snapshot_kind).filter(|_| self.backlog.is_due(now));
-        let Some((kind, engine)) = kind.zip(store.engine(self.at)) else { return false };
-        let snapshot = match &self.projection {
-            _ if now.is_some() && engine.is_saving_snapshot(self.at.log, kind) => return false,
-            Some(Projection::Producers { producers, ids, records_end }) => {
-                encode_snapshot(producers, ids, Offset(0), *records_end)
-            }
-            Some(Projection::State(state)) if state.encoded_len() <= SNAPSHOT_BYTES_MAX => {
-                Snapshot { end: self.applied, body: state.encode().into() }
-            }
-            _ => return false,
+        let Some(Projection::Producers { producers, ids, records_end, plain }) = &self.projection else {
+            return false;
         };
+        let Some(engine) = store.engine(self.at).filter(|_| self.backlog.is_due(now)) else { return false };
+        if now.is_some() && engine.is_saving_snapshot(self.at.log, Kind::Producers) {
+            return false;
+        }
+        let trailer = plain.encode(*records_end).into();
+        let snapshot = Snapshot { trailer, ..encode_snapshot(producers, ids, Offset(0), *records_end) };
         self.backlog = Backlog::after(Some(&snapshot));
-        engine.save_snapshot(self.at.log, kind, snapshot);
+        engine.save_snapshot(self.at.log, Kind::Producers, snapshot);
         true
     }
 

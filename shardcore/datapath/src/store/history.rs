@@ -110,6 +110,11 @@ impl Store {
         self.remote.histories.get(&at)
     }
 
+    /// Whether any log is tiered.
+    pub fn has_histories(&self) -> bool {
+        !self.remote.histories.is_empty()
+    }
+
     /// Marks a log as tiered under a new session, keeping what `known` says.
     pub fn open_history(&mut self, at: LogAt, known: History) {
         self.remote.sessions += 1;
@@ -153,6 +158,15 @@ impl Store {
         let summary = self.history(at).and_then(|history| history.summary).unwrap_or_default();
         let listed = offsets.start.max(summary.start.unwrap_or(summary.end))..offsets.end.min(summary.end);
         self.remote.holes.get(&at).map_or(0, |holes| holes.count_records(listed))
+    }
+
+    /// An offset from which the object store has no record that the local log lacks.
+    pub fn complete_from(&self, at: LogAt) -> Offset {
+        let Some((log, history)) = self.log(at).zip(self.history(at)) else { return Offset(0) };
+        let is_filled =
+            |hole: &Range<Offset>| history.summary.is_none() || self.count_offloaded(at, hole.clone()) > 0;
+        let holes = log.holes().within(log.start()..log.claimed_end()).filter(is_filled);
+        holes.map(|hole| hole.end).fold(log.start(), Offset::max)
     }
 
     /// The first offset on this broker's disk.
@@ -235,8 +249,10 @@ impl Store {
     fn divertible(&self, read: ReadId) -> Option<PageWanted> {
         let wanted = self.reads.get(read.0 as usize).filter(|wanted| self.history(wanted.at).is_some())?;
         // Producers expire with the local log, so that publishing never depends on the store.
-        let local =
-            matches!(wanted.page.reader, PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub);
+        let local = matches!(
+            wanted.page.reader,
+            PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub { .. }
+        );
         (!local).then_some(*wanted)
     }
 

@@ -25,6 +25,9 @@ const GAIN_PART: u64 = 8;
 /// Bytes per read; small enough that no write waits long behind one page's copies.
 const PAGE_BYTES: usize = 256 << 10;
 
+/// How long a segment is kept for a watch that makes no progress through the current values in it.
+const WATCH_WAIT_MS: u64 = 10_000;
+
 /// A log's current offsets and size.
 #[derive(Debug, Clone, Copy)]
 pub struct LogShape {
@@ -128,6 +131,8 @@ pub struct Compaction {
     threshold: Threshold,
     /// A read failed, so no more segments are removed.
     stopped: bool,
+    /// The value that a watch had yet to read when a trim was last due, and since when.
+    watched: Option<(Offset, u64)>,
 }
 
 impl CacheCore {
@@ -196,6 +201,14 @@ impl CacheCore {
             run.next = run.next.max(end);
         }
         Ok(copies)
+    }
+
+    /// Whether a trim to `start` should wait for a watch that is reading current values below it, and would otherwise
+    /// have to start again.
+    pub fn is_watched_below(&mut self, start: Offset, now_ms: u64) -> bool {
+        let Some(oldest) = self.watches.oldest_value().filter(|oldest| *oldest < start) else { return false };
+        self.compaction.watched.take_if(|(before, _)| *before != oldest);
+        now_ms.abs_diff(self.compaction.watched.get_or_insert((oldest, now_ms)).1) < WATCH_WAIT_MS
     }
 
     /// The offset of a record that holds the key's newest value, and that compaction has not passed.

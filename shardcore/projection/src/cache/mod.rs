@@ -12,9 +12,11 @@ pub mod delivery;
 pub mod event;
 pub mod expiry;
 pub mod interest;
+mod marks;
 pub mod receipts;
 pub mod record;
 mod retain;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 pub mod values;
@@ -29,15 +31,15 @@ use felix_wire::id::Offset;
 
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::record::{BadRecord, KEY_BYTES_MAX};
+use crate::snapshot::Saved;
 pub use claimed::Newest;
 use claimed::{Claimed, Pending};
 use compact::Compaction;
 use expiry::{Clock, Expiry};
 use receipts::{Receipt, Receipts};
 use record::{CacheRecord, put_len, receipt_of};
-use retain::Collecting;
 use values::{VALUE_OVERHEAD_BYTES, ValueId, Values};
-use watch::Watches;
+use watch::{WatchId, Watches};
 
 /// Maximum value size in bytes. As base64, a value must fit a 16 MiB JSON response together with its fully escaped key.
 pub const VALUE_BYTES_MAX: usize = 11 << 20;
@@ -229,7 +231,9 @@ pub struct CacheCore {
     claimed: Claimed,
     pub receipts: Receipts,
     watches: Watches,
-    collecting: VecDeque<Collecting>,
+    /// The watches whose current values are being collected.
+    collecting: VecDeque<WatchId>,
+    saved: Saved,
     compaction: Compaction,
     clock: Clock,
     /// Every write below this offset is settled and in the table.
@@ -259,6 +263,7 @@ impl CacheCore {
             receipts: Receipts::default(),
             watches: Watches::new(matches!(keeping, Keeping::Memory { .. }), start),
             collecting: VecDeque::new(),
+            saved: Saved::default(),
             compaction: Compaction::default(),
             clock: Clock::default(),
             settled_end: start,
@@ -494,6 +499,11 @@ impl CacheCore {
         let Draft { key, change } = draft;
         match change {
             Change::Put { value, expiry } => {
+                if self.watches.has_behind()
+                    && let Some(slot) = self.table.find(&key)
+                {
+                    self.before_change(slot);
+                }
                 self.watches.tell(&key, Some(&value), at, expiry);
                 self.store(key, Entry::new(at, at, expiry, value.len()), || value);
             }
@@ -692,11 +702,15 @@ impl CacheCore {
 
     fn moved(&mut self, key: &[u8], version: Offset, at: Offset) {
         if let Some(slot) = self.table.find(key).filter(|slot| self.table.value(*slot).version == version) {
-            self.table.value_mut(slot).at = at;
+            let from = std::mem::replace(&mut self.table.value_mut(slot).at, at);
+            self.watches.moved(key, from, at);
         }
     }
 
     fn forget(&mut self, slot: Slot) {
+        if self.watches.has_behind() {
+            self.before_change(slot);
+        }
         let (key, entry) = self.table.remove(slot);
         self.values.remove(entry.held);
         self.live_bytes -= live_len(key.len(), entry.value_len);
@@ -720,7 +734,7 @@ impl CacheCore {
             }
             Keeping::Memory { bytes_max } => {
                 while self.memory_bytes() + cost > bytes_max {
-                    let Some(out) = self.values.evict() else { break };
+                    let Some(out) = self.values.least_read() else { break };
                     self.forget(out);
                     self.evicted += 1;
                 }

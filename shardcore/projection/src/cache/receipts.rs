@@ -118,6 +118,10 @@ impl Receipts {
         self.removed.iter().find(|(own, _)| *own == at).map(|(_, value)| value.clone())
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.writers.len()
+    }
+
     /// The receipts that need a record at one of `offsets`, in offset order.
     pub(super) fn within(&self, offsets: Range<Offset>) -> Vec<Receipt> {
         let mut found: Vec<_> =

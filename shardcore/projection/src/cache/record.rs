@@ -29,6 +29,8 @@ const COPY: u8 = 3;
 const PUT_TAG: u8 = 4;
 const DELETE_TAG: u8 = 5;
 const RECEIPT: u8 = 6;
+/// The length of a receipt without a value.
+pub(super) const RECEIPT_BYTES: usize = 35;
 /// Stands for a missing offset.
 const NONE: u64 = u64::MAX;
 
@@ -125,7 +127,7 @@ impl<'a> CacheRecord<'a> {
         match self {
             CacheRecord::Put { key, value, .. } => put_len(key.len(), value.len()),
             CacheRecord::Delete { key } => 4 + key.len(),
-            CacheRecord::Receipt { value, .. } => 35 + value.len(),
+            CacheRecord::Receipt { value, .. } => RECEIPT_BYTES + value.len(),
             CacheRecord::Copy { key, value, .. } => put_len(key.len(), value.len()) + 8,
         }
     }

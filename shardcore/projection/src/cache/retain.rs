@@ -1,40 +1,18 @@
 //! Starts watches, and collects the current values that precede their changes. Scope: methods of [`CacheCore`].
 //! Owns: the collections in progress; each walks a bounded number of table slots at a time.
-//! Invariants: a current value was settled before the offset at which the watch's changes begin; later writes arrive
-//! only as changes.
-//! Not here: sending events (`watch`).
+//! Invariants: the current values are those that were settled where the watch's changes begin, even if they change
+//! during the collection; later writes arrive only as changes.
+//! Not here: sending events (`watch`), remembering which values are left (`watch::current`).
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use felix_logstore::record::Batch;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
-use super::event::{KeyEvent, event_cost};
 use super::interest::Interest;
-use super::watch::{Next, Started, Stored, WatchFrom, WatchId, WatchLimits, WatchRefused};
-use super::{CacheCore, Keeping};
-
-/// Bytes of a logged cache's current values that are queued straight from memory instead of being read from the log.
-const HELD_AT_ONCE_BYTES: usize = 64 << 10;
-/// Event bytes of an in-memory cache's current values that all watches of a shard may hold together: about 64 MiB of
-/// large values.
-pub const RETAINED_BYTES_MAX: usize = 152 << 20;
-/// How many current values all watches of a shard may still have to read from the log, at 24 bytes each.
-pub const RETAINED_RECORDS_MAX: usize = 4 << 20;
-
-/// A watch whose current values are being collected.
-#[derive(Debug)]
-pub struct Collecting {
-    id: WatchId,
-    next_slot: u32,
-    held: Vec<Arc<KeyEvent>>,
-    held_bytes: usize,
-    stored: Vec<Stored>,
-    /// Whether the client is sent the number of values.
-    counted: bool,
-}
+use super::values::Values;
+use super::watch::{Current, Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
+use super::{CacheCore, Entry, Keeping};
+use crate::keys::{KeyTable, Slot};
 
 impl CacheCore {
     /// Starts a watch. [`Self::take_started`] returns its first reply: at once, unless [`Self::collect`] must first
@@ -60,14 +38,16 @@ impl CacheCore {
             WatchFrom::Offset(offset) if offset < oldest => (tail, true, false),
             WatchFrom::Offset(offset) => (offset, false, false),
         };
-        let only_key = matches!(interest, Interest::Key(_));
-        let id = self.watches.add(interest, limits, resume, collect)?;
-        if collect {
-            let (held, stored) = (Vec::new(), Vec::new());
-            self.collecting.push_back(Collecting { id, next_slot: 0, held, held_bytes: 0, stored, counted });
-            if only_key {
-                self.collect_last();
-            }
+        let only_slot = match &interest {
+            Interest::Key(key) if collect => Some(self.table.find(key)),
+            _ => None,
+        };
+        let id = self.watches.add(interest, limits, resume, collect.then_some(counted))?;
+        if let Some(slot) = only_slot {
+            slot.into_iter().for_each(|slot| self.collect_slot(id, slot.number()));
+            self.watches.collected_to(id, None);
+        } else if collect {
+            self.collecting.push_back(id);
         }
         Ok(id)
     }
@@ -80,74 +60,33 @@ impl CacheCore {
     /// Continues collecting current values, checking up to `slots` keys.
     pub fn collect(&mut self, mut slots: u32) {
         while slots > 0 {
-            let Some(mut work) = self.collecting.pop_front() else { return };
-            let end = self.table.slots().min(work.next_slot.saturating_add(slots));
-            slots -= (end - work.next_slot).max(1);
-            for number in work.next_slot..end {
-                if let Err(why) = self.collect_slot(&mut work, number) {
-                    self.watches.refuse(work.id, why);
-                    work.next_slot = u32::MAX;
-                    break;
-                }
-            }
-            if work.next_slot == u32::MAX || self.watches.of(work.id).is_none() {
-                continue;
-            }
-            work.next_slot = end;
-            if end < self.table.slots() {
-                self.collecting.push_front(work);
-            } else {
-                self.watches.collected(work.id, work.held, work.stored, work.counted);
+            let Some(id) = self.collecting.pop_front() else { return };
+            let Some(first) = self.watches.next_slot(id) else { continue };
+            let end = self.table.slots().min(first.saturating_add(slots));
+            slots -= (end - first).max(1);
+            (first..end).for_each(|number| self.collect_slot(id, number));
+            let next = Some(end).filter(|end| *end < self.table.slots());
+            self.watches.collected_to(id, next);
+            if next.is_some() {
+                self.collecting.push_front(id);
             }
         }
     }
 
-    /// Collects the current value for the newest watch, which follows a single key.
-    fn collect_last(&mut self) {
-        let Some(mut work) = self.collecting.pop_back() else { return };
-        let slot = match self.watches.of(work.id) {
-            Some((Interest::Key(key), _)) => self.table.find(key),
-            _ => None,
-        };
-        match slot.map_or(Ok(()), |slot| self.collect_slot(&mut work, slot.number())) {
-            Ok(()) => self.watches.collected(work.id, work.held, work.stored, work.counted),
-            Err(why) => self.watches.refuse(work.id, why),
-        }
-    }
-
-    fn collect_slot(&self, work: &mut Collecting, number: u32) -> Result<(), WatchRefused> {
-        let (Some((interest, resume)), Some((key, entry))) =
-            (self.watches.of(work.id), self.table.at(number))
-        else {
-            return Ok(());
-        };
-        if !interest.covers(key) || entry.version >= resume || entry.expiry.is_past(self.clock.last()) {
-            return Ok(());
-        }
-        if planted::is(Defect::ValueNotListed) && number == 0 {
-            return Ok(());
-        }
-        let in_memory = matches!(self.keeping, Keeping::Memory { .. });
-        let held = self.values.peek(entry.held).filter(|value| {
-            in_memory || work.held_bytes + event_cost(key.len(), value.len()) <= HELD_AT_ONCE_BYTES
-        });
-        match held {
-            Some(value) => {
-                let event = KeyEvent::new(key.into(), Some(Bytes::clone(value)), entry.version, entry.expiry);
-                work.held_bytes += event.cost();
-                work.held.push(Arc::new(event));
-            }
-            None => work.stored.push(Stored { at: entry.at, version: entry.version, slot: number }),
-        }
-        // Summing over all watches is too expensive to do for every key.
-        let step = (work.held.len() + work.stored.len()).is_multiple_of(1_024);
-        if (step && self.watches.queued_bytes() + work.held_bytes > RETAINED_BYTES_MAX)
-            || work.held_bytes > RETAINED_BYTES_MAX
-            || (step && self.watches.stored() + work.stored.len() > RETAINED_RECORDS_MAX)
+    fn collect_slot(&mut self, id: WatchId, number: u32) {
+        if let Some(current) = current_at(&self.table, &self.values, number, self.clock.last())
+            && !(planted::is(Defect::ValueNotListed) && number == 0)
         {
-            return Err(WatchRefused::TooMuch);
+            self.watches.collect(id, &current);
         }
-        Ok(())
+    }
+
+    /// Lets the watches that still need a value keep it, because it is about to be replaced or removed.
+    #[cold]
+    pub(super) fn before_change(&mut self, slot: Slot) {
+        if let Some(current) = current_at(&self.table, &self.values, slot.number(), self.clock.last()) {
+            self.watches.before_change(&current);
+        }
     }
 
     /// Returns, once, the reply that precedes a watch's first event. The caller must remove a refused watch.
@@ -162,6 +101,11 @@ impl CacheCore {
 
     /// A watch's next event, or its end. Nothing follows an end.
     pub fn next_event(&mut self, id: WatchId) -> Next {
+        if let Some(slot) = self.watches.slot_to_send(id)
+            && let Some(current) = current_at(&self.table, &self.values, slot, self.clock.last())
+        {
+            self.watches.queue_value(id, &current);
+        }
         self.watches.next(id)
     }
 
@@ -183,13 +127,7 @@ impl CacheCore {
 
     /// Reports that the log starts at `start`, past the offset that a watch requested.
     pub fn no_page(&mut self, id: WatchId, start: Offset) {
-        let table = &self.table;
-        // A key keeps its slot until it is removed, so an entry there with the same version is the wanted value.
-        let find = |stored: Stored| {
-            let entry = table.at(stored.slot).map(|(_, entry)| entry);
-            entry.filter(|entry| entry.version == stored.version).map(|entry| entry.at)
-        };
-        self.watches.no_page(id, start, find);
+        self.watches.no_page(id, start);
     }
 
     /// Removes a watch whose client is gone.
@@ -226,4 +164,22 @@ impl CacheCore {
     pub fn watches(&self) -> usize {
         self.watches.len()
     }
+}
+
+fn current_at<'a>(
+    table: &'a KeyTable<Entry>,
+    values: &'a Values,
+    slot: u32,
+    now_ms: u64,
+) -> Option<Current<'a>> {
+    let (key, &Entry { at, version, expiry, held, .. }) = table.at(slot)?;
+    Some(Current {
+        key,
+        slot,
+        at,
+        version,
+        expiry,
+        is_live: !expiry.is_past(now_ms),
+        value: values.peek(held),
+    })
 }

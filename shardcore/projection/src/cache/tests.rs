@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use felix_logstore::holes::Holes;
 use felix_runtime::sim::SimRng;
 
 use super::compact::{CompactStep, LogShape};
@@ -7,8 +8,9 @@ use super::interest::Interest;
 use super::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use super::*;
 use crate::record::RecordFault;
-use crate::test_log::TestLog;
+use crate::test_log::{TestLog, TestSnapshot};
 
+mod bulk;
 mod model;
 
 const LOGGED: Keeping = Keeping::Logged { hot_bytes_max: 1 << 20 };

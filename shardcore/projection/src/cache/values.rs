@@ -121,6 +121,13 @@ impl Values {
 
     /// Evicts one value and returns the slot of its key.
     pub fn evict(&mut self) -> Option<Slot> {
+        let owner = self.least_read()?;
+        self.remove(ValueId(self.hand));
+        Some(owner)
+    }
+
+    /// The key whose value is to be evicted next.
+    pub fn least_read(&mut self) -> Option<Slot> {
         let mut at = if self.hand == END { self.oldest } else { self.hand };
         for _ in 0..EVICT_STEPS_MAX {
             let held = self.held.get_mut(at as usize)?;
@@ -132,7 +139,6 @@ impl Values {
         }
         let owner = self.held.get(at as usize)?.owner;
         self.hand = at;
-        self.remove(ValueId(at));
         Some(owner)
     }
 }

@@ -2,7 +2,9 @@
 //! Scope: one [`Watches`] per cache shard. Owns: the event queues, and recent events for watches that are catching up.
 //! Invariants: a watch gets every change to its keys from its start, once and in offset order, or learns where it
 //! ended; current values come before changes; a queue exceeds its limit by at most one log page or the recent events.
-//! Not here: collecting current values (`retain`), reading the log (`shard`), how events are written (`session`).
+//! Not here: current values (`retain`, `current`), reading the log (`shard`), how events are written (`session`).
+
+mod current;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,8 +17,10 @@ use felix_wire::id::Offset;
 use super::event::KeyEvent;
 use super::expiry::Expiry;
 use super::interest::{Interest, Interests};
+use super::marks::Marks;
 use super::record::CacheRecord;
 use crate::record::BadRecord;
+pub use current::Current;
 
 /// The most watches that one shard may have.
 pub const WATCHES_MAX: usize = 16_384;
@@ -53,8 +57,8 @@ pub enum WatchRefused {
     InFuture { tail: Offset },
     #[error("the shard has reached its limit of {WATCHES_MAX} watches")]
     TooMany,
-    /// The watch would have to hold too many current values in memory.
-    #[error("too many current values for one watch; use a longer prefix")]
+    /// Other watches hold the memory that it needs for its current values.
+    #[error("the shard's watches hold too many current values; retry later")]
     TooMuch,
 }
 
@@ -84,22 +88,18 @@ pub enum Next {
     Nothing,
 }
 
-/// The location of a current value's record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stored {
-    pub at: Offset,
-    pub version: Offset,
-    /// The key's table slot. If the version in that slot differs, the slot may hold another key.
-    pub slot: u32,
-}
-
 #[derive(Debug)]
 enum Phase {
     /// Current values are being collected; see `retain`.
-    Collecting,
-    /// Current values are being read from the log, in log order.
+    Collecting {
+        left: Marks,
+        next_slot: u32,
+        /// Whether the client is sent the number of values.
+        counted: bool,
+    },
+    /// Current values are being sent, in the order of the log or of their slots.
     Values {
-        left: VecDeque<Stored>,
+        left: Marks,
         requested: bool,
     },
     /// Reading the log from `next`, or waiting for room to take the recent events.
@@ -202,14 +202,14 @@ impl Watches {
         self.recent_start
     }
 
-    /// Adds a watch whose changes begin at `resume`. If `collect`, it first waits for its current values to be
+    /// Adds a watch whose changes begin at `resume`. With `counted`, it first waits for its current values to be
     /// collected.
     pub fn add(
         &mut self,
         interest: Interest,
         limits: WatchLimits,
         resume: Offset,
-        collect: bool,
+        counted: Option<bool>,
     ) -> Result<WatchId, WatchRefused> {
         if self.watches.len() >= WATCHES_MAX {
             return Err(WatchRefused::TooMany);
@@ -217,8 +217,11 @@ impl Watches {
         self.let_go();
         let id = WatchId(self.next_id);
         self.next_id += 1;
-        let phase =
-            if collect { Phase::Collecting } else { Phase::Behind { next: resume, requested: false } };
+        let collect = counted.is_some();
+        let phase = match counted {
+            Some(counted) => Phase::Collecting { left: Marks::default(), next_slot: 0, counted },
+            None => Phase::Behind { next: resume, requested: false },
+        };
         let started =
             (!collect).then_some(Ok(Started { resume, resnapshot: false, values: 0, counted: false }));
         let queue = VecDeque::new();
@@ -233,42 +236,6 @@ impl Watches {
         Ok(id)
     }
 
-    /// Gives a watch its collected current values: `held` is sent first, then the values in the log.
-    pub fn collected(
-        &mut self,
-        id: WatchId,
-        held: Vec<Arc<KeyEvent>>,
-        mut stored: Vec<Stored>,
-        counted: bool,
-    ) {
-        let Some(watch) = self.watches.get_mut(&id) else { return };
-        let values = (held.len() + stored.len()) as u64;
-        watch.started = Some(Ok(Started { resume: watch.resume, resnapshot: !counted, values, counted }));
-        held.into_iter().for_each(|event| self.queued_bytes += watch.push(event));
-        stored.sort_unstable_by_key(|stored| stored.at);
-        watch.phase = match stored.is_empty() {
-            true => Phase::Behind { next: watch.resume, requested: false },
-            false => Phase::Values { left: stored.into(), requested: false },
-        };
-        self.ready.insert(id);
-        self.join(id);
-    }
-
-    /// Refuses a watch whose current values cannot be collected. The caller that takes the refusal must remove the
-    /// watch.
-    pub fn refuse(&mut self, id: WatchId, why: WatchRefused) {
-        let Some(watch) = self.watches.get_mut(&id) else { return };
-        watch.started = Some(Err(why));
-        watch.phase = Phase::Lagged { resume_from: watch.resume };
-        self.ready.insert(id);
-        self.caught_up(id);
-    }
-
-    /// What a watch follows, and where its changes begin.
-    pub fn of(&self, id: WatchId) -> Option<(&Interest, Offset)> {
-        self.watches.get(&id).map(|watch| (&watch.interest, watch.resume))
-    }
-
     /// Changes the limits of all queues. Events already over the limit stay queued.
     pub fn set_limits(&mut self, limits: WatchLimits) {
         self.watches.values_mut().for_each(|watch| watch.limits = limits);
@@ -277,15 +244,6 @@ impl Watches {
     /// Bytes in all queues; watches of one shard share events.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
-    }
-
-    /// How many current values the watches still have to read from the log.
-    pub fn stored(&self) -> usize {
-        let left = |watch: &Watch| match &watch.phase {
-            Phase::Values { left, .. } => left.len(),
-            _ => 0,
-        };
-        self.watches.values().map(left).sum()
     }
 
     /// Returns, once, the reply that precedes a watch's first event.
@@ -359,7 +317,9 @@ impl Watches {
 
     /// Takes a watch's next event, or returns its end.
     pub fn next(&mut self, id: WatchId) -> Next {
-        let Some(watch) = self.watches.get_mut(&id) else { return Next::Nothing };
+        let watch =
+            self.watches.get_mut(&id).filter(|watch| !matches!(watch.phase, Phase::Collecting { .. }));
+        let Some(watch) = watch else { return Next::Nothing };
         if let Some(event) = watch.queue.pop_front() {
             watch.bytes -= event.cost();
             self.queued_bytes -= event.cost();
@@ -377,8 +337,9 @@ impl Watches {
     pub fn needs_page(&self, id: WatchId) -> bool {
         let Some(watch) = self.watches.get(&id).filter(|watch| watch.has_room()) else { return false };
         match &watch.phase {
-            Phase::Values { requested, .. } => !requested,
-            Phase::Behind { requested, .. } => !requested && !self.in_memory,
+            Phase::Values { requested, .. } | Phase::Behind { requested, .. } => {
+                !requested && !self.in_memory
+            }
             _ => false,
         }
     }
@@ -386,13 +347,13 @@ impl Watches {
     /// The offset from which a watch needs the log read, if any. Answer with [`Self::take_page`] or [`Self::no_page`].
     pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         let watch = self.watches.get_mut(&id)?;
-        let room = watch.has_room();
+        let room = watch.has_room() && !self.in_memory;
         match &mut watch.phase {
             Phase::Values { left, requested: requested @ false } if room => {
                 *requested = true;
-                left.front().map(|stored| stored.at)
+                left.first().map(Offset)
             }
-            Phase::Behind { next, requested: requested @ false } if room && !self.in_memory => {
+            Phase::Behind { next, requested: requested @ false } if room => {
                 *requested = true;
                 Some(*next)
             }
@@ -415,17 +376,16 @@ impl Watches {
         self.join(id);
     }
 
-    /// Reports that the log starts at `start`, past the offset that a watch requested. The watch ends, unless `find`
-    /// locates the current values that compaction moved from below `start`.
-    pub fn no_page(&mut self, id: WatchId, start: Offset, find: impl Fn(Stored) -> Option<Offset>) {
+    /// Reports that the log starts at `start`, past the offset that a watch requested. The watch ends, unless compaction
+    /// has moved all the current values that it needs.
+    pub fn no_page(&mut self, id: WatchId, start: Offset) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let resume_from = match &mut watch.phase {
             Phase::Values { left, requested } => {
                 *requested = false;
-                match move_values(left, start, find) {
-                    Ok(()) => return,
-                    Err(resume_from) => resume_from,
-                }
+                // A watch that resumes below the start gets all current values.
+                let Some(lost) = left.first().filter(|first| *first < start.0) else { return };
+                Offset(lost).min(watch.resume)
             }
             Phase::Behind { next, .. } => *next,
             _ => return,
@@ -440,7 +400,7 @@ impl Watches {
     pub fn lag(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.has_ended()) else { return };
         let resume_from = match (&watch.phase, watch.queue.front()) {
-            (Phase::Collecting, _) => return,
+            (Phase::Collecting { .. }, _) => return,
             // Resuming from offset 0 yields either all changes or the current values.
             (Phase::Values { .. }, _) => Offset(0),
             (_, Some(event)) if event.at < watch.resume => Offset(0),
@@ -463,6 +423,9 @@ impl Watches {
     /// Makes a watch live once it has reached the recent events and has room for them.
     fn join(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
+        if matches!(&watch.phase, Phase::Values { left, .. } if left.is_empty()) {
+            watch.phase = Phase::Behind { next: watch.resume, requested: false };
+        }
         let Phase::Behind { next, requested: false } = watch.phase else { return };
         if !watch.has_room() {
             return;
@@ -513,37 +476,13 @@ impl Watches {
     }
 }
 
-/// Relocates the values that were below `start`, which are at the front of `left`. If a value is gone, fails with its
-/// version: that is below the log's start too, so a watch resumed from it gets all current values.
-fn move_values(
-    left: &mut VecDeque<Stored>,
-    start: Offset,
-    find: impl Fn(Stored) -> Option<Offset>,
-) -> Result<(), Offset> {
-    let below = left.partition_point(|stored| stored.at < start);
-    let mut moved = Vec::with_capacity(below);
-    for stored in left.drain(..below) {
-        let at = find(stored).filter(|at| *at >= start).ok_or(stored.version)?;
-        moved.push(Stored { at, ..stored });
-    }
-    moved.sort_unstable_by_key(|stored| stored.at);
-    let behind = moved.first().zip(left.back()).is_none_or(|(first, last)| last.at < first.at);
-    left.extend(moved);
-    if !behind {
-        left.make_contiguous().sort_unstable_by_key(|stored| stored.at);
-    }
-    Ok(())
-}
-
 impl Watch {
     fn read(&mut self, batches: &[Batch], end: Offset) -> Result<(), BadRecord> {
         for batch in batches.iter().filter(|batch| batch.head().kind == BatchKind::Data) {
             for record in batch.records() {
                 let bad = |fault| BadRecord { offset: record.offset, fault };
-                let wanted = match &self.phase {
-                    Phase::Values { left, .. } => {
-                        left.front().is_some_and(|stored| stored.at == record.offset)
-                    }
+                let wanted = match &mut self.phase {
+                    Phase::Values { left, .. } => left.remove(record.offset.0),
                     Phase::Behind { next, .. } => record.offset >= *next,
                     _ => false,
                 };
@@ -556,13 +495,9 @@ impl Watch {
         match &mut self.phase {
             Phase::Values { left, requested } => {
                 *requested = false;
-                match left.front() {
-                    None => self.phase = Phase::Behind { next: self.resume, requested: false },
-                    // The read passed the record without finding it; a resumed watch gets all current values.
-                    Some(stored) if stored.at < end => {
-                        self.phase = Phase::Lagged { resume_from: stored.version };
-                    }
-                    Some(_) => {}
+                // The read passed a record without finding it; a resumed watch gets all current values.
+                if left.first().is_some_and(|first| first < end.0) {
+                    self.phase = Phase::Lagged { resume_from: Offset(0) };
                 }
             }
             Phase::Behind { next, requested } => (*next, *requested) = ((*next).max(end), false),
@@ -572,10 +507,7 @@ impl Watch {
     }
 
     fn take_record(&mut self, record: CacheRecord<'_>, payload: &Bytes, offset: Offset) {
-        let values = match &mut self.phase {
-            Phase::Values { left, .. } => left.pop_front().is_some(),
-            _ => false,
-        };
+        let values = matches!(self.phase, Phase::Values { .. });
         let (key, value, at, expiry) = match record {
             CacheRecord::Put { key, value, expiry } => (key, Some(value), offset, expiry),
             CacheRecord::Copy { key, value, expiry, version } if values => {

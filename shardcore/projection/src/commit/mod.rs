@@ -8,6 +8,7 @@
 
 pub mod record;
 mod snapshot;
+pub mod spans;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use felix_wire::id::Offset;
 use crate::cache::values::{VALUE_OVERHEAD_BYTES, ValueId, Values};
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::record::{BadRecord, RecordFault};
+use crate::snapshot::Saved;
 use record::CommitRecord;
 
 /// Memory per key in addition to its bytes.
@@ -68,6 +70,7 @@ pub struct StateCore {
     log_start: Offset,
     newest: Option<Offset>,
     sweep_at: u32,
+    saved: Saved,
 }
 
 impl StateCore {
@@ -82,6 +85,7 @@ impl StateCore {
             log_start: start,
             newest: None,
             sweep_at: 0,
+            saved: Saved::default(),
         }
     }
 
@@ -93,6 +97,16 @@ impl StateCore {
     /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
+    }
+
+    /// Whether it has applied any commit.
+    pub fn has_commits(&self) -> bool {
+        self.newest.is_some()
+    }
+
+    /// Records that every commit below `end` has been applied.
+    pub fn reach(&mut self, end: Offset) {
+        self.settled_end = self.settled_end.max(end);
     }
 
     /// Bytes of memory that keys and values take.

@@ -1,6 +1,8 @@
 //! The state as bytes, to avoid replaying the log. Scope: functions.
 //! Owns: the layout, little-endian: version (1), kind (1), the newest commit's offset plus one or 0 (8), then for each key
-//! the offset of the commit that put it (8), its length (2) and its bytes. Values stay in the log.
+//! the offset of the commit that put it (8), its length (2) and its bytes. Values stay in the log. Object stores
+//! hold this form. A broker's disk holds parts (`crate::snapshot`): one of kind 2, with the newest commit's offset plus one
+//! or 0 (8) and the offset below which keys were dropped (8), then keys in parts of kind 3.
 //! Not here: the checksum, and whether a snapshot matches its log (`felix_logstore::sidecar`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -10,9 +12,14 @@ use felix_wire::id::Offset;
 
 use super::{Entry, StateCore};
 use crate::cache::values::ValueId;
-use crate::record::{Fields, RECORD_VERSION};
+use crate::record::{Fields, RECORD_VERSION, RecordFault};
+use crate::snapshot::{Keyed, Restoring, Saved, Stored, Walk, restore_keys, save_keys};
 
 const KIND: u8 = 1;
+const HEAD: u8 = 2;
+const KEYS: u8 = 3;
+/// Few keys need more than this in a part, in addition to their bytes.
+const KEY_BYTES: usize = 5;
 const HEADER_BYTES: usize = 10;
 const KEY_HEADER_BYTES: usize = 10;
 
@@ -39,28 +46,89 @@ impl StateCore {
 
     /// Decodes a snapshot taken at `held.end`, for a log that now starts at `held.start`. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8], hot_bytes_max: usize, held: Range<Offset>) -> Option<StateCore> {
-        let (KIND, mut fields) = Fields::open(bytes).ok()? else { return None };
+        let (KIND, fields) = Fields::open(bytes).ok()? else { return None };
         let mut core = StateCore::new(hot_bytes_max, held.start);
         core.settled_end = held.end;
-        core.newest = fields.u64().ok()?.checked_sub(1).map(Offset);
+        core.restore_whole(fields, held).ok().map(|()| core)
+    }
+
+    /// Whether `bytes` are the result of [`StateCore::encode`], which does not say from which offset on it has keys.
+    pub fn is_whole_snapshot(bytes: &[u8]) -> bool {
+        matches!(Fields::open(bytes), Ok((KIND, _)))
+    }
+
+    fn restore_whole(&mut self, mut fields: Fields<'_>, held: Range<Offset>) -> Result<(), RecordFault> {
+        self.newest = fields.u64()?.checked_sub(1).map(Offset);
         while fields.left() > 0 {
-            let (at, len) = (Offset(fields.u64().ok()?), fields.u16().ok()?);
-            let key = fields.bytes(len.into()).ok()?;
+            let (at, len) = (Offset(fields.u64()?), fields.u16()?);
+            let key = fields.bytes(len.into())?;
             if at >= held.end {
-                return None;
+                return Err(RecordFault::Malformed("a key that no record can have"));
             }
             if at >= held.start {
-                core.table.put(key, Entry { at, held: ValueId::NONE });
+                self.table.put(key, Entry { at, held: ValueId::NONE });
             }
         }
-        Some(core)
+        Ok(())
+    }
+}
+
+impl Keyed for StateCore {
+    fn snapshot_bytes(&self) -> u64 {
+        (self.table.len() * KEY_BYTES + self.table.key_bytes()) as u64
+    }
+
+    fn reflected(&self) -> Range<Offset> {
+        self.settled_end..self.settled_end
+    }
+
+    fn save_part(&mut self, walk: &mut Walk, out: &mut Vec<u8>) -> bool {
+        if walk.stage == 0 {
+            let newest = self.newest.map_or(0, |newest| newest.0 + 1);
+            out.extend_from_slice(&[RECORD_VERSION, HEAD]);
+            out.extend_from_slice([newest, self.log_start.0].map(u64::to_le_bytes).as_flattened());
+            walk.next_stage();
+            return true;
+        }
+        save_keys(&self.table, KEYS, walk, out, |entry| {
+            (entry.at >= self.log_start).then_some(Stored { at: entry.at, numbers: [] })
+        })
+    }
+
+    fn restore_part(&mut self, part: &[u8], log: &Restoring<'_>) -> Result<(), RecordFault> {
+        match Fields::open(part)? {
+            (KIND, fields) => self.restore_whole(fields, log.start..log.reflected.end)?,
+            (HEAD, mut fields) => {
+                self.newest = fields.u64()?.checked_sub(1).map(Offset);
+                // A follower forgets the keys that leave its disk, although an object store may have them.
+                if Offset(fields.u64()?) > log.start {
+                    return Err(RecordFault::Malformed("a snapshot without the oldest keys"));
+                }
+            }
+            (KEYS, fields) => {
+                restore_keys(fields, log, self.table.len(), |key, Stored { at, numbers: [] }| {
+                    self.table.put(key, Entry { at, held: ValueId::NONE });
+                    Ok(())
+                })?
+            }
+            (other, _) => return Err(RecordFault::Kind(other)),
+        }
+        self.reach(log.reflected.start);
+        Ok(())
+    }
+
+    fn saved(&mut self) -> &mut Saved {
+        &mut self.saved
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use felix_logstore::holes::Holes;
+
     use super::*;
     use crate::commit::Found;
+    use crate::test_log::TestSnapshot;
 
     /// Version 1: the newest commit is at 42, and the commit at 41 put `felix`.
     const GOLDEN: &[u8] = b"\x01\x01\x2b\0\0\0\0\0\0\0\x29\0\0\0\0\0\0\0\x05\0felix";
@@ -79,5 +147,24 @@ mod tests {
         for len in (0..GOLDEN.len()).filter(|len| *len != HEADER_BYTES) {
             assert!(decode(GOLDEN.split_at(len).0, 0, 50).is_none(), "{len} bytes");
         }
+    }
+
+    #[test]
+    fn parts_keep_their_layout_and_are_rejected_if_the_log_has_older_keys() {
+        let Some(mut core) = StateCore::decode(GOLDEN, 0, Offset(7)..Offset(50)) else {
+            panic!("it is sound")
+        };
+        let mut snapshot = TestSnapshot::begin(&mut core);
+        assert!(snapshot.step(&mut core));
+        assert_eq!(
+            snapshot.parts,
+            [&b"\x01\x02\x2b\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"[..], b"\x01\x03\x05felix\x52"]
+        );
+        let restore = |start| {
+            let mut core = StateCore::new(0, Offset(start));
+            snapshot.restore(&mut core, Offset(start), &Holes::default()).map(|()| core.encode())
+        };
+        assert_eq!(restore(7).as_deref(), Ok(GOLDEN));
+        assert!(restore(6).is_err());
     }
 }

@@ -9,6 +9,7 @@
 mod answers;
 mod checkpoint;
 pub mod record;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +24,7 @@ use crate::dedup::{Fingerprint, IdWindow, STORED_ID_BYTES, StoredId};
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::producer::{IdempotentBatch, PRODUCER_BYTES_MAX, ProducerCore, Verdict};
 use crate::record::{BadRecord, KEY_BYTES_MAX, RecordFault};
+use crate::snapshot::Saved;
 use answers::Answers;
 use checkpoint::Checkpointing;
 pub use checkpoint::CounterStep;
@@ -176,8 +178,10 @@ pub struct CounterCore {
     answers: Answers,
     pub ids: IdWindow,
     checkpointing: Checkpointing,
+    saved: Saved,
     settled_end: Offset,
-    /// The end of the last skip in the log. It may stand for adds that damage has destroyed.
+    /// A sum from before this offset may not lead to the next add: a skip may stand for adds that damage has destroyed,
+    /// and a snapshot may be ahead of its replay.
     gap_end: Offset,
     claimed_end: Offset,
     /// There is no memory for another counter.
@@ -195,6 +199,7 @@ impl CounterCore {
             answers: Answers::default(),
             ids: IdWindow::default(),
             checkpointing: Checkpointing::default(),
+            saved: Saved::default(),
             settled_end: start,
             gap_end: start,
             claimed_end: start,
@@ -447,7 +452,7 @@ impl CounterCore {
                 taken.map_err(|fault| BadRecord { offset: record.offset, fault })?;
             }
         } else if head.kind == BatchKind::Skip {
-            self.gap_end = head.end();
+            self.gap_end = self.gap_end.max(head.end());
         }
         self.settle(head.end());
         Ok(())

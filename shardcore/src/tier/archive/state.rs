@@ -64,6 +64,6 @@ impl Archive {
             older.retain(|other| *other != name);
             self.bucket.delete(older.iter().map(|name| dir.clone().join(&**name)).collect()).await?;
         }
-        Ok(Some(Snapshot { end, body: body.into() }))
+        Ok(Some(Snapshot::new(end, body.into())))
     }
 }

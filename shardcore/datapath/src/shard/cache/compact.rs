@@ -63,6 +63,10 @@ impl CacheShard {
                 log.read(PageReader::Compact, from..until, bytes_max, cx);
                 Shortened::Moved { bytes: bytes_max as u64 / haste }
             }
+            // A backup of a large cache might otherwise never finish.
+            CompactStep::Trim { start } if haste == 1 && self.cache.is_watched_below(start, cx.unix_ms) => {
+                Shortened::Waits
+            }
             CompactStep::Trim { start } => {
                 log.trim(start, cx);
                 Shortened::Moved { bytes: 0 }

@@ -1,4 +1,4 @@
-//! Replays a cache shard's logs from their start. Scope: methods of a cache shard, and the pages it holds.
+//! Loads a cache shard from its snapshots and logs. Scope: methods of a cache shard, and the pages it holds.
 //! Owns: the pages that are read but not yet applied.
 //! Invariants: only the next page is read while one is applied; a page is applied in steps, so that other work on the
 //! core does not wait for all of it; nothing is served until everything is applied.
@@ -6,12 +6,18 @@
 
 use std::collections::VecDeque;
 
+use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
+use felix_logstore::sidecar::Kind;
+use felix_wire::id::Offset;
 
 use super::{CacheShard, ShardLog};
 use crate::id::LogRole;
+use crate::projection::snapshot::Keyed;
 use crate::shard::ShardCx;
+use crate::shard::keyed::{Part, Restored, Savable};
 use crate::shard::mail::PageLoss;
+use crate::store::{PageFor, PageReader};
 
 /// Bytes of batches applied in one step.
 const STEP_BYTES: usize = 512 << 10;
@@ -47,6 +53,46 @@ impl Replay {
 }
 
 impl CacheShard {
+    /// Starts reading each log that no standby has applied.
+    pub fn load(&self, cx: &mut ShardCx<'_>) {
+        for (log, role) in self.logs.iter().flatten().zip([LogRole::Cache, LogRole::Counters]) {
+            match cx.store.as_deref_mut().filter(|_| log.is_replaying()) {
+                Some(store) if store.log(log.at()).is_some_and(|log| log.has_snapshot(Kind::State)) => {
+                    let page = self.instance.page(PageReader::Replay(role), Offset(0));
+                    store.load_snapshot(log.at(), page, Kind::State);
+                }
+                _ => log.read_on(cx),
+            }
+        }
+    }
+
+    /// Takes a part of a snapshot, and continues with the next part or with the log.
+    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+        let (PageReader::Replay(role), Some([cache, counters])) = (page.reader, &mut self.logs) else {
+            return;
+        };
+        let Some(store) = cx.store.as_deref_mut() else { return };
+        let (log, projection): (_, &mut dyn Keyed) =
+            if role == LogRole::Counters { (counters, &mut self.counters) } else { (cache, &mut self.cache) };
+        let start = log.start(store);
+        match (Part { at: log.at(), page, snapshot }).restore(projection, start, store) {
+            Restored::Partly => return,
+            Restored::Whole { from, .. } => log.replay_from(from),
+            Restored::Unusable if role == LogRole::Counters => self.counters.reset(start),
+            Restored::Unusable => self.cache.reset(start),
+        }
+        log.read_on(cx);
+    }
+
+    /// The projection of one log, if a snapshot of it can be taken.
+    pub fn savable(&mut self, role: LogRole) -> Option<Savable<'_>> {
+        let is_loaded = self.broken().is_none() && !self.is_role_replaying(role);
+        let committed_end = self.log_mut(role).filter(|log| is_loaded && !log.is_stopped())?.committed_end();
+        let projection: &mut dyn Keyed =
+            if role == LogRole::Counters { &mut self.counters } else { &mut self.cache };
+        Some(Savable { projection, committed_end })
+    }
+
     /// Whether its logs are still being read.
     pub fn is_replaying(&self) -> bool {
         self.logs.as_ref().is_some_and(|logs| logs.iter().any(ShardLog::is_replaying) || self.has_pages())

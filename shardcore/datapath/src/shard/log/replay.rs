@@ -1,4 +1,4 @@
-//! Reads a log from its start to rebuild a machine. Scope: part of [`ShardLog`].
+//! Reads a log, from its start or after a snapshot, to rebuild a machine. Scope: part of [`ShardLog`].
 //! Invariants: a failed read is retried with backoff; damage ends the replay, and the machine is not served.
 
 use std::ops::Range;
@@ -44,6 +44,11 @@ impl ShardLog {
     /// Ends the replay before it starts, because a standby has applied the whole log.
     pub fn skip_replay(&mut self) {
         self.replay = None;
+    }
+
+    /// Starts the replay at `from`, because a snapshot covers the records before it.
+    pub fn replay_from(&mut self, from: Offset) {
+        self.replay = self.replay.take().and_then(|replay| Replay::new(from..replay.left.end));
     }
 
     /// Why the machine cannot be served until the log is repaired.

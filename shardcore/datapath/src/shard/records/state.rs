@@ -5,23 +5,26 @@
 //! put after the damage can be read.
 //! Not here: what a commit does to keys (`projection::commit`), commits in flight (`super`).
 //!
-//! The state is unloaded after ten idle minutes. If it exceeds its memory budget, state that nobody reads goes first; then
-//! the largest shard's state is unloaded and refused for 30 seconds.
+//! The state is unloaded after ten idle minutes, unless its snapshot is outdated. If it exceeds its memory budget, state that
+//! nobody reads goes first; then the largest shard's state is unloaded and refused for 30 seconds.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
-use felix_logstore::sidecar::SNAPSHOT_BYTES_MAX;
+use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::Step;
 use crate::logging::log;
 use crate::projection::commit::{Found, StateCore};
+use crate::projection::snapshot::Keyed;
+use crate::shard::keyed::{Part, Restored};
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{Reply, RequestRefused};
+use crate::store::Store;
 
 /// Bytes of the log read at once.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
@@ -39,10 +42,17 @@ enum Known {
     /// Not loaded.
     #[default]
     No,
-    /// Being read from the log; `at` is where the next page begins.
+    /// Being restored from a snapshot, whose part with this number has been requested.
+    Restoring {
+        core: Box<StateCore>,
+        part: Offset,
+        /// The object store has no snapshot, so the local one is being tried.
+        is_fallback: bool,
+    },
+    /// Being read from the log; `page` has been requested.
     Reading {
         core: Box<StateCore>,
-        at: Offset,
+        page: Range<Offset>,
     },
     Yes(Box<StateCore>),
     /// The log could not be read, or there was no memory. Loading may be retried from `again` on.
@@ -84,7 +94,7 @@ impl ShardState {
         self.last_read = Some(now);
         let core = match &mut self.known {
             Known::Yes(core) => core,
-            Known::Reading { .. } => return Looked::Wait,
+            Known::Restoring { .. } | Known::Reading { .. } => return Looked::Wait,
             Known::Lost { again, why } if now < *again => return Looked::Done(Reply::Refused(why.clone())),
             Known::Refused(why) => return Looked::Done(Reply::Refused(why.clone())),
             Known::No | Known::Lost { .. } => {
@@ -114,7 +124,10 @@ impl ShardState {
     fn begin_load(&mut self, (start, end): (Offset, Offset)) -> bool {
         let core = Box::new(StateCore::new(HOT_BYTES_MAX, start));
         self.damage = None;
-        self.known = if start < end { Known::Reading { core, at: start } } else { Known::Yes(core) };
+        self.known = match start < end {
+            true => Known::Restoring { core, part: Offset(0), is_fallback: false },
+            false => Known::Yes(core),
+        };
         start < end
     }
 
@@ -124,27 +137,66 @@ impl ShardState {
         matches!(self.known, Known::No) && self.begin_load(held)
     }
 
-    /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
-    pub(super) fn restore(
-        &mut self,
-        snapshot: Option<&Snapshot>,
-        (start, end): (Offset, Offset),
-    ) -> Option<(Offset, Offset)> {
-        let Known::Reading { core, at } = &mut self.known else { return None };
-        if let Some(snapshot) = snapshot
-            && let Some(restored) = StateCore::decode(&snapshot.body, HOT_BYTES_MAX, start..snapshot.end)
-        {
-            (**core, *at) = (restored, snapshot.end);
+    /// Takes a part of the snapshot. Returns whether the log is to be read next.
+    pub(super) fn restore(&mut self, mut loaded: Part<'_>, store: &mut Store) -> bool {
+        let Known::Restoring { core, part, is_fallback } = &mut self.known else { return false };
+        // This part belongs to an abandoned load.
+        if loaded.page.from != *part {
+            return false;
         }
-        Some((*at, end))
+        let start = store.start(loaded.at);
+        let is_offloaded = start < store.local_start(loaded.at);
+        if is_offloaded
+            && loaded.snapshot.is_none()
+            && *part == Offset(0)
+            && !std::mem::replace(is_fallback, true)
+        {
+            store.load_local_snapshot(loaded.at, loaded.page, Kind::State);
+            return false;
+        }
+        loaded.snapshot.take_if(|snapshot| *is_fallback && StateCore::is_whole_snapshot(&snapshot.body));
+        let mut core = std::mem::replace(core, Box::new(StateCore::new(HOT_BYTES_MAX, start)));
+        let from = match loaded.restore(&mut *core, start, store) {
+            Restored::Partly => {
+                self.known = Known::Restoring { core, part: Offset(part.0 + 1), is_fallback: *is_fallback };
+                return false;
+            }
+            Restored::Whole { from, .. } => from,
+            Restored::Unusable => {
+                if is_offloaded {
+                    log!(
+                        WARN,
+                        "a tiered shard has no usable snapshot of its commit state; replaying its whole history"
+                    );
+                }
+                *core = StateCore::new(HOT_BYTES_MAX, start);
+                start
+            }
+        };
+        self.known = Known::Reading { core, page: from..from };
+        true
     }
 
-    /// The state, if it is complete and fits a snapshot.
-    pub(super) fn savable(&self) -> Option<&StateCore> {
-        match &self.known {
-            Known::Yes(core) if self.damage.is_none() && core.encoded_len() <= SNAPSHOT_BYTES_MAX => {
-                Some(core)
-            }
+    /// The next offsets to read, or `None` once the state is loaded. `unknown` finds those that may have commits.
+    pub(super) fn next_page(
+        &mut self,
+        unknown: impl FnOnce(Offset) -> Range<Offset>,
+    ) -> Option<Range<Offset>> {
+        let Known::Reading { page, .. } = &mut self.known else { return None };
+        *page = unknown(page.start);
+        if !page.is_empty() {
+            return Some(page.clone());
+        }
+        if let Known::Reading { core, .. } = std::mem::take(&mut self.known) {
+            self.known = Known::Yes(core);
+        }
+        None
+    }
+
+    /// The state, if it is complete and worth a snapshot.
+    pub(super) fn savable(&mut self) -> Option<&mut StateCore> {
+        match &mut self.known {
+            Known::Yes(core) if self.damage.is_none() && core.has_commits() => Some(core),
             _ => None,
         }
     }
@@ -154,29 +206,23 @@ impl ShardState {
         self.last_read.is_some_and(|read| now < read + REST_AFTER)
     }
 
-    /// Takes the result of the read at `from`; `end` is the current settled end. Returns the next range to read.
-    pub(super) fn take_page(
-        &mut self,
-        from: Offset,
-        read: Result<&[Batch], PageLoss>,
-        end: Offset,
-        now: Tick,
-    ) -> Option<(Offset, Offset)> {
-        let Known::Reading { core, at } = &mut self.known else { return None };
+    /// Takes the result of the read at `from`. Returns whether loading continues.
+    pub(super) fn take_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>, now: Tick) -> bool {
+        let Known::Reading { core, page: Range { start: at, end } } = &mut self.known else { return false };
         // This page belongs to an abandoned load.
         if from != *at {
-            return None;
+            return false;
         }
         match read {
             Ok(batches) => {
                 for batch in batches {
                     if let Err(why) = take(core, batch) {
                         self.refuse(why);
-                        return None;
+                        return false;
                     }
                 }
                 // An empty page means that only offsets without records remain before the end.
-                *at = batches.last().map_or(end, |batch| batch.head().end()).max(*at);
+                *at = batches.last().map_or(*end, |batch| batch.head().end()).max(*at);
             }
             Err(PageLoss::TooOld(start)) => {
                 core.log_starts(start);
@@ -189,16 +235,10 @@ impl ShardState {
             }
             Err(loss) => {
                 self.known = Known::Lost { again: now + READ_AGAIN, why: loss.into() };
-                return None;
+                return false;
             }
         }
-        if *at < end {
-            return Some((*at, end));
-        }
-        if let Known::Reading { core, .. } = std::mem::take(&mut self.known) {
-            self.known = Known::Yes(core);
-        }
-        None
+        true
     }
 
     /// Applies a settled commit. A load in progress reads it from the log instead.
@@ -216,14 +256,19 @@ impl ShardState {
     /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         self.damage = self.damage.filter(|(_, next)| *next > start);
-        if let Known::Yes(core) | Known::Reading { core, .. } = &mut self.known {
+        if let Known::Yes(core) | Known::Restoring { core, .. } | Known::Reading { core, .. } =
+            &mut self.known
+        {
             core.log_starts(start);
         }
     }
 
     /// Unloads the state if it has been unused for long.
     pub(super) fn rest(&mut self, now: Tick) {
-        if matches!(self.known, Known::Yes(_)) && self.used + REST_AFTER <= now {
+        if let Known::Yes(core) = &mut self.known
+            && self.used + REST_AFTER <= now
+            && !core.saved().is_outdated
+        {
             self.known = Known::No;
         }
     }
@@ -231,7 +276,9 @@ impl ShardState {
     /// Bytes of memory that it takes.
     pub(super) fn memory_bytes(&self) -> usize {
         match &self.known {
-            Known::Yes(core) | Known::Reading { core, .. } => core.memory_bytes(),
+            Known::Yes(core) | Known::Restoring { core, .. } | Known::Reading { core, .. } => {
+                core.memory_bytes()
+            }
             Known::No | Known::Lost { .. } | Known::Refused(_) => 0,
         }
     }

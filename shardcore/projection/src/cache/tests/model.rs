@@ -153,6 +153,20 @@ impl History {
         self.meet("rebuilt");
     }
 
+    /// Saves one more part of a snapshot. A complete one is restored, and must lead to the state of the model.
+    fn snapshot(&mut self, snapshot: &mut TestSnapshot) {
+        if !snapshot.step(&mut self.cache.core) {
+            return;
+        }
+        let mut restored = Logged::new(0);
+        (restored.log, restored.now_ms) = (self.cache.log.clone(), self.cache.now_ms);
+        snapshot.restore(&mut restored.core, restored.log.start, &Holes::default()).unwrap();
+        restored.log.batches.iter().for_each(|batch| restored.core.replay(batch).unwrap());
+        self.compare(restored, u64::MAX);
+        self.meet("restored");
+        *snapshot = TestSnapshot::begin(&mut self.cache.core);
+    }
+
     fn rebuilt_at(&self, end: Offset) -> Logged {
         let mut part = Logged::new(1 << 20);
         (part.log, part.now_ms) = (self.cache.log.prefix(end), self.cache.now_ms);
@@ -292,7 +306,11 @@ fn random_histories_are_what_the_model_says_at_every_prefix_of_the_log() {
     for seed in only.map_or(0..60, |seed: u64| seed..seed + 1) {
         println!("SEED={seed}");
         let mut history = History::new(seed);
-        (0..2_000).for_each(|_| history.step());
+        let mut snapshot = TestSnapshot::begin(&mut history.cache.core);
+        for _ in 0..250 {
+            (0..8).for_each(|_| history.step());
+            history.snapshot(&mut snapshot);
+        }
         for (what, count) in history.met {
             *met.entry(what).or_insert(0) += count;
         }
@@ -306,6 +324,7 @@ fn random_histories_are_what_the_model_says_at_every_prefix_of_the_log() {
         "read for a delete",
         "rebuilt",
         "resnapshot",
+        "restored",
         "started",
         "unmet",
         "value",

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use felix_logstore::holes::Holes;
+
 use super::*;
 use crate::producer::BATCHES_PER_PRODUCER_MAX;
+use crate::test_log::TestSnapshot;
 
 /// An add as it was sent and answered.
 #[derive(Clone)]
@@ -118,6 +121,21 @@ impl History {
         self.meet("rebuilt");
     }
 
+    /// Saves one more part of a snapshot. A complete one is restored, and must lead to the same state as a replay.
+    fn snapshot(&mut self, snapshot: &mut TestSnapshot) {
+        if !snapshot.step(&mut self.counters.core) {
+            return;
+        }
+        let mut restored = Logged::new();
+        snapshot.restore(&mut restored.core, self.counters.log.start, &Holes::default()).unwrap();
+        self.counters.log.batches.iter().for_each(|batch| restored.core.replay(batch).unwrap());
+        assert_eq!(restored.core.producers, self.counters.core.producers);
+        assert_eq!(restored.core.answers, self.counters.core.answers);
+        assert_eq!(restored.sums(), self.counters.rebuilt().sums());
+        self.meet("restored");
+        *snapshot = TestSnapshot::begin(&mut self.counters.core);
+    }
+
     /// Replays a prefix of the log. Counters whose checkpoint is cut off are missing from it.
     fn rebuild_part(&mut self) {
         let start = self.counters.log.start.0;
@@ -152,14 +170,43 @@ fn random_histories_have_the_sums_of_the_model_at_every_prefix_of_the_log() {
     for seed in only.map_or(0..60, |seed: u64| seed..seed + 1) {
         println!("SEED={seed}");
         let mut history = History::new(seed);
-        (0..1_500).for_each(|_| history.step());
+        let mut snapshot = TestSnapshot::begin(&mut history.counters.core);
+        for _ in 0..250 {
+            (0..6).for_each(|_| history.step());
+            history.snapshot(&mut snapshot);
+        }
         for (what, count) in history.met {
             *met.entry(what).or_insert(0) += count;
         }
     }
     if only.is_none() {
-        for what in ["overflow", "again", "compacted", "rebuilt"] {
+        for what in ["overflow", "again", "compacted", "rebuilt", "restored"] {
             assert!(met.contains_key(what), "never met: {what} of {met:?}");
         }
     }
+}
+
+#[test]
+fn a_snapshot_keeps_its_layout_and_its_ids_and_leaves_out_a_deleted_counter() {
+    let mut counters = Logged::new();
+    let ids = [1, 2, 3, 4].map(|id| AddId { id: Fingerprint([id, 0]), at_ms: 5 });
+    for id in ids {
+        let Ok(IdempotentAdd::Append(draft)) = counters.core.add_once(id, None, b"felix", -1) else {
+            panic!()
+        };
+        counters.claim(draft);
+    }
+    counters.add(b"gone", 1).unwrap();
+    counters.claim(counters.core.delete(b"gone").unwrap());
+    let mut snapshot = TestSnapshot::begin(&mut counters.core);
+    while !snapshot.step(&mut counters.core) {}
+    assert_eq!(snapshot.parts.iter().map(|part| part[1]).collect::<Vec<_>>(), [18, 7, 7, 19]);
+    assert_eq!(snapshot.parts[3], b"\x01\x13\x05felix\x06\x07");
+    let mut restored = Logged::new();
+    snapshot.restore(&mut restored.core, Offset(0), &Holes::default()).unwrap();
+    assert_eq!(restored.sums(), [(b"felix".to_vec(), -4)].into());
+    assert_eq!(
+        ids.map(|add| restored.core.ids.get(add.id).map(u64::cast_signed)),
+        [-1, -2, -3, -4].map(Some)
+    );
 }

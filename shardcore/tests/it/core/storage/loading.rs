@@ -5,7 +5,7 @@ use felix_runtime::sim::DiskImage;
 
 use super::streams::{ask, commit, is, put, state};
 use super::*;
-use felix_shardcore::shard::request::{Reply, StreamRequest};
+use felix_shardcore::shard::request::{Reply, Request, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 /// Long enough for a due snapshot to be written.
@@ -119,7 +119,88 @@ fn commit_state_is_restored_from_a_snapshot_even_if_it_was_never_read() {
         assert_eq!(state(&mut world, "changed"), is("2", 22, 22));
         assert_eq!(read_bytes(&world) - recovery_bytes > 5 * RECORD_BYTES as u64, replays);
         assert_eq!(state(&mut world, "old"), is("1", 1, 22));
-        image.flip_bit(&file(&image, ".state"), 70 * 8).unwrap();
+        // Either snapshot alone spares reading the records between the commits.
+        for suffix in [".state", ".producers"] {
+            image.flip_bit(&file(&image, suffix), 70 * 8).unwrap();
+        }
+    }
+}
+
+#[test]
+fn reading_state_skips_the_records_without_commits() {
+    let (mut world, _) = start(stop(filled(20)));
+    world.run(MS * 100);
+    let get = |world: &mut World| {
+        let before = read_bytes(world);
+        let found = state(world, "key");
+        assert!(read_bytes(world) - before < 3 * RECORD_BYTES as u64, "read {}", read_bytes(world) - before);
+        found
+    };
+    assert_eq!(get(&mut world), (None, None, None));
+    ask(&mut world, commit(1, &[put("key", "1")]));
+    // The state is unloaded, so these records are in no snapshot of it.
+    world.run(Duration::from_secs(610));
+    fill(&mut world, 20);
+    world.run(PAUSE);
+    let (mut restarted, _) = start(world.disk.image());
+    assert_eq!(get(&mut world), is("1", 21, 21));
+    restarted.run(MS * 100);
+    assert_eq!(get(&mut restarted), is("1", 21, 21));
+}
+
+#[test]
+fn commit_state_in_many_parts_loads_from_a_tenth_of_its_log() {
+    let mut world = filled(0);
+    let (keys, value) =
+        ((0..20_000).map(|number| format!("{number:036}")).collect::<Vec<_>>(), "v".repeat(500));
+    for chunk in keys.chunks(100) {
+        ask(&mut world, commit(1, &chunk.iter().map(|key| put(key, &value)).collect::<Vec<_>>()));
+    }
+    let (mut world, recovery_bytes) = start(stop(world));
+    assert_eq!(state(&mut world, &keys[19_999]), is(&value, 200, 200));
+    assert!(
+        read_bytes(&world) - recovery_bytes < 20_000 * 536 / 10,
+        "read {}",
+        read_bytes(&world) - recovery_bytes
+    );
+    assert_eq!(state(&mut world, &keys[10_000]), is(&value, 101, 200));
+}
+
+#[test]
+fn a_cache_and_its_counters_load_from_a_tenth_of_their_logs_unless_a_snapshot_is_damaged() {
+    const KEYS: usize = 1_000;
+    let mut world = caches::open(POLICY);
+    for number in 0..KEYS {
+        caches::send(&mut world, 1, caches::put(number, &[number as u8; 4_096]));
+        let key = vec![b'c'; 2_000].into();
+        caches::send(&mut world, 2, Request::CounterAdd { key, delta: 1, number: None });
+        world.run(MS);
+    }
+    world.run(MS * 50);
+    assert_eq!(caches::answers(&mut world).len(), 2 * KEYS);
+    caches::ask(&mut world, caches::delete(1));
+    let mut image = stop(world);
+    for is_damaged in [false, true, false] {
+        if is_damaged {
+            let snapshots = image.files().into_iter().filter(|(path, _)| path.name().ends_with(".state"));
+            // The first part is sound, so the keys that were restored have to be dropped again.
+            snapshots.for_each(|(path, _)| image.flip_bit(&path, (2 * 4_096 + 20) * 8).unwrap());
+        }
+        let (mut world, logs) =
+            World::over(SimDisk::from_image(1, image, DiskFaults::none(MS / 10)), POLICY, 1);
+        let recovery_bytes = read_bytes(&world);
+        caches::serve(&mut world, logs);
+        world.run(MS * 200);
+        let read = read_bytes(&world) - recovery_bytes;
+        assert_eq!(read > KEYS as u64 * 4_096 / 10, is_damaged, "read {read} bytes");
+        for number in [0, 1, KEYS - 1] {
+            let value: Option<bytes::Bytes> = (number != 1).then(|| vec![number as u8; 4_096].into());
+            let version = value.is_some().then_some(Offset(number as u64));
+            assert_eq!(caches::ask(&mut world, caches::get(number)), Reply::Value { value, version });
+        }
+        let sum = caches::ask(&mut world, Request::CounterGet { key: vec![b'c'; 2_000].into() });
+        assert_eq!(sum, Reply::Sum(Some(KEYS as i64)));
+        image = stop(world);
     }
 }
 

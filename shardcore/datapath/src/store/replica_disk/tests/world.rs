@@ -71,14 +71,17 @@ impl World {
             segment_bytes_max: 256 << 10,
             slot_bytes: 1 << 20,
             memory_bytes_max: 32 << 20,
+            index_bytes_max: 4 << 20,
             space_low_bytes: LOW_BYTES,
             space_high_bytes: 2 * LOW_BYTES,
             retention: Retention::default(),
             retain_every: Duration::from_secs(1),
             compact_bytes_per_sec: 0,
             compact_keys_max: 64,
-            rebuild_bytes_per_sec: 64 << 20,
+            rebuild: crate::store::RebuildRate::new(None),
             scrub_bytes_per_sec: 0,
+            scrub_period: Duration::ZERO,
+            scrub_marks: Default::default(),
             offload_after: Duration::from_secs(3_600),
         };
         let store = Store::open(settings, CoreId(0), &volumes, &pool, disk.inner().now()).unwrap();
@@ -165,7 +168,7 @@ impl World {
         self.store.poll(now);
         while let Some((volume, event)) = self.store.poll_event() {
             if let Event::Snapshot { snapshot, .. } = &event {
-                self.snapshots.push(snapshot.clone());
+                self.snapshots.push(snapshot.as_deref().cloned());
             }
             let log = usize::from(volume);
             if let Some(replica) =
