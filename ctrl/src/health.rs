@@ -3,6 +3,7 @@
 
 mod kafka;
 mod pools;
+mod readiness;
 mod recovery;
 mod risks;
 mod shards;
@@ -154,6 +155,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     }
     findings.extend(check_moves(supervisor, now));
     findings.extend(storage::check_volumes(supervisor, now));
+    findings.extend(readiness::check_key_memory(supervisor));
     let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
     findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
     if !facts.replication.is_usable() && nodes().count() > 1 {
@@ -168,6 +170,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
         under_replicated_shards: 0,
         max_lag: 0,
         tier: None,
+        copy: supervisor.copies_left(now),
         findings,
     };
     for resource in &facts.resources {

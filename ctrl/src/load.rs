@@ -1,10 +1,11 @@
 //! The latest load reports of the brokers. Sans-io. Scope: one per active instance; nothing is stored.
 //! Invariants: a broker that stops reporting has no figures, rather than old ones; memory is bounded by the assignments.
 //! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`), past
-//! load (`history`).
+//! load (`history`), the pace of copies (`copies`).
 
 pub mod auto;
 pub mod balance;
+mod copies;
 pub mod growth;
 pub mod history;
 #[cfg(test)]
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{
-    Boundary, CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+    Boundary, CopyOrders, CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
 };
 use felix_wire::storage::{MoveProgress, VolumeSample};
 
@@ -31,6 +32,7 @@ const SMOOTHING: f64 = 0.3;
 pub struct Loads {
     brokers: BTreeMap<String, Reported>,
     history: history::History,
+    window: copies::Window,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +45,7 @@ struct Reported {
     moves: Vec<MoveProgress>,
     shards: BTreeMap<ShardRef, Measured>,
     boundaries: BTreeMap<ShardRef, Boundary>,
+    served: copies::Served,
 }
 
 #[derive(Debug)]
@@ -64,14 +67,17 @@ impl Loads {
     ) -> Option<LoadAck> {
         self.brokers.retain(|id, _| supervisor.node(id).is_some());
         supervisor.node(node_id)?.status.process.filter(|process| process.id == report.process)?;
+        let copies =
+            CopyOrders { bytes_per_sec: supervisor.policy.limits.bytes_per_sec, window_percent: None };
         let known = self.brokers.entry(node_id.to_owned()).or_default();
         if report.seq == 0 {
             *known = Reported { process: report.process, ..Reported::default() };
         } else if (known.process, known.seq) != (report.process, report.seq - 1) {
-            return Some(LoadAck { restart: true, ..LoadAck::default() });
+            return Some(LoadAck { restart: true, copies, ..LoadAck::default() });
         }
         (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
         known.moves = report.moves;
+        known.served.add(&known.cores, now);
         let boundaries = report.boundaries.into_iter().filter(|own| supervisor.row(own.shard).is_some());
         known.boundaries = boundaries.map(|own| (own.shard, own)).collect();
         report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
@@ -82,12 +88,13 @@ impl Loads {
         known.attribute();
         self.history.add(node_id, known);
         self.sample(supervisor, now);
-        Some(LoadAck::default())
+        let window_percent = Some(self.copy_window(now));
+        Some(LoadAck { copies: CopyOrders { window_percent, ..copies }, ..LoadAck::default() })
     }
 
     /// What a broker has last reported about its volumes and logs.
     pub fn storage(&self, node_id: &str) -> Option<Storage> {
-        let Reported { process, at, volumes, shards, moves, .. } = self.brokers.get(node_id)?;
+        let Reported { process, at, cores, volumes, shards, moves, .. } = self.brokers.get(node_id)?;
         let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
         let logs = |own: &ShardSample| {
             Some(Logs {
@@ -95,6 +102,7 @@ impl Loads {
                 size_bytes: own.size_bytes,
                 start: own.start,
                 blocked: own.blocked,
+                condition: own.condition,
             })
         };
         let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
@@ -104,7 +112,9 @@ impl Loads {
             sample.leader && !sample.opening && (sample.items > 0 || sample.fault.is_none())
         });
         let items = counted.map(|sample| (sample.shard, sample.items)).collect();
-        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults, logs, moves, items })
+        let key_bytes_max = cores.iter().map(|core| core.key_bytes_max).fold(0, u64::saturating_add);
+        let volumes = volumes.clone();
+        Some(Storage { process: *process, at: *at, volumes, faults, logs, moves, items, key_bytes_max })
     }
 
     /// The cores of a broker, unless it has stopped reporting.

@@ -5,6 +5,7 @@
 //! Not here: the first placement of a shard (`placement`), writing decisions (`failover`).
 
 mod change;
+mod copies;
 mod decision;
 mod deletions;
 mod hosts;
@@ -13,6 +14,7 @@ mod operator;
 mod planner;
 mod progress;
 mod promotion;
+mod readiness;
 mod recovery;
 mod served;
 mod status;
@@ -26,8 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, BrokerReport, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase,
-    ReplicaStatus, RoutesReport, Salted, ShardRef, Stream, Suspect, Voter,
+    Assignment, BrokerReport, CopyLimits, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges,
+    ReplicaPhase, ReplicaStatus, RoutesReport, Salted, ShardRef, Stream, Suspect, Voter,
 };
 
 pub use self::change::Change;
@@ -35,6 +37,7 @@ pub use self::decision::{Cause, Decision};
 pub use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
+pub use self::readiness::Shortage;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
 pub use self::storage::{Fault, Logs, Storage};
 pub use self::volume_moves::{VolumeQueue, find_volume};
@@ -87,6 +90,7 @@ pub struct Policy {
     pub unconfirmed: bool,
     /// Busy shards were moved because of their load, and balancing by count must not undo that.
     pub balanced_by_load: bool,
+    pub limits: CopyLimits,
 }
 
 impl Default for Policy {
@@ -99,6 +103,7 @@ impl Default for Policy {
             replication: false,
             unconfirmed: false,
             balanced_by_load: false,
+            limits: CopyLimits::default(),
         }
     }
 }
@@ -168,6 +173,8 @@ struct Reported {
     status: ReplicaStatus,
     /// When its phase or its end last changed.
     since: Duration,
+    /// Present while it is being copied.
+    progress: Option<copies::Progress>,
 }
 
 /// A move to a broker failed or was cancelled.
@@ -294,7 +301,13 @@ impl Supervisor {
         broker.seen_at = now;
         for status in replicas {
             if let Some(shard) = self.shards.get_mut(&status.shard)
-                && shard.take(Reported { node_id: node_id.to_owned(), process, status, since: now })
+                && shard.take(Reported {
+                    node_id: node_id.to_owned(),
+                    process,
+                    status,
+                    since: now,
+                    progress: None,
+                })
             {
                 contact.progress_at = now;
             }
@@ -502,6 +515,7 @@ impl Shard {
         };
         let can_rebuild = || self.reports.iter().any(|other| !other.status.damaged);
         report.status.damaged |= self.reports.iter().any(was_damaged) && can_rebuild();
+        report.progress = self.note_progress(&report);
         let state = |report: &Reported| (report.status.phase, report.status.end, report.status.damaged);
         if let Some(old) = self.reports.extract_if(.., |old| old.node_id == report.node_id).next()
             && state(&old) == state(&report)

@@ -127,6 +127,8 @@ pub struct Log {
     activity: sizing::Activity,
     replication: Option<Box<replicated::Replication>>,
     cleaned: Option<Box<Cleaned>>,
+    /// Absent until the scrub has seen the log.
+    pub scrub_mark: Option<crate::engine::ScrubMark>,
 }
 
 /// The state of a log after recovery, with no open segment.
@@ -182,6 +184,8 @@ pub struct SealedState {
     /// Length of the file.
     pub size_bytes: u64,
     pub compacted: Option<Compacted>,
+    /// The newest event time of its records, if a header has it.
+    pub event_ms_max: Option<u64>,
 }
 
 impl Log {
@@ -241,6 +245,7 @@ impl Log {
             open: VecDeque::new(),
             holes: state.holes,
             sidecars: state.sidecars,
+            scrub_mark: None,
             next_seq: state.next_seq,
             pending: VecDeque::new(),
             in_flight: VecDeque::new(),

@@ -165,6 +165,11 @@ impl Transfer {
         Transfer { phase: Phase::Withdraw, ..Transfer::new(spare, kept, 0) }
     }
 
+    /// Changes the rate that was given to [`Transfer::new`].
+    pub fn set_rate(&mut self, bytes_per_sec: u64) {
+        self.copier.set_rate(bytes_per_sec);
+    }
+
     /// The destination.
     #[must_use]
     pub fn to(&self) -> u16 {

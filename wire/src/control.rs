@@ -12,6 +12,7 @@ pub mod binary;
 mod catalog;
 mod cleanup;
 mod compression;
+mod copies;
 mod grants;
 mod growth;
 mod health;
@@ -51,6 +52,7 @@ pub use catalog::{
 };
 pub use cleanup::{COMPACTION_FEATURE, Cleanup, CleanupPolicy, ConfigChanges};
 pub use compression::Compression;
+pub use copies::{COPIES_MAX, ClientWork, CopyEstimate, CopyLimits, CopyOrders, CopySample};
 pub use grants::Grants;
 pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
 pub use health::{
@@ -71,7 +73,7 @@ pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
     AutoBalance, BalancePlan, BalanceRequest, BrokerLoad, BrokerMove, ClusterLoad, CoreForecast, CoreLoad,
     CoreMove, CorePlan, GroupLoad, GroupSample, LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport,
-    PinRequest, Pool, PoolUse, ShardLoad, ShardSample, StreamLoad, Traffic,
+    PinRequest, Pool, PoolUse, Readiness, ShardCondition, ShardLoad, ShardSample, StreamLoad, Traffic,
 };
 pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,

@@ -72,6 +72,35 @@ pub struct VolumeSample {
     /// Its logs, including those that no shard uses.
     #[serde(default)]
     pub logs: u32,
+    /// Absent if the scrub is disabled, or the broker is older.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubProgress>,
+}
+
+/// How far the background check of a volume's checksums is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ScrubProgress {
+    /// The size of the logs, and the part that the current pass has yet to check.
+    pub total_bytes: u64,
+    pub remaining_bytes: u64,
+    /// The longest time for which any log has had no complete pass.
+    pub age_seconds: u64,
+    /// That time exceeds the broker's `scrub_period_seconds`.
+    pub overdue: bool,
+}
+
+impl ScrubProgress {
+    /// Combines the progress of two cores.
+    #[must_use]
+    pub fn merge(self, other: ScrubProgress) -> ScrubProgress {
+        ScrubProgress {
+            total_bytes: self.total_bytes + other.total_bytes,
+            remaining_bytes: self.remaining_bytes + other.remaining_bytes,
+            age_seconds: self.age_seconds.max(other.age_seconds),
+            overdue: self.overdue || other.overdue,
+        }
+    }
 }
 
 impl VolumeSample {
@@ -101,6 +130,9 @@ pub struct VolumeView {
     pub replicas: usize,
     /// When it will refuse writes. Absent unless its free space has been falling for six minutes.
     pub full_in_seconds: Option<u64>,
+    /// Absent while its broker is down, or if that broker does not report a scrub.
+    #[serde(default)]
+    pub scrub: Option<ScrubProgress>,
 }
 
 /// What the control plane wants of a broker's volumes, which it names by id.

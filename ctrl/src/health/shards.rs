@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_wire::control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, ResourceKind, ShardRef};
 use felix_wire::storage::VolumeSample;
 
-use super::{CRITICAL, INFO, Kind, WARNING, storage};
+use super::{CRITICAL, INFO, Kind, WARNING, readiness, storage};
 use crate::limits::VOTERS_MAX;
 use crate::supervisor::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
 
@@ -102,7 +102,7 @@ const REPLICA_REBUILDING: Kind = Kind {
     severity: WARNING,
     code: "replica_rebuilding",
     problem: "copying the shard to {nodes}, which does not vote yet",
-    action: "wait; `felix shard ls` shows the lag",
+    action: "wait; `felix shard ls` shows the bytes and time left",
 };
 const REPLICA_DAMAGED: Kind = Kind {
     severity: WARNING,
@@ -237,6 +237,9 @@ pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, heal
             _ => {}
         }
         found.note_replicas(&condition);
+        if state == ShardState::Serving {
+            found.note_members(supervisor, shard, replicas);
+        }
         for node_id in supervisor.gap_reporters(shard) {
             found.note(RECORDS_LOST).nodes.insert(node_id);
         }
@@ -297,6 +300,14 @@ impl<'a> Found<'a> {
         affected.nodes.insert(replica.node_id);
         if let [volume] = volumes {
             affected.volume.get_or_insert(&volume.path);
+        }
+    }
+
+    fn note_members(&mut self, supervisor: &Supervisor, shard: ShardRef, replicas: &[ReplicaCondition<'a>]) {
+        for replica in replicas.iter().filter(|replica| replica.state == ReplicaState::InSync) {
+            for kind in readiness::check_member(supervisor, shard, replica.node_id) {
+                self.note(kind).nodes.insert(replica.node_id);
+            }
         }
     }
 

@@ -92,6 +92,13 @@ const MOVE_BLOCKED: Kind = Kind {
     action: "run `felix volume moves --node {nodes}` for the reasons",
 };
 
+const SCRUB_OVERDUE: Kind = Kind {
+    severity: WARNING,
+    code: "scrub_overdue",
+    problem: "some logs on {places} have not been verified within scrub_period_seconds",
+    action: "the scrub catches up by itself; if `felix volume ls` shows no progress, check the drive and the log of {nodes}",
+};
+
 pub(super) fn kind_of(fault: StorageFault) -> Kind {
     match fault {
         StorageFault::Missing => MISSING,
@@ -112,12 +119,14 @@ pub(super) fn place(node_id: &str, volume: Option<&str>) -> String {
     volume.map_or_else(|| node_id.to_owned(), |volume| format!("{node_id}:{volume}"))
 }
 
-/// Finds the volumes that refuse writes or soon will, whether or not they hold a shard.
+/// Finds the volumes that refuse writes, soon will, or are overdue for a scrub, whether or not they hold a shard.
 pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in supervisor.nodes().map(|node| &node.node_id).filter(|node| supervisor.is_up(node, now)) {
         let kind = |volume: &VolumeCondition<'_>| match volume.state {
-            VolumeState::Ok | VolumeState::Draining | VolumeState::Drained => None,
+            VolumeState::Ok | VolumeState::Draining | VolumeState::Drained => {
+                volume.sample.scrub.filter(|scrub| scrub.overdue).map(|_| SCRUB_OVERDUE)
+            }
             VolumeState::Failed => Some(FAILED),
             VolumeState::Filling => Some(FILLING),
             VolumeState::Low => Some(LOW),
@@ -127,7 +136,7 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
         if !supervisor.policy.paused && moves.iter().flatten().any(|own| own.problem.is_some()) {
             findings.push(MOVE_BLOCKED.finding(node, "", node));
         }
-        for found in [STALLED, FULL, UNWRITABLE, FAILED, OTHER, LOW, FILLING] {
+        for found in [STALLED, FULL, UNWRITABLE, FAILED, OTHER, LOW, FILLING, SCRUB_OVERDUE] {
             let describe = |VolumeCondition { sample, full_in, .. }| {
                 let left = full_in.filter(|_| [LOW, FILLING].contains(&found));
                 let left = left.map(|left| format!(", {} min left", left.as_secs() / 60)).unwrap_or_default();

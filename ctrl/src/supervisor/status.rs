@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
+use felix_wire::control::{CopyEstimate, NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
 use felix_wire::storage::StorageFault;
 
 use super::{Fault, Shard, Supervisor, fault, is_serving};
@@ -62,6 +62,7 @@ pub struct ReplicaCondition<'a> {
     pub node_id: &'a str,
     pub state: ReplicaState,
     pub lag: Option<u64>,
+    pub copy: Option<CopyEstimate>,
     /// Absent while its broker is down.
     pub fault: Option<Fault<'a>>,
 }
@@ -167,7 +168,10 @@ impl Supervisor {
             Some(fault) => (ShardState::Serving, ReplicaState::Impaired(fault.kind)),
             None => (ShardState::Serving, ReplicaState::InSync),
         };
-        Condition { state, replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault }] }
+        Condition {
+            state,
+            replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, copy: None, fault }],
+        }
     }
 
     /// Whether the only log of an unreplicated shard was on a volume that its broker lacks.
@@ -209,7 +213,8 @@ impl Supervisor {
             }),
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };
-        ReplicaCondition { node_id, state, lag, fault: storage }
+        let copy = shard.copy_to(node_id, now).filter(|_| state == ReplicaState::Rebuilding);
+        ReplicaCondition { node_id, state, lag, copy, fault: storage }
     }
 }
 
@@ -264,6 +269,11 @@ impl From<ReplicaCondition<'_>> for ReplicaView {
             ReplicaState::Failed | ReplicaState::Impaired(_) => "failed",
             ReplicaState::Diverged => "diverged",
         };
-        ReplicaView { node_id: replica.node_id.to_owned(), state: state.to_owned(), lag: replica.lag }
+        ReplicaView {
+            node_id: replica.node_id.to_owned(),
+            state: state.to_owned(),
+            lag: replica.lag,
+            copy: replica.copy,
+        }
     }
 }

@@ -128,6 +128,7 @@ impl Supervisor {
             leaders: 0,
             replicas: 0,
             full_in_seconds: full_in.filter(|_| up).map(|left| left.as_secs()),
+            scrub: sample.scrub.filter(|_| up),
         };
         let mut views: Vec<VolumeView> = self.volume_conditions(node_id).map(view).collect();
         for (shard, logs) in self.storage(node_id).iter().flat_map(|storage| &storage.logs) {

@@ -56,7 +56,14 @@ pub(super) async fn prepare(
     leftovers.extend(sidecars.map(|(sidecar, _)| names::sidecar(volume, state.key, sidecar)));
     let Merged { head, end, .. } = merged;
     let size_bytes = end.byte.next_multiple_of(BLOCK);
-    state.segments.push(SealedState { epoch: head.epoch, base: head.base, end, size_bytes, compacted: None });
+    state.segments.push(SealedState {
+        epoch: head.epoch,
+        base: head.base,
+        end,
+        size_bytes,
+        compacted: None,
+        event_ms_max: None,
+    });
     state.lineage.0 += 1;
     Some(())
 }
@@ -111,8 +118,17 @@ async fn copy(
     }
     end.byte += batches.len() as u64;
     let size_bytes = size_class(0, end.byte, SEGMENT_BYTES_MAX);
-    let SegmentHead { base, before, .. } = *heads.first()?;
-    let head = SegmentHead { seq, epoch, base, before, size_bytes, lineage_base: base, ..*heads.last()? };
+    let SegmentHead { base, before, event_times, .. } = *heads.first()?;
+    let head = SegmentHead {
+        seq,
+        epoch,
+        base,
+        before,
+        event_times,
+        size_bytes,
+        lineage_base: base,
+        ..*heads.last()?
+    };
     let contiguous = originals.array_windows().all(|[earlier, later]| earlier.end.offset == later.base);
     contiguous.then_some(Merged { head, end, batches })
 }

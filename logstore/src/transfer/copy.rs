@@ -73,6 +73,10 @@ impl Copier {
         Copier { bytes_per_sec, ..Copier::default() }
     }
 
+    pub fn set_rate(&mut self, bytes_per_sec: u64) {
+        self.bytes_per_sec = bytes_per_sec;
+    }
+
     pub fn progress(&self) -> Progress {
         self.progress
     }

@@ -262,6 +262,7 @@ pub struct ReplicaReport {
     pub salt: u64,
     /// The size of its logs.
     pub bytes: u64,
+    pub used_bytes: u64,
     pub damaged: bool,
     pub repairing: bool,
     pub lost_records: u64,
@@ -304,6 +305,7 @@ impl ReplicaReport {
             followers: self.followers.iter().map(follower).collect(),
             salt: self.salt,
             bytes: self.bytes,
+            used_bytes: self.used_bytes,
             damaged: self.damaged,
             repairing: self.repairing,
             lost_records: self.lost_records,

@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_logstore::engine::{Checkpoint, ScrubMark, Engine, EngineConfig, Event, LogId, NextPart, ReadId, Reservations, RewriteStep};
+use felix_logstore::engine::{
+    Checkpoint, Engine, EngineConfig, Event, LogId, NextPart, ReadId, Reservations, RewriteStep, ScrubMark,
+};
 use felix_logstore::id::{Fsync, Run, ShardKey};
 use felix_logstore::limits::DEEP_BYTES;
 use felix_logstore::log::{Log, LogConfig, LogState};

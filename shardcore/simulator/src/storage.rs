@@ -19,7 +19,7 @@ use crate::storage_plan::{End, ReadFaults, StoragePlan};
 use crate::volumes::{VolumeEvent, Volumes};
 use felix_datapath::admin::logs::{CarriesOrders, LogBook};
 use felix_datapath::snapshot::{LogOrder, RecoveredVolume};
-use felix_datapath::store::{StoreSettings, VolumeStart};
+use felix_datapath::store::{RebuildRate, StoreSettings, VolumeStart};
 use felix_datapath::turn::disks::recovery_of;
 
 const MIB: u64 = 1 << 20;
@@ -155,14 +155,17 @@ impl Storage {
             segment_bytes_max: self.plan.segment_bytes_max,
             slot_bytes: MIB,
             memory_bytes_max: MEMORY_BYTES,
+            index_bytes_max: 64 << 10,
             space_low_bytes: 2 * MIB,
             space_high_bytes: 4 * MIB,
             retention: if self.plan.retains_by_default { self.plan.retention } else { Default::default() },
             retain_every: self.plan.retain_every,
             compact_bytes_per_sec: 64 << 20,
             compact_keys_max: 64,
-            rebuild_bytes_per_sec: 64 << 20,
+            rebuild: RebuildRate::new(None),
             scrub_bytes_per_sec: if self.plan.scrubs { 256 << 20 } else { 0 },
+            scrub_period: Duration::ZERO,
+            scrub_marks: Default::default(),
             offload_after: Duration::from_secs(3_600),
         }
     }

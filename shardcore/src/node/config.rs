@@ -27,15 +27,14 @@ pub use self::load::{FileText, Sources, load};
 pub use self::settings::{SETTINGS, Setting, Settings};
 pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
 
+use crate::projection::compact::keys_in;
 use crate::projection::group::GroupSettings;
 use crate::snapshot::{CoreLimits, KafkaLimits};
-use crate::store::{OPS_PER_VOLUME, StoreSettings};
+use crate::store::{OPS_PER_VOLUME, RebuildRate, StoreSettings};
 use crate::tier::config::StoreConfig;
 
 /// Names the configuration file when no flag does.
 pub const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";
-/// Keeps the tables of a compaction pass at 50 MiB.
-const COMPACT_KEYS_MAX: usize = 1_600_000;
 
 /// Why there is no usable configuration.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +97,10 @@ const QUEUE_MEMORY_PERCENT: u64 = 15;
 const PAIR_MEMORY_PERCENT: u64 = 10;
 /// The minimum and maximum byte credit between two cores. The largest frame must fit.
 const PAIR_BYTES: (u64, u64) = (16 << 20, 64 << 20);
+/// Share of a core's memory for the indexes of segments, in percent.
+const INDEX_MEMORY_PERCENT: u64 = 2;
+/// Indexes are locked in memory, and this much covers 8 GiB of segments.
+const INDEX_BYTES_PER_VOLUME_MAX: u64 = 4 << 20;
 /// Share of a core's memory for Kafka requests and responses, in percent.
 const KAFKA_MEMORY_PERCENT: u64 = 15;
 /// Room for a few of the largest Kafka frames.
@@ -153,8 +156,9 @@ impl Settings {
         }
     }
 
-    /// The settings of a core's logs.
-    pub fn store_settings(&self) -> StoreSettings {
+    /// The settings of the logs of a core that has `core_bytes` of the memory budget.
+    pub fn store_settings(&self, core_bytes: u64) -> StoreSettings {
+        let volumes = self.storage_dirs().len() as u64;
         StoreSettings {
             policy: self.fsync.into(),
             flush_every: Duration::from_millis(self.fsync_interval_ms),
@@ -162,6 +166,8 @@ impl Settings {
             segment_bytes_max: self.segment_bytes.0,
             slot_bytes: self.commit_slot_bytes.0,
             memory_bytes_max: self.log_memory.get(),
+            index_bytes_max: (core_bytes / 100 * INDEX_MEMORY_PERCENT)
+                .min(INDEX_BYTES_PER_VOLUME_MAX * volumes),
             space_low_bytes: self.disk_low.0,
             space_high_bytes: self.disk_low.0.saturating_mul(2),
             retention: Retention {
@@ -170,11 +176,18 @@ impl Settings {
             },
             retain_every: Duration::from_millis(self.retention_check_ms),
             compact_bytes_per_sec: self.compaction_bytes_per_sec.0,
-            compact_keys_max: COMPACT_KEYS_MAX,
-            rebuild_bytes_per_sec: self.rebuild_bytes_per_sec.0,
+            compact_keys_max: keys_in(core_bytes / 100 * self.compaction_memory_percent),
+            rebuild: RebuildRate::new(self.rebuild_bytes_per_sec.map(|rate| rate.0)),
             scrub_bytes_per_sec: self.scrub_bytes_per_sec.0,
+            scrub_period: Duration::from_secs(self.scrub_period_seconds),
+            scrub_marks: Default::default(),
             offload_after: Duration::from_millis(self.offload_after_ms),
         }
+    }
+
+    /// How long a stopping broker reports that it is not ready before it drains.
+    pub fn predrain(&self) -> Duration {
+        Duration::from_millis(self.shutdown_predrain_ms)
     }
 
     /// The limits on a core's concurrent disk operations. Each volume adds its own, so one that hangs cannot use them up.
@@ -231,6 +244,7 @@ impl Settings {
                 visibility_max: Duration::from_millis(self.group_max_visibility_ms),
                 attempts_max: count(self.group_max_attempts),
                 in_flight_max: count(self.group_max_in_flight) as usize,
+                expiry: Some(Duration::from_secs(self.group_expiry_seconds)).filter(|own| !own.is_zero()),
             },
             group_wait_max: Duration::from_millis(self.group_max_wait_ms),
             has_logs: !self.storage_dirs().is_empty(),
@@ -251,7 +265,7 @@ impl Settings {
             allow_fewer_replicas: self.kafka_allow_fewer_replicas,
             anonymous_tenant: self.kafka_anonymous_tenant.as_deref().map(Arc::from),
             default_namespace: self.kafka_default_namespace.as_deref().map(Arc::from),
-            retention: self.store_settings().retention,
+            retention: self.store_settings(core_bytes).retention,
             buffer_bytes_max: Size((core_bytes / 100 * KAFKA_MEMORY_PERCENT).max(KAFKA_BUFFER_BYTES_MIN))
                 .get(),
         }

@@ -23,6 +23,7 @@ mod metrics;
 mod peers;
 mod ready_file;
 mod repair;
+mod scrub_file;
 mod shutdown;
 mod start;
 mod status;
@@ -226,7 +227,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let started =
         Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, boots, kernel_boot };
     let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
-    let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier, probes } = started;
+    let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier, probes, scrub } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
@@ -239,7 +240,6 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     agent.use_volumes(volumes, &roots, &failed);
     (agent.load.probes, agent.succession) = (probes, succession);
-    let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
         clock,
         status,
@@ -248,19 +248,20 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         links,
         tier,
         logs: LogBook::for_volumes(roots.clone()),
+        scrub,
         from_cores,
         tenants,
         certificate,
         peer_certificate: peers.certificate,
         signals,
-        shutdown: Shutdown::new(cores, predrain, settings.drain_timeout()),
+        shutdown: Shutdown::new(cores, settings.predrain(), settings.drain_timeout()),
         when_ready: || write_ready_file(settings, node_id, broker_addr, kafka.addr, metrics_addr),
     };
     let outcome = admin.run().await;
     // The cores must also stop if the loop exited unexpectedly.
     admin.links.stop();
     start::join(joins, JOIN_BUDGET).await;
-    admin.agent.succession.record_exit(boot).await;
+    tokio::join!(admin.agent.succession.record_exit(boot), admin.scrub.close());
     if matches!(outcome, Err(NodeError::Rejected(_))) {
         unused_roots.iter().for_each(|root| _ = volumes::release(root));
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use felix_runtime::Clock;
 use felix_runtime::counters::{CounterReader, counters};
-use felix_runtime::executor::CoreJoin;
+use felix_runtime::executor::{Background, CoreJoin};
 use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
 use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume, topology};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
@@ -24,11 +24,13 @@ use self::clock_file::ClockFile;
 use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
+use super::scrub_file::ScrubFile;
 use super::storage::DriveProbes;
 use super::tier::TierLink;
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
 use crate::snapshot::{CoreLimits, FromCore};
+use crate::store::StoreSettings;
 use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 use felix_datapath::budgets::Ledger;
 
@@ -162,6 +164,7 @@ pub struct StartedCores {
     pub boot: u64,
     pub tier: TierLink,
     pub probes: DriveProbes,
+    pub scrub: ScrubFile,
 }
 
 impl Cores<'_> {
@@ -184,16 +187,20 @@ impl Cores<'_> {
         (Arc::new(limits), shares.segments)
     }
 
-    fn storage(&self, segment_descriptors: usize) -> Option<CoreStorage> {
+    /// Starts the executors of the volumes. Each core needs a copy of the result with its own entropy.
+    fn storage(&self, segment_descriptors: usize, scrub: &ScrubFile) -> Option<CoreStorage> {
+        let budget_bytes = self.settings.memory_budget(self.machine.memory_bytes);
+        let settings = self.settings.store_settings(budget_bytes / u64::from(self.machine.cores().max(1)));
         (!self.roots.is_empty()).then(|| CoreStorage {
-            settings: self.settings.store_settings(),
+            settings: StoreSettings { scrub_marks: Arc::new(scrub.marks.clone()), ..settings },
+            backgrounds: (self.machine.cores()..).take(self.roots.len()).map(Background::start).collect(),
             files: self.settings.files_settings(),
             require_io_uring: self.settings.require_io_uring,
             segment_descriptors,
             roots: self.roots.to_vec(),
             boot: self.kernel_boot,
             boots: self.boots.clone(),
-            entropy: rand::random(),
+            entropy: 0,
         })
     }
 
@@ -216,7 +223,9 @@ impl Cores<'_> {
         let cores = self.machine.cores();
         let slots = sizing::mailbox_slots(cores, self.settings.memory_budget(self.machine.memory_bytes));
         let (limits, segment_descriptors) = self.limits();
-        let boot = boot_number();
+        let scrub =
+            ScrubFile::open(data_dir.as_ref().or(self.roots.first()).map(PathBuf::as_path), self.clock.now());
+        let (storage, boot) = (self.storage(segment_descriptors, &scrub), boot_number());
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
         let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
         let (tier, tier_lanes) = TierLink::start(self.settings, node, &wakers)?;
@@ -251,7 +260,7 @@ impl Cores<'_> {
                 to_admin: to_admin.clone(),
                 counters,
                 boot,
-                storage: self.storage(segment_descriptors),
+                storage: storage.clone().map(|storage| CoreStorage { entropy: rand::random(), ..storage }),
                 peers: peers.next(),
                 kafka: kafka.next(),
                 tier,
@@ -264,16 +273,8 @@ impl Cores<'_> {
                 }
             }
         }
-        Ok(StartedCores {
-            links: Links::new(lanes),
-            from_cores,
-            counters: readers,
-            watchdog,
-            joins,
-            boot,
-            tier,
-            probes,
-        })
+        let links = Links::new(lanes);
+        Ok(StartedCores { links, from_cores, counters: readers, watchdog, joins, boot, tier, probes, scrub })
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AssignmentKey, Boundary, RandomId, ResourceKind, ShardRef, is_default};
+use super::{AssignmentKey, Boundary, CopyOrders, CopySample, RandomId, ResourceKind, ShardRef, is_default};
 use crate::storage::{MoveProgress, ShardFault, VolumeOrders, VolumeSample, VolumeView};
 
 /// The most shards and groups together in one [`LoadReport`].
@@ -54,6 +54,11 @@ pub struct CoreLoad {
     pub udp_drops_per_second: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub full_pools: Vec<PoolUse>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copies: CopySample,
+    /// Its share of the key memory, as far as one tenant can use it. 0 if the broker is older.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key_bytes_max: u64,
 }
 
 /// Something that the tenants of a core share.
@@ -128,6 +133,8 @@ pub struct ShardSample {
     /// Its leader has seen an atomic commit in the log.
     #[serde(default, skip_serializing_if = "is_default")]
     pub commits: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub condition: ShardCondition,
 }
 
 impl ShardSample {
@@ -150,8 +157,43 @@ impl ShardSample {
             blocked,
             opening: false,
             commits: false,
+            condition: ShardCondition::default(),
         }
     }
+}
+
+/// What health checks need to know about one broker's part in a shard. Older brokers leave it out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ShardCondition {
+    /// Absent for the leader of a stream, and for that of a cache that serves.
+    #[serde(skip_serializing_if = "is_default")]
+    pub readiness: Option<Readiness>,
+    /// The key memory that its leader uses.
+    #[serde(skip_serializing_if = "is_default")]
+    pub key_bytes: u64,
+    /// Its consumer groups, as its leader counts them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub groups: usize,
+    /// The backlog of a log that grows faster than it is compacted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uncompacted_bytes: u64,
+}
+
+/// Whether a replica has the state that serving needs in memory: keys, counters, groups and producers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Readiness {
+    Loading,
+    Loaded,
+    /// It has dropped that state for lack of key memory.
+    NoMemory,
+    /// It could not read that state from its logs.
+    Failed,
+    #[serde(other)]
+    Other,
 }
 
 /// A consumer group on one shard.
@@ -200,6 +242,8 @@ pub struct LoadAck {
     /// Shards whose replica here has used up its share of a volume, and may fall behind because the others can commit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lag: Vec<ShardRef>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copies: CopyOrders,
 }
 
 /// Response of `GET /v1/cluster/load`. Each list is cut to `top` items, apart from `brokers`.

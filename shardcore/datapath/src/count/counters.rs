@@ -74,6 +74,7 @@ counters! {
     GroupRecordsLost Counter "group_records_lost" "Records that retention removed before a consumer group finished them.";
     GroupDeadLettersLost Counter "group_dead_letters_lost" "Dead letters that retention removed.";
     GroupRewinds Counter "group_rewinds" "Times a consumer group was found past the end of a shard's log and moved back.";
+    GroupsExpired Counter "groups_expired" "Consumer groups deleted from a shard after `group_expiry_seconds` without use.";
     GroupRosters Gauge "groups_with_members" "Consumer groups that have leased members.";
     GroupMembers Gauge "group_members" "Leased members of consumer groups.";
     Watches Gauge "cache_watches" "Active cache watches.";
@@ -120,6 +121,7 @@ counters! {
     Shards Gauge "shards" "Shards served.";
     LogReadErrors Counter "log_read_errors" "Log reads that failed or found damage.";
     LogRepairedSegments Counter "log_repaired_segments" "Damaged segments that were replaced with sound copies.";
+    LogScrubbedBytes Counter "log_scrubbed_bytes" "Bytes of batches that the scrub has found intact.";
     LogLostRecords Counter "log_lost_records" "Records that became a gap, because they were damaged on every replica.";
     LogRounds Counter "log_rounds" "Rounds of the commit file: each is one write and sync for all shards of the core.";
     LogRoundBytes Counter "log_round_bytes" "Bytes written in commit rounds.";
@@ -136,6 +138,7 @@ counters! {
     LogCompactedSegments Counter "log_compacted_segments" "Segments removed by compaction.";
     LogCompactionPasses Counter "log_compaction_passes" "Completed passes over the logs of compacted streams.";
     LogCompactionFailures Counter "log_compaction_failures" "Such passes that failed for lack of space or a disk error.";
+    LogCompactionBacklogBytes Gauge "log_compaction_backlog_bytes" "New bytes of the compacted streams that have enough of them for a pass.";
     LogsCompacting Gauge "log_compacting" "Logs that need compaction.";
     LogUnansweredEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
     LogUnanswered Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";

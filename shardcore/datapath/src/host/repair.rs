@@ -23,6 +23,7 @@ use super::Hosts;
 use super::replicas::ReplicaLog;
 use crate::cluster::Envelope;
 use crate::env::Env;
+use crate::shard::mail::PageLoss;
 use crate::store::{LogAt, PageReader};
 
 #[derive(Default)]
@@ -86,9 +87,11 @@ impl Hosts {
         match reader {
             // Compaction reads each record twice, and two members' copies of a compacted range can differ.
             Some(PageReader::Loan { .. } | PageReader::Cleaner { .. }) => return None,
-            Some(PageReader::Scrub) => {
+            Some(PageReader::Scrub { volume }) => {
                 self.store_mut()?.take_read(read);
-                self.replicas.scrub.pass_over(offsets.end);
+                let loss = PageLoss::Damaged { from: offsets.start, next: offsets.end };
+                self.read_failed(at, loss, env.now);
+                self.scrub.page_read(volume, Err(&loss));
             }
             _ if self.has_other_members(at) => self.borrow(at, read, offsets, env)?,
             _ => return None,

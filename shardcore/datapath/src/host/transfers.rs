@@ -97,6 +97,7 @@ impl Hosts {
     /// Returns whether the transfer continues.
     fn run_transfer(&mut self, key: ShardKey, job: &mut Job, env: &Env) -> bool {
         let now = env.now;
+        job.transfer.set_rate(self.copy_bytes_per_sec());
         let report = |report| FromCore::Transfer(key, report);
         while let Some(output) = self.poll_transfer(key, job, now) {
             let volume = match output {

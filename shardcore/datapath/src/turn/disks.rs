@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_logstore::driver::Driver;
 use felix_logstore::recovery::{LOCK_WAIT, Recovery, RecoveryConfig};
 use felix_runtime::clock::Tick;
-use felix_runtime::executor::CoreIo;
+use felix_runtime::executor::{Background, CoreIo};
 use felix_runtime::failpoint::{self, Phase};
 use felix_runtime::file::{BufPool, Disk, Files, FilesSettings, Full, Op, Token, VolumeId};
 use felix_wire::id::CoreId;
@@ -38,6 +38,8 @@ pub struct CoreStorage {
     pub segment_descriptors: usize,
     /// The volumes, in the same order on every core.
     pub roots: Vec<PathBuf>,
+    /// The executor of each volume. Helper threads replace a missing one.
+    pub backgrounds: Vec<Option<Background>>,
     /// The kernel's boot id, for volumes that `boots` does not cover.
     pub boot: [u8; 16],
     /// The boot id of each volume.
@@ -73,9 +75,9 @@ impl Disks {
             false => Files::with_fallback(io, storage.files),
         };
         files.limit_descriptors(felix_logstore::names::SHARDS, storage.segment_descriptors);
-        for root in &storage.roots {
-            let opened = files.open_volume(root);
-            opened.map_err(|error| format!("{}: {error}", root.display()))?;
+        for (root, background) in storage.roots.iter().zip(&storage.backgrounds) {
+            let volume = files.open_volume(root).map_err(|error| format!("{}: {error}", root.display()))?;
+            background.iter().for_each(|background| files.use_background(volume, background.clone()));
         }
         let recovered = match core {
             CoreId(0) => Some(recover_all(&storage, &mut files, io)),

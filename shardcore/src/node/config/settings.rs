@@ -78,6 +78,8 @@ settings! {
     key_memory_percent: u64 = 20, "FELIX_KEY_MEMORY_PERCENT";
     /// Percentage of each core's memory for the claims, attempts and dead letters of consumer groups.
     group_memory_percent: u64 = 10, "FELIX_GROUP_MEMORY_PERCENT";
+    /// Percentage of each core's memory for the keys of a pass over a compacted stream. A pass always gets 50 MiB.
+    compaction_memory_percent: u64 = 10, "FELIX_COMPACTION_MEMORY_PERCENT";
     /// Shards to place on a core before trying the next. 0 spreads them evenly.
     shards_per_core: u64 = 0, "FELIX_SHARDS_PER_CORE";
     /// When a shard is full, drop publishes that request no ack instead of applying backpressure.
@@ -118,10 +120,13 @@ settings! {
     offload_memory: Size = Size(256 * MIB), "FELIX_OFFLOAD_MEMORY";
     /// Compaction I/O rate per core, quadrupled when compaction falls far behind. 0 disables compaction.
     compaction_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_COMPACTION_BYTES_PER_SEC";
-    /// Rate per core at which new and rebuilt replicas are filled, on top of live writes. 0 is unlimited.
-    rebuild_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_REBUILD_BYTES_PER_SEC";
-    /// Rate per core at which replicas are read in the background to find damage. 0 disables this.
+    /// Rate per core at which new and rebuilt replicas are filled, on top of live writes. 0 is unlimited. Without it,
+    /// they use idle capacity.
+    rebuild_bytes_per_sec: Option<Size> = None, "FELIX_STORAGE_REBUILD_BYTES_PER_SEC";
+    /// Rate per core at which logs are read in the background to find damage. 0 disables this scrub.
     scrub_bytes_per_sec: Size = Size(4 * MIB), "FELIX_STORAGE_SCRUB_BYTES_PER_SEC";
+    /// The scrub runs faster if that is needed to verify every log within this time. 0 keeps it at its rate.
+    scrub_period_seconds: u64 = 604_800, "FELIX_STORAGE_SCRUB_PERIOD_SECONDS";
     /// Reject durable writes when a drive has less free space than this; resume at twice as much.
     disk_low: Size = Size(1_024 * MIB), "FELIX_DISK_LOW";
     /// How long a consumer has to acknowledge a record before it is redelivered.
@@ -134,6 +139,8 @@ settings! {
     group_max_in_flight: u64 = 10_000, "FELIX_GROUP_MAX_IN_FLIGHT";
     /// Longest time a poll may wait for its first record.
     group_max_wait_ms: u64 = 30_000, "FELIX_GROUP_MAX_WAIT_MS";
+    /// Delete a group from a shard on which it has been unused this long, unless it has its own settings. 0 never does.
+    group_expiry_seconds: u64 = 0, "FELIX_GROUP_EXPIRY_SECONDS";
     /// Once ready, write the bound addresses to this JSON file (atomically, mode 0600).
     ready_file: Option<String> = None, "FELIX_READY_FILE", Path;
 

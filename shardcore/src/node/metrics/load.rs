@@ -44,7 +44,7 @@ struct VolumeFamily {
     figure: fn(&VolumeSample) -> Option<u64>,
 }
 
-const VOLUME_FAMILIES: [VolumeFamily; 3] = [
+const VOLUME_FAMILIES: [VolumeFamily; 6] = [
     VolumeFamily {
         name: "volume_size_bytes",
         help: "Size of the file system.",
@@ -55,6 +55,21 @@ const VOLUME_FAMILIES: [VolumeFamily; 3] = [
         name: "volume_writable",
         help: "0 while the volume is full, stalled or cannot create files.",
         figure: |own| Some(own.fault.is_none().into()),
+    },
+    VolumeFamily {
+        name: "volume_scrub_remaining_bytes",
+        help: "Bytes that the current pass of the scrub has yet to verify.",
+        figure: |volume| Some(volume.scrub?.remaining_bytes),
+    },
+    VolumeFamily {
+        name: "volume_scrub_age_seconds",
+        help: "The longest time for which any log has had no complete pass of the scrub.",
+        figure: |volume| Some(volume.scrub?.age_seconds),
+    },
+    VolumeFamily {
+        name: "volume_scrub_overdue",
+        help: "1 while a log has not been verified within scrub_period_seconds.",
+        figure: |volume| Some(volume.scrub?.overdue.into()),
     },
 ];
 

@@ -13,10 +13,10 @@ const PER_CORE: u64 = 8;
 /// With fewer segment files open, a core would reopen one for nearly every operation.
 const SEGMENTS_MIN: u64 = 8;
 
-/// The descriptors a broker needs, in addition to those of its executors.
+/// The descriptors a broker needs, in addition to those of its cores' executors.
 pub fn needed(cores: usize, volumes: usize) -> u64 {
     let storage = if volumes == 0 { 0 } else { PER_CORE + SEGMENTS_MIN + volumes as u64 * PER_ENGINE };
-    PER_PROCESS + cores as u64 * storage
+    PER_PROCESS + cores as u64 * storage + volumes as u64 * FILES_PER_EXECUTOR
 }
 
 /// The descriptors that each core may use.

@@ -11,7 +11,9 @@ mod kafka;
 mod leases;
 mod loading;
 mod returned;
+mod scrub;
 mod streams;
+mod tables;
 mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,7 +44,7 @@ use felix_shardcore::shard::mail::{
 use felix_shardcore::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
 };
-use felix_shardcore::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
+use felix_shardcore::store::{LogSource, NotWritten, NumberRefusal, RebuildRate, StoreSettings, VolumeStart};
 use felix_shardcore::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
@@ -59,14 +61,17 @@ fn settings(policy: Fsync) -> StoreSettings {
         segment_bytes_max: MIB,
         slot_bytes: MIB,
         memory_bytes_max: 32 << 20,
+        index_bytes_max: 4 << 20,
         space_low_bytes: 8 * MIB,
         space_high_bytes: 16 * MIB,
         retention: Retention::default(),
         retain_every: Duration::from_secs(1),
         compact_bytes_per_sec: 64 << 20,
         compact_keys_max: 64,
-        rebuild_bytes_per_sec: 64 << 20,
+        rebuild: RebuildRate::new(None),
         scrub_bytes_per_sec: 0,
+        scrub_period: Duration::ZERO,
+        scrub_marks: Default::default(),
         offload_after: Duration::from_secs(3_600),
     }
 }
