@@ -121,12 +121,19 @@ def test_a_restore_resumes_and_replaces_nothing(site):
     assert failed.returncode == 1 and "not restored: stream main/default/b: this cluster has its own" in failed.stderr
     assert "restore_unfinished" in new.out("cluster health -o json", check=False)
     new.felix("stream rm b --yes")
+    new.felix("stream rm a --yes")
     report = new.json("cluster", "restore")
     assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
     assert report["failures"] == [] and any("stream main/default/a: no record" in own for own in report["warnings"])
     assert new.replay("a") == new.replay("b") == ["old"] and new.values(values) == values | {"key0": "newer"}
     assert {new.out(f"counter get blobs {key}") for key in values} == {"7\n"}
     assert "10000000000" in new.out("tenant quota main -o json")
+
+    used = site("used")
+    used.felix("cache create blobs --shards 2")
+    used.felix("cache put blobs key1 live")
+    used.felix("counter add blobs key1 100")
+    assert "cache main/default/blobs: 2 key(s) already had other values" in used.felix("cluster restore").stderr
 
 
 def test_damage_is_reported_and_a_full_backup_repairs_it(site):

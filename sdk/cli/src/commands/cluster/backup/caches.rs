@@ -123,15 +123,24 @@ pub async fn save(
     own.finish(&mut all).map(|()| all)
 }
 
-/// Returns why each unreadable piece is so.
+/// What a restore left out.
+#[derive(Default)]
+pub struct Omissions {
+    /// The problem of each unreadable piece.
+    pub damage: Vec<String>,
+    /// The keys and counters that already had another value.
+    pub kept: u64,
+}
+
 pub async fn restore(
     client: &Client,
     name: &str,
     saved: &SavedCache,
     repository: &Repository<'_>,
     bar: &ProgressBar,
-) -> Outcome<Vec<String>> {
-    let (values, counters, mut damage) = (client.cache(name)?, client.counters(name)?, Vec::new());
+) -> Outcome<Omissions> {
+    let (values, counters, mut omissions) =
+        (client.cache(name)?, client.counters(name)?, Omissions::default());
     bar.reset();
     bar.set_length(saved.bytes);
     for piece in &saved.pieces {
@@ -140,32 +149,33 @@ pub async fn restore(
             Entry::read_all(bytes.into()).ok_or_else(|| damaged("an entry is malformed"))
         });
         match read {
-            Err(failure) if is_damage(&failure) => damage.push(failure.message),
+            Err(failure) if is_damage(&failure) => omissions.damage.push(failure.message),
             entries => {
                 let writes = futures::stream::iter(entries?).map(|entry| add(&values, &counters, entry));
-                writes.buffer_unordered(WRITES_AT_ONCE).try_collect::<()>().await?;
+                let restored: Vec<bool> = writes.buffer_unordered(WRITES_AT_ONCE).try_collect().await?;
+                omissions.kept += restored.iter().filter(|is_restored| !**is_restored).count() as u64;
             }
         }
     }
-    Ok(damage)
+    Ok(omissions)
 }
 
-async fn add(values: &Cache, counters: &Counters, entry: Entry) -> Outcome {
-    match entry {
+/// Returns false if the key keeps another value.
+async fn add(values: &Cache, counters: &Counters, entry: Entry) -> Outcome<bool> {
+    Ok(match entry {
         Entry::Value { key, value, expires_at_millis } => {
             let left =
                 (expires_at_millis > 0).then(|| expires_at_millis.saturating_sub(millis(SystemTime::now())));
-            if left != Some(0) {
-                values.put_if(&key, value, left.map(Duration::from_millis), Condition::Absent).await?;
-            }
+            let ttl = left.map(Duration::from_millis);
+            left == Some(0)
+                || values.put_if(&key, value.clone(), ttl, Condition::Absent).await?.applied
+                || values.get(&key).await?.is_none_or(|current| current.value == value)
         }
-        Entry::Counter { key, sum } => {
-            if counters.get(&key).await?.is_none() {
-                counters.add(&key, sum).await?;
-            }
-        }
-    }
-    Ok(())
+        Entry::Counter { key, sum } => match counters.get(&key).await? {
+            Some(current) => current == sum,
+            None => counters.add(&key, sum).await.map(|_| true)?,
+        },
+    })
 }
 
 fn millis(time: SystemTime) -> u64 {

@@ -110,6 +110,12 @@ impl RestoreArgs {
             tenants
                 .iter()
                 .try_for_each(|tenant| import(&TenantDefinition { quota: None, ..tenant.clone() }))?;
+            // An operator may have removed a part since an earlier run restored it.
+            for part in &parts {
+                if progress.state.done.contains_key(&part.to_string()) && !restorer.exists(part)? {
+                    progress.state.done.remove(&part.to_string());
+                }
+            }
         }
         let failures = restore_parts(&restorer, &parts, &mut progress, is_table);
         if (failures.is_empty() || self.finish) && !progress.state.is_finished() {

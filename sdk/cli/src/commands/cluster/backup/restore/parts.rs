@@ -94,6 +94,19 @@ impl Restorer<'_> {
         tenants.any(|own| tier.is_none_or(|tier| tier.tenant_since_millis != own.since_millis))
     }
 
+    /// Whether this cluster has a stream or cache of that name.
+    pub fn exists(&self, part: &Part<'_>) -> Outcome<bool> {
+        let [tenant, namespace, name] = part.names();
+        let kind = if matches!(part, Part::Cache(_)) { "caches" } else { "streams" };
+        let api = Api::of(&self.tenants.enter(tenant, namespace)?)?;
+        self.repository.retry(|| {
+            match api.get::<Value>(&["v1", "tenants", tenant, "namespaces", namespace, kind, name]) {
+                Err(failure) if failure.kind == Kind::NotFound => Ok(false),
+                found => found.map(|_| true),
+            }
+        })
+    }
+
     /// Returns what the part lacks, and how it differs from the original.
     pub fn restore(&self, part: &Part<'_>, bar: &ProgressBar) -> Outcome<Vec<String>> {
         let [tenant, namespace, _] = part.names();
@@ -283,12 +296,14 @@ impl Restorer<'_> {
                 caches::restore(client, &cache.cache, saved, self.repository, bar).await
             })
         };
-        let damage = self.repository.retry(restore)?;
-        let Some(first) = damage.first() else { return Ok(Vec::new()) };
+        let caches::Omissions { damage, kept } = self.repository.retry(restore)?;
+        let merged = (kept > 0)
+            .then(|| format!("{kept} key(s) already had other values in this cluster, and keep them"));
+        let Some(first) = damage.first() else { return Ok(Vec::from_iter(merged)) };
         let loss =
             format!("it lacks the keys in {} of its {} pieces: {first}", damage.len(), saved.pieces.len());
         match self.options.accept_gaps {
-            true => Ok(vec![loss]),
+            true => Ok(merged.into_iter().chain([loss]).collect()),
             false => Err(Failure::new(Kind::Conflict, format!("{loss}; --accept-gaps does without them"))),
         }
     }
