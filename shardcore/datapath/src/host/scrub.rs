@@ -339,6 +339,11 @@ impl Hosts {
         pass.next_survey = env.now + SURVEY_PAUSE_PER_LOG * logs.len() as u32;
         for (at, mark) in unmarked.into_iter().map(|index| logs[index]) {
             self.update_mark(at, |_| mark);
+            // Health must not pass while damage from before a restart waits for the first pass.
+            if let Some(pass) = self.scrub.passes.get_mut(volume).filter(|_| mark.damaged.is_some()) {
+                pass.queue.push(at);
+                (pass.due, self.scrub.due) = (pass.due.min(env.now), Some(env.now));
+            }
         }
         logs
     }

@@ -121,7 +121,7 @@ fn damage_in_a_batch_or_a_header_is_reported_and_found_again_soon_after_a_restar
         assert_eq!(seen.fault, Some(StorageFault::Damaged), "byte {at}");
         if restarts {
             world = world.restart_scrubbing(&seen);
-            world.watch(PERIOD_SECONDS / 4, &mut seen);
+            world.watch(2, &mut seen);
             assert_eq!(seen.fault, Some(StorageFault::Damaged));
         }
     }
