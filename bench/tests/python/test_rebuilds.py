@@ -1,6 +1,7 @@
 """Limits on copies between brokers, and their progress, as an operator uses them."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -34,10 +35,10 @@ def test_a_limit_survives_the_control_plane_shows_progress_and_is_lifted_live(tm
         shutil.rmtree(site.files / wiped)
         (site.files / f"{wiped}.token").write_text(site.run("node", "invite", wiped).stdout)
         site.nodes[wiped].start()
-        until("the time left is shown", lambda: "MB left, about" in site.run("shard", "ls").stdout, WAIT_S)
+        until("the time left is shown", lambda: re.search(r"MB +\d+[sm]", site.run("shard", "ls").stdout), WAIT_S)
         assert "; copies: " in site.run("cluster", "health", check=False).stderr
 
         limits = site.run("placement", "limits", "--bytes-per-sec=auto", "--output=json").stdout
         assert json.loads(limits) == {"bytes_per_sec": None, "copies": 3}
         site.until_findings()
-        assert "COPY" not in site.run("shard", "ls").stdout
+        assert "TO_COPY" not in site.run("shard", "ls").stdout

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use felix_sdk_client::StreamName;
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
+use felix_sdk_tools::output::{show_bytes, show_roughly};
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::client::ShardKind;
@@ -197,7 +198,9 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
         CopyEstimate::total(row.view.status.iter().flat_map(|own| &own.replicas).filter_map(|own| own.copy))
     };
     let copies = rows.iter().any(|row| copy(row).is_some());
-    headers.extend(copies.then_some("COPY"));
+    if copies {
+        headers.extend(["TO_COPY", "TIME_LEFT"]);
+    }
     context.format.rows(rows, &headers, |row| {
         let mut cells = cells(&row.view);
         if cores {
@@ -212,7 +215,14 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
             let pinned = if row.view.assignment.pinned_core.is_some() { "yes" } else { "no" };
             cells.extend([pinned.to_owned(), row.busy_percent.map_or_else(|| "-".to_owned(), percent)]);
         }
-        cells.extend(copies.then(|| copy(row).map_or_else(|| "-".to_owned(), |copy| copy.to_string())));
+        if copies {
+            let time = |seconds| if seconds < 120 { format!("{seconds}s") } else { show_roughly(seconds) };
+            let left = [
+                copy(row).map(|copy| show_bytes(copy.bytes_left)),
+                copy(row).and_then(|copy| copy.seconds_left).map(time),
+            ];
+            cells.extend(left.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        }
         cells
     })
 }

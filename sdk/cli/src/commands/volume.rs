@@ -356,7 +356,7 @@ pub(super) fn show(format: Format, volumes: &[VolumeView]) -> Outcome {
                 format!("{}%", 100u128.saturating_sub(left))
             }),
             volume.scrub.map_or_else(dash, |scrub| {
-                show_roughly(scrub.age_seconds) + if scrub.overdue { " (overdue)" } else { "" }
+                show_roughly(scrub.age_seconds) + if scrub.overdue { "(overdue)" } else { "" }
             }),
         ]
     })
