@@ -143,6 +143,8 @@ fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
 pub fn missing_io_uring(facts: &Facts, is_required: bool) -> Option<Finding> {
     let errno = facts.io_uring.err()?;
     let mend = match errno {
+        // A service's own filter allows io_uring, so the sysctl comes first.
+        libc::EPERM | libc::EACCES if facts.io_uring_disabled => "set `sysctl kernel.io_uring_disabled=0`",
         // Podman's default profile returns ENOSYS, Docker's EPERM.
         libc::ENOSYS | libc::EPERM | libc::EACCES if facts.seccomp => {
             "a seccomp filter is active and probably blocks it: run the container with \

@@ -83,6 +83,14 @@ fn a_seccomp_filter_is_named_whichever_error_it_returns() {
 }
 
 #[test]
+fn the_sysctl_is_named_before_a_seccomp_filter() {
+    let found = only(|facts, _| {
+        (facts.io_uring, facts.seccomp, facts.io_uring_disabled) = (Err(libc::EPERM), true, true);
+    });
+    assert!(found.mend.starts_with("set `sysctl") && !found.mend.contains("container"), "{found}");
+}
+
+#[test]
 fn a_broker_without_logs_needs_neither_io_uring_nor_locked_memory() {
     let (mut facts, mut needs) = good();
     (facts.io_uring, facts.memlock_bytes, needs.logs) = (Err(libc::EPERM), Some(0), false);
