@@ -1,7 +1,7 @@
 //! Datagrams of one core: receive a batch, send a batch, nothing else.
 //! Scope: one [`UdpIo`] per core over one [`PortSocket`]; the sockets of all cores are bound together by
 //! [`ReusePortGroup`].
-//! Owns: the socket, the receive chunks, whether this host supports segmented sends.
+//! Owns: the socket, the receive chunks, the routes on which segmented sends fail.
 //! Invariants: a datagram handed to a sink is a slice of a receive chunk (no copy) unless the chunks held by others
 //! exceed the budget; a send never waits; an error that concerns one datagram never stops the others.
 //! Not here: QUIC, waiting for readability (executor), forwarding of strays (they are only identified in `quic`).
@@ -100,7 +100,7 @@ impl UdpIo {
             ipv6: local.is_ipv6(),
             chunks: Chunks::new(pinned_bytes),
             control: cmsg::ControlBuffer::new(),
-            trains: Trains::new(),
+            trains: Trains::default(),
             ring: ring::OnRing::default(),
             blocked: false,
             failed: Cell::new(false),

@@ -1,23 +1,26 @@
 //! Sends datagrams without waiting, many segments per system call where the kernel takes them.
-//! Scope: the send half of [`UdpIo`]. Owns: whether segmented sends work here, and how far into a
+//! Scope: the send half of [`UdpIo`]. Owns: the hosts for which segmented sends fail, and how far into a
 //! transmit a blocked send got.
 //! Invariants: transmits go out in order; what does not fit the socket buffer stays with the caller; an error specific
-//! to one datagram is counted and the next datagram is sent; an isolated rejection never disables segmentation for all
-//! peers.
+//! to one datagram is counted and the next datagram is sent; a rejection disables segmentation only for its
+//! destination, and only for a while.
 //! Not here: which connection may send (`quic`), waiting for room (executor).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::collections::HashMap;
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use socket2::{MsgHdr, SockAddr, Socket};
 
 use super::{Transmit, UdpIo, cmsg};
 use crate::quic::{SEGMENTS_MAX, TRAIN_BYTES_MAX};
 
-/// Segmentation is disabled after this many consecutive rejected trains whose datagrams were accepted individually.
-const STRIKES_MAX: u32 = 16;
+/// Routes change, so segmentation is tried again after this many transmits to a host.
+const UNSEGMENTED_TRANSMITS: u32 = 1_024;
+/// A forgotten host costs one rejected system call.
+const UNSEGMENTED_HOSTS_MAX: usize = 4_096;
 
 /// What one [`UdpIo::send`] did.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -51,21 +54,20 @@ struct Resume {
 }
 
 /// Splits transmits into trains that the kernel accepts, and adapts when it rejects them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Trains {
-    segmented: bool,
-    strikes: u32,
+    /// The hosts that get single datagrams, and for how many more transmits.
+    unsegmented: HashMap<IpAddr, u32>,
+    has_warned: bool,
     resume: Option<Resume>,
 }
 
 impl Trains {
-    pub(super) fn new() -> Trains {
-        Trains { segmented: true, strikes: 0, resume: None }
-    }
-
     /// Whether the kernel takes a transmit of less than [`TRAIN_BYTES_MAX`] in one send.
     pub(super) fn is_one_send(&self, transmit: &Transmit<'_>) -> bool {
-        (1..=if self.segmented { SEGMENTS_MAX } else { 1 }).contains(&transmit.datagrams().count())
+        let count = transmit.datagrams().count();
+        count == 1
+            || (2..=SEGMENTS_MAX).contains(&count) && !self.unsegmented.contains_key(&transmit.remote.ip())
     }
 
     /// Sends all of a transmit by calling `put` with one train (and its segment size) after the other. False when the
@@ -81,7 +83,9 @@ impl Trains {
         let resumed =
             self.resume.take().filter(|resume| resume.remote == transmit.remote && resume.len == len);
         let mut sent = resumed.map_or(0, |resume| resume.sent);
-        let mut per_send = if self.segmented { (TRAIN_BYTES_MAX / size).clamp(1, SEGMENTS_MAX) } else { 1 };
+        let host = transmit.remote.ip();
+        let mut per_send =
+            if self.try_segmenting(host) { (TRAIN_BYTES_MAX / size).clamp(1, SEGMENTS_MAX) } else { 1 };
         let mut refusal = None;
         loop {
             let rest = transmit.contents.get(sent..).unwrap_or_default();
@@ -91,10 +95,8 @@ impl Trains {
                 Sent::Yes => {
                     outcome.datagrams += segments;
                     outcome.bytes += part.len();
-                    if segments > 1 {
-                        self.strikes = 0;
-                    } else if let Some(errno) = refusal.take() {
-                        self.strike(errno);
+                    if let Some(errno) = refusal.take() {
+                        self.stop_segmenting(host, errno);
                     }
                 }
                 Sent::Blocked => {
@@ -116,15 +118,26 @@ impl Trains {
         }
     }
 
-    /// Records that a train was rejected although one of its datagrams was accepted alone. `EIO` means that the device
-    /// cannot segment at all. Other errors may be specific to the peer (an address, a size), so only a long run of them
-    /// counts.
-    fn strike(&mut self, errno: i32) {
-        self.strikes += 1;
-        if errno == libc::EIO || self.strikes >= STRIKES_MAX {
-            tracing::warn!(errno, "UDP segmentation offload is unavailable; sending datagrams one at a time");
-            self.segmented = false;
+    /// Whether the next transmit to `host` should be segmented. If not, it counts towards the next attempt.
+    fn try_segmenting(&mut self, host: IpAddr) -> bool {
+        let Some(transmits_left) = self.unsegmented.get_mut(&host) else { return true };
+        *transmits_left -= 1;
+        if *transmits_left == 0 {
+            self.unsegmented.remove(&host);
         }
+        false
+    }
+
+    /// Records that a train was rejected although one of its datagrams was accepted alone. The cause is the route's
+    /// device or MTU, which other hosts need not share.
+    fn stop_segmenting(&mut self, host: IpAddr, errno: i32) {
+        if !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(errno, %host, "UDP segmentation offload fails on a route; sending datagrams one at a time there");
+        }
+        if self.unsegmented.len() >= UNSEGMENTED_HOSTS_MAX {
+            self.unsegmented.clear();
+        }
+        self.unsegmented.insert(host, UNSEGMENTED_TRANSMITS);
     }
 }
 
@@ -278,7 +291,7 @@ mod tests {
     #[test]
     fn a_train_is_cut_to_what_the_kernel_takes() {
         for (len, size) in [(1, 1), (100_000, 1_200), (65_507, 65_507), (1_000, 3), (200_000, 65_000)] {
-            let (done, outcome, seen) = run(&mut Trains::new(), len, size, |_| Sent::Yes);
+            let (done, outcome, seen) = run(&mut Trains::default(), len, size, |_| Sent::Yes);
             assert!(done);
             assert_eq!(seen.iter().sum::<usize>(), len);
             assert_eq!(outcome.datagrams, len.div_ceil(size));
@@ -290,7 +303,7 @@ mod tests {
 
     #[test]
     fn a_refused_train_goes_out_one_by_one() {
-        let mut trains = Trains::new();
+        let mut trains = Trains::default();
         let (done, outcome, seen) =
             run(
                 &mut trains,
@@ -298,15 +311,15 @@ mod tests {
                 100,
                 |len| if len > 100 { Sent::Refused(libc::EINVAL) } else { Sent::Yes },
             );
-        assert!(done && trains.segmented);
+        assert!(done);
         assert_eq!(seen, [100, 100, 100, 100, 100, 100, 100, 100, 100, 100, 50]);
         assert_eq!((outcome.datagrams, outcome.failed, outcome.trains_refused), (11, 0, 1));
     }
 
     #[test]
     fn what_was_sent_before_the_buffer_filled_is_not_sent_again() {
-        let mut trains = Trains::new();
-        trains.segmented = false;
+        let mut trains = Trains::default();
+        trains.stop_segmenting(REMOTE.0.into(), libc::EIO);
         let mut room = 3;
         let mut take = |_| {
             room -= 1;
@@ -324,8 +337,8 @@ mod tests {
 
     #[test]
     fn an_error_of_one_datagram_does_not_stop_the_next() {
-        let mut trains = Trains::new();
-        trains.segmented = false;
+        let mut trains = Trains::default();
+        trains.stop_segmenting(REMOTE.0.into(), libc::EIO);
         let mut n = 0;
         let (done, outcome, _) = run(&mut trains, 500, 100, |_| {
             n += 1;
@@ -335,43 +348,44 @@ mod tests {
         assert_eq!((outcome.datagrams, outcome.failed), (4, 1));
     }
 
+    fn refuse_trains(len: usize) -> Sent {
+        if len > 100 { Sent::Refused(libc::EIO) } else { Sent::Yes }
+    }
+
     #[test]
-    fn a_device_that_cannot_segment_is_believed_at_once() {
-        let mut trains = Trains::new();
-        run(&mut trains, 200, 100, |len| if len > 100 { Sent::Refused(libc::EIO) } else { Sent::Yes });
-        assert!(!trains.segmented);
+    fn a_route_that_cannot_segment_affects_only_its_host_and_is_tried_again() {
+        let mut trains = Trains::default();
+        assert_eq!(run(&mut trains, 200, 100, refuse_trains).1.trains_refused, 1);
+        let train = transmit(&[1; 200], Some(100));
+        let elsewhere = Transmit { remote: SocketAddr::from(([192, 0, 2, 2], 4433)), ..train };
+        assert!(trains.is_one_send(&elsewhere) && !trains.is_one_send(&train));
+        trains.send(&elsewhere, &mut SendOutcome::default(), |part, _| {
+            assert_eq!(part.len(), 200);
+            Sent::Yes
+        });
+        for _ in 0..UNSEGMENTED_TRANSMITS {
+            assert_eq!(run(&mut trains, 200, 100, |_| Sent::Yes).2, [100, 100]);
+        }
+        assert_eq!(run(&mut trains, 200, 100, |_| Sent::Yes).2, [200]);
     }
 
     #[test]
     fn peers_that_cannot_be_reached_never_turn_segmentation_off() {
-        let mut trains = Trains::new();
+        let mut trains = Trains::default();
         for _ in 0..1_000 {
             let (done, outcome, _) = run(&mut trains, 200, 100, |_| Sent::Refused(libc::EINVAL));
             assert!(done);
             assert_eq!(outcome.failed, 2);
         }
-        for _ in 0..1_000 {
-            for _ in 1..STRIKES_MAX {
-                run(
-                    &mut trains,
-                    200,
-                    100,
-                    |len| if len > 100 { Sent::Refused(libc::EINVAL) } else { Sent::Yes },
-                );
-            }
-            run(&mut trains, 200, 100, |_| Sent::Yes);
-        }
-        assert!(trains.segmented);
+        assert!(trains.unsegmented.is_empty());
     }
 
     #[test]
-    fn refusals_without_an_end_turn_segmentation_off() {
-        let mut trains = Trains::new();
-        for _ in 0..STRIKES_MAX {
-            assert!(trains.segmented);
-            run(&mut trains, 200, 100, |len| if len > 100 { Sent::Refused(libc::EINVAL) } else { Sent::Yes });
+    fn the_list_of_hosts_is_bounded() {
+        let mut trains = Trains::default();
+        for host in 0..3 * UNSEGMENTED_HOSTS_MAX as u32 {
+            trains.stop_segmenting(host.to_be_bytes().into(), libc::EIO);
+            assert!(trains.unsegmented.len() <= UNSEGMENTED_HOSTS_MAX);
         }
-        let (_, outcome, _) = run(&mut trains, 200, 100, |_| Sent::Yes);
-        assert_eq!((trains.segmented, outcome.datagrams), (false, 2));
     }
 }

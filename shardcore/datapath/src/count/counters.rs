@@ -96,6 +96,7 @@ counters! {
     ProtocolViolations Counter "protocol_violations" "Frames that broke the protocol.";
     Datagrams Counter "udp_datagrams" "Datagrams received.";
     UdpDrops Counter "udp_drops" "Datagrams that the kernel dropped at the core's sockets, mostly for lack of buffer space.";
+    UdpSegmentationFailures Counter "udp_segmentation_failures" "Segmented sends that a route rejected, after which its host gets single datagrams for a while.";
     StrayDatagrams Counter "udp_stray_datagrams" "Datagrams passed to the core that owns their connection.";
     PeerStrayDatagrams Counter "peer_stray_datagrams" "Datagrams from other brokers that reached the wrong core.";
     PeerDiscardedDatagrams Counter "peer_discarded_datagrams" "Stray datagrams from other brokers that were dropped because their core was too far behind.";

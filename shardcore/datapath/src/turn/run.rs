@@ -214,6 +214,9 @@ impl Links {
             if let ToCore::Measure = message {
                 let [shared, own] = PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.kernel_drops()));
                 core.set_udp_drops([io.udp.kernel_drops(), shared, own].map(u64::from).iter().sum());
+                let [shared, own] =
+                    PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.counts().trains_refused));
+                core.set_segmentation_failures(io.udp.counts().trains_refused + shared + own);
             }
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
                 if let Err(why) = disks.open_store(core, volumes, now) {

@@ -31,6 +31,11 @@ impl Core {
         self.cx.env.counters.set(Counter::UdpDrops, total);
     }
 
+    /// Takes the total of segmented sends that the kernel rejected at the core's sockets.
+    pub fn set_segmentation_failures(&mut self, total: u64) {
+        self.cx.env.counters.set(Counter::UdpSegmentationFailures, total);
+    }
+
     /// The timings, for the stages that only the driver sees.
     pub fn timings(&mut self) -> &mut Timings {
         self.cx.hosts.timings()
