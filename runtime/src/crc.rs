@@ -11,10 +11,10 @@ pub const LANES: usize = 3;
 #[must_use]
 #[inline]
 pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has SSE 4.2.
-        return unsafe { x86::extend(crc, bytes) };
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    if cpu::has_crc() {
+        // SAFETY: the processor has the CRC instructions.
+        return unsafe { hardware::extend(crc, bytes) };
     }
     crc32c::crc32c_append(crc, bytes)
 }
@@ -51,10 +51,10 @@ static POWERS: [[u32; 256]; 4] = {
 /// The product of two polynomials, modulo that of CRC-32C.
 #[inline]
 fn multiply(a: u32, b: u32) -> u32 {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
-        // SAFETY: the processor has both features.
-        return unsafe { x86::multiply(a, b) };
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    if cpu::has_multiply() {
+        // SAFETY: the processor has the CRC instructions and carry-less multiplication.
+        return unsafe { cpu::multiply(a, b) };
     }
     multiply_portable(a, b)
 }
@@ -81,10 +81,10 @@ pub struct Input<'a> {
 #[must_use]
 #[inline]
 pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has SSE 4.2.
-        return unsafe { x86::of_each(seed, inputs) };
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    if cpu::has_crc() {
+        // SAFETY: the processor has the CRC instructions.
+        return unsafe { hardware::of_each(seed, inputs) };
     }
     portable(seed, inputs)
 }
@@ -96,10 +96,10 @@ pub fn append_each<const GAP: usize>(
     seed: u32,
     inputs: &[Input<'_>; LANES],
 ) -> [u32; LANES] {
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has SSE 4.2.
-        return unsafe { x86::append_each::<GAP>(out, seed, inputs) };
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    if cpu::has_crc() {
+        // SAFETY: the processor has the CRC instructions.
+        return unsafe { hardware::append_each::<GAP>(out, seed, inputs) };
     }
     append_portable::<GAP>(out, seed, inputs)
 }
@@ -120,16 +120,68 @@ fn append_portable<const GAP: usize>(
     portable(seed, inputs)
 }
 
+#[cfg(target_arch = "x86_64")]
+mod cpu {
+    use std::arch::x86_64::{_mm_clmulepi64_si128, _mm_cvtsi32_si128, _mm_cvtsi128_si64};
+    pub use std::arch::x86_64::{_mm_crc32_u8 as crc_u8, _mm_crc32_u32 as crc_u32, _mm_crc32_u64 as crc_u64};
+
+    #[inline]
+    pub fn has_crc() -> bool {
+        is_x86_feature_detected!("sse4.2")
+    }
+
+    #[inline]
+    pub fn has_multiply() -> bool {
+        has_crc() && is_x86_feature_detected!("pclmulqdq")
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2,pclmulqdq")]
+    pub fn multiply(a: u32, b: u32) -> u32 {
+        let (a, b) = (_mm_cvtsi32_si128(a.cast_signed()), _mm_cvtsi32_si128(b.cast_signed()));
+        let product = _mm_cvtsi128_si64(_mm_clmulepi64_si128::<0>(a, b)).cast_unsigned() << 1;
+        crc_u32(0, product as u32) ^ (product >> 32) as u32
+    }
+}
+
+#[cfg(target_arch = "aarch64")]
+mod cpu {
+    pub use std::arch::aarch64::{__crc32cb as crc_u8, __crc32cw as crc_u32};
+    use std::arch::aarch64::{__crc32cd, vmull_p64};
+    use std::arch::is_aarch64_feature_detected;
+
+    #[inline]
+    pub fn has_crc() -> bool {
+        is_aarch64_feature_detected!("crc")
+    }
+
+    /// The feature `aes` includes PMULL.
+    #[inline]
+    pub fn has_multiply() -> bool {
+        has_crc() && is_aarch64_feature_detected!("aes")
+    }
+
+    #[inline]
+    #[target_feature(enable = "crc")]
+    pub fn crc_u64(state: u64, word: u64) -> u64 {
+        __crc32cd(state as u32, word).into()
+    }
+
+    #[inline]
+    #[target_feature(enable = "crc,aes")]
+    pub fn multiply(a: u32, b: u32) -> u32 {
+        let product = (vmull_p64(a.into(), b.into()) as u64) << 1;
+        crc_u32(0, product as u32) ^ (product >> 32) as u32
+    }
+}
+
 /// A *state* is the inverted checksum. The inputs advance together as far as the shortest reaches. Closures are avoided,
 /// because they inherit the target feature and so are not inlined into their generic callers.
-#[cfg(target_arch = "x86_64")]
-mod x86 {
-    use std::arch::x86_64::{
-        _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64, _mm_cvtsi32_si128,
-        _mm_cvtsi128_si64,
-    };
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod hardware {
     use std::mem::MaybeUninit;
 
+    use super::cpu::{crc_u8, crc_u32, crc_u64};
     use super::{Input, LANES, shift};
 
     /// From this length on, splitting an input into lanes saves more time than combining their checksums takes.
@@ -140,20 +192,14 @@ mod x86 {
     type Step = [u8; STEP];
 
     #[inline]
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
         if bytes.len() < LONG_BYTES { extend_short(crc, bytes) } else { extend_long(crc, bytes) }
     }
 
-    #[inline]
-    #[target_feature(enable = "sse4.2,pclmulqdq")]
-    pub fn multiply(a: u32, b: u32) -> u32 {
-        let (a, b) = (_mm_cvtsi32_si128(a.cast_signed()), _mm_cvtsi32_si128(b.cast_signed()));
-        let product = _mm_cvtsi128_si64(_mm_clmulepi64_si128::<0>(a, b)).cast_unsigned() << 1;
-        _mm_crc32_u32(0, product as u32) ^ (product >> 32) as u32
-    }
-
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     fn extend_long(crc: u32, bytes: &[u8]) -> u32 {
         let steps = bytes.as_chunks::<STEP>().0;
         let count = (steps.len() / LANES).min(LANE_STEPS_MAX);
@@ -168,23 +214,25 @@ mod x86 {
     }
 
     #[inline]
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     fn extend_short(crc: u32, mut bytes: &[u8]) -> u32 {
         let mut state = u64::from(!crc);
         while let Some((word, rest)) = bytes.split_first_chunk() {
-            (state, bytes) = (_mm_crc32_u64(state, u64::from_le_bytes(*word)), rest);
+            (state, bytes) = (crc_u64(state, u64::from_le_bytes(*word)), rest);
         }
         let mut state = state as u32;
         if let Some((word, rest)) = bytes.split_first_chunk() {
-            (state, bytes) = (_mm_crc32_u32(state, u32::from_le_bytes(*word)), rest);
+            (state, bytes) = (crc_u32(state, u32::from_le_bytes(*word)), rest);
         }
         for byte in bytes {
-            state = _mm_crc32_u8(state, *byte);
+            state = crc_u8(state, *byte);
         }
         !state
     }
 
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
         let ([a, b, c], [mut x, mut y, mut z]) = (steps(inputs), begin(seed, inputs));
         for at in 0..a.len() {
@@ -193,7 +241,8 @@ mod x86 {
         finish([x, y, z], inputs, a.len() * STEP)
     }
 
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     pub fn append_each<const GAP: usize>(
         out: &mut Vec<u8>,
         seed: u32,
@@ -241,26 +290,29 @@ mod x86 {
     }
 
     #[inline]
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     fn begin(seed: u32, inputs: &[Input<'_>; LANES]) -> [u64; LANES] {
         let mut states = [u64::from(!seed); LANES];
         for lane in 0..LANES {
-            states[lane] = _mm_crc32_u64(states[lane], u64::from_le_bytes(inputs[lane].header));
+            states[lane] = crc_u64(states[lane], u64::from_le_bytes(inputs[lane].header));
         }
         states
     }
 
     #[inline]
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     fn step(state: u64, bytes: &Step) -> u64 {
         // SAFETY: the sizes are equal, and any bytes are a valid integer.
         let [a, b, c, d]: [u64; 4] = unsafe { std::mem::transmute(*bytes) };
-        _mm_crc32_u64(_mm_crc32_u64(_mm_crc32_u64(_mm_crc32_u64(state, a), b), c), d)
+        crc_u64(crc_u64(crc_u64(crc_u64(state, a), b), c), d)
     }
 
     /// Continues each state over its payload from `done` on.
     #[inline]
-    #[target_feature(enable = "sse4.2")]
+    #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
+    #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
     fn finish(states: [u64; LANES], inputs: &[Input<'_>; LANES], done: usize) -> [u32; LANES] {
         let mut crcs = [0; LANES];
         for lane in 0..LANES {
