@@ -66,6 +66,9 @@ pub struct VolumeSample {
     /// A write to it has failed, so it gets no new logs until the broker restarts.
     #[serde(default)]
     pub failed: bool,
+    /// Its drive was not mounted, or its directory was gone, when the broker started. It is also `failed`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub absent: bool,
     /// The broker knows that it is being drained.
     #[serde(default)]
     pub draining: bool,

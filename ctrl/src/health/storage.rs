@@ -85,6 +85,13 @@ const FAILED: Kind = Kind {
     problem: "{places} has had an I/O error, and gets no new shards",
     action: "check the drive; restart {nodes} if it works, or else replace it or remove it from storage_dir",
 };
+const ABSENT: Kind = Kind {
+    severity: WARNING,
+    code: "disk_absent",
+    problem: "{places} was not mounted when the broker started, or its directory was gone",
+    action: "mount the drive, check that the directory belongs to the broker's user, and restart {nodes}; or remove it \
+             from storage_dir",
+};
 const MOVE_BLOCKED: Kind = Kind {
     severity: WARNING,
     code: "volume_move_blocked",
@@ -127,6 +134,7 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
             VolumeState::Ok | VolumeState::Draining | VolumeState::Drained => {
                 volume.sample.scrub.filter(|scrub| scrub.overdue).map(|_| SCRUB_OVERDUE)
             }
+            VolumeState::Failed if volume.sample.absent => Some(ABSENT),
             VolumeState::Failed => Some(FAILED),
             VolumeState::Filling => Some(FILLING),
             VolumeState::Low => Some(LOW),
@@ -136,7 +144,7 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
         if !supervisor.policy.paused && moves.iter().flatten().any(|own| own.problem.is_some()) {
             findings.push(MOVE_BLOCKED.finding(node, "", node));
         }
-        for found in [STALLED, FULL, UNWRITABLE, FAILED, OTHER, LOW, FILLING, SCRUB_OVERDUE] {
+        for found in [STALLED, FULL, UNWRITABLE, FAILED, ABSENT, OTHER, LOW, FILLING, SCRUB_OVERDUE] {
             let describe = |VolumeCondition { sample, full_in, .. }| {
                 let left = full_in.filter(|_| [LOW, FILLING].contains(&found));
                 let left = left.map(|left| format!(", {} min left", left.as_secs() / 60)).unwrap_or_default();

@@ -101,18 +101,13 @@ impl LoadReporter {
         &mut self,
         roots: &[PathBuf],
         ids: impl Iterator<Item = &'a str>,
-        failed: &[PathBuf],
+        skipped: Vec<VolumeSample>,
     ) {
         let usable = roots
             .iter()
             .zip(ids)
             .map(|(root, id)| VolumeSample { id: id.to_owned(), ..storage::sample(root) });
-        let failed = failed.iter().map(|dir| VolumeSample {
-            path: dir.display().to_string(),
-            failed: true,
-            ..VolumeSample::default()
-        });
-        self.volumes = usable.chain(failed).collect();
+        self.volumes = usable.chain(skipped).collect();
     }
 
     /// Takes what the cores do not measure. Call it before each measurement.

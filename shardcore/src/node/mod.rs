@@ -20,6 +20,7 @@ mod load;
 mod log_names;
 mod logs;
 mod metrics;
+mod mounts;
 mod peers;
 mod ready_file;
 mod repair;
@@ -62,6 +63,7 @@ pub use self::inspect::{InspectLog, Shown};
 use self::kafka::KafkaSetup;
 use self::logs::LogError;
 use self::metrics::Metrics;
+use self::mounts::Mounts;
 use self::peers::PeerSetup;
 use self::ready_file::{Ready, ReadyFile};
 pub use self::repair::RepairLog;
@@ -185,6 +187,11 @@ async fn enroll_and_serve(config: &Config) -> Result<(), NodeError> {
     let mut signals = EndSignals::install().map_err(NodeError::io("signals"))?;
     tokio::spawn(systemd::feed_watchdog(tokio::time::sleep));
     tokio::spawn(systemd::limit_start(tokio::time::sleep));
+    let mounts = Mounts::read(settings).map_err(NodeError::Storage)?;
+    tokio::select! {
+        () = mounts.wait(Duration::from_secs(settings.storage_wait_seconds)) => {}
+        _ = signals.next() => return Ok(()),
+    }
     systemd::starting("recovering logs, or waiting for the control plane");
     let Some(directory) = enrollment::directory(settings) else {
         return serve(settings, control_plane(settings)?, signals).await;
@@ -217,8 +224,8 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     peers.advertise(settings, &mut registration.spec);
     registration.spec.kafka_addr = kafka.advertised(settings);
     tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, fsync = ?settings.fsync, "starting");
-    let storage::Roots { usable: roots, failed } =
-        storage::make_roots(&settings.storage_dirs(), settings.has_peers()).map_err(NodeError::Storage)?;
+    let storage::Roots { usable: roots, skipped } =
+        storage::make_roots(settings).map_err(NodeError::Storage)?;
     let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
@@ -238,7 +245,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         .with_tier(tier.overview.clone());
     let public = http::public_settings(settings);
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
-    agent.use_volumes(volumes, &roots, &failed);
+    agent.use_volumes(volumes, &roots, skipped);
     (agent.load.probes, agent.succession) = (probes, succession);
     let mut admin = Admin {
         clock,

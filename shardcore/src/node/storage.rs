@@ -8,6 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use felix_wire::storage::VolumeSample;
 use rustix::io::Errno;
 
+use super::config::Settings;
+use super::mounts::Mounts;
+
 /// The size and free space of a volume's file system. The size is 0 if it is unknown.
 pub fn sample(root: &Path) -> VolumeSample {
     let space = rustix::fs::statvfs(root).ok();
@@ -31,28 +34,65 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
 #[derive(Debug, Default)]
 pub struct Roots {
     pub usable: Vec<PathBuf>,
-    pub failed: Vec<PathBuf>,
+    /// The volumes that the broker starts without, as it reports them.
+    pub skipped: Vec<VolumeSample>,
 }
 
-/// Creates the volume directories. If `may_skip`, those on a failed drive are left out while another one works.
+/// Creates the volume directories. A broker with peers leaves out those on a failed or missing drive, while another one
+/// works.
 ///
 /// # Errors
 /// Names the first directory that cannot be used.
-pub fn make_roots(dirs: &[PathBuf], may_skip: bool) -> Result<Roots, String> {
-    let mut roots = Roots::default();
-    for dir in dirs {
-        let may_skip = may_skip && roots.failed.len() + 1 < dirs.len();
-        let root = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
-        match root.and_then(|root| if may_skip { probe(&root).map(|()| root) } else { Ok(root) }) {
-            Ok(root) => roots.usable.push(root),
-            Err(error) if may_skip && is_drive_fault(&error) => {
-                tracing::error!(%error, volume = %dir.display(), "the drive has failed; starting without this volume");
-                roots.failed.push(dir.clone());
+pub fn make_roots(settings: &Settings) -> Result<Roots, String> {
+    let (dirs, mounts) = (settings.storage_dirs(), Mounts::read(settings)?);
+    let (mut roots, mut usable_dirs) = (Roots::default(), Vec::new());
+    for dir in &dirs {
+        let may_skip = settings.has_peers() && roots.skipped.len() + 1 < dirs.len();
+        match make_root(dir, &mounts, may_skip) {
+            Ok(root) => {
+                roots.usable.push(root);
+                usable_dirs.push(dir);
             }
-            Err(error) => return Err(format!("storage_dir {}: {error}", dir.display())),
+            Err(Unusable { problem, cause }) if may_skip && cause != Cause::Configuration => {
+                tracing::error!(problem, "starting without this volume");
+                let (path, absent) = (dir.display().to_string(), cause == Cause::Absent);
+                roots.skipped.push(VolumeSample { path, failed: true, absent, ..VolumeSample::default() });
+            }
+            Err(unusable) => return Err(unusable.problem),
         }
     }
+    mounts.save(usable_dirs.into_iter());
     Ok(roots)
+}
+
+struct Unusable {
+    problem: String,
+    cause: Cause,
+}
+
+#[derive(PartialEq, Eq)]
+enum Cause {
+    DriveFault,
+    /// The drive is not mounted, or is a replacement on which the broker may not create its directory.
+    Absent,
+    Configuration,
+}
+
+fn make_root(dir: &Path, mounts: &Mounts, must_probe: bool) -> Result<PathBuf, Unusable> {
+    if let Some(problem) = mounts.problem(dir) {
+        return Err(Unusable { problem, cause: Cause::Absent });
+    }
+    let root = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
+    root.and_then(|root| if must_probe { probe(&root).map(|()| root) } else { Ok(root) }).map_err(|error| {
+        let is_gone = dir.try_exists().is_ok_and(|exists| !exists);
+        let cause = match () {
+            () if is_drive_fault(&error) => Cause::DriveFault,
+            () if is_gone && mounts.knows(dir) => Cause::Absent,
+            () => Cause::Configuration,
+        };
+        let advice = if is_gone { "; mount its drive, or create it for the broker's user" } else { "" };
+        Unusable { problem: format!("storage_dir {}: {error}{advice}", dir.display()), cause }
+    })
 }
 
 /// How many periodic writes in a row each volume's drive has failed. Shared by the clock thread and the admin thread.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use felix_logstore::id::ShardKey;
 use felix_wire::control::LoadAck;
 use felix_wire::id::CoreId;
-use felix_wire::storage::VolumeMove;
+use felix_wire::storage::{VolumeMove, VolumeSample};
 
 use super::Agent;
 use super::definitions::Definitions;
@@ -17,8 +17,8 @@ use crate::snapshot::{LogOrder, TransferReport};
 
 impl Agent {
     /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `ask`.
-    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], failed: &[PathBuf]) {
-        self.load.use_volumes(roots, volumes.ids(), failed);
+    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], skipped: Vec<VolumeSample>) {
+        self.load.use_volumes(roots, volumes.ids(), skipped);
         self.volumes = volumes;
         self.process.storage = !roots.is_empty();
         self.names = LogNames::new(roots.to_vec());

@@ -127,6 +127,8 @@ settings! {
     scrub_bytes_per_sec: Size = Size(4 * MIB), "FELIX_STORAGE_SCRUB_BYTES_PER_SEC";
     /// The scrub runs faster if that is needed to verify every log within this time. 0 keeps it at its rate.
     scrub_period_seconds: u64 = 604_800, "FELIX_STORAGE_SCRUB_PERIOD_SECONDS";
+    /// How long a start waits for the drive of a volume to be mounted.
+    storage_wait_seconds: u64 = 90, "FELIX_STORAGE_WAIT_SECONDS";
     /// Reject durable writes when a drive has less free space than this; resume at twice as much.
     disk_low: Size = Size(1_024 * MIB), "FELIX_DISK_LOW";
     /// How long a consumer has to acknowledge a record before it is redelivered.

@@ -12,6 +12,7 @@ use rustix::process::geteuid;
 
 use super::{Row, Status, drives, network};
 use crate::node::config::Settings;
+use crate::node::mounts::Mounts;
 use crate::node::start::{Machine, buffers};
 
 /// Without a configuration, the host is checked for a broker with durable storage.
@@ -68,7 +69,14 @@ fn storage(settings: &Settings) -> Vec<Row> {
     let unusable = data_dir.filter(|_| !rows.is_empty());
     let volumes =
         volumes.iter().map(PathBuf::as_path).filter(|path| unusable.is_none_or(|dir| !path.starts_with(dir)));
-    rows.extend(volumes.clone().map(|directory| volume(directory, settings.disk_low.0)));
+    let mounts = Mounts::read(settings).unwrap_or_else(|problem| {
+        rows.push(Row::new("storage", Status::Error, problem).remedy("delete that file"));
+        Mounts::default()
+    });
+    rows.extend(volumes.clone().map(|directory| match mounts.problem(directory) {
+        Some(problem) => Row::new("storage", Status::Error, problem).remedy("mount the drive"),
+        None => volume(directory, settings.disk_low.0),
+    }));
     if settings.storage_dir.is_some() {
         rows.extend(drives::check(&volumes.clone().collect::<Vec<_>>()));
     }
