@@ -7,6 +7,7 @@ mod files;
 mod log;
 mod network;
 mod record;
+mod senders;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use tokio::sync::watch;
 use self::files::AuthorityFile;
 pub use self::files::RaftFiles;
 use self::network::Network;
+use self::senders::Senders;
 use self::state::State;
 use super::group::Removal;
 use super::memory::Image;
@@ -56,6 +58,7 @@ pub struct RaftStore {
     member: u64,
     state: Arc<State>,
     network: Network,
+    senders: Senders,
     authority_file: AuthorityFile,
     resigned: AtomicBool,
     changing_members: tokio::sync::Mutex<()>,
@@ -91,6 +94,7 @@ impl RaftStore {
             member,
             state,
             network,
+            senders: Senders::default(),
             authority_file,
             resigned: AtomicBool::new(false),
             changing_members: tokio::sync::Mutex::new(()),
@@ -141,9 +145,15 @@ impl RaftStore {
         }
     }
 
-    /// Serves `/raft/MEMBER/NAME`. Returns `None` if it is for another member or malformed.
+    /// Serves `/raft/MEMBER/NAME`. Returns `None` if it is for another member, malformed or ignored.
     pub async fn serve(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
-        network::serve(&self.raft, path.strip_prefix(&format!("/raft/{}/", self.member))?, body).await
+        network::serve(
+            &self.raft,
+            &self.senders,
+            path.strip_prefix(&format!("/raft/{}/", self.member))?,
+            body,
+        )
+        .await
     }
 
     pub(super) async fn is_active(&self, term: u64) -> bool {

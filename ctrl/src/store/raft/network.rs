@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::Types;
+use super::senders::Senders;
 use crate::clock;
 
 /// An append takes entries up to this size, and at least one.
@@ -158,15 +159,30 @@ impl Target {
     }
 }
 
-/// Serves a request of another instance. Returns `None` if it is not understood.
-pub async fn serve(raft: &Raft<Types>, name: &str, body: &[u8]) -> Option<Vec<u8>> {
+/// Serves a request of another instance. Returns `None` if it is not understood, or its sender is ignored.
+pub async fn serve(raft: &Raft<Types>, senders: &Senders, name: &str, body: &[u8]) -> Option<Vec<u8>> {
+    let admit = |vote: &Vote<u64>| {
+        let (sender, members) =
+            (vote.leader_id.voted_for(), Arc::clone(&raft.metrics().borrow().membership_config));
+        let known = sender.and_then(|sender| Some(sender).zip(members.membership().get_node(&sender)));
+        known.is_none_or(|(sender, instance)| senders.admit(sender, &instance.peer_url)).then_some(())
+    };
     Some(match name {
-        "append" => encode(&raft.append_entries(serde_json::from_slice(body).ok()?).await),
-        "vote" => encode(&raft.vote(serde_json::from_slice(body).ok()?).await),
+        "append" => {
+            let request: AppendEntriesRequest<Types> = serde_json::from_slice(body).ok()?;
+            admit(&request.vote)?;
+            encode(&raft.append_entries(request).await)
+        }
+        "vote" => {
+            let request: VoteRequest<u64> = serde_json::from_slice(body).ok()?;
+            admit(&request.vote)?;
+            encode(&raft.vote(request).await)
+        }
         "snapshot" => {
             let (request, chunk) = body.split_at(body.iter().position(|byte| *byte == b'\n')? + 1);
             let request =
                 InstallSnapshotRequest { data: chunk.to_vec(), ..serde_json::from_slice(request).ok()? };
+            admit(&request.vote)?;
             encode(&raft.install_snapshot(request).await)
         }
         _ => return None,
