@@ -15,7 +15,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider --durations 20 -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-demo build-servers check test test-slow test-fallback test-long test-upgrade soak
-.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-platforms long-install
 
 .DEFAULT_GOAL := demo
 ifeq ($(origin BIN),file)
@@ -70,7 +70,7 @@ test-slow:
 test-fallback:
 	FELIX_KILLS=10 .ci/without_io_uring.py $(call nextest,(test(/^(files|real|slow::kill_durable)::/) and not $(LONG)))
 
-test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-install
+test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-platforms long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-%: export NEXTEST_PROFILE := long
@@ -116,6 +116,9 @@ long-compat: long-tools test-upgrade
 	PATH=$$PATH:$(CURDIR)/target/cargo-deny/bin $(CARGO) deny check licenses bans
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
 	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
+
+long-platforms:
+	.ci/cross-check
 
 long-install:
 	.ci/install-test

@@ -98,7 +98,10 @@ impl Agent {
     async fn announce(&self) -> Outcome {
         let write = || {
             let Bridge { pairs, copies_groups, trail, .. } = &self.bridge;
+            #[cfg(unix)]
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+            #[cfg(not(unix))]
+            let host = std::env::var("COMPUTERNAME").unwrap_or_default();
             let version = env!("CARGO_PKG_VERSION").to_owned();
             trail.write(None, Event::Config { streams: pairs.clone(), groups: *copies_groups, host, version })
         };

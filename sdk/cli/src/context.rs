@@ -82,6 +82,7 @@ pub fn path_for(name: &str) -> Outcome<PathBuf> {
 }
 
 /// The refusal to replace a context.
+#[cfg(target_os = "linux")]
 pub fn exists(name: &str) -> Failure {
     Failure::usage(format!(
         "the context `{name}` exists; pass --context NAME, or run `felix context rm {name}`"

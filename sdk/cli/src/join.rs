@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use clap::Args;
 use felix_sdk_client::internal::{Http, NoResponse};
-use felix_sdk_tools::api::{self, Api};
+use felix_sdk_tools::api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
 use felix_sdk_tools::saved::Saved;
@@ -23,7 +23,6 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use ureq::http::Method;
 
-use super::commands::cluster::members::InviteArgs;
 use super::commands::token;
 use super::context;
 use super::machine::{DEFAULT_NAME, Host, Machine, MachineArgs, config};
@@ -36,21 +35,6 @@ const ATTEMPTS: u32 = 3;
 /// The first broker writes this file to its store shortly after it starts.
 const STORE_ID_FILE: &str = "felix-store-id";
 const STORE_ID_WAIT: Duration = Duration::from_secs(5);
-
-#[derive(Clone, Debug, Args)]
-pub struct InviteMachineArgs {
-    /// Name for the machine's broker, such as broker-2. A lost machine's name may be used again
-    name: String,
-    #[command(flatten)]
-    pub args: InviteArgs,
-}
-
-impl InviteMachineArgs {
-    pub fn run(self, api: &Api) -> Outcome {
-        let request = InviteRequest { node_id: Some(self.name), machine: true, ..InviteRequest::default() };
-        self.args.send(api, request, "on the new machine, run `felix join DIR --token-file FILE`")
-    }
-}
 
 #[derive(Clone, Debug, Args)]
 #[command(

@@ -7,17 +7,25 @@
 mod argument;
 mod commands;
 mod context;
+#[cfg(target_os = "linux")]
 mod dev;
+#[cfg(target_os = "linux")]
 mod doctor;
 mod front;
+#[cfg(target_os = "linux")]
 mod init;
+#[cfg(target_os = "linux")]
 mod inspect;
+mod invite;
+#[cfg(target_os = "linux")]
 mod join;
 mod keys;
+#[cfg(target_os = "linux")]
 mod machine;
 mod named;
 mod publish;
 mod subscribe;
+#[cfg(target_os = "linux")]
 mod tied;
 mod top;
 mod watch;
@@ -57,16 +65,21 @@ const EXIT_STATUSES: &str = "Exit status: 0 done, 1 failed, 2 wrong usage or set
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a control plane and a broker on this machine
+    #[cfg(target_os = "linux")]
     Dev(dev::DevArgs),
     /// Set up a production cluster: configuration, CAs, a tenant and an admin context
+    #[cfg(target_os = "linux")]
     Init(init::InitArgs),
     /// Print a token with which another machine joins the cluster
-    Invite(join::InviteMachineArgs),
+    Invite(invite::InviteMachineArgs),
     /// Set up this machine as part of a cluster. The first three also run the control plane
+    #[cfg(target_os = "linux")]
     Join(join::JoinArgs),
     /// Check that this host can run a broker, and show how to fix it
+    #[cfg(target_os = "linux")]
     Doctor(doctor::DoctorArgs),
     /// Serve streams, queues, caches and counters over HTTP
+    #[cfg(target_os = "linux")]
     Gateway(felix_sdk_gateway::GatewayArgs),
     /// Save and select connection settings
     #[command(subcommand)]
@@ -78,6 +91,7 @@ enum Command {
     /// Watch the load of brokers, cores, shards, streams and groups
     Top(top::TopArgs),
     /// Check a stopped broker's files (exit status 0 intact, 1 damaged, 2 unreadable)
+    #[cfg(target_os = "linux")]
     Inspect(inspect::InspectArgs),
     /// Manage tenants
     #[command(subcommand)]
@@ -141,9 +155,17 @@ enum Command {
     /// Rotate the keys that sign tokens
     #[command(subcommand)]
     SigningKey(signing_key::Verb),
+    /// This command, init, join, doctor, gateway and inspect need Linux
+    #[cfg(not(target_os = "linux"))]
+    #[command(name = "dev", aliases = ["init", "join", "doctor", "gateway", "inspect"], disable_help_flag = true)]
+    NeedsLinux {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        _arguments: Vec<std::ffi::OsString>,
+    },
     #[command(flatten)]
     Manual(Manual),
     #[command(name = tied::COMMAND, hide = true)]
+    #[cfg(target_os = "linux")]
     Tied(tied::TiedArgs),
 }
 
@@ -177,19 +199,30 @@ impl Command {
         let settings = || Settings::resolve(target.clone(), &variable);
         let context = |settings: Settings| Context { settings, format };
         match self {
+            #[cfg(target_os = "linux")]
             Command::Dev(args) => args.run(&variable),
+            #[cfg(target_os = "linux")]
             Command::Init(args) => args.run(&target),
             Command::Invite(args) => args.run(&felix_sdk_tools::api::Api::of(&settings()?)?),
+            #[cfg(target_os = "linux")]
             Command::Join(args) => args.run(&target),
+            #[cfg(target_os = "linux")]
             Command::Doctor(args) => args.run(target),
+            #[cfg(target_os = "linux")]
             Command::Gateway(args) => args.run(target),
             Command::Context(verb) => verb.run(target),
             Command::Bridge(verb) => verb.run(&target),
+            #[cfg(target_os = "linux")]
             Command::Tied(args) => args.run(),
             Command::Manual(manual) => {
                 manual.run(Line::command()).map_err(|error| Failure::other(error.to_string()))
             }
+            #[cfg(target_os = "linux")]
             Command::Inspect(args) => args.run(),
+            #[cfg(not(target_os = "linux"))]
+            Command::NeedsLinux { .. } => Err(Failure::usage(
+                "the servers and this command need Linux; run them in a VM or container, and connect with `felix context add`",
+            )),
             Command::Pub(args) => {
                 let settings = settings()?;
                 on_runtime(async move { args.run(&settings).await })
@@ -242,9 +275,12 @@ impl Command {
             Command::Volume(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
             Command::Bridge(verb) => verb.output().output,
+            #[cfg(target_os = "linux")]
             Command::Doctor(args) => args.output.output,
+            #[cfg(target_os = "linux")]
             Command::Init(args) => args.output.output,
             Command::Invite(invite) => invite.args.output.output,
+            #[cfg(target_os = "linux")]
             Command::Join(args) => args.output.output,
             Command::Token(verb) => verb.output().output,
             Command::Context(verb) => verb.output().output,
@@ -252,8 +288,11 @@ impl Command {
             Command::Idp(verb) => verb.output().output,
             Command::Rbac(verb) => verb.output().output,
             Command::SigningKey(verb) => verb.output().output,
-            Command::Manual(_) | Command::Gateway(_) => Format::Table,
-            Command::Dev(_) | Command::Sub(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
+            Command::Manual(_) | Command::Sub(_) => Format::Table,
+            #[cfg(target_os = "linux")]
+            Command::Dev(_) | Command::Gateway(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
+            #[cfg(not(target_os = "linux"))]
+            Command::NeedsLinux { .. } => Format::Table,
         }
     }
 

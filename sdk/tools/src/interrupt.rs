@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+#[cfg(unix)]
+use tokio::signal::unix::{Signal as Interrupts, Signal as Terminations, SignalKind, signal};
+#[cfg(windows)]
+use tokio::signal::windows::{CtrlBreak as Terminations, CtrlC as Interrupts, ctrl_break, ctrl_c};
 use tokio::sync::watch;
 
 use crate::failure::{Failure, Outcome};
@@ -62,22 +65,22 @@ pub fn first() -> Outcome<Interrupt> {
     Ok(interrupt)
 }
 
-/// SIGINT and SIGTERM.
+/// SIGINT and SIGTERM, or on Windows Ctrl-C and Ctrl-Break.
 pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
+    interrupt: Interrupts,
+    terminate: Terminations,
 }
 
 impl Signals {
     /// # Errors
     /// When signals cannot be handled.
     pub fn listen() -> Outcome<Signals> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Failure::other(format!("cannot handle signals: {error}")));
-        Ok(Signals {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
+        #[cfg(unix)]
+        let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+        #[cfg(windows)]
+        let (interrupt, terminate) = (ctrl_c(), ctrl_break());
+        let failed = |error| Failure::other(format!("cannot handle signals: {error}"));
+        Ok(Signals { interrupt: interrupt.map_err(failed)?, terminate: terminate.map_err(failed)? })
     }
 
     /// Waits for the next signal. Cancel-safe.

@@ -12,7 +12,6 @@ use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
 use felix_wire::input::escape;
 pub use felix_wire::input::{scaled, show_bytes};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -139,13 +138,25 @@ pub fn confirm(what: &str, yes: bool) -> Outcome {
 pub async fn output_closed() {
     loop {
         tokio::time::sleep(OUTPUT_CHECK).await;
-        let out = io::stdout();
-        let mut fds = [PollFd::new(&out, PollFlags::empty())];
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        if poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR) {
+        if is_output_closed() {
             return;
         }
     }
+}
+
+#[cfg(unix)]
+fn is_output_closed() -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let out = io::stdout();
+    let mut fds = [PollFd::new(&out, PollFlags::empty())];
+    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR)
+}
+
+/// On Windows, only the next write finds out.
+#[cfg(not(unix))]
+fn is_output_closed() -> bool {
+    false
 }
 
 /// A value on standard output as it is, with a newline after it on a terminal.

@@ -1,9 +1,9 @@
 //! Files that hold secrets, or that other processes read while we write. Invariants: a reader always sees a complete
-//! file or none; files (0600) and directories created here (0700) are accessible only to their owner.
+//! file or none; files (0600) and directories created here (0700) are accessible only to their owner. On Windows they
+//! inherit their parent's permissions.
 
 use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 pub use felix_wire::input::write_private as write;
@@ -21,7 +21,10 @@ pub fn save(path: &Path, text: impl AsRef<[u8]>) -> Outcome {
 /// # Errors
 /// As `mkdir`.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(path)
 }
 
 #[cfg(test)]

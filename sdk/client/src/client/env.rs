@@ -186,6 +186,7 @@ pub fn context_path(name: &str, variable: Variables<'_>) -> Option<PathBuf> {
     let set = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = set(CONTEXT_DIR_ENV)
         .or_else(|| set("XDG_CONFIG_HOME").map(|directory| directory.join("felix")))
+        .or_else(|| set("APPDATA").filter(|_| cfg!(windows)).map(|directory| directory.join("felix")))
         .or_else(|| set("HOME").map(|home| home.join(".config/felix")))?;
     Some(directory.join(format!("{name}.json")))
 }

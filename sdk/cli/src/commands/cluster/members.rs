@@ -146,13 +146,14 @@ fn check_not_locked_out(api: &Api, file: &Path) -> Outcome {
 
 /// Writes the CAs of brokers, the control plane and clients, which anybody may read.
 pub fn export_authorities(all: &Authorities, dir: &Path) -> Outcome<[PathBuf; 3]> {
-    use std::os::unix::fs::PermissionsExt;
     let files = ["ca.pem", "controlplane-ca.pem", "client-ca.pem"].map(|name| dir.join(name));
     let failed = |error: std::io::Error| Failure::other(format!("{}: {error}", dir.display()));
     std::fs::create_dir_all(dir).map_err(failed)?;
     for (file, pem) in files.iter().zip([&all.brokers, &all.controlplane, &all.clients]) {
         private_file::save(file, pem)?;
-        std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o644)).map_err(failed)?;
+        #[cfg(unix)]
+        std::fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(0o644))
+            .map_err(failed)?;
     }
     Ok(files)
 }
