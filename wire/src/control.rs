@@ -77,7 +77,7 @@ pub use load::{
 };
 pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,
-    MachineCheck, MachineRequest,
+    MachineCheck, MachineRequest, VERSION_PROBE_BYTES, version_probe,
 };
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{

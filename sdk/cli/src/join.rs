@@ -1,4 +1,4 @@
-//! `felix invite` and `felix join`: adding a machine to a cluster.
+//! `felix join`: adding a machine to a cluster.
 //! Invariants: the invitation is spent only after every check has passed, and nothing is written before that.
 //! Not here: the checks of ports (`join::ports`), the files (`machine`).
 
@@ -14,10 +14,8 @@ use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
 use felix_sdk_tools::saved::Saved;
 use felix_sdk_tools::settings::TargetArgs;
-use felix_wire::control::{
-    InviteRequest, JoinToken, MachineAdmission, MachineCheck, MachineRequest, RandomId,
-};
-use felix_wire::input::{read_text, show_seconds};
+use felix_wire::control::{JoinToken, MachineAdmission, MachineCheck, MachineRequest, RandomId};
+use felix_wire::input::{host_port, read_text, show_seconds};
 use rustls::CertificateError;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -59,7 +57,12 @@ impl JoinArgs {
             return Err(context::exists(name));
         }
         let source = ports::source_towards(&peer_urls)?;
-        let host = Host::parse(self.machine.host.as_deref().unwrap_or(&source.to_string()))?;
+        // A route over loopback leads to an instance on this machine, whose name other machines know.
+        let shared_name = peer_urls
+            .first()
+            .filter(|_| source.is_loopback())
+            .and_then(|url| Some(host_port(url.trim_start_matches("https://"), None).ok()?.0.to_owned()));
+        let host = Host::parse(&self.machine.host.clone().or(shared_name).unwrap_or(source.to_string()))?;
         if host.is_local() && !source.is_loopback() {
             return Err(Failure::usage(
                 "the cluster is on other machines, so --host must not be a loopback address",

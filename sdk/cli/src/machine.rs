@@ -14,6 +14,7 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::saved::Saved;
 use felix_wire::control::{Authorities, Instance};
+use felix_wire::input::read_text;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 
@@ -48,7 +49,7 @@ pub struct MachineArgs {
     /// package's /var/lib/felix if DIR is /etc/felix]
     #[arg(long, value_name = "PATH")]
     data_dir: Option<PathBuf>,
-    /// Name or address at which other machines reach this one. `join` finds its address on the route to the cluster
+    /// Name or address at which other machines reach this one. Without it, a broker that joins finds its address at each start
     #[arg(long)]
     pub host: Option<String>,
     /// TCP port of the API; the next two are for brokers and for metrics
@@ -136,6 +137,8 @@ impl Host {
             Ok(ip) if self.is_local() => ip,
             Ok(IpAddr::V6(_)) => IpAddr::from([0u16; 8]),
             _ if self.is_local() => IpAddr::from([127, 0, 0, 1]),
+            // What a name resolves to here says nothing about other machines.
+            Err(_) if has_dual_stack() => IpAddr::from([0u16; 8]),
             _ => IpAddr::from([0, 0, 0, 0]),
         };
         SocketAddr::new(ip, port)
@@ -146,6 +149,15 @@ impl Host {
             .parse()
             .map_or_else(|_| format!("{}:{port}", self.0), |ip| SocketAddr::new(ip, port).to_string())
     }
+}
+
+/// Whether other machines may reach this one over IPv6, and a listener on `[::]` also accepts IPv4.
+fn has_dual_stack() -> bool {
+    let is_routable = |interface: &if_addrs::Interface| {
+        interface.ip().is_ipv6() && !interface.is_loopback() && !interface.is_link_local()
+    };
+    if_addrs::get_if_addrs().is_ok_and(|interfaces| interfaces.iter().any(is_routable))
+        && !read_text("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value.trim() == "1")
 }
 
 /// A machine whose directories have been checked.
@@ -296,6 +308,8 @@ impl<'a> Machine<'a> {
     /// Writes `broker.token` and `broker.toml`.
     pub fn save_broker(&self, token: &str, fsync: Option<Fsync>, zone: Option<&str>) -> Outcome<PathBuf> {
         let port = self.args.broker_port;
+        // An address that was only discovered may change, so the broker finds it again at each start.
+        let advertised = |port| self.args.host.as_ref().map(|_| self.host.address(port));
         let own = config([
             ("join_token_file", json!(self.save("broker.token", token)?)),
             ("data_dir", json!(self.data_dir.join("broker"))),
@@ -303,10 +317,10 @@ impl<'a> Machine<'a> {
             ("quic_bind", json!(self.host.bind(port))),
             ("peer_bind", json!(self.host.bind(port + 1))),
             ("metrics_bind", json!(format!("127.0.0.1:{}", port + 2))),
-            ("client_advertise_addr", json!(self.host.address(port))),
+            ("client_advertise_addr", json!(advertised(port))),
             ("node_zone", json!(zone)),
             ("kafka_listen", json!(self.args.kafka.then(|| self.host.bind(self.args.kafka_port)))),
-            ("kafka_advertise_addr", json!(self.args.kafka.then(|| self.host.address(self.args.kafka_port)))),
+            ("kafka_advertise_addr", json!(advertised(self.args.kafka_port).filter(|_| self.args.kafka))),
         ]);
         self.save("broker.toml", &toml(own.into_iter().chain(self.broker.clone()).collect()))
     }

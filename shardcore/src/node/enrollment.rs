@@ -232,12 +232,12 @@ async fn request(
         ca.push_str(&token.ca);
     }
     let api = ControlPlane::over(
-        Endpoints::new(Route::new(urls, Some(ca.as_bytes()), None)?),
+        Endpoints::new(Route::new(urls.clone(), Some(ca.as_bytes()), None)?),
         Credential::Certificate(0.into()),
     );
     let bound = SocketAddr::new(settings.quic_bind.ip(), 1);
     let mut spec = identity::registration(settings, node_id, bound).spec;
-    identity::resolve(&mut spec, &api.url()).await.map_err(ApiError::Unreachable)?;
+    identity::resolve(&mut spec, &urls, true).await.map_err(ApiError::Unreachable)?;
     let host = spec
         .client_addr
         .as_deref()

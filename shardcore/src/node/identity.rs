@@ -49,23 +49,79 @@ pub fn local_address(bound: SocketAddr) -> SocketAddr {
 }
 
 /// Replaces wildcard addresses with the local address that routes to the control plane. Called for every registration,
-/// because DNS and routes may not be up when the broker starts.
-pub async fn resolve(spec: &mut NodeSpec, controlplane_url: &str) -> Result<(), String> {
+/// because DNS and routes may not be up when the broker starts. `is_enrolled` means that the cluster issues the broker's
+/// certificate, which then names whatever address this chooses.
+pub async fn resolve(
+    spec: &mut NodeSpec,
+    controlplane_urls: &[String],
+    is_enrolled: bool,
+) -> Result<(), String> {
     let addresses = spec.client_addr.iter().chain(&spec.kafka_addr).chain([&spec.advertise_addr]);
     if addresses.filter_map(|addr| wildcard(addr)).count() == 0 {
         return Ok(());
     }
-    let url = reqwest::Url::parse(controlplane_url).map_err(|error| error.to_string())?;
+    let (mut sources, mut is_shared, mut problem) = (Vec::new(), false, None);
+    for url in controlplane_urls {
+        match look_up(url).await {
+            Ok(Instance { targets, is_local }) => {
+                sources.extend(targets.into_iter().filter_map(source_towards));
+                is_shared |= !is_local && !sources.is_empty();
+            }
+            Err(error) => problem = problem.or(Some(error)),
+        }
+        if sources.iter().any(|ip| !ip.is_loopback()) {
+            break;
+        }
+    }
+    if let Some(problem) = problem.filter(|_| sources.is_empty()) {
+        return Err(problem);
+    }
+    let external: Vec<IpAddr> = sources.iter().copied().filter(|ip| !ip.is_loopback()).collect();
+    if !external.is_empty() {
+        return replace_wildcards(spec, &external, &external);
+    }
+    // Stock hosts files map a machine's own name to loopback, while other machines resolve its real address.
+    let machine = is_shared.then(machine_addresses).filter(|addresses| !addresses.is_empty());
+    let for_peers = machine.as_ref().unwrap_or(&sources);
+    replace_wildcards(spec, if is_enrolled { for_peers } else { &sources }, for_peers)
+}
+
+/// Where a control-plane URL leads.
+struct Instance {
+    targets: Vec<SocketAddr>,
+    /// The URL names loopback explicitly, so it cannot work on another machine.
+    is_local: bool,
+}
+
+async fn look_up(url: &str) -> Result<Instance, String> {
+    let url = reqwest::Url::parse(url).map_err(|error| error.to_string())?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let targets = tokio::net::lookup_host((host, url.port_or_known_default().unwrap_or_default()))
         .await
         .map_err(|error| format!("cannot resolve {host}: {error}"))?;
-    replace_wildcards(spec, &targets.filter_map(source_towards).collect::<Vec<_>>())
+    let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    Ok(Instance { targets: targets.collect(), is_local })
 }
 
-fn replace_wildcards(spec: &mut NodeSpec, sources: &[IpAddr]) -> Result<(), String> {
+/// The addresses at which other machines may reach this one. Those of the default routes come first.
+fn machine_addresses() -> Vec<IpAddr> {
+    // These are reserved for documentation, so only a default route leads to them.
+    let far_away = [IpAddr::from([203, 0, 113, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])];
+    let routed = Vec::from_iter(far_away.into_iter().filter_map(|ip| source_towards(SocketAddr::new(ip, 1))));
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let usable = interfaces.filter(|interface| !interface.is_loopback() && !interface.is_link_local());
+    let mut addresses: Vec<IpAddr> = usable.map(|interface| interface.ip()).collect();
+    addresses.sort_by_key(|ip| (!routed.contains(ip), ip.is_ipv6()));
+    addresses
+}
+
+fn replace_wildcards(
+    spec: &mut NodeSpec,
+    for_clients: &[IpAddr],
+    for_peers: &[IpAddr],
+) -> Result<(), String> {
     // An IPv6 wildcard is bound dual-stack.
-    let served = |bound: SocketAddr| {
+    let served = |bound: SocketAddr, sources: &[IpAddr]| {
         let loopback = sources.iter().any(IpAddr::is_loopback).then_some(Ipv4Addr::LOCALHOST.into());
         sources.iter().copied().find(|ip| bound.is_ipv6() || ip.is_ipv4()).or(loopback)
     };
@@ -74,16 +130,16 @@ fn replace_wildcards(spec: &mut NodeSpec, sources: &[IpAddr]) -> Result<(), Stri
         None => Err(format!("no route from quic_bind {bound}; bind to [::] or set client_advertise_addr")),
     };
     if let Some(bound) = spec.client_addr.as_deref().and_then(wildcard) {
-        spec.client_addr = Some(address(served(bound), bound)?);
+        spec.client_addr = Some(address(served(bound, for_clients), bound)?);
     }
     if let Some(bound) = spec.kafka_addr.as_deref().and_then(wildcard) {
         let no_route =
             |_| format!("no route from kafka_listen {bound}; bind to [::] or set kafka_advertise_addr");
-        spec.kafka_addr = Some(address(served(bound), bound).map_err(no_route)?);
+        spec.kafka_addr = Some(address(served(bound, for_clients), bound).map_err(no_route)?);
     }
     if let Some(bound) = wildcard(&spec.advertise_addr) {
         // Clients do not dial this address, so the other family is no reason to refuse.
-        spec.advertise_addr = address(served(bound).or(sources.first().copied()), bound)?;
+        spec.advertise_addr = address(served(bound, for_peers).or(for_peers.first().copied()), bound)?;
     }
     Ok(())
 }
@@ -113,7 +169,7 @@ mod tests {
         let advertised = |bound: &str, sources: &[&str]| {
             let mut spec = registration(&settings(), "n", bound.parse().unwrap()).spec;
             let sources: Vec<_> = sources.iter().map(|ip| ip.parse().unwrap()).collect();
-            replace_wildcards(&mut spec, &sources).map(|()| spec.client_addr.unwrap())
+            replace_wildcards(&mut spec, &sources, &sources).map(|()| spec.client_addr.unwrap())
         };
         assert_eq!(advertised("0.0.0.0:7", &["fd00::2", "10.0.0.2"]).unwrap(), "10.0.0.2:7");
         assert_eq!(advertised("[::]:7", &["fd00::2", "10.0.0.2"]).unwrap(), "[fd00::2]:7");
@@ -126,7 +182,7 @@ mod tests {
     async fn all_addresses_become_the_one_that_the_control_plane_sees() {
         let mut node = registration(&settings(), "n", "[::]:5000".parse().unwrap());
         node.spec.kafka_addr = Some("0.0.0.0:9092".to_owned());
-        resolve(&mut node.spec, "http://127.0.0.1:8443").await.unwrap();
+        resolve(&mut node.spec, &["http://127.0.0.1:8443".to_owned()], true).await.unwrap();
         assert_eq!(node.spec.kafka_addr.as_deref(), Some("127.0.0.1:9092"));
         assert_eq!(node.spec.client_addr.as_deref(), Some("127.0.0.1:5000"));
         assert_eq!(node.spec.advertise_addr, "127.0.0.1:5000");

@@ -80,3 +80,15 @@ pub struct InstanceAdmission {
     pub oidc_ca: Option<String>,
     pub oidc_proxy: Option<String>,
 }
+
+/// A QUIC server ignores smaller packets of an unknown version.
+pub const VERSION_PROBE_BYTES: usize = 1_200;
+
+/// A datagram to which every QUIC server responds with its versions, because its own is reserved for that purpose
+/// (RFC 9000, section 6).
+pub fn version_probe(connection_id: [u8; 8]) -> Vec<u8> {
+    let mut probe = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8];
+    probe.extend(connection_id);
+    probe.resize(VERSION_PROBE_BYTES, 0);
+    probe
+}

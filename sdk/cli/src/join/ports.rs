@@ -5,15 +5,13 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSoc
 use std::time::Duration;
 
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_wire::control::{MachineCheck, MachineRequest};
+use felix_wire::control::{MachineCheck, MachineRequest, VERSION_PROBE_BYTES, version_probe};
 
 use crate::machine::Machine;
 
 const DATAGRAM_WAIT: Duration = Duration::from_secs(1);
 const CONNECT_WAIT: Duration = Duration::from_secs(3);
 const PROBES: u32 = 3;
-/// A QUIC server ignores smaller packets of an unknown version.
-const PROBE_BYTES: usize = 1_200;
 
 /// The machine's ports, held during the control plane's check. It is not yet known which servers will run.
 pub struct Listeners {
@@ -70,12 +68,21 @@ impl Listeners {
         // One is enough: a machine that replaces another may find that one still listed.
         let mut peers = check.broker_peers.iter();
         match peers.clone().next().filter(|_| !peers.any(|(_, address)| responds(address))) {
+            Some((name, address)) if is_loopback(address) && !request.broker_peer_addr.ip().is_loopback() => {
+                blocked(format!(
+                    "{name} advertises {address}; set node_advertise_addr in its broker.toml, and restart it"
+                ))
+            }
             Some((name, address)) => {
                 blocked(format!("cannot reach {name} at {address}; admit that UDP port in its firewall"))
             }
             None => Ok(()),
         }
     }
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
 }
 
 /// Checks that `--host` leads to this machine, where the first broker will look for the control plane.
@@ -108,23 +115,25 @@ pub fn source_towards(urls: &[String]) -> Outcome<IpAddr> {
 
 /// Sends nothing.
 fn connect(address: &str) -> io::Result<UdpSocket> {
-    // Servers listen on IPv4 unless they were given an IPv6 address.
-    let target = address.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
-    let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-    socket.connect(target).map(|()| socket)
+    let mut targets = Vec::from_iter(address.to_socket_addrs()?);
+    // Servers that were set up with a name may listen only on IPv4.
+    targets.sort_by_key(SocketAddr::is_ipv6);
+    let connect = |target: SocketAddr| {
+        let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        socket.connect(target).map(|()| socket)
+    };
+    targets.into_iter().map(connect).reduce(Result::or).ok_or(io::ErrorKind::NotFound)?
 }
 
-/// Whether a QUIC server offers its versions in response to one that is reserved for this purpose (RFC 9000, section 6).
+/// Whether a QUIC server listens at `address`.
 fn responds(address: &str) -> bool {
-    let mut probe = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8];
-    probe.extend(rand::random::<[u8; 8]>());
-    probe.resize(PROBE_BYTES, 0);
+    let probe = version_probe(rand::random());
     connect(address)
         .is_ok_and(|socket| (0..PROBES).any(|_| socket.send(&probe).is_ok() && receives(&socket, |_| true)))
 }
 
 fn receives(socket: &UdpSocket, is_expected: impl Fn(&[u8]) -> bool) -> bool {
-    let mut buffer = [0; PROBE_BYTES];
+    let mut buffer = [0; VERSION_PROBE_BYTES];
     // The brokers of a cluster may still be calling an earlier machine at this address.
     let datagrams =
         std::iter::from_fn(|| socket.recv(&mut buffer).ok().map(|size| is_expected(&buffer[..size])));

@@ -209,7 +209,8 @@ impl ControlPlane {
     /// As for every call here: the control plane is unreachable, refuses the call, or sends an invalid response.
     pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
         let mut body = body.clone();
-        crate::node::identity::resolve(&mut body.node.spec, &self.url())
+        let is_enrolled = matches!(*self.credential, Credential::Certificate(_));
+        crate::node::identity::resolve(&mut body.node.spec, &self.endpoints.urls(), is_enrolled)
             .await
             .map_err(ApiError::Unreachable)?;
         let response = self.send(&Call::post("/v1/nodes".to_owned(), &body)).await?;

@@ -104,6 +104,11 @@ impl Endpoints {
         self.0.borrow().url().to_owned()
     }
 
+    /// Every instance, in an order that does not depend on which one is in use.
+    pub fn urls(&self) -> Vec<String> {
+        self.0.borrow().urls.clone()
+    }
+
     /// Takes a new client and new addresses, and stays with the instance in use if it is among them.
     pub fn replace(&self, route: Route) {
         let at = route.urls.iter().position(|url| *url == self.url()).unwrap_or(0);

@@ -456,6 +456,15 @@ impl Settings {
         if self.kafka_listen.is_none() && self.kafka_advertise_addr.is_some() {
             doubts.push("kafka_advertise_addr has no effect without kafka_listen".to_owned());
         }
+        let is_wildcard = |addr: &str| addr.parse().is_ok_and(|addr: std::net::SocketAddr| addr.port() != 0);
+        if let Some(addr) =
+            self.client_advertise_addr.as_deref().filter(|addr| !is_dialable(addr) && !is_wildcard(addr))
+        {
+            doubts.push(format!(
+                "client_advertise_addr is `{}`; expected a host:port that clients can connect to",
+                excerpt(addr)
+            ));
+        }
         if self.shed {
             doubts.push("shed is on: unacknowledged publishes of a full shard are dropped".to_owned());
         }

@@ -304,3 +304,14 @@ fn a_kafka_listener_that_cannot_work_is_refused_and_an_open_one_gets_warnings() 
     };
     assert!(open.check().is_ok() && open.doubts().len() == 2);
 }
+
+#[test]
+fn a_client_address_that_nobody_can_dial_is_named_in_a_warning() {
+    let doubts = |addr: &str| Settings { client_advertise_addr: Some(addr.into()), ..usable() }.doubts();
+    for addr in ["http://vm1:5000", "vm1", "vm1:0", "vm1:99999", "vm1:5000 "] {
+        assert!(doubts(addr).concat().contains("client_advertise_addr is `"), "{addr}");
+    }
+    for addr in ["vm1:5000", "[fd00::1]:5000", "0.0.0.0:5000"] {
+        assert_eq!(doubts(addr), [""; 0], "{addr}");
+    }
+}
