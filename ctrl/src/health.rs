@@ -94,6 +94,12 @@ const NODE_DOWN: Kind = Kind {
     problem: "the broker is down or cannot reach the control plane",
     action: "start {nodes}; if it is retired, run `felix node deregister {nodes}`",
 };
+const CLIENT_ADDRESS_UNREACHABLE: Kind = Kind {
+    severity: WARNING,
+    code: "client_address_unreachable",
+    problem: "the broker runs, but does not respond at its client address {nodes}",
+    action: "correct its client_advertise_addr and restart it, or admit that UDP port in the firewall",
+};
 const NODE_LEFT: Kind = Kind {
     severity: WARNING,
     code: "node_deregistered",
@@ -144,6 +150,10 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     };
     let down = nodes().filter(|node| !supervisor.is_up(node, now));
     let mut findings: Vec<_> = down.map(|node| NODE_DOWN.finding(node, "", node)).collect();
+    for node in nodes().filter(|node| supervisor.is_up(node, now)) {
+        let address = supervisor.unreachable_client_address(node);
+        findings.extend(address.map(|address| CLIENT_ADDRESS_UNREACHABLE.finding(node, "", address)));
+    }
     let members: BTreeSet<_> =
         supervisor.rows().filter(|row| row.quorum.is_some()).flat_map(|row| row.members()).collect();
     for node in supervisor.nodes().filter(|node| members.contains(&node.node_id)) {

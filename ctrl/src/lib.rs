@@ -16,6 +16,7 @@ mod backup_runs;
 mod balancer;
 pub mod ca;
 pub mod catalog;
+mod client_probes;
 pub mod clock;
 pub mod config;
 mod credentials;

@@ -30,6 +30,8 @@ use crate::tiers::relay::Relay;
 use crate::vault::Vault;
 use crate::{clock, setup};
 
+const FIRST_REPORTS_POLL: Duration = Duration::from_millis(100);
+
 /// Settings that routes and loops read.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -56,6 +58,7 @@ pub struct Settings {
     /// The rate limit for exchanges, refreshes and joins from one address.
     pub token_requests_per_second: NonZeroU32,
     pub delegate_unbound_tokens: bool,
+    pub skip_client_probes: bool,
     pub kafka_admin: bool,
     pub gateway_url: Option<reqwest::Url>,
     pub idp: IdpSettings,
@@ -104,6 +107,7 @@ impl Default for Settings {
             refresh_ttl: Duration::from_secs(30 * 86_400),
             token_requests_per_second: const { NonZeroU32::new(20).unwrap() },
             delegate_unbound_tokens: false,
+            skip_client_probes: false,
             kafka_admin: false,
             gateway_url: None,
             idp: IdpSettings::default(),
@@ -216,6 +220,18 @@ impl Plane {
             })
         });
         acted.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    }
+
+    /// Waits briefly for the brokers' reports if this instance has just become active. Without them, every shard would
+    /// look unavailable.
+    pub async fn wait_for_first_reports(self: &Arc<Plane>) -> Result<(), StoreError> {
+        let is_early = |_: &mut Loads, supervisor: &mut Supervisor, now| {
+            supervisor.awaits_first_reports(now, clock::wall_millis())
+        };
+        while self.with_loads(is_early).await? && !self.is_draining() {
+            tokio::time::sleep(FIRST_REPORTS_POLL).await;
+        }
+        Ok(())
     }
 
     /// The latest report of each broker, by node id.

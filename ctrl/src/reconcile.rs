@@ -168,7 +168,7 @@ fn choose_cores(seats: &mut [PlannedPlacement], supervisor: &Supervisor) {
 fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration) -> NodeFacts {
     let (late, over) = (leases.is_late(node, now), leases.is_over(node, now));
     let standing = match node.status.lifecycle {
-        Lifecycle::Live if !late => Standing::Eligible,
+        Lifecycle::Live if !late && !supervisor.is_cut_off_from_clients(&node.node_id) => Standing::Eligible,
         Lifecycle::Live | Lifecycle::Draining => Standing::Serving,
         Lifecycle::Left if !over => Standing::Serving,
         Lifecycle::Left | Lifecycle::Down => Standing::Gone,

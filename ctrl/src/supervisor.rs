@@ -5,6 +5,7 @@
 //! Not here: the first placement of a shard (`placement`), writing decisions (`failover`).
 
 mod change;
+mod client_addresses;
 mod copies;
 mod decision;
 mod deletions;
@@ -33,6 +34,8 @@ use felix_wire::control::{
 };
 
 pub use self::change::Change;
+use self::client_addresses::ClientAddresses;
+pub use self::client_addresses::ClientProbe;
 pub use self::decision::{Cause, Decision};
 pub use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
@@ -63,6 +66,7 @@ pub struct Supervisor {
     pub started_at: Duration,
     brokers: BTreeMap<String, Broker>,
     shards: BTreeMap<ShardRef, Shard>,
+    client_addresses: ClientAddresses,
 }
 
 /// A stream that is gaining shards.

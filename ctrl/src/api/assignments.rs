@@ -41,6 +41,7 @@ async fn list(
     params: Params,
 ) -> Result<Json<Page<ShardView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
+    plane.wait_for_first_reports().await?;
     let leader = params.get("leader");
     let wanted = |item: &Assignment| leader.is_none_or(|leader| item.leader == leader);
     let Page { items, next_cursor } = params.page()?.read(&plane.ledger, &row::assignments(), wanted)?;

@@ -89,6 +89,7 @@ fn is_malformed(stored: &Quorum) -> bool {
 
 async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterHealth>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
+    plane.wait_for_first_reports().await?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
     facts.orphans = super::orphans::unresolved(&plane, |_| true)?;
     let reading = Arc::clone(&plane);

@@ -61,7 +61,7 @@ pub async fn ready(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>
 }
 
 pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
-    let facts = plane.ledger.view(health::Facts::read);
+    let facts = plane.wait_for_first_reports().await.and_then(|()| plane.ledger.view(health::Facts::read));
     match facts.and_then(|facts| plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))) {
         Ok(health) => plane.metrics.set_health(&health),
         Err(error) => plane.note_store_failure(&error),

@@ -148,6 +148,10 @@ pub struct Flags {
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub delegate_unbound_tokens: bool,
+    /// Do not check the brokers' client addresses, for networks in which the control plane cannot reach all of them
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_client_probes: bool,
     /// Let Kafka clients create, alter and delete topics. Brokers can then do so with their clients' tokens
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -18,7 +18,7 @@ use crate::vault::Vault;
 const CERTIFICATE_TTL_S: std::ops::RangeInclusive<u64> = 10..=365 * 86_400;
 
 /// The settings that must not change when another instance takes over, and that name no file and no secret.
-const SHARED: [&str; 17] = [
+const SHARED: [&str; 18] = [
     "region_id",
     "region_bridges",
     "token_ttl_seconds",
@@ -32,6 +32,7 @@ const SHARED: [&str; 17] = [
     "token_requests_per_second",
     "delegate_unbound_tokens",
     "kafka_admin",
+    "skip_client_probes",
     "gateway_url",
     "oidc_allowed_algorithms",
     "oidc_allow_private_addresses",

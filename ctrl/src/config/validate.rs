@@ -180,6 +180,7 @@ impl Config {
             token_requests_per_second: NonZeroU32::new(self.token_requests_per_second.min(1_000_000) as u32)
                 .unwrap_or(NonZeroU32::MIN),
             kafka_admin: self.kafka_admin,
+            skip_client_probes: self.skip_client_probes,
             gateway_url: self.gateway_url.as_ref().and_then(|url| url.parse().ok()),
             delegate_unbound_tokens: self.delegate_unbound_tokens,
             idp: IdpSettings {

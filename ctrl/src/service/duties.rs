@@ -34,6 +34,7 @@ pub fn start_loops(plane: &Arc<Plane>) -> Vec<JoinHandle<()>> {
     vec![
         tokio::spawn(reconcile::place_shards(Arc::clone(plane))),
         tokio::spawn(reconcile::sweep_leases(Arc::clone(plane))),
+        tokio::spawn(crate::client_probes::run(Arc::clone(plane))),
         tokio::spawn(delete_expired(Arc::clone(plane))),
         tokio::spawn(publish_authorities(Arc::clone(plane))),
     ]

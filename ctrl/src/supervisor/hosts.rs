@@ -91,7 +91,8 @@ impl<'a> Hosts<'a> {
             };
             let leaving = contact.is_some_and(|contact| contact.leaving);
             let live = supervisor.is_up(node_id, now) && !leaving && evicted != Some(MoveReason::Drain);
-            let settled = contact.is_some_and(|contact| contact.has_settled(now));
+            let settled = contact.is_some_and(|contact| contact.has_settled(now))
+                && !supervisor.is_cut_off_from_clients(node_id);
             let load = Load::new(node.status.process.map_or(1, |process| process.cores));
             all.push(Host {
                 node,

@@ -274,12 +274,13 @@ impl Supervisor {
         let rank = |node_id: &'a String| {
             let status = candidate(node_id)?;
             let cannot_write = self.write_fault(shard.row.shard_ref(), node_id).is_some();
+            let must_hand_over = self.contact(node_id, now)?.leaving || self.is_cut_off_from_clients(node_id);
             Some((
                 node_id == leader,
                 cannot_write && cause == Cause::DiskFault,
                 shard.tried.iter().position(|tried| tried == node_id),
                 self.suspicions(shard, node_id, now),
-                (cannot_write, status.damaged, !status.intact, self.contact(node_id, now)?.leaving),
+                (cannot_write, status.damaged, !status.intact, must_hand_over),
                 !followers.iter().any(|follower| follower.node_id == *node_id && follower.in_sync),
                 self.brokers.get(node_id)?.node.status.lifecycle == Lifecycle::Draining
                     || quorum.leaving.as_ref() == Some(node_id),

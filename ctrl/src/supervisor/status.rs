@@ -8,6 +8,9 @@ use felix_wire::storage::StorageFault;
 
 use super::{Fault, Shard, Supervisor, fault, is_serving};
 
+/// Brokers find a new instance within two seconds, and then repeat their reports.
+const FIRST_REPORTS_WAIT: Duration = Duration::from_secs(5);
+
 /// Whether a shard accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardState {
@@ -111,6 +114,27 @@ impl Supervisor {
             return broker.node.is_serving();
         }
         self.contact(node_id, now).is_some_and(|contact| !contact.stopping)
+    }
+
+    /// Whether a broker that was serving before this instance started may be about to report, wholly or in part.
+    pub fn awaits_first_reports(&self, now: Duration, wall_millis: u64) -> bool {
+        let age = now.saturating_sub(self.started_at);
+        let started_millis = wall_millis.saturating_sub(age.as_millis() as u64);
+        let is_expected = |node_id: &str| {
+            self.node(node_id).is_some_and(|node| {
+                node.is_serving() && node.replicates() && node.status.registered_at_millis < started_millis
+            })
+        };
+        let lacks_report = |shard: &Shard| {
+            shard.row.quorum.is_some()
+                && shard
+                    .row
+                    .members()
+                    .any(|member| is_expected(member) && self.replica(shard, member).is_none())
+        };
+        age < FIRST_REPORTS_WAIT
+            && (self.brokers.iter().any(|(node_id, broker)| is_expected(node_id) && broker.contact.is_none())
+                || self.shards.values().any(lacks_report))
     }
 
     /// The state of a shard, if it is assigned.

@@ -1,3 +1,4 @@
+mod addresses;
 mod balance;
 mod copies;
 mod losses;
@@ -202,7 +203,7 @@ impl World {
             let process = json!({"id": RandomId(broker.process), "cores": broker.cores, "peer_listener": true, "storage": true});
             let status = json!({"lifecycle": broker.lifecycle, "last_heartbeat_at_millis": 0,
                 "registered_at_millis": 0, "incarnation": 1, "process": process});
-            let spec = json!({"advertise_addr": "", "zone": broker.zone, "region": broker.region,
+            let spec = json!({"advertise_addr": "", "client_addr": format!("host-{n}:5000"), "zone": broker.zone, "region": broker.region,
                 "capacity": {"max_shards": broker.max_shards}});
             from_value(json!({"node_id": n.to_string(), "spec": spec, "status": status})).unwrap()
         };

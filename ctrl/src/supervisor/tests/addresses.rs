@@ -1,0 +1,66 @@
+//! Brokers that clients cannot reach, and an instance that has not heard from the brokers yet.
+
+use super::*;
+
+impl World {
+    /// Runs rounds of probes in which the `silent` brokers do not respond. Returns the brokers that health reports.
+    fn probe(&mut self, rounds: u32, silent: &[&str]) -> Vec<String> {
+        for _ in 0..rounds {
+            let mut probes = self.supervisor.client_probes(self.now);
+            probes.iter_mut().for_each(|probe| probe.responded = !silent.contains(&&*probe.node_id));
+            self.supervisor.take_client_probes(probes, self.now);
+            self.run(2);
+        }
+        let findings = self.health().findings.into_iter();
+        findings
+            .filter(|found| found.code == "client_address_unreachable")
+            .map(|found| found.subject)
+            .collect()
+    }
+}
+
+#[test]
+fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_responds() {
+    let mut world = World::serving(3, 6);
+    world.plans = true;
+    assert!(world.probe(4, &["0"]).is_empty());
+    assert_eq!(world.probe(10, &["0"]), ["0"]);
+    assert_eq!(world.leaders(), [0, 3, 3]);
+    assert!(world.probe(10, &[]).is_empty());
+    assert_eq!(world.leaders(), [2, 2, 2]);
+}
+
+#[test]
+fn a_firewall_around_the_control_plane_moves_nothing() {
+    let mut world = World::serving(3, 6);
+    assert!(world.probe(10, &["0", "1"]).is_empty(), "only the broker on its own machine has ever responded");
+    world.probe(1, &[]);
+    assert_eq!(world.probe(10, &["0", "1", "2"]).len(), 3);
+    assert_eq!(world.leaders(), [6, 0, 0]);
+}
+
+#[test]
+fn the_silence_of_a_broker_that_is_down_does_not_count() {
+    let mut world = World::serving(3, 1);
+    world.brokers[1].running = false;
+    world.probe(10, &["1"]);
+    world.brokers[1].running = true;
+    world.run(1);
+    assert!(world.probe(1, &["1"]).is_empty());
+}
+
+#[test]
+fn a_new_instance_waits_for_the_first_reports_but_not_for_a_dead_broker() {
+    let awaits = |world: &World| world.supervisor.awaits_first_reports(world.now, 1 << 40);
+    let mut world = World::serving(3, 1);
+    world.restart_ctrl();
+    world.brokers[1].running = false;
+    world.run(1);
+    assert!(awaits(&world));
+    world.run(5);
+    assert!(!awaits(&world));
+    world.restart_ctrl();
+    world.brokers[1].running = true;
+    world.run(1);
+    assert!(!awaits(&world));
+}
