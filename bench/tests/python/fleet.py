@@ -1,6 +1,7 @@
 """Machines with the package's directories, as network and mount namespaces. Needs root.
 
-Two small scripts stand in for `ssh` and `systemctl`; `test_package` has the real systemd. The servers run as `nobody`.
+Small scripts stand in for `ssh`, `sudo` and `systemctl`; `test_package` has the real systemd.
+The servers run as `nobody`.
 """
 
 import contextlib
@@ -30,6 +31,10 @@ done
 SSH = """#!/bin/sh
 machine=$(cat $FLEET/$1/pid); shift
 exec nsenter --target $machine --net --mount bash -eo pipefail -c "cd /root; $*"
+"""
+SUDO = """#!/bin/sh
+shift 2
+exec setpriv --reuid 65534 --regid 65534 --clear-groups "$@"
 """
 SYSTEMCTL = """#!/bin/bash
 alive() { pid=$(cat /root/$1.pid) && [ -e /proc/$pid/exe ]; } 2> /dev/null
@@ -62,7 +67,7 @@ class Fleet(contextlib.ExitStack):
         small = {"FELIX_CORES": "0", "FELIX_PIN": "false", "FELIX_SPIN_US": "0", "FELIX_SHUTDOWN_PREDRAIN_MS": "0"}
         self.env = {"PATH": "/opt:/srv:/usr/sbin:/usr/bin", "HOME": "/root", "FLEET": str(self.dir)} | small | settings
         (self.dir / "bin").mkdir()
-        for name, text in [("ssh", SSH), ("systemctl", SYSTEMCTL)]:
+        for name, text in [("ssh", SSH), ("sudo", SUDO), ("systemctl", SYSTEMCTL)]:
             (self.dir / "bin" / name).write_text(text)
             (self.dir / "bin" / name).chmod(0o755)
         sh("install", "-d", "-o", NOBODY, self.dir / "nas", self.dir / "nas/felix")
@@ -95,6 +100,20 @@ class Fleet(contextlib.ExitStack):
         shutil.rmtree(self.disk(number))
         self.power_on(number)
 
+    def use_names(self, address: str = "10.0.0.{}") -> None:
+        """Calls machine 1 `vm1`. As on Debian, each machine maps its own name to loopback."""
+        for number in self.namespaces:
+            (self.dir / f"vm{number}").symlink_to(self.disk(number))
+            others = [f"{address.format(other)} vm{other}" for other in self.namespaces if other != number]
+            lines = ["127.0.0.1 localhost", f"127.0.1.1 vm{number}", "::1 localhost ip6-localhost", *others]
+            self.run(number, "cat > /etc/hosts <<END\n{}\nEND".format("\n".join(lines)))
+
+    def renumber(self, number: int, address: str) -> None:
+        """Replaces the machine's address. `ssh` reaches it at both."""
+        (self.dir / address).symlink_to(self.disk(number))
+        prefix = f"{address}/64 nodad" if ":" in address else f"{address}/24"
+        self.run(number, f"ip address flush dev eth0 scope global; ip address add {prefix} dev eth0")
+
     def spawn(self, number: int, script: str) -> "subprocess.Popen[str]":
         command = [self.dir / "bin/ssh", f"10.0.0.{number}", script]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -118,4 +137,4 @@ class Fleet(contextlib.ExitStack):
         return json.loads(self.attempt(number, f"{command} -o json").stdout)
 
     def logs(self) -> str:
-        return "\n".join(f"== {log}\n{log.read_text()[-1500:]}" for log in sorted(self.dir.glob("*/root/*.log")))
+        return "\n".join(f"== {log}\n{log.read_text()[-1500:]}" for log in sorted(self.dir.glob("10.0.0.?/root/*.log")))

@@ -283,7 +283,7 @@ def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting", "campaign", "bridge"]
-    others += ["gateway", "http"]
+    others += ["gateway", "http", "addresses"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")
