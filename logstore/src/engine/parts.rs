@@ -166,7 +166,7 @@ impl Engine {
         });
     }
 
-    /// Starts or fails one write that can run now. Returns false if there is none.
+    /// Starts or fails one write that can run now. Returns false if no write is ready.
     pub(super) fn start_part_job(&mut self) -> bool {
         let is_ready = |(log, writer): &(&LogId, &mut PartWriter)| {
             !self.jobs.running.contains(*log)
