@@ -9,7 +9,7 @@ use super::link::{End, Found, Link};
 use super::state::{Lag, State};
 use super::{Failure, Outcome, each, now_ms, stopped, unix_ms};
 
-pub const ORIGIN_HEADER: &[u8] = b"felix-origin";
+pub const ORIGIN_HEADER: &[u8] = felix_wire::client::directive::ORIGIN_HEADER;
 
 /// One past the last copied record, in each stream's offsets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -102,12 +102,14 @@ impl Record {
     }
 
     /// Hides the record from consumer groups for this long after the broker appends it. Subscribers see it at once.
+    /// Brokers refuse a delay of over 30 years, or beyond the stream's retention age.
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
         self.replace_header(DELAY_HEADER, decimal_millis(delay))
     }
 
     /// Hides the record from consumer groups until this time, by the broker's clock. A past time delivers it at once.
+    /// Brokers refuse a time that was evidently built from the wrong unit, such as seconds taken for milliseconds.
     #[must_use]
     pub fn deliver_at(self, at: SystemTime) -> Self {
         self.replace_header(

@@ -82,7 +82,11 @@ pub fn check_directives(
             check_id(id, cluster)?;
             has_ids = true;
         }
-        match (entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?, age_ms) {
+        let due_ms = entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?;
+        if due_ms.is_some() {
+            entry.check_times().map_err(Refusal::invalid)?;
+        }
+        match (due_ms, age_ms) {
             (Some(_), _) if !cluster.queues => return Err(Refusal::invalid(NOT_ENABLED)),
             (Some(_), _) if cluster.is_compacted(route.uid) => return Err(Refusal::invalid(NO_DELAYS)),
             // `due_ms` rounds up by a millisecond.
