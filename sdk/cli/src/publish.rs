@@ -136,7 +136,8 @@ struct Summary {
 impl PubArgs {
     /// # Errors The failure that kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
-        let layout = self.layout.clone().layout(self.metadata.id_field.is_some())?;
+        let layout = self.layout.clone().layout(&self.metadata)?;
+        self.metadata.warn_of_bare_delay();
         let client =
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher =
@@ -240,7 +241,7 @@ impl PubArgs {
                 && summary.sent + chunk.len() as u64 > 1
             {
                 return Err(Failure::usage(format!(
-                    "{flag} is for one record; use --id-field, or --framing whole"
+                    "{flag} is for one record; use --id-field, --id-column or --framing whole"
                 )));
             }
             let mut rest = &mut chunk[..];
@@ -255,7 +256,7 @@ impl PubArgs {
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
                 }
-                self.metadata.set_id(&mut template, &run[0].payload, summary.sent + 1)?;
+                self.metadata.set_id(&mut template, &run[0], summary.sent + 1)?;
                 summary.has_keys |= run[0].key.is_some() || self.metadata.has_ids();
                 let (count, bytes) =
                     (run.len() as u64, run.iter().map(|record| record.payload.len() as u64).sum::<u64>());

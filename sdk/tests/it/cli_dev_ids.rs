@@ -26,6 +26,14 @@ fn repeats_are_reported_until_the_window_ends() {
     }
     assert_eq!(json("pub orders --id 2", "x")["duplicates"], 1);
     assert_eq!(run(&place, "sub orders --from earliest --until-end", "").ok().lines().count(), 3);
+    for (flags, table) in [
+        ("--id-column order_id", "name;Order ID\n\"a;b\";2\nc;3\n"),
+        ("--id-column 2 --key-column name", "name,id\nd,\"4\"\nd, 4\n"),
+        ("--id-column 1 --framing tsv", "3\tx\n5\tx\n"),
+    ] {
+        let published = json(&format!("pub orders {flags}"), table);
+        assert_eq!((&published["sent"], &published["duplicates"]), (&json!(2), &json!(1)), "{flags}");
+    }
     json("stream set orders --dedup-window 1s", "");
     json("cache set sums --dedup-window 1s", "");
     wait_for("the stream's window", || (json("pub orders --id 2", "x")["duplicates"] == 0).then_some(()));
@@ -45,10 +53,27 @@ fn invalid_ids_and_delays_are_refused_with_the_limit() {
     publish("--delay 61m").fails(4, "retention age of 3600 s");
     publish("--deliver-at 2200-01-01").fails(4, "retention age of 3600 s");
     publish("--deliver-at 10m").fails(2, "use --delay");
+    publish("--header felix-deliver-at=1800000000").fails(4, "not seconds");
+    publish("--header felix-deliver-at=1800000000000000").fails(4, "not microseconds");
+    publish("--header felix-delay=1800000000000").fails(4, "not a time since 1970");
+    // A bridge's copy.
+    publish("--header felix-deliver-at=1800000000 --header felix-origin=a/1/0").ok();
+    assert!(publish("--delay 1500").stderr.contains("for milliseconds, write 1500ms"));
     publish("--header felix-delay=soon").fails(4, "decimal");
     publish(&format!("--id {}", "x".repeat(129))).fails(2, "1 to 128 bytes");
     publish("--id-field n").fails(2, "record 1: a deduplication id must have 1 to 128 bytes");
     publish("--id-field m").fails(2, "check --id-field");
+    for (flags, table, reason) in [
+        ("--id-column id", "id,n\n,1\n", "line 2: a deduplication id must have 1 to 128 bytes"),
+        ("--id-column id", "n,id\n1\n", "line 2: found 1 column(s), but the id is column 2"),
+        ("--id-column id", "n,id\nDoe, J,1\n", "line 2: found 3 columns"),
+        ("--id-column id", "a,b\n", "check --id-column"),
+        ("--id-field id", "id,n\n", "or --id-column"),
+        ("--id-field id --framing csv", "", "use --id-column"),
+        ("--id-column 1 --framing jsonl", "", "use --id-field"),
+    ] {
+        run(&place, &format!("pub jobs {flags}"), table).fails(2, reason);
+    }
     run(&place, "pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
     run(&place, "pub jobs --header felix-id=a", "one\ntwo\n").fails(2, "felix-id is for one record");
     run(&place, "pub events --id a", "x").fails(4, "durable");

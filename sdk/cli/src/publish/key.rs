@@ -77,7 +77,12 @@ fn invalid_json(record: &[u8], error: &serde_json::Error) -> String {
     }
     // Starting one byte early shows a trailing comma or a stray carriage return.
     let context = String::from_utf8_lossy(record.get(error.column().saturating_sub(2)..).unwrap_or_default());
-    format!("invalid JSON near `{}`: {}", excerpt(&context), error.to_string().replace(" at line 1 ", " at "))
+    let hint = if record.starts_with(b"{") { "" } else { "; for a table, use --key-column or --id-column" };
+    format!(
+        "invalid JSON near `{}`: {}{hint}",
+        excerpt(&context),
+        error.to_string().replace(" at line 1 ", " at ")
+    )
 }
 
 /// The deduplication id in the field `path` of a JSON record.

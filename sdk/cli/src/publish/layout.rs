@@ -6,6 +6,7 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 
 use super::framing::Framing;
 use super::key::KeySource;
+use super::metadata::MetadataArgs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum FramingArg {
@@ -27,7 +28,7 @@ enum FramingArg {
 
 #[derive(Clone, Debug, Args)]
 pub struct LayoutArgs {
-    /// How to split the input into records. A column name implies csv, and --key-field jsonl [default: line]
+    /// How to split the input into records. A column name or --id-column implies csv, and a field jsonl [default: line]
     #[arg(long, value_enum, alias = "format")]
     framing: Option<FramingArg>,
     /// Key for every record. Keys are stored, and records with the same key stay in order
@@ -66,18 +67,20 @@ pub struct Layout {
 #[derive(Clone, Debug)]
 pub enum Syntax {
     Framed { framing: Framing, key: KeySource },
-    Csv { separator: Option<u8>, column: Option<Column> },
+    Csv { separator: Option<u8>, column: Option<Column>, id_column: Option<Column> },
 }
 
 impl LayoutArgs {
     /// # Errors
     /// `Usage` for flags that contradict each other.
-    pub fn layout(self, has_id_field: bool) -> Outcome<Layout> {
+    pub fn layout(self, metadata: &MetadataArgs) -> Outcome<Layout> {
         use FramingArg::{Csv, Jsonl, Length, Line, Tsv, Whole};
-        let named = matches!(self.key_column, Some(Column::Name(_)));
+        let (id_column, has_id_field) = (metadata.id_column.clone(), metadata.id_field.is_some());
+        let named =
+            [&self.key_column, &id_column].iter().any(|column| matches!(column, Some(Column::Name(_))));
         let format = match self.framing {
             Some(format) => format,
-            None if named => Csv,
+            None if named || id_column.is_some() => Csv,
             None if self.key_field.is_some() || has_id_field => Jsonl,
             None => Line,
         };
@@ -90,13 +93,21 @@ impl LayoutArgs {
         if self.key_field.is_some() && format != Jsonl {
             return usage("--key-field needs --framing jsonl; for a table, use --key-column");
         }
+        match format {
+            Csv | Tsv if has_id_field => return usage("--id-field needs JSON; for a table, use --id-column"),
+            Jsonl if id_column.is_some() => return usage("JSON has no columns; use --id-field"),
+            Line | Whole | Length if id_column.is_some() => {
+                return usage("--id-column needs --framing csv or tsv");
+            }
+            _ => {}
+        }
         if self.skip_header && !matches!(format, Line | Csv | Tsv) {
             return usage("--skip-header needs --framing line, csv or tsv");
         }
         let separator = self.key_separator.unwrap_or(b'\t');
         let syntax = match (format, self.key_column) {
-            (Csv, column) => Syntax::Csv { separator: self.key_separator, column },
-            (Tsv, column) => Syntax::Csv { separator: Some(separator), column },
+            (Csv, column) => Syntax::Csv { separator: self.key_separator, column, id_column },
+            (Tsv, column) => Syntax::Csv { separator: Some(separator), column, id_column },
             (_, None) if self.key_separator.is_some() => return usage("--key-separator needs --key-column"),
             (Jsonl, Some(_)) => return usage("JSON has no columns; use --key-field"),
             (_, Some(Column::Name(_))) => return usage("a column name needs --framing csv or tsv"),
@@ -110,7 +121,7 @@ impl LayoutArgs {
     }
 }
 
-fn column(text: &str) -> Result<Column, &'static str> {
+pub fn column(text: &str) -> Result<Column, &'static str> {
     match text.trim().parse::<usize>() {
         Ok(number) => number.checked_sub(1).map(Column::Index).ok_or("columns are counted from 1"),
         Err(_) if text.trim().is_empty() => Err("expected a column number or name"),

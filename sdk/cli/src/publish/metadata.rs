@@ -8,11 +8,14 @@ use felix_sdk_client::internal::entry_link;
 use felix_sdk_client::{Client, Record};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment;
+use felix_sdk_tools::output::remark;
 use felix_wire::client::directive::ID_HEADER;
 use felix_wire::features::Features;
 use felix_wire::input;
 
 use super::key::json_id;
+use super::layout::{Column, column};
+use super::source;
 use crate::argument;
 
 #[derive(Clone, Debug, Args)]
@@ -27,26 +30,47 @@ pub struct MetadataArgs {
     #[arg(long)]
     pub null: bool,
     /// Deduplication id of a single record. A repeat within the stream's window is not stored
-    #[arg(long, value_parser = argument::id, conflicts_with_all = ["id_field", "shard", "spread"])]
+    #[arg(long, value_parser = argument::id, conflicts_with_all = ["id_field", "id_column", "shard", "spread"])]
     id: Option<Bytes>,
     /// Take each deduplication id from this JSON field. Without a key, the id selects the shard
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["shard", "spread"])]
     pub id_field: Option<String>,
+    /// Take each deduplication id from this CSV or TSV column: a number, counted from 1, or a name in the header
+    #[arg(long, value_name = "COLUMN", value_parser = column)]
+    #[arg(conflicts_with_all = ["id_field", "key_field", "shard", "spread"])]
+    pub id_column: Option<Column>,
     /// Hide each record from consumer groups for this long, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = input::duration, conflicts_with = "deliver_at")]
-    delay: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = delay, conflicts_with = "deliver_at")]
+    delay: Option<Delay>,
     /// Hide each record from consumer groups until this time: 2026-03-01 or RFC 3339 (UTC without a zone)
     #[arg(long, value_name = "TIME", value_parser = deliver_at)]
     deliver_at: Option<SystemTime>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Delay {
+    time: Duration,
+    has_unit: bool,
+}
+
 impl MetadataArgs {
+    /// Scripts rely on bare numbers, but the header and the gateway count in milliseconds.
+    pub fn warn_of_bare_delay(&self) {
+        if let Some(seconds @ 1_000..) =
+            self.delay.filter(|delay| !delay.has_unit).map(|delay| delay.time.as_secs())
+        {
+            remark(&format!(
+                "warning: --delay has no unit, so it means {seconds}s; for milliseconds, write {seconds}ms"
+            ));
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.headers.is_empty() && self.event_time.is_none() && !self.null && !self.has_directives()
     }
 
     pub fn has_ids(&self) -> bool {
-        self.id.is_some() || self.id_field.is_some()
+        self.id.is_some() || self.id_field.is_some() || self.id_column.is_some()
     }
 
     /// The flag that would give every record the same id, if there is one.
@@ -55,7 +79,7 @@ impl MetadataArgs {
             return Some("--id");
         }
         let has_header = self.headers.iter().any(|(name, _)| name == ID_HEADER);
-        (has_header && self.id_field.is_none()).then_some("--header felix-id")
+        (has_header && !self.has_ids()).then_some("--header felix-id")
     }
 
     fn has_directives(&self) -> bool {
@@ -66,11 +90,10 @@ impl MetadataArgs {
     ///
     /// # Errors
     /// `Usage` if the record has no valid id.
-    pub fn set_id(&self, template: &mut Option<Record>, payload: &[u8], number: u64) -> Outcome {
-        let id = match (&self.id, &self.id_field) {
-            (_, Some(field)) => {
-                json_id(payload, field).map_err(|why| Failure::usage(format!("record {number}: {why}")))?
-            }
+    pub fn set_id(&self, template: &mut Option<Record>, input: &source::Record, number: u64) -> Outcome {
+        let id = match (input.id.as_ref().or(self.id.as_ref()), &self.id_field) {
+            (_, Some(field)) => json_id(&input.payload, field)
+                .map_err(|why| Failure::usage(format!("record {number}: {why}")))?,
             (Some(id), None) => id.clone(),
             (None, None) => return Ok(()),
         };
@@ -93,7 +116,7 @@ impl MetadataArgs {
             let mut record = Record::null();
             (record.headers, record.event_time) = (headers, event_time);
             return Ok(Some(match (self.delay, self.deliver_at) {
-                (Some(delay), _) => record.delay(delay),
+                (Some(delay), _) => record.delay(delay.time),
                 (None, Some(at)) => record.deliver_at(at),
                 (None, None) => record,
             }));
@@ -113,6 +136,10 @@ fn header(text: &str) -> Result<(Bytes, Option<Bytes>), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned().into(), Some(value.to_owned().into())))
+}
+
+fn delay(text: &str) -> Result<Delay, String> {
+    Ok(Delay { time: input::duration(text)?, has_unit: text.contains(char::is_alphabetic) })
 }
 
 /// Other flags read `10m` as ten minutes ago, which would deliver the record at once.

@@ -30,6 +30,8 @@ pub const BOM: &[u8] = b"\xef\xbb\xbf";
 pub struct Record {
     pub payload: Bytes,
     pub key: Option<Bytes>,
+    /// From `--id-column`.
+    pub id: Option<Bytes>,
 }
 
 /// Records in input order. An error is the last item.
@@ -125,8 +127,8 @@ pub struct Source<'a> {
 }
 
 impl Source<'_> {
-    pub fn emit(&mut self, payload: Bytes, key: Option<Bytes>) {
-        self.pending.push(Record { payload, key: key.or_else(|| self.layout.key.clone()) });
+    pub fn emit(&mut self, payload: Bytes, key: Option<Bytes>, id: Option<Bytes>) {
+        self.pending.push(Record { payload, key: key.or_else(|| self.layout.key.clone()), id });
     }
 
     /// Prints each distinct warning once per file.
@@ -165,7 +167,9 @@ impl Source<'_> {
     fn run(mut self) -> Outcome {
         let parsed = match &self.layout.syntax {
             Syntax::Framed { framing, key } => self.read_framed(*framing, key),
-            Syntax::Csv { separator, column } => table::read(&mut self, *separator, column.as_ref()),
+            Syntax::Csv { separator, column, id_column } => {
+                table::read(&mut self, *separator, column.as_ref(), id_column.as_ref())
+            }
         };
         let flushed = self.flush().map_err(InputError::from);
         parsed.and(flushed).map_err(|error| Failure::usage(format!("{}: {error}", self.name)))
@@ -187,7 +191,7 @@ impl Source<'_> {
                 return source.emit_line(record, number, key);
             }
             let key = key.of(&record).map_err(|why| InputError::Record(number, why))?;
-            source.emit(record, key);
+            source.emit(record, key, None);
             Ok(())
         };
         let mut framer = Framer::new(framing);
@@ -209,7 +213,7 @@ impl Source<'_> {
             self.warn(number, "a carriage return alone does not end a line; if it should, use --framing csv");
         }
         // Plain lines are published byte for byte. JSON parsers would reject a byte order mark.
-        self.emit(if matches!(keys, KeySource::Json { .. }) { text } else { line }, key);
+        self.emit(if matches!(keys, KeySource::Json { .. }) { text } else { line }, key, None);
         Ok(())
     }
 
@@ -259,7 +263,7 @@ mod tests {
 
     #[test]
     fn unkeyed_records_are_joined_up_to_one_frame() {
-        let plain = |bytes| Record { payload: vec![0; bytes].into(), key: None };
+        let plain = |bytes| Record { payload: vec![0; bytes].into(), key: None, id: None };
         let keyed = || Record { key: Some("k".into()), ..plain(1) };
         assert_eq!(joinable(&[plain(1), plain(0), keyed(), plain(1)]), 2);
         assert_eq!(joinable(&[keyed(), keyed()]), 1);

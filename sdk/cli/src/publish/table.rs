@@ -1,10 +1,11 @@
-//! CSV and TSV input. Each row is published as written, without its line ending; fields are parsed to find the key.
-//! A row that could yield the wrong key, or hide later rows, is an error.
+//! CSV and TSV input. Each row is published as written, without its line ending; fields are parsed to find the key and the id.
+//! A row that could yield the wrong key or id, or hide later rows, is an error.
 
 use std::io::{self, Read};
 
 use bytes::{Bytes, BytesMut};
 use csv::{ByteRecord, ReaderBuilder};
+use felix_sdk_client::internal::check_id;
 use felix_wire::input::excerpt;
 use felix_wire::limits::RECORD_LEN_MAX;
 
@@ -18,21 +19,22 @@ const TITLE_HINT: &str = "remove any title rows, for example with `tail -n +2`";
 /// Emits every row of `source`.
 ///
 /// # Errors
-/// The first row that is malformed or has no key.
+/// The first row that is malformed or lacks its key or id.
 pub fn read(
     source: &mut Source<'_>,
     separator: Option<u8>,
     column: Option<&Column>,
+    id_column: Option<&Column>,
 ) -> Result<(), InputError> {
     let head = source.peek_text()?;
     let mut lines = without_bom(&head).split(|byte| b"\r\n".contains(byte));
     let first = lines.find(|line| !line.trim_ascii().is_empty()).unwrap_or_default();
     let separator = match separator.or(declared_separator(first)) {
         Some(separator) => separator,
-        None => detect_separator(first, column).map_err(|why| InputError::Line(1, why))?,
+        None => detect_separator(first, [column, id_column]).map_err(|why| InputError::Line(1, why))?,
     };
     let mut reader = builder(separator).from_reader(Recorder { source, unparsed: BytesMut::new() });
-    let mut table = Table { separator, column, width: 0, key_index: None };
+    let mut table = Table { separator, column, id_column, width: 0, key_index: None, id_index: None };
     let (mut fields, mut line) = (ByteRecord::new(), 1);
     loop {
         let start = reader.position().byte();
@@ -63,9 +65,11 @@ struct Row<'a> {
 struct Table<'a> {
     separator: u8,
     column: Option<&'a Column>,
+    id_column: Option<&'a Column>,
     /// Fields in the first row; 0 until it is read.
     width: usize,
     key_index: Option<usize>,
+    id_index: Option<usize>,
 }
 
 impl Table<'_> {
@@ -83,23 +87,25 @@ impl Table<'_> {
         }
         if self.width == 0 {
             self.width = row.fields.len();
-            self.key_index = self.column.map(|column| find_column(row.fields, column)).transpose()?;
+            self.key_index = self.column.map(|column| find_column(row.fields, column, "key")).transpose()?;
+            self.id_index = self.id_column.map(|column| find_column(row.fields, column, "id")).transpose()?;
             if source.layout.skip_header {
                 return Ok(());
             }
         }
-        let Some(index) = self.key_index else {
-            source.emit(row.text.clone(), None);
-            return Ok(());
-        };
         let columns = row.fields.len();
-        if !row.fields.iter().skip(self.width).all(is_blank) {
+        if self.key_index.or(self.id_index).is_some() && !row.fields.iter().skip(self.width).all(is_blank) {
             return Err(format!(
                 "found {columns} columns, but the first row has {}; quote fields that contain `{}`, and {TITLE_HINT}",
                 self.width,
                 self.separator.escape_ascii()
             ));
         }
+        let id = self.id_index.map(|index| id_of(row, index)).transpose()?;
+        let Some(index) = self.key_index else {
+            source.emit(row.text.clone(), None, id);
+            return Ok(());
+        };
         let key = row.fields.get(index).ok_or_else(|| too_few_columns(columns, index, self.separator))?;
         if is_blank(key) {
             source.warn(row.line, "the key is empty; all such rows go to the same shard");
@@ -111,9 +117,17 @@ impl Table<'_> {
         } else if columns < self.width {
             source.warn(row.line, "this row has fewer columns than the first row");
         }
-        source.emit(row.text.clone(), Some(Bytes::copy_from_slice(key.trim_ascii())));
+        source.emit(row.text.clone(), Some(Bytes::copy_from_slice(key.trim_ascii())), id);
         Ok(())
     }
+}
+
+fn id_of(row: &Row<'_>, index: usize) -> Result<Bytes, String> {
+    let missing = || {
+        format!("found {} column(s), but the id is column {}; check --id-column", row.fields.len(), index + 1)
+    };
+    let id = row.fields.get(index).ok_or_else(missing)?.trim_ascii();
+    check_id(id).map(|()| Bytes::copy_from_slice(id))
 }
 
 /// Keeps the original bytes of the current row, and bounds its length.
@@ -149,14 +163,16 @@ fn declared_separator(line: &[u8]) -> Option<u8> {
     }
 }
 
-/// Picks the separator that occurs outside quotes. If several do, the key column's name may decide.
-fn detect_separator(line: &[u8], column: Option<&Column>) -> Result<u8, String> {
+/// Picks the separator that occurs outside quotes. If several do, the columns' names may decide.
+fn detect_separator(line: &[u8], columns: [Option<&Column>; 2]) -> Result<u8, String> {
     let occurs =
         |separator: &u8| line.split(|byte| *byte == b'"').step_by(2).any(|text| text.contains(separator));
     let found: Vec<u8> = SEPARATORS.iter().copied().filter(occurs).collect();
     let has_column = |separator: &u8| {
         let header = builder(*separator).from_reader(line).into_byte_records().flatten().next();
-        header.zip(column).is_none_or(|(header, column)| find_column(&header, column).is_ok())
+        header.is_none_or(|header| {
+            columns.iter().flatten().all(|column| find_column(&header, column, "").is_ok())
+        })
     };
     let fitting: Vec<u8> = found.iter().copied().filter(has_column).collect();
     match fitting[..] {
@@ -171,7 +187,7 @@ fn detect_separator(line: &[u8], column: Option<&Column>) -> Result<u8, String> 
 }
 
 /// An exact name wins; otherwise case, spaces, dashes and underscores are ignored.
-fn find_column(header: &ByteRecord, column: &Column) -> Result<usize, String> {
+fn find_column(header: &ByteRecord, column: &Column, role: &str) -> Result<usize, String> {
     let wanted = match column {
         Column::Index(index) => return Ok(*index),
         Column::Name(name) => name,
@@ -191,11 +207,11 @@ fn find_column(header: &ByteRecord, column: &Column) -> Result<usize, String> {
         [] => {
             let names = excerpt(&names().take(20).collect::<Vec<_>>().join("`, `"));
             Err(format!(
-                "the header has no column `{wanted}`, only `{names}`; check --key-column, and {TITLE_HINT}"
+                "the header has no column `{wanted}`, only `{names}`; check --{role}-column, and {TITLE_HINT}"
             ))
         }
         [one, other, ..] => Err(format!(
-            "columns {} and {} are both named `{wanted}`; pass a number to --key-column, with --framing csv --skip-header",
+            "columns {} and {} are both named `{wanted}`; pass a number to --{role}-column, with --framing csv --skip-header",
             one + 1,
             other + 1
         )),
