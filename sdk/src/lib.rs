@@ -57,7 +57,7 @@
 //! | `serde` | `Serialize` and `Deserialize` for [`Positions`] |
 //! | `tracing` | Logs of connections and retries, under the target `felix_sdk` |
 //! | `refresh` | Token renewal with a service key or refresh token |
-//! | `admin` | Creating and listing streams and caches |
+//! | `admin` | Creating, listing, changing and deleting streams and caches |
 
 #[doc(inline)]
 pub use felix_sdk_client::*;

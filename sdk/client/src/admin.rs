@@ -1,4 +1,4 @@
-//! Creates and lists streams and caches through the control plane. Needs the `admin` feature.
+//! Creates, lists, changes and deletes streams and caches through the control plane. Needs the `admin` feature.
 //!
 //! ```no_run
 //! # use felix_sdk_client as felix_sdk;
@@ -13,6 +13,8 @@
 //! # Ok(()) }
 //! ```
 
+mod change;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
+pub use self::change::{CacheUpdate, StreamUpdate};
 use crate::client::env::Environment;
 use crate::credential::{Credential, CredentialError};
 use crate::http::{Http, path};
@@ -37,7 +40,7 @@ pub enum AdminError {
     /// Nothing was changed, and a retry may succeed.
     #[error("{0}")]
     Unreachable(String),
-    /// The change may have been applied. Creating the same stream or cache again is safe.
+    /// The change may have been applied. Repeating the request is safe.
     #[error("{0}")]
     OutcomeUnknown(String),
     /// Nothing was changed. `code` is the API's, such as `conflict`, `forbidden` or `quota_exceeded`.
@@ -64,6 +67,12 @@ pub struct Resource {
     pub durable: bool,
     /// Always none for a cache.
     pub compression: Compression,
+    /// How long deduplication ids are remembered. `None` is the default of 10 minutes.
+    pub dedup_window: Option<Duration>,
+    /// The stream's own age limit. `None` if it has none, or uses the brokers' default.
+    pub max_age: Option<Duration>,
+    /// The stream's own size limit for each shard, likewise.
+    pub max_bytes: Option<u64>,
 }
 
 /// The settings of a new stream: one shard, in memory, unless changed.
@@ -86,6 +95,7 @@ pub struct NewCache {
     name: String,
     shards: u32,
     replicas: Option<u32>,
+    dedup_window_seconds: Option<u32>,
 }
 
 impl NewStream {
@@ -111,6 +121,11 @@ impl NewStream {
     /// See [`NewCache::replicas`]. Only a durable stream is replicated.
     pub fn replicas(self, replicas: u32) -> NewStream {
         NewStream { common: self.common.replicas(replicas), ..self }
+    }
+
+    /// See [`NewCache::dedup_window`].
+    pub fn dedup_window(self, window: Duration) -> NewStream {
+        NewStream { common: self.common.dedup_window(window), ..self }
     }
 
     pub fn max_age(mut self, age: Duration) -> NewStream {
@@ -164,7 +179,7 @@ impl NewStream {
 
 impl NewCache {
     pub fn new(name: impl Into<String>) -> NewCache {
-        NewCache { name: name.into(), shards: 1, replicas: None }
+        NewCache { name: name.into(), shards: 1, replicas: None, dedup_window_seconds: None }
     }
 
     pub fn shards(self, shards: u32) -> NewCache {
@@ -174,6 +189,11 @@ impl NewCache {
     /// Several replicas use `quorum` consistency. The default is three on three or more brokers, and otherwise one.
     pub fn replicas(self, replicas: u32) -> NewCache {
         NewCache { replicas: Some(replicas), ..self }
+    }
+
+    /// Sets how long deduplication ids are remembered, rounded up to seconds. The default is 10 minutes.
+    pub fn dedup_window(self, window: Duration) -> NewCache {
+        NewCache { dedup_window_seconds: Some(whole_seconds(window)), ..self }
     }
 }
 
@@ -252,7 +272,9 @@ impl Admin {
             body["compression"] = json!(codec);
         }
         let common = NewCache { replicas: common.replicas.or((!durable).then_some(1)), ..common };
+        let window = common.dedup_window_seconds;
         let created: wire::Stream = self.create("streams", body, common).await?;
+        change::check_window(window, created.dedup_window_seconds)?;
         if cleanup.is_some() && !created.cleanup.policy.compacts() {
             let message = "the stream exists, but the control plane is too old to compact it";
             return Err(AdminError::Config(message.to_owned()));
@@ -269,7 +291,18 @@ impl Admin {
     /// # Errors
     /// As [`Admin::create_stream`].
     pub async fn create_cache(&self, cache: NewCache) -> Result<Resource, AdminError> {
-        self.create("caches", json!({"cache": cache.name}), cache).await.map(of_cache)
+        let window = cache.dedup_window_seconds;
+        let created: wire::Cache = self.create("caches", json!({"cache": cache.name}), cache).await?;
+        change::check_window(window, created.dedup_window_seconds)?;
+        Ok(of_cache(created))
+    }
+
+    /// One stream.
+    ///
+    /// # Errors
+    /// See [`AdminError::is_not_found`].
+    pub async fn stream(&self, name: &str) -> Result<Resource, AdminError> {
+        self.get_stream(name).await.map(of_stream)
     }
 
     /// The streams that the caller may manage, by name.
@@ -299,6 +332,18 @@ impl Admin {
         path(&["v1", "tenants", &self.tenant, "namespaces", &self.namespace, kind])
     }
 
+    /// The name is checked, because a proxy could resolve `..` to the namespace.
+    fn item(&self, kind: &str, name: &str) -> Result<String, AdminError> {
+        if matches!(name, "" | "." | "..") {
+            return Err(AdminError::Config(format!("`{name}` is not the name of a stream or cache")));
+        }
+        Ok(self.collection(kind) + &path(&[name]))
+    }
+
+    async fn get_stream(&self, name: &str) -> Result<wire::Stream, AdminError> {
+        self.call(Method::GET, self.item("streams", name)?, None).await
+    }
+
     async fn create<T: DeserializeOwned>(
         &self,
         kind: &str,
@@ -308,21 +353,28 @@ impl Admin {
         let replicas = match shape.replicas {
             Some(replicas) => replicas,
             None => self
-                .call::<SystemInfo>("/v1/system/info".to_owned(), None)
+                .call::<SystemInfo>(Method::GET, "/v1/system/info".to_owned(), None)
                 .await?
                 .suggested_replication_factor
                 .unwrap_or(1),
         };
         (body["shards"], body["replication_factor"]) = (shape.shards.into(), replicas.into());
         body["consistency"] = json!(if replicas > 1 { Consistency::Quorum } else { Consistency::Leader });
-        self.call(self.collection(kind), Some(body.to_string())).await
+        if let Some(seconds) = shape.dedup_window_seconds {
+            body["dedup_window_seconds"] = seconds.into();
+        }
+        self.call(Method::POST, self.collection(kind), Some(body)).await
     }
 
     async fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>, AdminError> {
         let (mut items, mut cursor) = (Vec::new(), Some(String::new()));
         while let Some(after) = cursor {
             let page: Page<T> = self
-                .call(format!("{}?cursor={}", self.collection(kind), percent_encode(&after)), None)
+                .call(
+                    Method::GET,
+                    format!("{}?cursor={}", self.collection(kind), percent_encode(&after)),
+                    None,
+                )
                 .await?;
             items.extend(page.items);
             cursor = page.next_cursor.filter(|next| !next.is_empty());
@@ -330,12 +382,18 @@ impl Admin {
         Ok(items)
     }
 
-    /// Sends a POST if there is a body, and a GET otherwise.
-    async fn call<T: DeserializeOwned>(&self, target: String, body: Option<String>) -> Result<T, AdminError> {
-        let (admin, lost): (_, fn(String) -> AdminError) =
-            (self.clone(), if body.is_some() { AdminError::OutcomeUnknown } else { AdminError::Unreachable });
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        target: String,
+        body: Option<Value>,
+    ) -> Result<T, AdminError> {
+        let (admin, lost): (_, fn(String) -> AdminError) = (
+            self.clone(),
+            if method == Method::GET { AdminError::Unreachable } else { AdminError::OutcomeUnknown },
+        );
         let sent = tokio::task::spawn_blocking(move || {
-            let method = if body.is_some() { Method::POST } else { Method::GET };
+            let body = body.map(|body| body.to_string());
             let send = |token: &str| {
                 let header = ("Authorization", &*format!("Bearer {token}"));
                 let sent =
@@ -351,7 +409,8 @@ impl Admin {
         let response = sent.await.map_err(|error| lost(error.to_string()))??;
         match response.error() {
             None if response.is_success() => {
-                serde_json::from_slice(&response.body).map_err(|error| lost(error.to_string()))
+                let body = if response.status == 204 { b"null" } else { &response.body[..] };
+                serde_json::from_slice(body).map_err(|error| lost(error.to_string()))
             }
             Some(error) if response.status < 500 || error.code == "busy" => {
                 Err(AdminError::Refused { code: error.code, message: error.message })
@@ -395,13 +454,21 @@ fn compaction_of(tombstones: Duration, retention: &mut Retention) -> wire::Clean
     wire::Cleanup { policy, tombstone_retention_ms: Some(ms), ..wire::Cleanup::default() }
 }
 
+fn whole_seconds(time: Duration) -> u32 {
+    u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX)
+}
+
 fn of_stream(stream: wire::Stream) -> Resource {
+    let limits = stream.active_retention().effective(Retention::default());
     Resource {
         name: stream.stream,
         shards: stream.shards,
         replicas: stream.replication_factor,
         durable: stream.durable,
         compression: Compression::of(stream.compression),
+        dedup_window: stream.dedup_window_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+        max_age: limits.max_age_seconds.map(Duration::from_secs),
+        max_bytes: limits.max_size_bytes,
     }
 }
 
@@ -412,5 +479,8 @@ fn of_cache(cache: wire::Cache) -> Resource {
         replicas: cache.replication_factor,
         durable: true,
         compression: Compression::None,
+        dedup_window: cache.dedup_window_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+        max_age: None,
+        max_bytes: None,
     }
 }

@@ -11,6 +11,8 @@ mod cli_broker;
 mod cli_cache;
 #[cfg(feature = "cli")]
 mod cli_dev;
+#[cfg(all(feature = "admin", feature = "cli"))]
+mod cli_dev_admin;
 #[cfg(feature = "cli")]
 mod cli_dev_clock;
 #[cfg(feature = "cli")]
