@@ -77,8 +77,9 @@ class Gateway(Server):
     @contextlib.contextmanager
     def events(self, path: str, secret: str | None = None, **headers: str) -> Iterator[Iterator[dict[str, Any]]]:
         """The events of a response, each with its `event`, `id` and parsed `data`."""
-        with contextlib.closing(self.begin(f"GET {path}", None, secret, accept="text/event-stream", **headers)) as own:
-            response = own.getresponse()
+        headers.setdefault("accept", "text/event-stream")
+        with contextlib.closing(self.begin(f"GET {path}", None, secret, **headers)) as connection:
+            response = connection.getresponse()
             assert response.status == 200, response.read()
             yield parse_events(response)
 

@@ -100,6 +100,51 @@ def test_records_keep_their_bytes_and_metadata(cluster, one):
         assert [next(events)["data"].get("payload") for _ in range(2)] == [None, full["payload"]]
 
 
+def test_a_batch_takes_json_values_and_keeps_their_text(cluster, one):
+    path = f"streams/{new_stream(cluster, '--durable')}/records"
+    record = b"""{"payload": {"b": 9007199254740993, "a": "\\n"}, "key": 7, "id": 1, "delay_ms": 1500.25,
+        "event_time_ms": 7.0, "headers": {"a": "\\u00e9", "n": 1.50, "none": null}}"""
+    one.ok(f"POST {path}", b'{"records": [%s]}' % record, content_type="application/json")
+    (stored,) = one.ok(f"GET {path}")["records"]
+    assert (stored["payload"], stored["key"]) == ('{"b": 9007199254740993, "a": "\\n"}', "7")
+    headers = {header["name"]: header["value"] for header in stored["headers"]}
+    assert headers == {"a": "é", "n": "1.50", "none": None, "felix-delay": "1501", "felix-id": "1"}
+
+
+def test_felix_headers_take_effect_or_are_rejected(cluster, one):
+    stream = f"streams/{new_stream(cluster, '--durable')}"
+    route = f"POST {stream}/records"
+    for is_repeat in False, True:
+        (result,) = one.ok(route, b"later", felix_delay="600000", felix_id="a")["results"]
+        assert result["duplicate"] == is_repeat
+    one.ok(route, b"in 2099", felix_deliver_at="4070908800000")
+    one.ok(route, b"now")
+    assert payloads(one.ok(f"POST {stream}/groups/g/poll?max=9&wait_ms=20000")) == ["now"]
+    for target, body, headers, reason in [
+        (route, b"a", {"felix_delay": "10m"}, "milliseconds"),
+        (route, b"a", {"felix_deliver_at": "1800000000"}, "not seconds"),
+        (route, b"a", {"felix_delay_ms": "1"}, "Felix-Delay"),
+        (route, b"a", {"felix_id": "a", "idempotency_key": "b"}, "only one"),
+        (f"{route}?delay_ms=2", b"a", {"felix_delay": "1"}, "only one"),
+        (route, batch("a"), {"felix_delay": "1"}, "in each record"),
+        ("POST caches/c/counters/k", {"delta": 1}, {"felix_id": "a"}, "felix-id"),
+    ]:
+        reply = one.call(target, body, **headers)
+        assert reply.status == 400 and reason in reply.json["message"], headers
+    assert len(one.ok(f"GET {stream}/records")["records"]) == 3
+
+
+def test_an_event_can_name_only_its_own_shard(cluster, one):
+    path = f"streams/{new_stream(cluster, '--durable', '--shards=8')}/records"
+    with one.events(path) as whole, one.events(path, accept="text/event-stream; ids=shard") as short:
+        assert next(whole)["id"] == next(short)["id"]
+        (sent,) = one.ok(f"POST {path}", batch("a"))["results"]
+        cursor, change = next(whole)["id"], next(short)["id"]
+    assert change == f"+{sent['shard']}/{sent['offset'] + 1}"
+    assert change[1:] in cursor.partition(":")[2].split(",") and cursor.count("/") == 8
+    assert one.call(f"GET {path}", last_event_id=change).status == 400
+
+
 def test_an_idempotency_key_makes_a_repeat_at_another_gateway_harmless(cluster, one, two):
     path = f"streams/{new_stream(cluster, '--durable', '--shards=3')}/records"
     for key, body in [("raw", b"raw"), ("batch", {"records": [{"payload": own} for own in "abc"]})]:
@@ -306,6 +351,14 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
         (f"POST {path}", {"records": [{"payload": "a"}, {"payload": "b", "id": "x" * 129}]}, 400, "records[1]"),
         (f"POST {path}", {"records": [{}] * 1_000_000}, 400, "at most 10000"),
         (f"POST {path}", {"records": [{"headers": [{}] * 101}]}, 400, "records[0].headers"),
+        (f"POST {path}", batch("a", headers=dict.fromkeys(range(101), "")), 400, "at most 100"),
+        (f"POST {path}", batch("a", key={"a": 1}), 400, "records[0].key"),
+        (f"POST {path}", batch("\ud800"), 400, "surrogate"),
+        (f"POST {path}", batch("a", delay_ms=-1), 400, "milliseconds"),
+        (f"POST {path}", batch("a", delay_ms=1.8e12), 400, "not a time since 1970"),
+        (f"POST {path}", batch("a", deliver_at_ms=1.8e9), 400, "not seconds"),
+        (f"POST {path}", batch("a", deliver_at_ms=1.8e15), 400, "not microseconds"),
+        (f"POST {path}?key=a", batch("a"), 400, "in each record"),
         (f"POST {group}/ack", {"claims": [""] * 100_000}, 413, "256KiB"),
         (f"POST {path}", b'{"records": []}', 400, "Content-Type"),
         (f"POST {path}?delay=10m", b"a", 400, "delay_ms"),
@@ -329,6 +382,7 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
         assert (reply.status, reply.json["outcome"]) == (status, "not_written") and reason in reply.json["message"], (
             route
         )
+        assert not (isinstance(body, dict) and "records" in body and "raw=true" in reply.json["message"]), reason
     assert one.call(f"POST {path}", b"a", content_encoding="gzip").status == 415
     assert one.call(f"GET {path}", padding="x" * 200_000).status == 431
     assert one.ok(f"GET {path}")["records"] == []

@@ -169,6 +169,20 @@ impl Call {
         header(&self.headers, name)
     }
 
+    /// Rejects a `Felix-*` header that is not one of `known`, because the route would silently ignore it.
+    pub fn check_felix_headers(&self, known: &[&str]) -> Result<(), Problem> {
+        let known = || known.iter().copied().chain(["Felix-Tenant"]);
+        let is_unknown = |name: &&str| {
+            name.starts_with("felix-") && !known().any(|listed| listed.eq_ignore_ascii_case(name))
+        };
+        let Some(name) = self.headers.keys().map(HeaderName::as_str).find(is_unknown) else { return Ok(()) };
+        let known = Vec::from_iter(known()).join(", ");
+        Err(Problem::invalid(format!(
+            "this route does not take the header {}; it takes {known}",
+            excerpt(name)
+        )))
+    }
+
     /// Whether a header names a media type.
     fn has_type(&self, name: HeaderName, wanted: &str) -> bool {
         let types = self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -181,6 +195,11 @@ impl Call {
 
     pub fn wants_events(&self) -> bool {
         self.has_type(ACCEPT, EVENT_STREAM)
+    }
+
+    /// Whether `Accept` has this parameter. Unlike one in the query, it does not make an older gateway fail the request.
+    pub fn accepts(&self, parameter: &str) -> bool {
+        self.has_type(ACCEPT, parameter)
     }
 
     /// A deduplication id. It has no spaces, so the ids of a batch, which do, never equal it.

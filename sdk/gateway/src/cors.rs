@@ -13,7 +13,8 @@ const FOR_LISTED: [(&str, &str); 4] = [
     ("access-control-allow-methods", "GET, POST, PUT, DELETE"),
     (
         "access-control-allow-headers",
-        "authorization, content-type, felix-tenant, idempotency-key, if-match, if-none-match, last-event-id",
+        "authorization, content-type, felix-delay, felix-deliver-at, felix-id, felix-tenant, idempotency-key, \
+         if-match, if-none-match, last-event-id",
     ),
     ("access-control-expose-headers", "etag, retry-after"),
     ("access-control-max-age", "600"),

@@ -11,6 +11,7 @@ mod certificate;
 mod cors;
 mod events;
 mod groups;
+mod lenient;
 mod limits;
 mod listener;
 mod monitor;

@@ -2,7 +2,7 @@
 //! Invariants: a batch is validated before any of it is sent; each record gets its own result.
 
 use std::borrow::Cow;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,15 +10,21 @@ use bytes::Bytes;
 use felix_sdk_client::internal::effect_id;
 use felix_sdk_client::limits::BATCH_RECORDS_MAX;
 use felix_sdk_client::{BatchLimits, Publisher, Record};
-use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
+use felix_wire::client::directive::{
+    DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER, check_delay, check_delivery_time,
+};
 use felix_wire::limits::KEY_LEN_MAX;
 use schemars::JsonSchema;
-use serde::de::{SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::call::{Call, Reply};
-use super::limits::{HEADERS_MAX, PUBLISH_RETRY, RECORDS_MAX};
+use super::lenient::{Millis, NewHeader, NewHeaders, Payload, Scalar, Text, at_most};
+use super::limits::{PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
+
+/// The request headers that become headers of a raw body's record.
+const DIRECTIVES: [&str; 3] = [ID_HEADER, DELAY_HEADER, DELIVER_AT_HEADER];
+const RECORDS_FIELD: &[u8] = b"\"records\"";
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -41,26 +47,27 @@ pub struct Batch<'a> {
 }
 
 /// Bytes are given either as text or in the field that ends in `_base64`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct NewRecord<'a> {
+    /// A string is stored as UTF-8, and any other value as its JSON text.
     #[serde(borrow)]
-    payload: Option<Text<'a>>,
+    payload: Option<Payload<'a>>,
     payload_base64: Option<Text<'a>>,
     /// A null value, such as a tombstone, instead of a payload.
     #[serde(default)]
     null: bool,
-    key: Option<Text<'a>>,
+    key: Option<Scalar<'a>>,
     key_base64: Option<Text<'a>>,
-    #[serde(default, deserialize_with = "at_most::<_, _, HEADERS_MAX>")]
-    #[schemars(length(max = HEADERS_MAX))]
-    headers: Vec<NewHeader<'a>>,
+    /// A list, or an object of names and values.
+    #[serde(default)]
+    headers: NewHeaders<'a>,
     /// The deduplication id.
-    id: Option<String>,
-    delay_ms: Option<u64>,
+    id: Option<Scalar<'a>>,
+    delay_ms: Option<Millis>,
     /// Milliseconds since 1970.
-    deliver_at_ms: Option<u64>,
-    event_time_ms: Option<u64>,
+    deliver_at_ms: Option<Millis>,
+    event_time_ms: Option<Millis>,
     /// Marks a polled job or a read record that is published again, and names that effect. The copy loses its `felix-*`
     /// headers. If it has an `id`, a colon and this name are appended.
     forward: Option<String>,
@@ -68,6 +75,8 @@ struct NewRecord<'a> {
     claim: Option<Text<'a>>,
     /// Allowed only with `forward`, and ignored.
     attempt: Option<u32>,
+    /// Allowed only with `forward`, and ignored.
+    last_attempt: Option<bool>,
     /// Allowed only with `forward`, and ignored.
     shard: Option<u32>,
     /// Allowed only with `forward`, and ignored.
@@ -77,21 +86,6 @@ struct NewRecord<'a> {
     /// Allowed only with `forward`, and ignored.
     publisher: Option<Text<'a>>,
 }
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct NewHeader<'a> {
-    #[serde(borrow)]
-    name: Option<Text<'a>>,
-    name_base64: Option<Text<'a>>,
-    value: Option<Text<'a>>,
-    value_base64: Option<Text<'a>>,
-}
-
-// A string that is borrowed from the body unless it has escapes.
-#[derive(Deserialize, JsonSchema)]
-#[serde(transparent)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[derive(Serialize, JsonSchema)]
 pub struct Published {
@@ -106,33 +100,6 @@ struct Place {
     offset: Option<u64>,
     /// An earlier record has the same id, and this is its offset.
     duplicate: bool,
-}
-
-/// Stops at the limit, because a parsed item can be a hundred times the size of its JSON.
-fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
-    list: D,
-) -> Result<Vec<T>, D::Error> {
-    struct Items<T, const MAX: usize>(Vec<T>);
-
-    impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Items<T, MAX> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a list")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
-            while let Some(item) = items.next_element()? {
-                if self.0.len() == MAX {
-                    return Err(serde::de::Error::custom(format!("it may have at most {MAX} items")));
-                }
-                self.0.push(item);
-            }
-            Ok(self.0)
-        }
-    }
-
-    list.deserialize_seq(Items::<T, MAX>(Vec::new()))
 }
 
 pub async fn publish(call: Call, query: PublishQuery) -> Reply {
@@ -156,32 +123,59 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
 
 fn raw(call: &Call, PublishQuery { raw, key, delay_ms }: PublishQuery) -> Result<Record, Problem> {
     let fields = call.body.trim_ascii_start().strip_prefix(b"{").unwrap_or_default();
-    if !raw && fields.trim_ascii_start().starts_with(b"\"records\"") {
+    if !raw && fields.trim_ascii_start().starts_with(RECORDS_FIELD) {
         return Err(Problem::invalid(
             "a batch needs `Content-Type: application/json`; to store this body as it is, add ?raw=true",
         ));
     }
+    let millis = |name| {
+        let invalid =
+            |_| Problem::invalid(format!("the header {name} must be a whole number of milliseconds"));
+        call.header(name)?.map(|text| text.parse::<u64>().map_err(invalid)).transpose()
+    };
+    let new = NewRecord {
+        id: either("Felix-Id and Idempotency-Key", call.header(ID_HEADER)?, call.idempotency_key()?)?
+            .map(|id| Scalar(id.into())),
+        delay_ms: either("Felix-Delay and delay_ms", millis(DELAY_HEADER)?, delay_ms)?.map(Millis),
+        deliver_at_ms: millis(DELIVER_AT_HEADER)?.map(Millis),
+        ..NewRecord::default()
+    };
     let mut record = Record::new(call.body.clone());
     record.key = key.map(Bytes::from);
-    record = delay_ms.map(Duration::from_millis).into_iter().fold(record, Record::delay);
-    Ok(call.idempotency_key()?.map(str::to_owned).into_iter().fold(record, Record::id))
+    new.add_directives(record).map_err(Problem::invalid)
+}
+
+/// A value that can be given in two ways.
+fn either<T: PartialEq>(names: &str, one: Option<T>, other: Option<T>) -> Result<Option<T>, Problem> {
+    match (one, other) {
+        (Some(one), Some(other)) if one != other => {
+            Err(Problem::invalid(format!("{names} differ; give only one")))
+        }
+        (one, other) => Ok(one.or(other)),
+    }
 }
 
 fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
-    if query.key.is_some() || query.delay_ms.is_some() {
+    let Batch { records } = call.json_of_any_size().map_err(|mut problem| {
+        // With that advice, a batch with one mistake would be stored as a single record.
+        if !call.body.windows(RECORDS_FIELD.len()).any(|text| text == RECORDS_FIELD) {
+            problem.message +=
+                "; a batch is {\"records\": [...]}; to store a JSON body as one record, add ?raw=true";
+        }
+        problem
+    })?;
+    let has_directive = DIRECTIVES.into_iter().any(|name| !matches!(call.header(name), Ok(None)));
+    if query.key.is_some() || query.delay_ms.is_some() || has_directive {
         return Err(Problem::invalid(
-            "`key` and `delay_ms` are for a raw body; add raw=true, or set them in each record",
+            "a batch takes `key`, `id`, `delay_ms` and `deliver_at_ms` in each record, not in the query or a header",
         ));
     }
-    let Batch { records } = call.json_of_any_size().map_err(|problem| {
-        Problem::invalid(format!("{}; to store a JSON body as one record, add ?raw=true", problem.message))
-    })?;
     if records.is_empty() {
         return Err(Problem::invalid("a batch needs at least one record"));
     }
     let key = call.idempotency_key()?;
     let convert = |(index, mut new): (usize, NewRecord)| {
-        new.id = new.id.or_else(|| key.map(|key| format!("{key} {index}")));
+        new.id = new.id.or_else(|| key.map(|key| Scalar(format!("{key} {index}").into())));
         new.into_record(&call.body).map_err(|why| Problem::invalid(format!("records[{index}]: {why}")))
     };
     records.into_iter().enumerate().map(convert).collect()
@@ -193,6 +187,7 @@ impl NewRecord<'_> {
         let fields = [
             ("claim", self.claim.is_some()),
             ("attempt", self.attempt.is_some()),
+            ("last_attempt", self.last_attempt.is_some()),
             ("shard", self.shard.is_some()),
             ("offset", self.offset.is_some()),
             ("appended_at_ms", self.appended_at_ms.is_some()),
@@ -209,19 +204,20 @@ impl NewRecord<'_> {
                 "`{field}` cannot be set; to publish a received record again, add `\"forward\": \"NAME\"`"
             ));
         }
-        let time = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)).ok_or("a time is out of range");
-        let header = |own: NewHeader| {
-            let name = bytes(body, "name", own.name, own.name_base64)?.ok_or("a header needs a `name`")?;
-            Ok((name, bytes(body, "value", own.value, own.value_base64)?))
+        let header = |header: NewHeader| {
+            let name = bytes(body, "name", header.name.map(|name| name.0), header.name_base64)?;
+            let value = bytes(body, "value", header.value.map(|value| value.0), header.value_base64)?;
+            Ok((name.ok_or("a header needs a `name`")?, value))
         };
         let mut record = Record::null();
-        record.value = bytes(body, "payload", self.payload, self.payload_base64)?;
-        record.key = bytes(body, "key", self.key, self.key_base64)?;
-        record.headers = self.headers.into_iter().map(header).collect::<Result<_, String>>()?;
+        record.value =
+            bytes(body, "payload", self.payload.take().map(|text| text.0), self.payload_base64.take())?;
+        record.key = bytes(body, "key", self.key.take().map(|text| text.0), self.key_base64.take())?;
+        record.headers = self.headers.0.drain(..).map(header).collect::<Result<_, String>>()?;
         record.event_time = self.event_time_ms.map(time).transpose()?;
         if let Some(effect) = &self.forward {
             record = record.forwarded();
-            self.id = self.id.map(|job| effect_id(job, effect));
+            self.id = self.id.map(|job| Scalar(effect_id(job.0, effect).into()));
         }
         // A null value is read with an empty payload, and can be published again in that form.
         record.value.take_if(|value| self.null && value.is_empty());
@@ -231,24 +227,39 @@ impl NewRecord<'_> {
         if record.key.as_ref().is_some_and(|key| key.len() > KEY_LEN_MAX) {
             return Err(format!("a key may have {KEY_LEN_MAX} bytes"));
         }
-        record = self.delay_ms.map(Duration::from_millis).into_iter().fold(record, Record::delay);
-        record = self.deliver_at_ms.map(time).transpose()?.into_iter().fold(record, Record::deliver_at);
-        record = self.id.into_iter().fold(record, Record::id);
+        self.add_directives(record)
+    }
+
+    /// The brokers check the times too, but by then a part of the batch may be stored.
+    fn add_directives(self, mut record: Record) -> Result<Record, String> {
+        if let Some(Millis(ms)) = self.delay_ms {
+            check_delay(ms)?;
+            record = record.delay(Duration::from_millis(ms));
+        }
+        if let Some(at) = self.deliver_at_ms {
+            check_delivery_time(at.0)?;
+            record = record.deliver_at(time(at)?);
+        }
+        record = self.id.map(|id| id.0.into_owned()).into_iter().fold(record, Record::id);
         record.routing_key()?;
         Ok(record)
     }
 }
 
+fn time(Millis(ms): Millis) -> Result<SystemTime, &'static str> {
+    UNIX_EPOCH.checked_add(Duration::from_millis(ms)).ok_or("a time is out of range")
+}
+
 fn bytes(
     body: &Bytes,
     field: &str,
-    text: Option<Text<'_>>,
+    text: Option<Cow<'_, str>>,
     base64: Option<Text<'_>>,
 ) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (None, None) => Ok(None),
-        (Some(Text(Cow::Borrowed(text))), None) => Ok(Some(body.slice_ref(text.as_bytes()))),
-        (Some(Text(Cow::Owned(text))), None) => Ok(Some(text.into())),
+        (Some(Cow::Borrowed(text)), None) => Ok(Some(body.slice_ref(text.as_bytes()))),
+        (Some(Cow::Owned(text)), None) => Ok(Some(text.into())),
         (None, Some(Text(encoded))) => match STANDARD.decode(&*encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(_) => Err(format!("`{field}_base64` is not base64")),

@@ -44,7 +44,8 @@ fn table() -> Vec<Route> {
     let settled = [json::<groups::Settled>()];
     vec![
         route("publish", "POST streams/{name}/records", "Publish a raw body or a JSON batch", publish::publish)
-            .headers(&["Idempotency-Key"]).takes(&[json::<publish::Batch>(), RAW]).returns(&[json::<publish::Published>()]),
+            .headers(&["Idempotency-Key", "Felix-Id", "Felix-Delay", "Felix-Deliver-At"])
+            .takes(&[json::<publish::Batch>(), RAW]).returns(&[json::<publish::Published>()]),
         route("read", "GET streams/{name}/records", "Read a page of records, or follow the stream", streams::read)
             .headers(&["Last-Event-ID"]).returns(&[json::<streams::Page>(), EVENTS]),
         route("group", "GET streams/{name}/groups/{group}", "Show a group's lag and dead letters", groups::describe)
@@ -126,6 +127,7 @@ impl Route {
         let begun = timeout(REQUEST_TIMEOUT, Call::begin(gateway, head)).await;
         let mut call = begun.map_err(|_| Problem::unavailable(silent()))??;
         call.read_body(body).await?;
+        call.check_felix_headers(self.operation.headers)?;
         let (caller, name) = (call.seat.caller.clone(), call.name.clone());
         let reply =
             timeout(REQUEST_TIMEOUT, (self.handler)(call)).await.unwrap_or_else(|_| match self.method {

@@ -22,6 +22,9 @@ use super::problem::Problem;
 const PAGE_RECORDS: usize = 100;
 /// How long a page of an in-memory stream waits for records that exist.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// With this parameter in `Accept`, a record's event has only its own shard's position, and the client keeps the others.
+/// `EventSource` keeps nothing but the last id, so by default that must be a whole cursor.
+const SHARD_IDS: &str = "ids=shard";
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -38,7 +41,8 @@ pub struct ReadQuery {
     /// The most records in a page; 100 by default.
     #[schemars(range(min = 1, max = RECORDS_MAX))]
     limit: Option<usize>,
-    /// Send server-sent events, as `Accept: text/event-stream` does.
+    /// Send server-sent events, as `Accept: text/event-stream` does. With `Accept: text/event-stream; ids=shard`, a record's
+    /// id is `+` and the entry of the cursor that has changed.
     #[serde(default)]
     follow: bool,
 }
@@ -90,7 +94,8 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
         })?;
     if follows {
         let id = cursor(subscription.incarnation(), &subscription.positions());
-        return Ok(events::respond(call.seat, Some(&id), follow(subscription)));
+        let source = follow(subscription, call.accepts(SHARD_IDS));
+        return Ok(events::respond(call.seat, Some(&id), source));
     }
     let page = match subscription.incarnation() {
         Some(_) => read_log(&call, subscription, limit).await?,
@@ -157,9 +162,17 @@ fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
     format!("{}:{positions}", incarnation.map(|own| own.to_string()).unwrap_or_default())
 }
 
-fn follow(subscription: Subscription) -> events::Source {
-    let next = async |mut subscription: Subscription| {
+/// The one entry of the cursor that a record of this shard has changed. The `+` keeps it from passing for a cursor.
+fn shard_id(subscription: &Subscription, shard: u32) -> Option<String> {
+    Some(format!("+{}", Positions([(shard, subscription.shard_progress(shard)?.next?)].into())))
+}
+
+fn follow(subscription: Subscription, has_shard_ids: bool) -> events::Source {
+    let next = move |mut subscription: Subscription| async move {
         let encoded = match next_record(&mut subscription).await? {
+            Ok(record) if has_shard_ids => {
+                Ok(event(None, shard_id(&subscription, record.shard).as_deref(), &record))
+            }
             Ok(record) => {
                 Ok(event(None, Some(&cursor(subscription.incarnation(), &subscription.positions())), &record))
             }
