@@ -49,14 +49,15 @@ check:
 	$(CARGO) fmt --all --check
 	.venv/bin/ruff check --no-cache --config .ci/ruff.toml .
 	.venv/bin/mypy --strict --cache-dir target/mypy .ci/*.py docs/deploy/deb/licenses.py
-	$(JS)/node_modules/.bin/eslint --config $(JS)/eslint.config.mjs $(JS) $(JS)/../kafkajs ctrl/src/api/console docs/examples
-	$(JS)/node_modules/.bin/tsc --noEmit --strict --checkJs --target es2022 --module es2022 ctrl/src/api/console/console.js
+	$(JS)/node_modules/.bin/eslint --config $(JS)/eslint.config.mjs $(JS) $(JS)/../kafkajs $(JS)/../js ctrl/src/api/console docs/examples sdk/js
+	$(JS)/node_modules/.bin/tsc --noEmit --strict --checkJs --target es2022 --module es2022 ctrl/src/api/console/console.js sdk/js/felix.js
 	$(CARGO) clippy -q --profile ci $(ALL) --all-targets -- -D warnings
 
 # Building the tests also builds the binaries and examples that they start.
 test:
 	.ci/tools
 	$(call nextest,not $(SLOW) and not $(LONG))
+	$(CARGO) test -q --doc --profile ci $(ALL)
 	$(PYTEST) -m 'not slow and not long'
 
 test-slow:

@@ -1,22 +1,10 @@
 // What the Node examples share. FELIX_URL is a gateway's namespace, such as https://127.0.0.1:8480/v1/namespaces/default,
 // and FELIX_KEY is a service key or a token. NODE_EXTRA_CA_CERTS names a private CA.
 
-export const headers = { authorization: `Bearer ${process.env.FELIX_KEY}` };
+// With the package installed, import it from "felix-sdk".
+import { Felix } from "./felix/felix.js";
 
-/** Repeats a request while the gateway or the cluster is unavailable, so the request must be safe to repeat.
- * @param {string} path @param {RequestInit} options */
-export async function send(path, options) {
-  for (;;) {
-    // Node's `fetch` may never settle if its first connection closes early. The deadline outlasts a long poll, and
-    // covers only the headers, because an event stream has no end.
-    const attempt = new AbortController();
-    const deadline = setTimeout(() => attempt.abort(), 30_000);
-    const url = `${process.env.FELIX_URL}/${path}`;
-    const response = await fetch(url, { ...options, signal: attempt.signal }).catch(console.error);
-    clearTimeout(deadline);
-    if (response?.ok) return response;
-    if (response && response.status < 500 && response.status !== 429) throw new Error(await response.text());
-    await response?.body?.cancel();
-    await new Promise((resolve) => setTimeout(resolve, 500));
-  }
-}
+const [url, namespace] = (process.env.FELIX_URL ?? "https://127.0.0.1:8480").split("/v1/namespaces/");
+if (!process.env.FELIX_KEY) throw new Error("set FELIX_KEY to a service key or a token");
+
+export const felix = new Felix({ url, namespace, token: process.env.FELIX_KEY, onError: (error) => console.error(`${error}`) });

@@ -1,25 +1,21 @@
-"""The console's views and the browser example, in Chromium against `felix dev --gateway`.
+"""The console's views, in Chromium against `felix dev --gateway`.
 
 With FELIX_SCREENSHOTS set to a directory, it saves each view there.
 """
 
-import functools
-import http.server
 import os
 import pathlib
 import re
 import shutil
 import signal
 import subprocess
-import threading
 import types
 
 import pytest
 from playwright.sync_api import expect
 
 from needs import need
-from ports import free_block
-from processes import ROOT, ReadyFile, end, program, start
+from processes import ReadyFile, end, program, start
 from viewers import WAIT_S, Console, chromium
 from waiting import in_time, until
 
@@ -29,9 +25,9 @@ GROUP = f"{MARKUP}/?#%+&"
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory):
-    home, pages = tmp_path_factory.mktemp("console"), free_block(1)
+    home = tmp_path_factory.mktemp("console")
     env = {"HOME": str(home), "XDG_CONFIG_HOME": ""}
-    command = [program("felix"), "dev", "--port=0", "--gateway", f"--allow-origin=http://127.0.0.1:{pages}"]
+    command = [program("felix"), "dev", "--port=0", "--gateway"]
     process = start([*command, "--set=spin_us=0"], home / "log", env=env, cwd=home, stdout=subprocess.PIPE, text=True)
 
     def run(*arguments, stdin=""):
@@ -152,17 +148,3 @@ def test_records_need_a_credential_of_the_streams_own_tenant(dev, browser):
         console.shows("#records", "job 49")
         console.page.goto(f"{console.url}/ui#/streams/demo/default/orders")
         expect(console.page.locator("main p.critical")).to_be_visible()
-
-
-def test_the_browser_example_sends_and_receives(dev, browser):
-    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=ROOT / "docs/examples")
-    with http.server.ThreadingHTTPServer(("127.0.0.1", dev.pages), handler) as server, browser.new_page() as page:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        page.goto(f"http://127.0.0.1:{dev.pages}/chat.html")
-        page.get_by_label("Stream").fill(f"{dev.plain}/v1/namespaces/default/streams/orders")
-        page.get_by_label("Token").fill(dev.broker)
-        page.get_by_role("button", name="Join").click()
-        page.get_by_label("Message").fill(MARKUP)
-        page.get_by_role("button", name="Send").click()
-        expect(page.locator("li").last).to_have_text(MARKUP)
-        server.shutdown()

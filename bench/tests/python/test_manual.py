@@ -191,6 +191,12 @@ def test_the_http_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("http"), terminal)
 
 
+def test_the_javascript_guide_runs_against_felix_dev(terminal):
+    need("npm")
+    terminal["env"] |= {"CHECKOUT": str(ROOT), "npm_config_offline": "true"}
+    run_against_dev(commands("javascript"), terminal)
+
+
 def test_the_high_availability_guide_runs(terminal):
     run_with_init(commands("high-availability"), terminal)
 
@@ -283,7 +289,7 @@ def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting", "campaign", "bridge"]
-    others += ["gateway", "http", "addresses"]
+    others += ["gateway", "http", "javascript", "addresses"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")

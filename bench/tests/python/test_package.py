@@ -75,6 +75,9 @@ def test_the_package_has_binaries_units_man_pages_and_completions(package, scrat
             echo $COMPREPLY"""
         assert sh("bash", "-c", complete) == "zsh\n", name
     assert "durable" in sh("zcat", share / "man/man1/felix-stream-create.1.gz")
+    # This module imports the JavaScript client.
+    need("node")
+    sh("env", "FELIX_KEY=key", "node", share / "doc/felix/examples/gateway.mjs")
     for server in ["broker", "ctrl"]:
         settings = (share / f"felix/{server}.toml").read_text()
         (scratch / "all.toml").write_text(re.sub(r"^# (\w+ = )", r"\1", settings, flags=re.M))

@@ -1,0 +1,162 @@
+"""The JavaScript client: installed from its package in Node, and in Chromium behind nginx."""
+
+import os
+import pathlib
+import shutil
+import socket
+import subprocess
+
+import pytest
+from playwright.sync_api import expect
+
+from gateways import Gateway
+from needs import find_tool
+from ports import free_block
+from processes import ROOT, end, start
+from secured import PUBLISH, SUBSCRIBE, Secured, granting
+from viewers import WAIT_S, chromium
+from waiting import until
+
+HERE = pathlib.Path(__file__).parent
+MARKUP = '<img src=x onerror="alert(1)">'
+NGINX = """
+daemon off;
+master_process off;
+pid nginx.pid;
+events {{}}
+http {{
+  access_log off;
+  client_body_temp_path body; proxy_temp_path proxy;
+  fastcgi_temp_path fastcgi; scgi_temp_path scgi; uwsgi_temp_path uwsgi;
+  types {{ text/html html; text/javascript js; }}
+  server {{
+    listen 127.0.0.1:{port};
+    root {root};
+    location /v1/ {{ proxy_pass {gateway}; }}
+  }}
+}}
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Secured(tmp_path_factory.mktemp("javascript")) as cluster:
+        cluster.ctrl()
+        cluster.broker("--commit-slot-bytes=4MiB")
+        yield cluster
+
+
+def run(directory, *command, **env):
+    env = os.environ | {"npm_config_cache": str(directory / "cache"), "npm_config_update_notifier": "false"} | env
+    done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=5 * WAIT_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.strip()
+
+
+@pytest.fixture(scope="module")
+def application(tmp_path_factory):
+    """A project that has installed the package."""
+    directory, npm = tmp_path_factory.mktemp("application"), find_tool("npm")
+    shutil.copytree(HERE / "js", directory, dirs_exist_ok=True)
+    (directory / "package.json").write_text('{"type": "module"}')
+    package = run(directory, npm, "pack", "--silent", ROOT / "sdk/js")
+    run(directory, npm, "install", "--offline", "--no-audit", "--no-fund", f"./{package}")
+    return directory
+
+
+def test_the_package_has_types_and_no_dependencies(application):
+    assert [path.name for path in application.glob("node_modules/[!.]*")] == ["felix-sdk"]
+    tsc = HERE / "oidc/node_modules/.bin/tsc"
+    run(application, tsc, "--noEmit", "--strict", "--skipDefaultLibCheck", "--module", "nodenext", "usage.ts")
+
+
+@pytest.mark.slow
+def test_the_client_publishes_follows_and_works(cluster, application):
+    for name in "bytes", "once", "empty", "long", "failing", "last", "lost":
+        cluster.run("stream", "create", name, "--durable", "--no-wait")
+    cluster.run("stream", "create", "shards", "--durable", "--shards=4", "--no-wait")
+    cluster.run("stream", "create", "memory", "--no-wait")
+    cluster.run("cache", "create", "c")
+    cluster.run("group", "create", "last", "g", "--max-attempts=2")
+    gateway = Gateway(cluster)
+    env = {"FELIX_URL": gateway.url, "FELIX_KEY": gateway.secret}
+    run(application, "node", "client.mjs", NODE_EXTRA_CA_CERTS=str(gateway.ca_file), **env)
+    with pytest.raises(AssertionError, match="NODE_EXTRA_CA_CERTS"):
+        run(application, "node", ROOT / "docs/examples/follow.mjs", "once", **env)
+
+
+@pytest.fixture
+def proxy(cluster, tmp_path):
+    """A gateway, and the URL of an nginx that serves it and the examples."""
+    nginx, port = find_tool("nginx", ROOT / "target/nginx/usr/sbin"), free_block(1)
+    gateway = Gateway(cluster, f"--allow-origin=http://127.0.0.1:{port}")
+    (tmp_path / "nginx.conf").write_text(NGINX.format(port=port, root=ROOT / "docs/examples", gateway=gateway.url))
+    process = start([nginx, "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"], tmp_path / "nginx.log")
+
+    def listens():
+        assert process.poll() is None, (tmp_path / "nginx.log").read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    until("nginx listens", listens)
+    yield gateway, f"http://127.0.0.1:{port}"
+    end(process)
+
+
+@pytest.mark.slow
+def test_the_browser_example_survives_a_gateway_restart_and_an_expired_token(cluster, proxy):
+    (gateway, url), said, errors, ttl = proxy, [], [], "10m"
+    cluster.run("stream", "create", "chat", "--durable", "--shards=2")
+
+    def issue(route):
+        flags = ["--principal=a", f"--ttl={ttl}", *granting(PUBLISH, SUBSCRIBE)]
+        route.fulfill(body=cluster.out("token", "create", *flags))
+
+    def say(text):
+        page.get_by_label("Message").fill(text)
+        page.get_by_role("button", name="Send").click()
+        said.append(text)
+
+    def publish(text):
+        cluster.run("pub", "chat", "--key=chat", stdin=text)
+        said.append(text)
+
+    def response(method, status):
+        return page.expect_response(lambda reply: (reply.request.method, reply.status) == (method, status))
+
+    def join(gateway_url="/"):
+        page.goto(f"{url}/chat.html")
+        for label, text in ("Gateway", gateway_url), ("Stream", "chat"), ("Token", "/token"):
+            page.get_by_label(label).fill(text)
+        page.get_by_role("button", name="Join").click()
+        expect(page.get_by_role("status")).to_have_text("Connected")
+
+    with chromium() as browser, browser.new_page(ignore_https_errors=True) as page:
+        page.set_default_timeout(WAIT_S * 1000)
+        page.on("pageerror", errors.append)
+        page.route("**/token", issue)
+        join()
+        say(MARKUP)
+        expect(page.locator("li")).to_have_text(said)
+
+        with response("GET", 502):
+            assert gateway.stop() == 0
+        publish("while the gateway is down")
+        with response("POST", 502):
+            say("typed while it is down")
+        gateway.start()
+        expect(page.locator("li")).to_have_text(said)
+
+        ttl = "3s"
+        join()
+        with response("GET", 401):
+            ttl = "10m"
+        publish("after the token has expired")
+        say("typed with a new token")
+        expect(page.locator("li")).to_have_text(said)
+        expect(page.get_by_role("status")).to_have_text("Connected")
+
+        join(gateway.url)
+        say("from another origin")
+        expect(page.locator("li")).to_have_text(said)
+    assert errors == []
