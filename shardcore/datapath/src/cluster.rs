@@ -1,7 +1,7 @@
 //! What a core knows about other brokers and its own replicas, and what it reports about them. Scope: values.
 //! Invariants: every broker computes the same core for a replica, so locating one needs no lookup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -54,6 +54,8 @@ pub struct Cluster {
     pub packed_batches: bool,
     /// The streams that have a cleanup policy, a codec or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
+    /// The incarnations of the latest streams whose deletion this process has read in the catalog's feed.
+    pub deleted_streams: Arc<BTreeSet<u64>>,
     /// Streams record the subject of each publisher's token.
     pub record_publishers: bool,
     /// The cluster's id. Empty until this broker has registered.

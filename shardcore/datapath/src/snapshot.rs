@@ -384,6 +384,10 @@ pub struct KafkaLimits {
     pub default_namespace: Option<Arc<str>>,
     /// Metadata requests may create topics.
     pub auto_create_topics: bool,
+    /// The partitions of a topic that is created without a count.
+    pub default_partitions: u32,
+    /// How long an empty group waits for further members after each that joins.
+    pub initial_rebalance_delay: Duration,
     /// Topics work with fewer replicas than they request.
     pub allow_fewer_replicas: bool,
     /// Requests and responses of all connections together.
@@ -401,6 +405,8 @@ impl Default for KafkaLimits {
             anonymous_tenant: None,
             default_namespace: None,
             auto_create_topics: false,
+            default_partitions: 1,
+            initial_rebalance_delay: Duration::from_secs(3),
             allow_fewer_replicas: false,
             buffer_bytes_max: 256 << 20,
             retention: Retention::default(),

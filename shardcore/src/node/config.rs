@@ -262,6 +262,8 @@ impl Settings {
             connections_per_ip_max: count(self.kafka_max_connections_per_ip),
             auth_timeout: Duration::from_millis(self.kafka_auth_timeout_ms),
             auto_create_topics: self.kafka_auto_create_topics,
+            default_partitions: count(self.kafka_default_partitions),
+            initial_rebalance_delay: Duration::from_millis(self.kafka_initial_rebalance_delay_ms),
             allow_fewer_replicas: self.kafka_allow_fewer_replicas,
             anonymous_tenant: self.kafka_anonymous_tenant.as_deref().map(Arc::from),
             default_namespace: self.kafka_default_namespace.as_deref().map(Arc::from),

@@ -35,6 +35,9 @@ const DESCRIBE_CONFIGS: i32 = 1 << 10;
 const ALTER_CONFIGS: i32 = 1 << 11;
 const IDEMPOTENT_WRITE: i32 = 1 << 12;
 const CLUSTER_OPERATIONS: i32 = DESCRIBE | IDEMPOTENT_WRITE;
+/// Kafka's endpoint types.
+const BROKERS: i8 = 1;
+const CONTROLLERS: i8 = 2;
 /// The most topics that one request creates. The client's retry creates the next ones.
 const CREATED_MAX: usize = 64;
 const NOT_REGISTERED: &str = "this broker has not loaded the catalog yet";
@@ -180,9 +183,11 @@ pub(super) fn describe_cluster(request: &DescribeClusterRequest, cx: &Cx<'_>) ->
         .with_cluster_id(text(&cluster.id))
         .with_controller_id(own.id)
         .with_brokers(endpoints(cluster).map(broker).collect());
-    if request.endpoint_type != response.endpoint_type {
-        response.error_code = ResponseError::UnsupportedEndpointType.code();
-    }
+    response.error_code = match request.endpoint_type {
+        BROKERS => 0,
+        CONTROLLERS => ResponseError::MismatchedEndpointType.code(),
+        _ => ResponseError::UnsupportedEndpointType.code(),
+    };
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }

@@ -40,6 +40,9 @@ const SET: i8 = 0;
 const RESET: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
+/// Kafka's internal topics. A tool that reads one would take an empty topic of that name for the real one.
+const RESERVED: [&str; 4] =
+    ["__cluster_metadata", "__consumer_offsets", "__share_group_state", "__transaction_state"];
 
 pub(super) type Failure = (ResponseError, StrBytes);
 type Respond = dyn FnOnce(Vec<Topic>, &mut Cx<'_>) -> Step;
@@ -122,7 +125,8 @@ pub(super) fn create_missing(
     cx: &mut Cx<'_>,
     respond: impl FnOnce(BTreeMap<StrBytes, ResponseError>, &mut Cx<'_>) -> Step + 'static,
 ) -> Step {
-    let change = TopicChange::Create { shards: 1, replication_factor: None, retention: Retention::default() };
+    let shards = cx.core.env.limits.kafka.default_partitions;
+    let change = TopicChange::Create { shards, replication_factor: None, retention: Retention::default() };
     let topics =
         names.into_iter().map(|name| Topic::new(name.0, Ok(change.clone().into()), false, client, cx));
     Changes::then(topics.collect(), client, |topics, cx| {
@@ -250,8 +254,8 @@ fn creation(topic: &CreatableTopic, client: &Client, cx: &mut Cx<'_>) -> Result<
         1.. => Ok(Some(count.cast_unsigned())),
         _ => Err((error, format!("the {what} must be positive").into())),
     };
-    let shards =
-        count(topic.num_partitions, ResponseError::InvalidPartitions, "number of partitions")?.unwrap_or(1);
+    let shards = count(topic.num_partitions, ResponseError::InvalidPartitions, "number of partitions")?
+        .unwrap_or(cx.core.env.limits.kafka.default_partitions);
     let replication_factor = count(
         topic.replication_factor.into(),
         ResponseError::InvalidReplicationFactor,
@@ -353,6 +357,10 @@ impl Topic {
             (Some((.., stream)), Err(_)) if let Err(error) = check_name(NameKind::Stream, stream) => {
                 Err((ResponseError::InvalidTopicException, error.to_string().into()))
             }
+            (Some((.., stream)), Err(_)) if RESERVED.contains(&stream) => Err((
+                ResponseError::InvalidTopicException,
+                "this name is reserved; Felix has no internal topics, so read group offsets with an admin client".into(),
+            )),
             (Some((.., stream)), Err(_)) if !is_short_name(stream) && !cx.core.env.routes.cluster.compaction => Err((
                 ResponseError::InvalidTopicException,
                 "until `felix cluster upgrade finish`, a name has at most 128 bytes and starts with a letter or digit".into(),

@@ -278,6 +278,11 @@ impl Catalog {
         self.streams.items()
     }
 
+    /// What `take_ended_streams` would return.
+    pub fn ended_streams(&self) -> &[Stream] {
+        self.streams.ended()
+    }
+
     /// Streams that were deleted since the last call.
     pub fn take_ended_streams(&mut self) -> Vec<Stream> {
         self.streams.take_ended()

@@ -129,6 +129,11 @@ impl<T: FeedItem> Feed<T> {
         self.since.filter(|since| *since < self.highest).map(|_| self.highest)
     }
 
+    /// What `take_ended` would return.
+    pub fn ended(&self) -> &[T] {
+        &self.ended
+    }
+
     /// The items that were deleted since the last call.
     pub fn take_ended(&mut self) -> Vec<T> {
         std::mem::take(&mut self.ended)

@@ -4,7 +4,7 @@
 //! the stream's own incarnation; a replicated shard is local only together with its replica; the version always rises.
 //! Not here: the catalog's contents (`catalog`), choosing a core (`cores`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
@@ -30,6 +30,8 @@ use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
 pub const SHARDS_MAX: u32 = 65_536;
+/// The deleted streams that the cores know of, so that Kafka groups can drop their offsets.
+const DELETIONS_MAX: usize = 4_096;
 /// Stands for a voter that has no replica yet. No replica has this id.
 pub(super) const VACANT: ReplicaId = ReplicaId(0);
 
@@ -130,6 +132,8 @@ pub struct RouteMaker {
     pub default_store: bool,
     pub moves: CoreMoves,
     pub tenure: Tenure,
+    /// The incarnations of deleted streams, oldest deletion first.
+    deletions: Vec<u64>,
     /// The last snapshot.
     pub last: Arc<Routes>,
 }
@@ -150,6 +154,7 @@ impl RouteMaker {
             default_store: false,
             moves: CoreMoves::default(),
             tenure: Tenure::default(),
+            deletions: Vec::new(),
             last: Arc::default(),
         }
     }
@@ -211,6 +216,7 @@ impl RouteMaker {
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
+            deleted_streams: self.deleted_streams(catalog),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
@@ -226,6 +232,15 @@ impl RouteMaker {
     /// Renumbers the in-memory streams after a lapse, so that subscribers notice that their shards start empty.
     pub fn restart_in_memory(&mut self) {
         self.incarnations.retain(|_, known| !known.route.as_deref().is_some_and(is_in_memory));
+    }
+
+    fn deleted_streams(&mut self, catalog: &Catalog) -> Arc<BTreeSet<u64>> {
+        if catalog.ended_streams().is_empty() {
+            return Arc::clone(&self.last.cluster.deleted_streams);
+        }
+        self.deletions.extend(catalog.ended_streams().iter().map(|stream| stream.incarnation));
+        self.deletions.drain(..self.deletions.len().saturating_sub(DELETIONS_MAX));
+        Arc::new(self.deletions.iter().copied().collect())
     }
 
     fn topic(&self, stream: &Stream) -> Option<(StreamUid, TopicSettings)> {

@@ -344,13 +344,16 @@ impl Settings {
     }
 
     fn check_kafka(&self, problems: &mut Vec<String>) {
-        for (name, value, max) in [
-            ("kafka_max_connections", self.kafka_max_connections, 1 << 24),
-            ("kafka_max_connections_per_ip", self.kafka_max_connections_per_ip, 1 << 24),
-            ("kafka_auth_timeout_ms", self.kafka_auth_timeout_ms, TIME_MS_MAX),
+        for (name, value, min, max) in [
+            ("kafka_max_connections", self.kafka_max_connections, 1, 1 << 24),
+            ("kafka_max_connections_per_ip", self.kafka_max_connections_per_ip, 1, 1 << 24),
+            ("kafka_auth_timeout_ms", self.kafka_auth_timeout_ms, 1, TIME_MS_MAX),
+            // The control plane's limit on the shards of a stream.
+            ("kafka_default_partitions", self.kafka_default_partitions, 1, 16_384),
+            ("kafka_initial_rebalance_delay_ms", self.kafka_initial_rebalance_delay_ms, 0, TIME_MS_MAX),
         ] {
-            if !(1..=max).contains(&value) {
-                problems.push(format!("{name} is {value}; it must be 1 to {max}"));
+            if !(min..=max).contains(&value) {
+                problems.push(format!("{name} is {value}; it must be {min} to {max}"));
             }
         }
         let Some(listen) = self.kafka_listen else { return };

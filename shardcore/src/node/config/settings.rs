@@ -180,6 +180,10 @@ settings! {
     kafka_default_namespace: Option<String> = None, "FELIX_KAFKA_DEFAULT_NAMESPACE";
     /// Create a topic when a Kafka client with `stream.manage` first uses it. Needs `kafka_admin` on felix-ctrl.
     kafka_auto_create_topics: bool = false, "FELIX_KAFKA_AUTO_CREATE_TOPICS";
+    /// Partitions of a topic that is created on first use, or without a count. Kafka's `num.partitions`.
+    kafka_default_partitions: u64 = 1, "FELIX_KAFKA_DEFAULT_PARTITIONS";
+    /// How long an empty Kafka group waits for further members before it assigns partitions.
+    kafka_initial_rebalance_delay_ms: u64 = 3_000, "FELIX_KAFKA_INITIAL_REBALANCE_DELAY_MS";
     /// Let topics work with fewer replicas than their replication factor and `min.insync.replicas`. For development.
     kafka_allow_fewer_replicas: bool = false, "FELIX_KAFKA_ALLOW_FEWER_REPLICAS";
     /// Maximum Kafka connections to the broker.

@@ -287,6 +287,7 @@ fn a_kafka_listener_that_cannot_work_is_refused_and_an_open_one_gets_warnings() 
         (|s| s.kafka_listen = "[::]:9092".parse().ok(), "set tls_cert"),
         (|s| s.kafka_advertise_addr = Some("0.0.0.0:9092".into()), "kafka_advertise_addr"),
         (|s| s.kafka_advertise_addr = Some("PLAINTEXT://a:9092".into()), "kafka_advertise_addr"),
+        (|s| s.kafka_default_partitions = 0, "kafka_default_partitions is 0; it must be 1 to 16384"),
         (|s| s.kafka_anonymous_tenant = Some("a/b".into()), "kafka_anonymous_tenant"),
         (|s| (s.kafka_tls, s.tls_client_ca) = (false, Some("ca.pem".into())), "would bypass"),
     ];

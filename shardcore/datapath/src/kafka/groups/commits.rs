@@ -1,10 +1,12 @@
 //! The committed offsets of a group. Scope: one per loaded group.
 //! Invariants: offsets belong to one incarnation of a stream, so a recreated topic starts without any; routes that lag never
-//! hide stored offsets, because a client would reset its position.
+//! hide stored offsets, because a client would reset its position; a stream that is merely missing from the catalog keeps
+//! its offsets for as long as an idle group would.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use felix_runtime::clock::Tick;
 use felix_wire::control::{Action as Right, KafkaOffsets, KafkaStreamOffsets};
 use felix_wire::kafka::ResponseError;
 use felix_wire::kafka::messages::offset_commit_request::OffsetCommitRequestPartition;
@@ -24,6 +26,7 @@ use felix_wire::kafka::messages::{
     OffsetFetchResponse, TopicName,
 };
 
+use super::coordinator::RETENTION;
 use super::group::GroupAccess;
 use crate::kafka::errors::code;
 use crate::kafka::text;
@@ -40,6 +43,8 @@ pub(super) struct Commits {
     stored: KafkaOffsets,
     bytes: usize,
     has_changed: bool,
+    /// Since when the routes have lacked each incarnation with offsets.
+    missing: BTreeMap<u64, Tick>,
 }
 
 impl Commits {
@@ -79,6 +84,7 @@ impl Commits {
         group_access: &GroupAccess<'_>,
         scratch: &mut String,
     ) -> OffsetCommitResponse {
+        self.drop_deleted(group_access, scratch);
         let response = commit_response(request, |topic, partition| {
             let unknown = ResponseError::UnknownTopicOrPartition;
             let name @ (_, namespace, stream) =
@@ -99,11 +105,12 @@ impl Commits {
     }
 
     pub fn fetch(
-        &self,
+        &mut self,
         request: &OffsetFetchRequest,
         group_access: &GroupAccess<'_>,
         scratch: &mut String,
     ) -> OffsetFetchResponse {
+        self.drop_deleted(group_access, scratch);
         let tenant = &*group_access.client.principal.tenant;
         let mut incarnation = |namespace: &str, stream: &str| {
             group_access
@@ -185,6 +192,25 @@ impl Commits {
         self.stored.streams.retain(|_, stored| !stored.offsets.is_empty());
         self.measure();
         response
+    }
+
+    /// Drops the offsets of deleted streams. It causes no write of its own, so that reads work on a full disk.
+    fn drop_deleted(&mut self, group_access: &GroupAccess<'_>, scratch: &mut String) {
+        let (env, tenant) = (group_access.env, &*group_access.client.principal.tenant);
+        let (missing, count) = (std::mem::take(&mut self.missing), self.stored.streams.len());
+        self.stored.streams.retain(|key, &mut KafkaStreamOffsets { incarnation, .. }| {
+            let (namespace, stream) = key.split_once('/').unwrap_or_default();
+            let route = env.routes.stream((tenant, namespace, stream), scratch);
+            if route.is_some_and(|route| route.incarnation.0 == incarnation) {
+                return true;
+            }
+            let since = missing.get(&incarnation).copied().unwrap_or(env.now);
+            self.missing.insert(incarnation, since);
+            env.now < since + RETENTION && !env.routes.cluster.deleted_streams.contains(&incarnation)
+        });
+        if self.stored.streams.len() < count {
+            self.measure();
+        }
     }
 
     fn set(

@@ -25,7 +25,7 @@ use crate::route::Place;
 use crate::shard::request::{Reply, Request};
 
 /// A group expires this long after its last use.
-const RETENTION: Duration = Duration::from_secs(7 * 86_400);
+pub(super) const RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// How often a group with members renews that time.
 const RENEWAL: Duration = Duration::from_secs(3_600);
 /// How long a group without members stays in memory.

@@ -162,8 +162,8 @@ impl Group {
         Ok(Some(match &*call.request {
             Request::JoinGroup(request) => {
                 let client_id = call.header.client_id.as_deref().unwrap_or_default();
-                let joining =
-                    Joining { from: call.from, version, client_id, ip: call.client.ip, random: cx.random() };
+                let (ip, delay) = (call.client.ip, env.limits.kafka.initial_rebalance_delay);
+                let joining = Joining { from: call.from, version, client_id, ip, random: cx.random(), delay };
                 return self.membership.join(request, &joining, env.now, out).map(|()| None);
             }
             Request::SyncGroup(request) => {

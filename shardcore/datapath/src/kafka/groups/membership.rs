@@ -8,6 +8,7 @@ mod member;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
@@ -31,6 +32,8 @@ const SESSION_MS: RangeInclusive<i32> = 6_000..=1_800_000;
 const MEMBERS_MAX: usize = 1_024;
 /// The metadata of all members, and their assignments.
 const BYTES_MAX: usize = 2 << 20;
+/// The version of JoinGroup from which a leader can be told to keep the assignments.
+const FIRST_WITH_SKIP_ASSIGNMENT: i16 = 9;
 
 pub(super) type Responses = Vec<(Waiter, Result<Response, ResponseError>)>;
 
@@ -49,6 +52,8 @@ pub(super) struct Joining<'a> {
     pub ip: IpAddr,
     /// Makes a new member's id unique.
     pub random: u64,
+    /// How long the first rebalance of an empty group waits for a further member.
+    pub delay: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,6 +79,9 @@ pub(super) struct Membership {
     members: BTreeMap<String, Member>,
     #[serde(skip)]
     phase: Phase,
+    /// While a group that was empty waits for further members, the end of that wait.
+    #[serde(skip)]
+    gathers_until: Option<Tick>,
     /// Ids that were handed out and have not joined yet, with their deadlines.
     #[serde(skip)]
     invited: BTreeMap<String, Tick>,
@@ -162,6 +170,9 @@ impl Membership {
             return Ok(());
         }
         self.invited.remove(&id);
+        if self.members.is_empty() || self.gathers_until.is_some() && old_id.is_none() {
+            self.gathers_until = Some(now + joining.delay);
+        }
         self.kind.clone_from(&member.kind);
         self.topics.extend(member.topics().map(str::to_owned));
         let replaces = old_id.as_ref().is_some_and(|old_id| *old_id != id);
@@ -183,19 +194,28 @@ impl Membership {
         }
         (member.waiter, member.is_joining) = ((!keeps_generation).then_some(joining.from), !keeps_generation);
         self.members.insert(id.clone(), member);
-        if !keeps_generation {
+        if keeps_generation {
+            let response = if replaces { self.resume(id, joining.version) } else { self.joined(&id) };
+            out.push((joining.from, Ok(response.into())));
+        } else {
             self.rebalance(now, out);
-            return Ok(());
-        }
-        // A restarted leader is shown its old id as the leader, so it does not compute assignments.
-        out.push((joining.from, Ok(self.joined(&id).into())));
-        if replaces {
-            if !self.members.contains_key(&self.leader) {
-                self.leader = id;
-            }
-            self.take_snapshot();
         }
         Ok(())
+    }
+
+    /// Continues the generation with a static member that has restarted under a new id, and returns its response.
+    fn resume(&mut self, id: String, version: i16) -> JoinGroupResponse {
+        // An older client that leads is shown its old id as the leader, so that it does not compute assignments.
+        let mut response = self.joined(&id);
+        if !self.members.contains_key(&self.leader) {
+            self.leader = id;
+            // Only a client that knows that it leads watches for new partitions.
+            if version >= FIRST_WITH_SKIP_ASSIGNMENT {
+                response = self.joined(&self.leader).with_skip_assignment(true);
+            }
+        }
+        self.take_snapshot();
+        response
     }
 
     /// Responds through `out`, once the leader has sent the assignments.
@@ -307,7 +327,7 @@ impl Membership {
             };
             member.waiter.is_some() || now < member.expires_at && !is_late
         });
-        if self.members.len() < before || matches!(phase, Phase::Preparing(deadline) if now >= deadline) {
+        if self.members.len() < before || matches!(phase, Phase::Preparing(_)) {
             self.rebalance(now, out);
         }
     }
@@ -407,14 +427,16 @@ impl Membership {
         }
         self.phase = Phase::Preparing(deadline);
         let joined = self.waiters().count();
+        let gathers = joined > 0 && self.gathers_until.is_some_and(|until| now < until);
         // Only static members can be missing at the deadline. They keep their place until their session expires.
-        if joined == self.members.len() || joined > 0 && now >= deadline {
+        if joined == self.members.len() && !gathers || joined > 0 && now >= deadline {
             self.start_generation(now, now + timeout, out);
         }
     }
 
     fn start_generation(&mut self, now: Tick, deadline: Tick, out: &mut Responses) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
+        self.gathers_until = None;
         self.protocol = self.vote().unwrap_or_default();
         self.collect_topics();
         if self.members.get(&self.leader).is_none_or(|leader| leader.waiter.is_none()) {
