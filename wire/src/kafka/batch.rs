@@ -20,12 +20,14 @@ pub(super) const LENGTH_END: usize = 12;
 pub(super) const CRC_END: usize = 21;
 /// The bits of a batch's attributes that number its codec.
 pub(super) const CODEC: u16 = 0b111;
+/// The attribute that gives every record the batch's `max_time_ms`, as its append time.
+pub(super) const APPEND_TIME: u16 = 1 << 3;
 
-/// A batch's header as consumers get it: with the records' own timestamps, and without a producer or a leader epoch.
+/// A batch's header as consumers get it: without a producer or a leader epoch.
 #[derive(Debug)]
 pub(super) struct BatchHeader {
     pub base: Offset,
-    pub codec: u16,
+    pub attributes: u16,
     /// The offset of the last record, counted from `base`.
     pub last_delta: u32,
     pub count: u32,
@@ -39,7 +41,7 @@ impl BatchHeader {
         let len = batch.len() - LENGTH_END;
         let (mut front, covered) = batch.split_at_mut(CRC_END);
         let mut header = &mut *covered;
-        header.put_u16(self.codec);
+        header.put_u16(self.attributes);
         header.put_u32(self.last_delta);
         header.put_i64(self.base_time_ms);
         header.put_i64(self.max_time_ms);

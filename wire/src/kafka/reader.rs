@@ -133,8 +133,8 @@ impl BatchReader {
         }
         (HEADER_LEN + self.body.len() < run_len).then(|| {
             let mut batch = [&[0; HEADER_LEN][..], &self.body].concat();
-            let (base, codec, last_delta) = (Offset(0), codec as u16, count - 1);
-            BatchHeader { base, codec, last_delta, count, base_time_ms, max_time_ms }.write(&mut batch);
+            let (base, attributes, last_delta) = (Offset(0), codec as u16, count - 1);
+            BatchHeader { base, attributes, last_delta, count, base_time_ms, max_time_ms }.write(&mut batch);
             Compressed { format: Format::Kafka, bytes: batch.into(), run_len }
         })
     }

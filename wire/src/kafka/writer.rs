@@ -1,9 +1,9 @@
 //! Builds the Kafka batches of a Fetch response. Scope: one partition of one response.
 //! Invariant: single records go into uncompressed batches, which span gaps in the offsets as those of a compacted topic do.
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 
-use super::batch::{BatchHeader, CODEC, CRC_END, HEADER_LEN, put_varint, varint_len};
+use super::batch::{APPEND_TIME, BatchHeader, CODEC, CRC_END, HEADER_LEN, put_varint, varint_len};
 use super::decompress::Codec;
 use crate::Offset;
 use crate::client::Entry;
@@ -14,6 +14,7 @@ use crate::compression::{Compressed, Format};
 pub struct BatchWriter {
     bytes: Vec<u8>,
     open: Option<OpenBatch>,
+    uses_append_time: bool,
 }
 
 /// The last batch, whose header is not written yet.
@@ -60,6 +61,12 @@ impl KeptBatch {
 }
 
 impl BatchWriter {
+    /// With `uses_append_time`, the batches are marked as `LogAppendTime` and ignore the records' event times.
+    #[must_use]
+    pub fn new(uses_append_time: bool) -> BatchWriter {
+        BatchWriter { uses_append_time, ..BatchWriter::default() }
+    }
+
     /// Makes room for `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
@@ -67,11 +74,13 @@ impl BatchWriter {
 
     /// Appends a record. Its timestamp is the event time, or else `appended_ms`. The publisher is left out.
     pub fn push(&mut self, offset: Offset, appended_ms: u64, entry: &Entry<'_>) {
-        let time_ms = i64::try_from(entry.event_time_ms.unwrap_or(appended_ms)).unwrap_or(i64::MAX);
+        let uses_append_time = self.uses_append_time;
+        let time_ms = timestamp(entry.event_time_ms.filter(|_| !uses_append_time).unwrap_or(appended_ms));
         // The format allows 64-bit time deltas, but some clients read only 32 bits.
         let continues = |OpenBatch { header, .. }: &OpenBatch| {
             i32::try_from(offset.0.wrapping_sub(header.base.0)).is_ok()
-                && i32::try_from(time_ms - header.base_time_ms).is_ok()
+                && i32::try_from(time_ms - header.base_time_ms)
+                    .is_ok_and(|delta| delta == 0 || !uses_append_time)
         };
         if !self.open.as_ref().is_some_and(continues) {
             self.close();
@@ -80,8 +89,9 @@ impl BatchWriter {
         let OpenBatch { header, .. } = self.open.get_or_insert_with(|| {
             let (start, base_time_ms, max_time_ms) = (out.len(), time_ms, time_ms);
             out.put_bytes(0, HEADER_LEN);
+            let attributes = if uses_append_time { APPEND_TIME } else { 0 };
             let header =
-                BatchHeader { base: offset, codec: 0, last_delta: 0, count: 0, base_time_ms, max_time_ms };
+                BatchHeader { base: offset, attributes, last_delta: 0, count: 0, base_time_ms, max_time_ms };
             OpenBatch { start, header }
         });
         header.last_delta = (offset.0 - header.base.0) as u32;
@@ -91,11 +101,19 @@ impl BatchWriter {
     }
 
     /// Appends a whole batch whose first record has the offset `base`.
-    pub fn push_batch(&mut self, base: Offset, batch: &KeptBatch) {
+    pub fn push_batch(&mut self, base: Offset, appended_ms: u64, batch: &KeptBatch) {
         self.close();
+        let start = self.bytes.len();
         // The CRC does not cover the offset.
         self.bytes.put_u64(base.0);
         self.bytes.extend_from_slice(batch.0.split_at(size_of::<u64>()).1);
+        if self.uses_append_time {
+            let mut fields = batch.0.split_at(CRC_END).1;
+            let (attributes, last_delta) = (fields.get_u16() | APPEND_TIME, fields.get_u32());
+            let (base_time_ms, max_time_ms) = (fields.get_i64(), timestamp(appended_ms));
+            BatchHeader { base, attributes, last_delta, count: last_delta + 1, base_time_ms, max_time_ms }
+                .write(self.bytes.split_at_mut(start).1);
+        }
     }
 
     /// The bytes that `finish` would return now.
@@ -142,6 +160,10 @@ impl RecordSize {
         len += field_len(entry.key) + field_len(entry.value) + varint_len(headers);
         RecordSize { len, headers }
     }
+}
+
+fn timestamp(ms: u64) -> i64 {
+    ms.try_into().unwrap_or(i64::MAX)
 }
 
 fn put_record(out: &mut Vec<u8>, time_delta: i64, offset_delta: i64, entry: &Entry<'_>) {

@@ -5,7 +5,7 @@
 use felix_wire::control::{Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, Retention};
 use felix_wire::input::excerpt;
 use felix_wire::kafka::messages::describe_configs_response::{
-    DescribeConfigsResourceResult, DescribeConfigsResult,
+    DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use felix_wire::kafka::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use felix_wire::kafka::{BATCH_BYTES_MAX, ResponseError};
@@ -15,6 +15,7 @@ use super::request::Step;
 use super::topics::Failure;
 use super::{Cx, dedup_by_key, metadata};
 use crate::cluster::{DIRTY_RATIO, SEGMENT_MS, TopicSettings};
+use crate::env::Env;
 use crate::id::StreamUid;
 use crate::snapshot::StreamRoute;
 
@@ -30,6 +31,17 @@ const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
 const NEVER: &str = "9223372036854775807";
 const UNCOMPRESSED: &str = "uncompressed";
+const CREATE_TIME: &str = "CreateTime";
+const APPEND_TIME: &str = "LogAppendTime";
+
+pub(super) const MESSAGE_BYTES_MAX: &str = "max.message.bytes";
+const TIME_TYPE: &str = "message.timestamp.type";
+pub(super) const TIME_AFTER_MAX: &str = "message.timestamp.after.max.ms";
+pub(super) const TIME_BEFORE_MAX: &str = "message.timestamp.before.max.ms";
+/// The older config for both directions.
+pub(super) const TIME_DIFFERENCE_MAX: &str = "message.timestamp.difference.max.ms";
+const TIME_BOUNDS: [&str; 3] = [TIME_AFTER_MAX, TIME_BEFORE_MAX, TIME_DIFFERENCE_MAX];
+const NOT_UPGRADED: &str = "upgrade all brokers, then run `felix cluster upgrade finish`";
 
 /// The longest value that is stored.
 const VALUE_BYTES_MAX: usize = 256;
@@ -48,13 +60,13 @@ const TUNING: [&str; 10] = [
     "segment.jitter.ms",
 ];
 
-/// A config with the values that are accepted. The first is in effect.
+/// A config with the values that are accepted. The first is the default.
 struct Choice {
     name: &'static str,
     values: &'static [&'static str],
 }
 
-const CHOICES: [Choice; 11] = [
+const CHOICES: [Choice; 10] = [
     Choice {
         name: KAFKA_COMPRESSION_TYPE,
         values: &["producer", UNCOMPRESSED, "gzip", "snappy", "lz4", "zstd"],
@@ -62,11 +74,11 @@ const CHOICES: [Choice; 11] = [
     Choice { name: "flush.messages", values: &[NEVER] },
     Choice { name: "flush.ms", values: &[NEVER] },
     Choice { name: "message.downconversion.enable", values: &["false", "true"] },
-    Choice { name: "message.timestamp.after.max.ms", values: &[NEVER] },
-    Choice { name: "message.timestamp.before.max.ms", values: &[NEVER] },
-    Choice { name: "message.timestamp.difference.max.ms", values: &[NEVER] },
-    Choice { name: "message.timestamp.type", values: &["CreateTime"] },
+    Choice { name: TIME_TYPE, values: &[CREATE_TIME, APPEND_TIME] },
     Choice { name: "preallocate", values: &["true", "false"] },
+    // These two have no effect without `remote.storage.enable`.
+    Choice { name: "remote.log.copy.disable", values: &["false", "true"] },
+    Choice { name: "remote.log.delete.on.disable", values: &["false", "true"] },
     Choice { name: "remote.storage.enable", values: &["false"] },
     Choice { name: "unclean.leader.election.enable", values: &["false", "true"] },
 ];
@@ -113,12 +125,17 @@ pub(super) fn apply(
         "retention.bytes" => retention.max_size_bytes = limit(1)?,
         "cleanup.policy" => match CleanupPolicy::from_kafka(value.unwrap_or("delete")) {
             None => return Err(refusal("expected delete, compact or both")),
-            Some(policy) if policy.compacts() && !can_store => {
-                return Err(refusal("upgrade all brokers, then run `felix cluster upgrade finish`"));
-            }
+            Some(policy) if policy.compacts() && !can_store => return Err(refusal(NOT_UPGRADED)),
             Some(_) => {}
         },
-        "delete.retention.ms" | "min.compaction.lag.ms" => at_least(0)?,
+        TIME_TYPE if !can_store && value.is_some_and(|value| value.eq_ignore_ascii_case(APPEND_TIME)) => {
+            return Err(refusal(NOT_UPGRADED));
+        }
+        _ if TIME_BOUNDS.contains(&name) && !can_store && value.is_some_and(|value| value != NEVER) => {
+            return Err(refusal(NOT_UPGRADED));
+        }
+        _ if TIME_BOUNDS.contains(&name) => at_least(0)?,
+        "delete.retention.ms" | "min.compaction.lag.ms" | MESSAGE_BYTES_MAX => at_least(0)?,
         "max.compaction.lag.ms" | "segment.ms" => at_least(1)?,
         "min.cleanable.dirty.ratio" => {
             if value.is_some_and(|value| !value.parse().is_ok_and(|ratio: f64| (0.0..=1.0).contains(&ratio)))
@@ -126,7 +143,6 @@ pub(super) fn apply(
                 return Err(refusal("expected a number from 0 to 1"));
             }
         }
-        "max.message.bytes" => at_most(BATCH_BYTES_MAX as f64)?,
         "min.insync.replicas" => at_least(1).and_then(|()| at_most(majority(replicas).into()))?,
         "message.format.version"
         | "leader.replication.throttled.replicas"
@@ -154,6 +170,20 @@ pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
     })
 }
 
+fn stored<'a>(stream: StreamUid, name: &str, env: &'a Env) -> Option<&'a str> {
+    env.routes.cluster.topics.get(&stream)?.kafka_configs.get(name).map(String::as_str)
+}
+
+/// The number that a client has set a topic's config to.
+pub(super) fn number(stream: StreamUid, name: &str, env: &Env) -> Option<u64> {
+    stored(stream, name, env)?.parse().ok()
+}
+
+/// Whether Kafka clients see the append times of a topic's records, instead of their producers' timestamps.
+pub(super) fn uses_append_time(stream: StreamUid, env: &Env) -> bool {
+    stored(stream, TIME_TYPE, env).is_some_and(|value| value.eq_ignore_ascii_case(APPEND_TIME))
+}
+
 /// What a topic does with the batches that Kafka producers have compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Compression {
@@ -165,8 +195,7 @@ pub(super) enum Compression {
 }
 
 pub(super) fn compression(stream: StreamUid, cx: &Cx<'_>) -> Compression {
-    let Some(topic) = cx.core.env.routes.cluster.topics.get(&stream) else { return Compression::Default };
-    match topic.kafka_configs.get(KAFKA_COMPRESSION_TYPE) {
+    match stored(stream, KAFKA_COMPRESSION_TYPE, cx.core.env) {
         Some(value) if value.eq_ignore_ascii_case(UNCOMPRESSED) => Compression::Off,
         Some(_) => Compression::Requested,
         None => Compression::Default,
@@ -188,9 +217,16 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
         let name = &resource.resource_name;
         let configs = match resource.resource_type {
             TOPIC => client.topic(name, None, cx).map(|route| {
-                of_topic(&settings_of(route.get(), cx), metadata::replicas(Some(route.get()), cx), cx)
+                let replicas = metadata::replicas(Some(route.get()), cx);
+                let configs = of_topic(&settings_of(route.get(), cx), replicas, cx);
+                match request.include_synonyms {
+                    true => with_synonyms(configs, &of_topic(&TopicSettings::default(), replicas, cx)),
+                    false => configs,
+                }
             }),
-            BROKER if metadata::is_broker(name, cx) => Ok(of_broker(cx)),
+            BROKER if metadata::is_broker(name, cx) => {
+                Ok(if request.include_synonyms { with_synonyms(of_broker(cx), &[]) } else { of_broker(cx) })
+            }
             _ => Ok(Vec::new()),
         };
         let mut result = DescribeConfigsResult::default()
@@ -205,6 +241,23 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
         );
     }
     Step::respond(response)
+}
+
+/// Lists with each config the values that could apply, in order of precedence: its own, then the default that it overrides.
+fn with_synonyms(
+    mut configs: Vec<DescribeConfigsResourceResult>,
+    defaults: &[DescribeConfigsResourceResult],
+) -> Vec<DescribeConfigsResourceResult> {
+    let synonym = |config: &DescribeConfigsResourceResult| {
+        let synonym = DescribeConfigsSynonym::default().with_name(config.name.clone());
+        synonym.with_value(config.value.clone()).with_source(config.config_source)
+    };
+    for config in &mut configs {
+        let default =
+            defaults.iter().find(|default| default.name == config.name && config.config_source == FROM_TOPIC);
+        config.synonyms = std::iter::once(&*config).chain(default).map(synonym).collect();
+    }
+    configs
 }
 
 /// The configs of a topic, by name.
@@ -234,8 +287,9 @@ pub(super) fn of_topic(
     ]);
     all.extend(compression.map(|codec| config(KAFKA_COMPRESSION_TYPE, codec).with_config_source(FROM_TOPIC)));
     all.extend(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
+    all.extend(TIME_BOUNDS.map(|name| config(name, NEVER)));
     all.extend([
-        config("max.message.bytes", BATCH_BYTES_MAX),
+        config(MESSAGE_BYTES_MAX, BATCH_BYTES_MAX),
         config("min.cleanable.dirty.ratio", DIRTY_RATIO),
         config("min.insync.replicas", majority(replicas)),
         config("segment.ms", SEGMENT_MS),
@@ -251,13 +305,14 @@ fn of_broker(cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
     let all = [
         config("auto.create.topics.enable", limits.auto_create_topics),
         config("default.replication.factor", replicas),
+        config("group.initial.rebalance.delay.ms", limits.initial_rebalance_delay.as_millis()),
         config("log.cleanup.policy", "delete"),
-        config("log.message.timestamp.type", "CreateTime"),
+        config("log.message.timestamp.type", CREATE_TIME),
         limit("log.retention.bytes", None, limits.retention.bytes),
         limit("log.retention.ms", None, limits.retention.age_ms),
         config("message.max.bytes", BATCH_BYTES_MAX),
         config("min.insync.replicas", majority(replicas)),
-        config("num.partitions", 1),
+        config("num.partitions", limits.default_partitions),
         config("socket.request.max.bytes", super::connection::PRODUCE_BYTES_MAX),
     ];
     all.map(|config| config.with_read_only(true)).into()

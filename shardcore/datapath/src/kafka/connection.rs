@@ -305,8 +305,8 @@ impl Connection {
     pub fn account(&mut self, budget: &mut Budget) {
         let pending: usize =
             self.pending.iter().map(|pending| pending.bytes + pending.step.held_bytes()).sum();
-        let bytes =
-            self.input_bytes() + pending + self.joined.batches() * ELEMENT_BYTES + self.output_bytes();
+        let joined = self.joined.batches() * ELEMENT_BYTES + self.joined.listed_bytes();
+        let bytes = self.input_bytes() + pending + joined + self.output_bytes();
         budget.held = budget.held + bytes - std::mem::replace(&mut self.accounted_bytes, bytes);
     }
 

@@ -137,11 +137,9 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
     let mut standing = cx.shared.polls.take(cx.current.connection);
     for (t, topic) in request.topics.into_iter().enumerate() {
         let route = client.topic(&topic.topic, Some(Right::StreamSubscribe), cx);
-        let consumer = match route.as_ref().map(|route| configs::compression(route.get().uid, cx)) {
-            Ok(Compression::Default) => Some(consumer),
-            Ok(Compression::Requested) => Some(Consumer { has_every_codec: true, ..consumer }),
-            Ok(Compression::Off) | Err(_) => None,
-        };
+        let stream = route.as_ref().ok().map(|route| route.get().uid);
+        let consumer = stream.and_then(|stream| consumer.under(configs::compression(stream, cx)));
+        let uses_append_time = stream.is_some_and(|stream| configs::uses_append_time(stream, cx.core.env));
         let results = Vec::with_capacity(topic.partitions.len());
         response
             .responses
@@ -161,7 +159,7 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
                 bytes_max: size(wanted.partition_max_bytes).max(1),
                 held: Offset(0)..Offset(0),
                 local_start: Offset(0),
-                records: BatchWriter::default(),
+                records: BatchWriter::new(uses_append_time),
                 consumer,
                 privileged: false,
                 confirm: false,
@@ -196,6 +194,17 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
     })
 }
 
+impl Consumer {
+    /// Applies a topic's setting. `None` if the topic serves only uncompressed records.
+    fn under(self, compression: Compression) -> Option<Consumer> {
+        match compression {
+            Compression::Default => Some(self),
+            Compression::Requested => Some(Consumer { has_every_codec: true, ..self }),
+            Compression::Off => None,
+        }
+    }
+}
+
 impl Partition {
     fn ask(&self, part: usize, bytes_max: usize, wait: bool, cx: &mut Cx<'_>) -> Option<CallToken> {
         let fetch = Fetch { from: self.next, bytes_max, wait, confirm: self.confirm };
@@ -214,7 +223,7 @@ impl Partition {
             };
             let (offsets, fits) = (chunk.offsets(), self.fits(batch.encoded_len(), limit));
             if fits {
-                self.records.push_batch(offsets.start, &batch);
+                self.records.push_batch(offsets.start, chunk.appended_ms(), &batch);
                 added.records += offsets.end.0 - offsets.start.max(self.next).0;
                 added.saved_bytes += chunk.plain_len().saturating_sub(batch.encoded_len());
             }

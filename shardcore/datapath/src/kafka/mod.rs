@@ -23,6 +23,7 @@ mod polls;
 mod produce;
 mod replicas;
 mod request;
+mod rules;
 mod service_key;
 mod topics;
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use felix_wire::id::Offset;
 use felix_wire::kafka::ResponseError;
 use felix_wire::kafka::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -13,7 +14,8 @@ use felix_wire::kafka::messages::{ListOffsetsRequest, ListOffsetsResponse};
 
 use super::login::{Client, partition};
 use super::request::{Step, Work};
-use super::{Cx, Outcome, errors};
+use super::{Cx, Outcome, configs, errors};
+use crate::route::Place;
 use crate::shard::request::{Reply, Request, StreamRequest};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +27,9 @@ const NEWEST_TIMESTAMP: i64 = -3;
 struct Part {
     topic: usize,
     partition: usize,
+    place: Place,
     timestamp: i64,
+    uses_append_time: bool,
 }
 
 struct Listing {
@@ -46,13 +50,10 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
                     ResponseError::InvalidRequest
                 }
                 Ok(place) => {
-                    let request = match timestamp {
-                        LATEST | EARLIEST => StreamRequest::Ends,
-                        NEWEST_TIMESTAMP => StreamRequest::NewestEventTime,
-                        at_ms => StreamRequest::EventTimeOf { at_ms: at_ms.cast_unsigned() },
-                    };
-                    cx.ask(parts.len(), &place, Request::Stream(Box::new(request)));
-                    parts.push(Part { topic: t, partition: p, timestamp });
+                    let uses_append_time = configs::uses_append_time(place.shard.stream, cx.core.env);
+                    let part = Part { topic: t, partition: p, place, timestamp, uses_append_time };
+                    cx.ask(parts.len(), &place, Request::Stream(Box::new(part.first_request())));
+                    parts.push(part);
                     ResponseError::RequestTimedOut
                 }
             };
@@ -67,21 +68,71 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
     Step::work(Listing { response, parts })
 }
 
+impl Part {
+    fn first_request(&self) -> StreamRequest {
+        match (self.timestamp, self.uses_append_time) {
+            (LATEST | EARLIEST, _) | (NEWEST_TIMESTAMP, true) => StreamRequest::Ends,
+            (NEWEST_TIMESTAMP, false) => StreamRequest::NewestEventTime,
+            (at_ms, false) => StreamRequest::EventTimeOf { at_ms: at_ms.cast_unsigned() },
+            (at_ms, true) => StreamRequest::TimeOf { at_ms: at_ms.cast_unsigned() },
+        }
+    }
+
+    /// The next step of a search by append time. It finds an offset, and reads that record for its time. A search for
+    /// the newest time first reads the last record.
+    fn next_request(&mut self, reply: &Reply) -> Option<StreamRequest> {
+        let read = |from| StreamRequest::Read {
+            from,
+            end: None,
+            records_max: 1,
+            bytes_max: 1,
+            record_bytes_max: usize::MAX,
+        };
+        match reply {
+            Reply::Ends { start, end } if self.timestamp == NEWEST_TIMESTAMP && start < end => {
+                Some(read(Offset(end.0 - 1)))
+            }
+            Reply::Records { records, .. } if self.timestamp == NEWEST_TIMESTAMP => {
+                self.timestamp = records.first()?.timestamp_ms.try_into().ok()?;
+                Some(self.first_request())
+            }
+            Reply::TimeOf(found) => found.map(read),
+            // The record was removed meanwhile.
+            Reply::Cursor { too_old: true, available, .. } if self.uses_append_time => Some(read(*available)),
+            _ => None,
+        }
+    }
+}
+
 impl Work for Listing {
-    fn take(&mut self, part: usize, outcome: Outcome, _: &mut Cx<'_>) {
-        let Part { topic, partition, timestamp } = self.parts[part];
+    fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
+        if let Outcome::Reply(reply) = &outcome
+            && let Some(request) = self.parts[part].next_request(reply)
+        {
+            cx.ask(part, &self.parts[part].place, Request::Stream(Box::new(request)));
+            return;
+        }
+        let Part { topic, partition, timestamp, .. } = self.parts[part];
         let response = &mut self.response.topics[topic].partitions[partition];
         response.error_code = 0;
         match outcome {
             Outcome::Reply(Reply::Ends { start, .. }) if timestamp == EARLIEST => {
                 response.offset = start.0.cast_signed()
             }
-            Outcome::Reply(Reply::Ends { start, end }) => response.offset = start.max(end).0.cast_signed(),
+            Outcome::Reply(Reply::Ends { start, end }) if timestamp == LATEST => {
+                response.offset = start.max(end).0.cast_signed()
+            }
             Outcome::Reply(Reply::EventTime(Some((offset, at_ms)))) => {
                 response.offset = offset.0.cast_signed();
                 response.timestamp = at_ms.try_into().unwrap_or(i64::MAX);
             }
-            Outcome::Reply(Reply::EventTime(None)) => {}
+            Outcome::Reply(Reply::Records { ref records, .. }) if let Some(record) = records.first() => {
+                response.offset = record.offset.0.cast_signed();
+                response.timestamp = record.timestamp_ms.try_into().unwrap_or(i64::MAX);
+            }
+            Outcome::Reply(
+                Reply::EventTime(None) | Reply::TimeOf(None) | Reply::Records { .. } | Reply::Ends { .. },
+            ) => {}
             failure => response.error_code = errors::of_read(&failure).code(),
         }
     }

@@ -22,18 +22,21 @@ use felix_wire::limits::PUBLISHER_LEN_MAX;
 use super::fences::{BEHIND_FAILURE, BatchId};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
-use super::{Action, Cx, Outcome, Publish, configs, errors, millis, replicas, text};
+use super::topics::Failure;
+use super::{Action, Cx, Outcome, Publish, configs, errors, millis, replicas, rules, text};
 use crate::access::Granted;
 use crate::count::counters::Counter;
 use crate::projection::producer::kafka_sequence;
 use crate::route::Place;
 use crate::session::acks;
-use crate::session::metadata::{NEEDS_KEYS, lacks_keys};
 
 /// Converted bytes of one request.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// What a batch in progress is charged: the converted records, their input, and a zstd window.
 const CONVERSION_BYTES: usize = 2 * BATCH_BYTES_MAX + (8 << 20);
+/// The invalid records that one response lists, and what each is charged. A small request can hold millions.
+const RECORD_ERRORS_MAX: usize = 10_000;
+const RECORD_ERROR_BYTES: usize = 256;
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Also the timeout under `acks=0`, where nothing is retried.
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -62,6 +65,7 @@ struct Part {
     id: BatchId,
     /// The client may retry it, and the shard cannot check its order.
     needs_fence: bool,
+    uses_append_time: bool,
     is_done: bool,
 }
 
@@ -75,6 +79,7 @@ struct Produce {
     /// The first of those, if it needs more than one turn.
     reader: Option<BatchReader>,
     converted_bytes: usize,
+    record_errors: usize,
 }
 
 pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
@@ -97,27 +102,36 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
         unconverted: VecDeque::new(),
         reader: None,
         converted_bytes: 0,
+        record_errors: 0,
     };
     for (t, topic) in request.topic_data.into_iter().enumerate() {
         let route = client.topic(&topic.name, Some(Right::StreamPublish), cx);
+        let uses_append_time =
+            route.as_ref().is_ok_and(|route| configs::uses_append_time(route.get().uid, cx.core.env));
         produce.response.responses.push(TopicProduceResponse::default().with_name(topic.name.clone()));
         for (p, data) in topic.partition_data.into_iter().enumerate() {
             let response = PartitionProduceResponse::default().with_index(data.index).with_base_offset(-1);
             produce.response.responses[t].partition_responses.push(response);
             let (part, bytes) = (produce.parts.len(), data.records.unwrap_or_default());
             let id = cx.shared.fences.identify(&cx.current, &topic.name, data.index, &bytes);
-            produce.parts.push(Part { topic: t, partition: p, id, needs_fence: false, is_done: false });
+            produce.parts.push(Part {
+                topic: t,
+                partition: p,
+                id,
+                needs_fence: false,
+                uses_append_time,
+                is_done: false,
+            });
             match (partition(&route, data.index), refusal) {
                 (Err(error), _) => produce.fail(part, error, None, cx),
                 (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into()), cx),
-                (Ok(place), None)
-                    if request.acks == -1
-                        && let Err((error, message)) =
-                            replicas::check_write(place.get().shard, cx.core.env) =>
-                {
-                    produce.fail(part, error, Some(message), cx);
+                (Ok(place), None) => {
+                    let batch = Batch { part, place, bytes };
+                    match produce.check(&batch, cx) {
+                        Ok(()) => produce.unconverted.push_back(batch),
+                        Err((error, message)) => produce.fail(part, error, Some(message), cx),
+                    }
                 }
-                (Ok(place), None) => produce.unconverted.push_back(Batch { part, place, bytes }),
             }
         }
     }
@@ -134,11 +148,19 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, cx: &mut Cx<'_>)
     Step::respond(response.with_producer_id(id.into()))
 }
 
+/// The memory of the invalid records that a response lists.
+pub(super) fn listed_bytes(response: &Response) -> usize {
+    let Response::Produce(response) = response else { return 0 };
+    let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+    partitions.map(|partition| partition.record_errors.len() * RECORD_ERROR_BYTES).sum()
+}
+
 /// Collects the responses to the pieces of a large request.
 #[derive(Default)]
 pub(super) struct Joined {
     topics: Vec<TopicProduceResponse>,
     batches: usize,
+    record_errors: usize,
 }
 
 impl Joined {
@@ -157,10 +179,21 @@ impl Joined {
         self.batches
     }
 
+    /// The memory of the invalid records that it lists.
+    pub fn listed_bytes(&self) -> usize {
+        self.record_errors * RECORD_ERROR_BYTES
+    }
+
     pub fn add(&mut self, piece: &mut Response) {
         let Response::Produce(piece) = piece else { return };
         self.batches += 1;
-        for topic in piece.responses.drain(..) {
+        for mut topic in piece.responses.drain(..) {
+            for PartitionProduceResponse { record_errors, .. } in &mut topic.partition_responses {
+                if self.record_errors + record_errors.len() > RECORD_ERRORS_MAX {
+                    *record_errors = Vec::new();
+                }
+                self.record_errors += record_errors.len();
+            }
             match self.topics.last_mut().filter(|last| last.name == topic.name) {
                 Some(last) => last.partition_responses.extend(topic.partition_responses),
                 None => self.topics.push(topic),
@@ -177,6 +210,13 @@ impl Joined {
 }
 
 impl Produce {
+    /// The checks that need no decompression.
+    fn check(&self, batch: &Batch, cx: &Cx<'_>) -> Result<(), Failure> {
+        let (shard, env) = (batch.place.get().shard, cx.core.env);
+        rules::check_size(batch.bytes.len(), shard.stream, env)?;
+        if self.acks == -1 { replicas::check_write(shard, env) } else { Ok(()) }
+    }
+
     /// Marks a part as done, and returns its response.
     fn finish(&mut self, part: usize) -> &mut PartitionProduceResponse {
         self.parts[part].is_done = true;
@@ -231,8 +271,15 @@ impl Produce {
     }
 
     fn publish(&mut self, batch: &Batch, mut records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
-        if cx.core.env.routes.cluster.is_compacted(batch.place.get().shard.stream) && lacks_keys(&records) {
-            return self.fail(batch.part, ResponseError::InvalidRecord, Some(NEEDS_KEYS.into()), cx);
+        let (stream, has_directives) = (batch.place.get().shard.stream, reader.has_directives());
+        let listed_max = RECORD_ERRORS_MAX - self.record_errors;
+        self.converted_bytes += records.payload_bytes();
+        if let Err(invalid) = rules::check_records(&records, has_directives, stream, listed_max, cx.core.env)
+        {
+            self.record_errors += invalid.records.len();
+            self.finish(batch.part).record_errors = invalid.records;
+            let (error, message) = invalid.failure;
+            return self.fail(batch.part, error, Some(message), cx);
         }
         let producer = reader.producer().map(|producer| {
             (ProducerId(producer.id.cast_unsigned()), kafka_sequence(producer.epoch, producer.sequence))
@@ -240,7 +287,6 @@ impl Produce {
         let (id, needs_fence) = (self.parts[batch.part].id, producer.is_none() && self.acks != 0);
         self.parts[batch.part].needs_fence = needs_fence;
         if needs_fence && let Err(error) = cx.shared.fences.admit(id, cx.current.overlaps, cx.core.env.now) {
-            self.converted_bytes += records.payload_bytes();
             return self.fail(batch.part, error.code, Some(error.message.into()), cx);
         }
         let (counters, bytes) = (&cx.core.env.counters, records.payload_bytes());
@@ -250,10 +296,9 @@ impl Produce {
         counters.add(Counter::KafkaProduceRecords, records.count().into());
         counters.add(Counter::KafkaProduceBytes, bytes as u64);
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
-        self.converted_bytes += bytes;
         let mut held_bytes = records.encoded_len();
         if cx.core.env.routes.cluster.packed_batches
-            && configs::compression(batch.place.get().shard.stream, cx) != configs::Compression::Off
+            && configs::compression(stream, cx) != configs::Compression::Off
             && let Some(compressed) = reader.compressed(&records, &mut cx.shared.convert_bytes)
         {
             held_bytes += compressed.bytes.len();
@@ -266,7 +311,7 @@ impl Produce {
             place: batch.place,
             records,
             producer,
-            has_directives: reader.has_directives(),
+            has_directives,
         };
         cx.shared.actions.push(Action::Publish(publish));
     }
@@ -274,7 +319,7 @@ impl Produce {
 
 impl Work for Produce {
     fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
-        let Part { id, needs_fence, .. } = self.parts[part];
+        let Part { id, needs_fence, uses_append_time, .. } = self.parts[part];
         match outcome {
             // If only the earlier batch were resent, its older values would end up last.
             Outcome::Published(acks::Outcome::Written { .. })
@@ -282,8 +327,10 @@ impl Work for Produce {
             {
                 self.fail(part, ResponseError::RequestTimedOut, Some(BEHIND_FAILURE.into()), cx);
             }
-            Outcome::Published(acks::Outcome::Written { base, .. }) => {
-                self.finish(part).base_offset = base.0.cast_signed();
+            Outcome::Published(acks::Outcome::Written { base, appended_ms, .. }) => {
+                let response = self.finish(part);
+                response.base_offset = base.0.cast_signed();
+                response.log_append_time_ms = if uses_append_time { appended_ms.cast_signed() } else { -1 };
             }
             Outcome::Published(acks::Outcome::Refused(refusal)) => {
                 let is_invalid = refusal.code == ErrorCode::InvalidRequest && refusal.number.is_none();
@@ -313,6 +360,10 @@ impl Work for Produce {
 
     fn abandon(&mut self, cx: &mut Cx<'_>) {
         self.take_reader(cx);
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.record_errors * RECORD_ERROR_BYTES
     }
 
     fn is_converting(&self) -> bool {

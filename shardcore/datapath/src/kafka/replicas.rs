@@ -4,6 +4,7 @@
 
 use felix_wire::kafka::ResponseError;
 
+use super::configs;
 use super::topics::Failure;
 use crate::env::Env;
 use crate::id::ShardId;
@@ -29,14 +30,12 @@ pub(super) fn check_factor(factor: u32, env: &Env) -> Result<(), Failure> {
 /// Checks an `acks=all` write to a shard that this broker leads.
 pub(super) fn check_write(shard: ShardId, env: &Env) -> Result<(), Failure> {
     let cluster = &env.routes.cluster;
-    let config =
-        cluster.topics.get(&shard.stream).and_then(|topic| topic.kafka_configs.get("min.insync.replicas"));
-    let Some(required) = config.and_then(|value| value.parse::<usize>().ok()) else { return Ok(()) };
+    let Some(required) = configs::number(shard.stream, "min.insync.replicas", env) else { return Ok(()) };
     let assignment = cluster.replicas.get(&shard).map(|replica| &replica.assignment);
     let acking = assignment
         .filter(|assignment| !assignment.leased)
         .map_or(1, |assignment| assignment.voters.len().max(assignment.next_voters.len()) / 2 + 1);
-    if required <= acking || env.limits.kafka.allow_fewer_replicas {
+    if required <= acking as u64 || env.limits.kafka.allow_fewer_replicas {
         return Ok(());
     }
     let message = format!(

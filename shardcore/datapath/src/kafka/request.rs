@@ -56,7 +56,11 @@ impl Step {
     }
 
     pub fn held_bytes(&self) -> usize {
-        if let Step::Work(work) = self { work.held_bytes() } else { 0 }
+        match self {
+            Step::Work(work) => work.held_bytes(),
+            Step::Respond(response) | Step::Unsent(response) => produce::listed_bytes(response),
+            Step::Start(_) | Step::Last(..) | Step::Close(_) => 0,
+        }
     }
 }
 

@@ -37,6 +37,8 @@ pub enum Outcome {
     Written {
         base: Offset,
         logged: bool,
+        /// As in `ShardOutput::Published`, or 0 if it is unknown.
+        appended_ms: u64,
     },
     /// Written by another broker.
     Forwarded {
@@ -143,7 +145,7 @@ fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out:
         return;
     }
     match (outcome, entry.form) {
-        (Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. }, form) => {
+        (Outcome::Written { base, logged, .. } | Outcome::Forwarded { base, logged, .. }, form) => {
             let sends_offset = (*logged || dialect.positions) && dialect.flags.contains(Flags::ACK_OFFSET);
             let offset = sends_offset.then_some(*base);
             match (form, outcome) {

@@ -15,6 +15,7 @@ use super::Cx;
 use super::refusal::Refusal;
 use crate::cluster::Cluster;
 use crate::env::Env;
+use crate::id::StreamUid;
 use crate::projection::stream::frame::View;
 use crate::shard::mail::Ids;
 use crate::snapshot::StreamRoute;
@@ -31,7 +32,7 @@ const NO_DELAYS: &str =
 pub const NEEDS_KEYS: &str = "a compacted stream takes only records with a stored key";
 
 /// Whether some record has no key.
-pub fn lacks_keys(records: &Records) -> bool {
+fn lacks_keys(records: &Records) -> bool {
     records.entries().any(|entry| entry.key.is_none())
 }
 
@@ -78,23 +79,7 @@ pub fn check_directives(
     }
     let age_ms = retention_age_ms(route, cluster, store);
     for entry in records.entries() {
-        if let Some(id) = entry.id() {
-            check_id(id, cluster)?;
-            has_ids = true;
-        }
-        let due_ms = entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?;
-        if due_ms.is_some() {
-            entry.check_times().map_err(Refusal::invalid)?;
-        }
-        match (due_ms, age_ms) {
-            (Some(_), _) if !cluster.queues => return Err(Refusal::invalid(NOT_ENABLED)),
-            (Some(_), _) if cluster.is_compacted(route.uid) => return Err(Refusal::invalid(NO_DELAYS)),
-            // `due_ms` rounds up by a millisecond.
-            (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
-                return Err(delay_too_long(age_ms));
-            }
-            _ => {}
-        }
+        has_ids |= check_directive(&entry, route.uid, age_ms, env)?;
     }
     match (has_ids, route.is_durable(), negotiated) {
         (true, true, true) => Ok(Ids::Check),
@@ -104,13 +89,45 @@ pub fn check_directives(
     }
 }
 
+/// Checks one record's id and delay for a stream that keeps records for `age_ms`. Returns whether it has an id.
+///
+/// # Errors
+/// As for [`check_directives`].
+pub fn check_directive(
+    entry: &Entry<'_>,
+    stream: StreamUid,
+    age_ms: Option<u64>,
+    env: &Env,
+) -> Result<bool, Refusal> {
+    let (cluster, id) = (&env.routes.cluster, entry.id());
+    id.map_or(Ok(()), |id| check_id(id, cluster))?;
+    let due_ms = entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?;
+    if due_ms.is_some() {
+        entry.check_times().map_err(Refusal::invalid)?;
+    }
+    match (due_ms, age_ms) {
+        (Some(_), _) if !cluster.queues => Err(Refusal::invalid(NOT_ENABLED)),
+        (Some(_), _) if cluster.is_compacted(stream) => Err(Refusal::invalid(NO_DELAYS)),
+        // `due_ms` rounds up by a millisecond.
+        (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
+            Err(delay_too_long(age_ms))
+        }
+        _ => Ok(id.is_some()),
+    }
+}
+
 /// The age at which the stream's records are deleted. With a tier, the local limit only moves them to the object store.
 pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, store: Option<&Store>) -> Option<u64> {
+    age_limit_ms(route, cluster, store.and_then(|store| store.settings().retention.age_ms))
+}
+
+/// Like `retention_age_ms`, given the broker's default.
+pub fn age_limit_ms(route: &StreamRoute, cluster: &Cluster, default_ms: Option<u64>) -> Option<u64> {
     if let Some(tiered) = cluster.tiers.get(&route.uid) {
         let limits = tiered.tier.retention.effective(Retention::default());
         return Some(limits.max_age_seconds?.saturating_mul(1_000));
     }
-    route.log?.age_ms.or_else(|| store?.settings().retention.age_ms)
+    route.log?.age_ms.or(default_ms)
 }
 
 pub(super) fn delay_too_long(age_ms: u64) -> Refusal {

@@ -209,6 +209,8 @@ pub enum ShardOutput {
         token: JobToken,
         base: Offset,
         logged: bool,
+        /// The stored append time. It is the time of the retry for a batch that was stored before, and 0 in memory.
+        appended_ms: u64,
     },
     /// Like `Published`, with some or all records left out.
     Deduplicated {

@@ -332,7 +332,9 @@ impl Shard {
             Numbering::InFlight(offsets) => {
                 self.log.as_mut().expect("only a log has writes in flight").ack_after(offsets, writer, cx);
             }
-            Numbering::Settled(base) => writer.ack(&self.instance, base, self.log.is_some(), cx.out),
+            Numbering::Settled(base) => {
+                writer.ack(&self.instance, base, self.log.is_some(), cx.unix_ms, cx.out)
+            }
             Numbering::Refused(why) => writer.refuse(&self.instance, why, cx.out),
         }
         Checked::Answered
@@ -347,7 +349,11 @@ impl Shard {
                 if let Some((producer, digest)) = job.producer.zip(digest) {
                     self.numbers.claimed(producer, base, count, || digest);
                 }
-                self.instance.send(from, ShardOutput::Published { token, base, logged: false }, cx.out);
+                self.instance.send(
+                    from,
+                    ShardOutput::Published { token, base, logged: false, appended_ms: 0 },
+                    cx.out,
+                );
                 Some(base)
             }
             Err(records) => {

@@ -177,6 +177,14 @@ impl Chunk {
         }
     }
 
+    /// When its first record was appended.
+    pub fn appended_ms(&self) -> u64 {
+        match self {
+            Chunk::Run(slot) => slot.appended_ms,
+            Chunk::Stored(batch) => batch.head().timestamp_ms,
+        }
+    }
+
     /// About the size of its records when they are uncompressed.
     pub fn plain_len(&self) -> usize {
         match self {

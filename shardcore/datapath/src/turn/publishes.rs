@@ -288,7 +288,7 @@ impl Publishes {
         let acks = parts.iter().filter_map(|part| {
             let base = next;
             next = Offset(base.0 + u64::from(part.records));
-            part.ack.map(|slot| (slot, Outcome::Written { base, logged: false }))
+            part.ack.map(|slot| (slot, Outcome::Written { base, logged: false, appended_ms: 0 }))
         });
         receipt.count_written(cx);
         receipt.complete(acks, cx);
@@ -400,8 +400,8 @@ impl Publishes {
 
     fn take_reply(&mut self, reply: FromShard, cx: &mut Context) {
         match reply.what {
-            ShardOutput::Published { token, base, logged } => {
-                self.complete(token, Outcome::Written { base, logged }, cx)
+            ShardOutput::Published { token, base, logged, appended_ms } => {
+                self.complete(token, Outcome::Written { base, logged, appended_ms }, cx)
             }
             ShardOutput::Deduplicated { token, duplicates } => {
                 self.complete(token, Outcome::Deduplicated(duplicates), cx)

@@ -39,7 +39,7 @@ fn outcome(number: u64) -> Outcome {
     if number.is_multiple_of(5) {
         Outcome::Refused(Box::new(Refusal::overloaded(500)))
     } else {
-        Outcome::Written { base: Offset(number * 10), logged: false }
+        Outcome::Written { base: Offset(number * 10), logged: false, appended_ms: 0 }
     }
 }
 
@@ -104,7 +104,7 @@ fn an_offset_goes_only_to_a_client_that_negotiated_positions_and_the_flag() {
         for form in [AckForm::Binary, AckForm::Json] {
             let mut ring = AckRing::default();
             let slot = ring.open(RequestId(7), form);
-            ring.settle(slot, Outcome::Written { base: Offset(70), logged: false });
+            ring.settle(slot, Outcome::Written { base: Offset(70), logged: false, appended_ms: 0 });
             let mut out = BytesMut::new();
             ring.flush(dialect, &mut out);
             assert_eq!(answered(&mut out), [(7, true, expected_offset)], "{dialect:?} {form:?}");

@@ -47,9 +47,11 @@ pub enum Writer {
 
 impl Writer {
     /// Acknowledges a write at `base`.
-    pub fn ack(self, shard: &Instance, base: Offset, logged: bool, out: &mut Outputs) {
+    pub fn ack(self, shard: &Instance, base: Offset, logged: bool, appended_ms: u64, out: &mut Outputs) {
         match self {
-            Writer::Publish(to, token) => shard.send(to, ShardOutput::Published { token, base, logged }, out),
+            Writer::Publish(to, token) => {
+                shard.send(to, ShardOutput::Published { token, base, logged, appended_ms }, out)
+            }
             Writer::Request(to) => shard.reply(to, Reply::Placed(base), out),
         }
     }
@@ -87,7 +89,7 @@ struct Held {
 
 #[derive(Debug)]
 enum HeldReply {
-    Ack(Writer, Offset),
+    Ack { writer: Writer, base: Offset, appended_ms: u64 },
     Other(Requester, Reply),
     Duplicates(CoreId, JobToken, Box<Duplicates>),
 }
@@ -95,7 +97,7 @@ enum HeldReply {
 impl HeldReply {
     fn writer(&self) -> Writer {
         match self {
-            HeldReply::Ack(writer, _) => *writer,
+            HeldReply::Ack { writer, .. } => *writer,
             HeldReply::Duplicates(to, token, _) => Writer::Publish(*to, *token),
             HeldReply::Other(requester, _) => Writer::Request(*requester),
         }
@@ -124,7 +126,9 @@ impl ShardLog {
         self.committed_end = self.committed_end.max(committed.end);
         while let Some(held) = self.pending.held.pop_front_if(|held| held.end <= committed.end) {
             match held.reply {
-                HeldReply::Ack(writer, base) => writer.ack(&self.shard, base, true, out),
+                HeldReply::Ack { writer, base, appended_ms } => {
+                    writer.ack(&self.shard, base, true, appended_ms, out)
+                }
                 HeldReply::Other(requester, reply) => self.shard.reply(requester, reply, out),
                 HeldReply::Duplicates(to, token, duplicates) => {
                     self.shard.send(to, ShardOutput::Deduplicated { token, duplicates }, out)
@@ -149,7 +153,8 @@ impl ShardLog {
         if self.stopped {
             return writer.fail(&self.shard, Failure::Stopped, cx.out);
         }
-        let ack = Held { end: offsets.end, since: cx.now, reply: HeldReply::Ack(writer, offsets.start) };
+        let reply = HeldReply::Ack { writer, base: offsets.start, appended_ms: cx.unix_ms };
+        let ack = Held { end: offsets.end, since: cx.now, reply };
         let held = &mut self.pending.held;
         if held.back().is_some_and(|last| last.end > ack.end) {
             // A retry is acknowledged with the original.

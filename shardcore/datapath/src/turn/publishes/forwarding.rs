@@ -72,7 +72,7 @@ impl Publishes {
                 self.complete(token, Outcome::Forwarded { base, logged, owner }, cx);
             }
             (Response::Published { base, logged }, _) => {
-                self.complete(token, Outcome::Written { base, logged }, cx)
+                self.complete(token, Outcome::Written { base, logged, appended_ms: 0 }, cx)
             }
             (Response::Refused(refusal), _) if refusal.retry == RetryClass::OutcomeUnknown => {
                 self.doubt(token, *refusal, cx)
@@ -154,7 +154,7 @@ impl Publishes {
 impl From<Outcome> for Response {
     fn from(outcome: Outcome) -> Response {
         match outcome {
-            Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. } => {
+            Outcome::Written { base, logged, .. } | Outcome::Forwarded { base, logged, .. } => {
                 Response::Published { base, logged }
             }
             Outcome::Deduplicated(duplicates) => Response::Deduplicated(duplicates),

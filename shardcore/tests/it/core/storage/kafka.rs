@@ -1,5 +1,6 @@
 //! Kafka clients of core 1, over in-memory sockets. Partition 1 is on core 1; the others and the groups are on core 0.
 
+mod configs;
 mod fetches;
 mod groups;
 mod order;
@@ -14,7 +15,7 @@ use felix_wire::kafka::{APIS, ResponseError, StrBytes};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 
 use super::*;
-use felix_shardcore::cluster::Broker;
+use felix_shardcore::cluster::{Broker, Cluster};
 use felix_shardcore::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 
 const ALL: &[&str] = &["stream.publish", "stream.subscribe", "stream.manage"];
@@ -158,6 +159,11 @@ impl Rig {
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
         (routes.cluster.record_metadata, routes.cluster.packed_batches) = (true, true);
         self.routes = Arc::new(routes);
+        self.reroute(|_| {});
+    }
+
+    fn change_cluster(&mut self, change: impl FnOnce(&mut Cluster)) {
+        change(&mut Arc::get_mut(&mut self.routes).unwrap().cluster);
         self.reroute(|_| {});
     }
 
@@ -383,6 +389,17 @@ fn a_group_of_another_protocol_type_needs_a_permission_on_all_streams() {
     assert_eq!(described.groups[0].protocol_type.as_str(), "connect");
     let deletion = rig.call(all, 0, &OffsetDeleteRequest::default().with_group_id(name("g")));
     assert_eq!(deletion.error_code, ResponseError::NonEmptyGroup.code());
+}
+
+#[test]
+fn a_broker_says_that_it_is_not_a_controller() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    let error =
+        |kind| rig.call(client, 1, &DescribeClusterRequest::default().with_endpoint_type(kind)).error_code;
+    let expected =
+        [0, ResponseError::MismatchedEndpointType.code(), ResponseError::UnsupportedEndpointType.code()];
+    assert_eq!([1, 2, 3].map(error), expected);
 }
 
 #[test]

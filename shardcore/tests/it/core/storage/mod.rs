@@ -109,14 +109,20 @@ impl World {
         World::over_with(disk, &|| settings(policy), boot)
     }
 
-    fn over_with(
+    fn over_with(disk: SimDisk, settings: &dyn Fn() -> StoreSettings, boot: u8) -> (World, Vec<LogState>) {
+        World::with_rebalance_delay(disk, settings, boot, Duration::ZERO)
+    }
+
+    fn with_rebalance_delay(
         mut disk: SimDisk,
         settings: &dyn Fn() -> StoreSettings,
         boot: u8,
+        initial_rebalance_delay: Duration,
     ) -> (World, Vec<LogState>) {
         let (run, logs) = recover(&mut disk, boot);
         let pool = BufPool::new(96 << 20);
-        let kafka = KafkaLimits { buffer_bytes_max: 8 << 20, ..KafkaLimits::default() };
+        let kafka =
+            KafkaLimits { buffer_bytes_max: 8 << 20, initial_rebalance_delay, ..KafkaLimits::default() };
         let limits = Arc::new(CoreLimits { ring_bytes_max: 64 << 10, kafka, ..CoreLimits::default() });
         let now = disk.now();
         let reservations = Reservations::default();
@@ -329,7 +335,7 @@ impl World {
     fn settled(&mut self) -> Vec<(u64, Option<u64>)> {
         let answers = std::mem::take(&mut self.answers);
         let settled = answers.into_iter().filter_map(|answer| match answer {
-            ShardOutput::Published { token, base, logged: true } => Some((token.0, Some(base.0))),
+            ShardOutput::Published { token, base, logged: true, .. } => Some((token.0, Some(base.0))),
             ShardOutput::Unknown { token, .. } => Some((token.0, None)),
             ShardOutput::Subscribed { .. } | ShardOutput::Page { .. } => None,
             other => panic!("another answer: {other:?}"),

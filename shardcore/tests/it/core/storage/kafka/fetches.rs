@@ -9,7 +9,7 @@ const PLAIN: u8 = 0;
 const ZSTD: u8 = 4;
 
 /// 100 records under zstd.
-fn compressed_batch() -> Bytes {
+pub fn compressed_batch() -> Bytes {
     let plain = batch(&[&[7; 50][..]; 100], None);
     let mut batch = [&plain[..61], &Compressed::new(Codec::Zstd, &plain[61..]).unwrap().bytes].concat();
     batch[22] = ZSTD;

@@ -156,6 +156,90 @@ fn a_static_member_returns_without_a_rebalance_and_fences_its_predecessor() {
 }
 
 #[test]
+fn a_static_leader_learns_that_it_still_leads_if_it_can_skip_the_assignment() {
+    let mut rig = Rig::new();
+    let (a, b) = (rig.client(ALL), rig.client(ALL));
+    let instance = |id| join("", &["t"]).with_group_instance_id(Some(name(id)));
+    let first = join_alone(&mut rig, a, &instance("leader"));
+    rig.send(b, 9, &instance("follower"));
+    rig.run(20);
+    let old = rig.call(a, 9, &instance("leader").with_member_id(first.member_id));
+    assert!(!old.skip_assignment && !rig.receive::<JoinGroupResponse>(b, 9).skip_assignment);
+    rig.call(a, 5, &sync(&old));
+
+    let new = rig.call(a, 9, &instance("leader"));
+    assert_eq!((&new.leader, new.members.len(), new.skip_assignment), (&new.member_id, 2, true));
+    assert_eq!(rig.call(a, 5, &sync(&new).with_assignments(Vec::new())).assignment, old.member_id.as_bytes());
+    let follower = rig.call(b, 9, &instance("follower"));
+    assert_eq!(
+        (&follower.leader, follower.members.len(), follower.skip_assignment),
+        (&new.member_id, 0, false)
+    );
+    // The leader has seen a new partition.
+    rig.send(a, 9, &instance("leader").with_member_id(new.member_id));
+    rig.run(20);
+    assert_eq!(heartbeat(&mut rig, b, &follower, None), Some(ResponseError::RebalanceInProgress));
+    rig.finish();
+}
+
+#[test]
+fn an_empty_group_waits_for_further_members_but_not_beyond_the_rebalance_timeout() {
+    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
+    let delay = Duration::from_secs(3);
+    let mut rig = Rig::over(World::with_rebalance_delay(disk, &|| settings(Fsync::OnCommit), 1, delay));
+    for (count, wait_ms) in [(1, 3_000), (3, 7_000), (10, 20_000)] {
+        let clients = Vec::from_iter((0..count).map(|_| rig.client(ALL)));
+        for &client in &clients {
+            rig.send(client, 3, &join("", &["t"]));
+            rig.run(if client == clients[count - 1] { 0 } else { 2_000 });
+        }
+        rig.run(wait_ms - 2_000 * (count as u64 - 1) - 200);
+        assert!(clients.iter().all(|client| rig.is_silent(*client)), "{count} members");
+        rig.run(700);
+        assert!(!clients.iter().any(|client| rig.is_silent(*client)), "{count} members");
+        let joined =
+            Vec::from_iter(clients.iter().map(|client| rig.receive::<JoinGroupResponse>(*client, 3)));
+        assert_eq!(joined.iter().map(|response| response.members.len()).sum::<usize>(), count);
+        if count == 1 {
+            rig.call(clients[0], 5, &sync(&joined[0]));
+            rig.send(clients[0], 3, &join(&joined[0].member_id, &["t"]));
+            rig.run(100);
+            assert!(!rig.is_silent(clients[0]), "later rebalances do not wait");
+        }
+        // The members expire.
+        rig.run(11_000);
+    }
+    rig.finish();
+}
+
+#[test]
+fn offsets_go_with_their_deleted_topic_but_outlast_one_that_is_only_missing() {
+    const STORED: &str = r#"{"streams":{"sim/deleted":{"incarnation":7,"offsets":{"0":1}},
+        "sim/missing":{"incarnation":8,"offsets":{"0":1}}}}"#;
+    let mut rig = Rig::new();
+    let mut client = rig.client(ALL);
+    cache(&mut rig, "sim/offsets/g", Some(STORED));
+    let kept = |rig: &mut Rig, client| {
+        assert_eq!(try_commit(rig, client, &commit("", -1, 5)), None);
+        let Reply::Value { value: Some(value), .. } = cache(rig, "sim/offsets/g", None) else {
+            panic!("no offsets")
+        };
+        ["sim/deleted", "sim/missing"].map(|stream| str::from_utf8(&value).unwrap().contains(stream))
+    };
+    assert_eq!(kept(&mut rig, client), [true, true]);
+    rig.change_cluster(|cluster| cluster.deleted_streams = Arc::new([7].into()));
+    assert_eq!(kept(&mut rig, client), [false, true]);
+    for (hours, is_kept) in [(7 * 24 - 1, true), (7 * 24 + 1, false)] {
+        // Joining reloads the group, which restarts the count. The member keeps it loaded while the time passes.
+        join_alone(&mut rig, client, &join("", &["t"]));
+        assert_eq!(position(&mut rig, client), 5);
+        rig.world.now += Duration::from_secs(hours * 3_600);
+        client = rig.client(ALL);
+        assert_eq!(kept(&mut rig, client), [false, is_kept]);
+    }
+}
+
+#[test]
 fn a_group_needs_permission_on_all_of_its_topics() {
     let mut rig = Rig::new();
     let (owner, consumer) = (rig.client(ALL), rig.client(&["stream.subscribe"]));
