@@ -8,7 +8,7 @@ import ssl
 import subprocess
 
 from ports import free_block
-from processes import Server, http, program, start
+from processes import QUICK_GROUPS, Server, http, program, start
 
 
 class Deployment(contextlib.AbstractContextManager):
@@ -31,7 +31,7 @@ class Deployment(contextlib.AbstractContextManager):
     def server(self, binary, name, *flags):
         """A server that has not started yet."""
         arguments = [program(binary), "--shutdown-predrain-ms=0", *flags]
-        self.servers.append(Server(self.directory, name, arguments, self.server_env))
+        self.servers.append(Server(self.directory, name, arguments, QUICK_GROUPS | self.server_env))
         return self.servers[-1]
 
     def ctrl(self, *flags):

@@ -83,7 +83,9 @@ class Clients:
 class KafkaDev(Dev, Clients):
     user = "demo/default"
 
-    def __init__(self, folder, *options):
+    def __init__(self, folder, *options, delays_groups=False):
+        if not delays_groups:
+            options = ("--set=kafka_initial_rebalance_delay_ms=0", *options)
         self.output = pathlib.Path(folder) / "dev.out"
         with open(self.output, "wb") as output:
             super().__init__(folder, "--kafka", "--token-ttl=1h", *options, stdout=output)
@@ -110,6 +112,14 @@ class KafkaDev(Dev, Clients):
 @pytest.fixture(scope="module", name="dev")
 def kafka_dev(tmp_path_factory):
     dev = KafkaDev(tmp_path_factory.mktemp("kafka"))
+    yield dev
+    assert dev.stop() == 0
+
+
+@pytest.fixture(scope="module")
+def default_dev(tmp_path_factory):
+    """Like `dev`, but an empty group waits for members as it does by default."""
+    dev = KafkaDev(tmp_path_factory.mktemp("kafka"), delays_groups=True)
     yield dev
     assert dev.stop() == 0
 

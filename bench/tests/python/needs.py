@@ -14,6 +14,8 @@ PACKAGES = {
     "dpkg-shlibdeps": "dpkg-dev",
     "initdb": "postgresql",
     "ip": "iproute2",
+    "java": "default-jdk-headless",
+    "javac": "default-jdk-headless",
     "mkfs.btrfs": "btrfs-progs",
     "mkfs.ext4": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",

@@ -24,6 +24,8 @@ BOOTSTRAP_TOKEN = "bootstrap-of-a-test-run"
 TENANT = "t1"
 OTHER_TENANT = "t2"
 NAMESPACE = "default"
+# Saves 3 s for each Kafka group. It is a variable because released brokers would reject the flag.
+QUICK_GROUPS = {"FELIX_KAFKA_INITIAL_REBALANCE_DELAY_MS": "0"}
 
 # A `preexec_fn` would make Python fork instead of vfork, which is slow in a process of this size.
 _DIE_WITH_PARENT = [shutil.which("setpriv"), "--pdeathsig=KILL"]
@@ -213,6 +215,7 @@ class Broker(Server):
         self.plane = plane
         self.folder = pathlib.Path(folder)
         level = {"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info")}
+        level |= QUICK_GROUPS if "kafka_listen" in dict(settings) else {}
         super().__init__(self.folder, "broker", [], level | dict(env))
         self.ca_file = str(self.folder / "ca.pem")
         self._plane_url = relay(plane) if relay else plane.url

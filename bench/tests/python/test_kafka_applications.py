@@ -35,7 +35,8 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
     assert (configs["segment.bytes"].value, configs["segment.bytes"].is_default) == (str(1 << 30), False)
     (broker,) = admin.list_topics(timeout=DEADLINE_S).brokers
     assert result(admin.describe_configs([ConfigResource("broker", str(broker))]))["num.partitions"].value == "1"
-    refused = {"min.insync.replicas": 2, "message.timestamp.type": "LogAppendTime", "segment.bytes": "1GB", "typo": 1}
+    refused = {"min.insync.replicas": 2, "remote.storage.enable": "true", "segment.bytes": "1GB", "typo": 1}
+    refused |= {"message.timestamp.type": "Now", "message.timestamp.after.max.ms": -1, "max.message.bytes": "1e6"}
     for name, value in refused.items():
         with fails_with(KafkaError.INVALID_CONFIG) as raised:
             result(admin.create_topics([NewTopic("refused", 1, config={name: value})]))
