@@ -3,9 +3,9 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, Node, PACKED_BATCHES_FEATURE,
-    PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
-    SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, KEY_HANDOVER_FEATURE, Node,
+    PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
+    REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -37,6 +37,8 @@ pub enum Feature {
     BatchRepair,
     /// A new cluster enables it when its first broker registers.
     PackedBatches,
+    /// A new cluster enables it when its first broker registers.
+    KeyHandover,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -56,7 +58,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 11] = [
+    pub const ALL: [Feature; 12] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -68,6 +70,7 @@ impl Feature {
         Feature::Compaction,
         Feature::BatchRepair,
         Feature::PackedBatches,
+        Feature::KeyHandover,
     ];
 
     pub fn name(self) -> &'static str {
@@ -82,6 +85,7 @@ impl Feature {
             Feature::Compaction => COMPACTION_FEATURE,
             Feature::BatchRepair => BATCH_REPAIR_FEATURE,
             Feature::PackedBatches => PACKED_BATCHES_FEATURE,
+            Feature::KeyHandover => KEY_HANDOVER_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -136,7 +140,9 @@ impl Feature {
             | Feature::ShardScaling
             | Feature::Queues
             | Feature::Compaction => row::automatic_storage_features(),
-            Feature::BatchRepair | Feature::PackedBatches => row::automatic_repair_features(),
+            Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover => {
+                row::automatic_repair_features()
+            }
             _ => row::automatic_features(),
         }
     }

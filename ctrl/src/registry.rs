@@ -115,13 +115,14 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 6] = [
+const FIRST_FEATURES: [Feature; 7] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
     Feature::Compaction,
     Feature::BatchRepair,
     Feature::PackedBatches,
+    Feature::KeyHandover,
 ];
 
 /// Marks a serving node as draining.

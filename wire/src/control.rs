@@ -54,7 +54,9 @@ pub use cleanup::{COMPACTION_FEATURE, Cleanup, CleanupPolicy, ConfigChanges};
 pub use compression::Compression;
 pub use copies::{COPIES_MAX, ClientWork, CopyEstimate, CopyLimits, CopyOrders, CopySample};
 pub use grants::Grants;
-pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, SHARD_SCALING_FEATURE, UnlistedShard};
+pub use growth::{
+    BOUNDARIES_MAX, Boundary, Growth, GrowthState, KEY_HANDOVER_FEATURE, SHARD_SCALING_FEATURE, UnlistedShard,
+};
 pub use health::{
     ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, PUBLISHER_PRINCIPAL_FEATURE,
     QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView, ShardStatus, ShardView,

@@ -53,6 +53,12 @@ pub fn shard_for(key: Option<&[u8]>, shards: u32, mapping: KeyMapping) -> ShardI
     }
 }
 
+/// Like [`shard_for`] with [`KeyMapping::JumpHash`], given the [`key_hash`].
+#[must_use]
+pub fn shard_for_hash(hash: u64, shards: u32) -> u32 {
+    jump(hash, shards)
+}
+
 /// A key that belongs to `shard`, for naming it in a binary publish. `None` unless it is below `shards`.
 #[must_use]
 pub fn key_for(shard: u32, shards: u32, mapping: KeyMapping) -> Option<[u8; 4]> {

@@ -270,9 +270,11 @@ async fn a_blocking_dead_letter_holds_back_its_key_on_an_added_shard() {
     queue.run("group nack q g 0/0");
     queue.run("stream set q --shards 2");
     queue.send(job("second")).await;
-    until("a warning", async || queue.run("group describe q g").1.find("the first is 0/0")).await;
-    let mut worker = Worker::start(queue.group.worker());
-    worker.event(|event| *event == WorkerEvent::AddedShardsWait { older_shard: 0 }).await;
+    let other = queue.client.publisher("q").unkeyed(felix_sdk::Unkeyed::Shard(1)).open().await.unwrap();
+    other.send("other", None).await.unwrap().await.unwrap();
+    let mut worker = Worker::start(queue.group.worker().concurrency(1));
+    worker.ack_next("other").await;
+    assert!(queue.run("group describe q g").1.contains("shard 1: a record waits for 0/0"));
     queue.run("group dead redrive q g --all");
     worker.ack_next("first").await;
     worker.ack_next("second").await;

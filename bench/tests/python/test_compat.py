@@ -35,7 +35,7 @@ def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finish
             assert "upgrade finish" in str(command(dev, f"{line} -o json")), line
         assert command(dev, "cluster upgrade finish")[0] == 0
         added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling"]
-        added += ["queues", "compaction"]
+        added += ["queues", "compaction", "key_handover"]
         fleet = request(dev, "GET /v1/fleet/features")[1]
         assert set(added) <= set(fleet["enabled"])
         assert [row["feature"] for row in fleet["features"] if row["state"] != "enabled"] == ["publisher_principal"]

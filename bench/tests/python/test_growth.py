@@ -219,14 +219,12 @@ def test_a_client_that_would_miss_the_new_shards_gets_an_error(shared):
         subscription.next_event(WAIT_S)
 
 
-def test_a_group_counts_its_losses_in_new_shards_and_says_what_holds_them_back(shared):
+def test_a_group_counts_its_losses_in_new_shards(shared):
     shared.run("stream", "create", "jobs", "--durable")
     shared.run("pub", "jobs", stdin="claimed\n")
     shared.run("group", "poll", "jobs", "workers", "--visibility=1h")
     shared.run("stream", "set", "jobs", "--shards=2")
     shared.run("pub", "jobs", "--shard=1", stdin="a\nb\n")
-    done = shared.run("group", "poll", "jobs", "workers", "--ack", "--until-empty", "--wait=100ms")
-    assert done.stdout == "" and "the shards from 1 on were not read" in done.stderr
     shared.run("stream", "purge", "jobs", "--yes")
     assert shared.json("group", "ls", "jobs")[0]["lost_records"] == 3
 

@@ -505,7 +505,7 @@ pub struct Published {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stored {
-    /// The shard.
+    /// The shard that `offset` refers to. An original from before shards were added may be on another shard than its key is now.
     pub shard: u32,
     /// The offset of the send's first record or, if that is a duplicate, of its original.
     pub offset: Option<Offset>,

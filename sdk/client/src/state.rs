@@ -187,7 +187,7 @@ impl CommitBuilder {
         Ok(Committed { shard, offset })
     }
 
-    /// Like [`CommitBuilder::send`], unless a commit or record on this shard had the same `id` within the stream's
+    /// Like [`CommitBuilder::send`], unless a commit or record on the entity's shard had the same `id` within the stream's
     /// deduplication window, which is 10 minutes by default. The id has 1 to 128 bytes. A duplicate succeeds whatever offset
     /// it expects.
     ///
@@ -243,8 +243,8 @@ impl CommitBuilder {
             })
         };
         match self.state.numbers.write(place, call, message, committed).await? {
-            Written::Answer(Once { result: offset, duplicate }) => {
-                Ok(CommittedOnce { shard, offset, duplicate })
+            Written::Answer(Once { result: Placed { shard: earlier, offset }, duplicate }) => {
+                Ok(CommittedOnce { shard: earlier.unwrap_or(shard), offset, duplicate })
             }
             Written::OffsetMismatch(tail) => Err(ConditionError::OffsetMismatch { tail }),
         }
@@ -258,11 +258,18 @@ fn wire_change(change: &Change) -> WireChange<'_> {
     }
 }
 
-fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Offset>)> {
+/// Where a commit is. The shard is named only if the entity has moved since.
+struct Placed {
+    shard: Option<u32>,
+    offset: Offset,
+}
+
+fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Placed>)> {
     match answer {
-        Message::CommitOk(ok) => {
-            Some((Some(ok.request_id), Once { result: ok.offset, duplicate: ok.duplicate }))
-        }
+        Message::CommitOk(ok) => Some((
+            Some(ok.request_id),
+            Once { result: Placed { shard: ok.shard, offset: ok.offset }, duplicate: ok.duplicate },
+        )),
         _ => None,
     }
 }

@@ -29,6 +29,13 @@ const TOKEN_BYTES_MAX: usize = 60 << 10;
 #[derive(Clone, Copy, Debug)]
 pub struct Granted<T>(T);
 
+impl Granted<()> {
+    /// For a request that another broker makes on its own behalf. Its link has checked that broker's certificate.
+    pub(crate) fn to_broker() -> Granted<()> {
+        Granted(())
+    }
+}
+
 impl<T> Granted<T> {
     /// What was granted.
     pub fn get(&self) -> &T {

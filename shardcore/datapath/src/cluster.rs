@@ -52,6 +52,8 @@ pub struct Cluster {
     pub batch_repair: bool,
     /// Every broker reads packed batches, so logs may store them.
     pub packed_batches: bool,
+    /// Every broker answers the questions of added shards.
+    pub key_handover: bool,
     /// The streams that have a cleanup policy, a codec or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// The incarnations of the latest streams whose deletion this process has read in the catalog's feed.
@@ -85,6 +87,12 @@ impl Cluster {
     #[inline]
     pub fn is_compacted(&self, stream: StreamUid) -> bool {
         !self.topics.is_empty() && self.topics.get(&stream).is_some_and(|own| own.cleanup.policy.compacts())
+    }
+
+    /// Whether an added shard can ask the older ones, wherever they are led.
+    pub fn hands_over_keys(&self) -> bool {
+        let brokers = || self.brokers.values().filter(|broker| !broker.has_left);
+        self.key_handover && (brokers().count() < 2 || brokers().all(|broker| broker.peer_addr.is_some()))
     }
 
     /// The codec that the stream's publishers should use.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use felix_wire::control::{Growth, GrowthState};
 use felix_wire::id::ShardIndex;
 
+use crate::projection::lineage::Lineage;
+
 /// Stands for the shard count of a write whose shard does not depend on it.
 pub const ANY_COUNT: u32 = u32::MAX;
 
@@ -41,6 +43,17 @@ impl RouteGrowth {
     /// Whether the control plane is waiting for the shard's boundary.
     pub fn needs_boundary(&self, shard: ShardIndex) -> bool {
         self.unfinished().is_some_and(|step| shard.0 < step.from && step.from < self.routed)
+    }
+
+    /// Where the keys of a shard came from, if it was added to a stream that now has `shards` shards.
+    pub fn lineage(&self, ShardIndex(shard): ShardIndex, shards: u32) -> Option<Lineage> {
+        let (earlier, later) = self.steps.split_at(self.steps.partition_point(|step| step.from <= shard));
+        Some(Lineage {
+            shard,
+            shards: later.first().map_or(shards, |step| step.from),
+            earlier_counts: earlier.iter().map(|step| step.from).collect(),
+            boundaries: earlier.last()?.boundaries.clone(),
+        })
     }
 
     /// The steps that led to the count that clients see.

@@ -10,6 +10,7 @@ pub mod group;
 pub mod hash;
 pub mod id;
 pub mod keys;
+pub mod lineage;
 pub mod producer;
 pub mod record;
 pub mod snapshot;

@@ -265,6 +265,7 @@ impl View {
             counter_delete: true,
             batch_repair: true,
             packed_batches: true,
+            key_handover: true,
             queues: true,
             ..Cluster::default()
         };

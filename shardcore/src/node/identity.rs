@@ -36,6 +36,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::control::COMPACTION_FEATURE,
             felix_wire::control::BATCH_REPAIR_FEATURE,
             felix_wire::control::PACKED_BATCHES_FEATURE,
+            felix_wire::control::KEY_HANDOVER_FEATURE,
             felix_wire::control::ROUTES_REPORT_FEATURE,
         ]
         .map(str::to_owned)

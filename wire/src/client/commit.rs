@@ -79,6 +79,9 @@ pub struct CommitOk {
     /// Private, `QUEUES`: nothing was written, and this is the result of an earlier request with the same id.
     #[serde(default, skip_serializing_if = "json::is_default")]
     pub duplicate: bool,
+    /// Private, `QUEUES`: the shard of that request, if the entity has since moved to an added shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
 }
 
 /// `state_get`.

@@ -67,7 +67,7 @@ pub use lease::{
 };
 pub use listing::{GroupList, GroupListPage, GroupView, KeyList, KeyListPage, KeyPlace, KeyView};
 pub use publish::{
-    AckRequest, Duplicate, Duplicates, ProducerInit, ProducerInitOk, Publish, PublishBatch,
+    AckRequest, Duplicate, Duplicates, Earlier, ProducerInit, ProducerInitOk, Publish, PublishBatch,
     PublishDuplicates, PublishError, PublishIdempotent, PublishIf, PublishOk, PublishRefused, PublishWidth,
     RefusalReason,
 };

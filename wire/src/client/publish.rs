@@ -308,6 +308,16 @@ pub struct Duplicates {
 pub struct Duplicate {
     /// Its place in the batch, from 0.
     pub index: u32,
-    /// The offset of the original. `None` if the id expired between two attempts of the batch.
+    /// The offset of the original. `None` if the id expired between two attempts of the batch, or is on another shard.
     pub offset: Option<Offset>,
+    /// The original, if it is on a shard that had the key before this one was added.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier: Option<Earlier>,
+}
+
+/// A record on a shard that had its key before shards were added.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Earlier {
+    pub shard: u32,
+    pub offset: Offset,
 }

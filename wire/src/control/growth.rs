@@ -14,6 +14,7 @@
 //!
 //! A publisher first retries its frames in doubt at the old shard, which either has them or proves that it has not, and then
 //! reroutes the rest in order. A reader starts a new shard once it has passed the boundary in every older one.
+//! For deduplication ids and ordered groups, a new shard asks the older ones about their records below the boundary.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,8 @@ use super::{ShardRef, Stream};
 
 /// The fleet feature of brokers that can add shards to a stream, and that follow `Assignment::placed_core`.
 pub const SHARD_SCALING_FEATURE: &str = "shard_scaling";
+/// The fleet feature of brokers whose added shards ask the older ones for the ids and unsettled records of their keys.
+pub const KEY_HANDOVER_FEATURE: &str = "key_handover";
 /// The most boundaries of one stream, over all its growth. Clients receive them with every route.
 pub const BOUNDARIES_MAX: usize = 65_536;
 

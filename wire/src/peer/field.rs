@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::{Malformed, Writer};
+use crate::client::group::details::GroupOptions;
 use crate::client::{Duplicate, Duplicates, Records, RefusalReason, WriteTag};
 use crate::error_code::{ErrorCode, RetryClass};
 use crate::id::{CoreId, Generation, Incarnation, NodeId, Offset, ProducerId, Sequence, ShardIndex};
@@ -121,8 +122,8 @@ peer_layout!(struct Offset { 0 });
 peer_layout!(struct ProducerId { 0 });
 peer_layout!(struct Sequence { 0 });
 peer_layout!(struct ShardIndex { 0 });
-peer_layout!(struct Duplicate { index, offset });
 peer_layout!(struct Duplicates { base, records });
+peer_layout!(struct GroupOptions { ordered, block_on_dead_letter, max_attempts, visibility_ms, backoff_ms, backoff_max_ms });
 peer_layout!(struct WriteTag { writer, sequence, is_retry });
 
 type OwnedReason = RefusalReason<'static>;
@@ -136,6 +137,18 @@ peer_layout!(enum OwnedReason {
 });
 
 /// A length or index, in 32 bits.
+/// The layout has no room for `earlier`, so a forwarded publish does not learn where such an original is.
+impl Field for Duplicate {
+    fn put(&self, out: &mut Writer) {
+        self.index.put(out);
+        self.offset.put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok(Duplicate { index: Field::get(from)?, offset: Field::get(from)?, earlier: None })
+    }
+}
+
 impl Field for usize {
     fn put(&self, out: &mut Writer) {
         u32::try_from(*self).unwrap_or(u32::MAX).put(out);

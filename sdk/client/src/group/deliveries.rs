@@ -132,8 +132,10 @@ impl DeliveriesBuilder {
         self
     }
 
-    /// Sets whether a shard that was added to the stream waits until the group has settled every older record of its keys.
-    /// Off by default, and always on in an ordered group. Turn it on if you handle each shard's records one at a time.
+    /// Sets whether a shard that was added to the stream waits for the older records that can be delivered now, or that this
+    /// client or a member with a lease is handling. Delayed records, dead letters and other claims do not hold it back.
+    ///
+    /// Off by default. Turn it on if you handle each shard's records one at a time. An ordered group does not need it.
     pub fn keep_order(mut self, keep_order: bool) -> Self {
         self.keep_order = keep_order;
         self
@@ -395,7 +397,7 @@ impl Deliveries {
     /// The first shard that waits for older records, if every shard before it is drained.
     #[doc(hidden)]
     pub fn held_back(&self) -> Option<u32> {
-        let open = self.order.as_ref()?.open_count();
+        let open = self.order.as_ref()?.first_waiting()?;
         (self.buffer.change(|prefetch| prefetch.drained_shards()) >= open as usize).then_some(open)
     }
 

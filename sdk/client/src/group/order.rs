@@ -1,5 +1,10 @@
-//! Keeps a consumer from polling a shard that was added until it has the group's settings and, if order matters, until the
-//! group has finished the older records of its keys. Scope: one per consumer.
+//! Decides when a consumer may poll a shard that was added. Scope: one per consumer.
+//!
+//! Brokers give such a shard the group's settings, and keep each key of an ordered group in order. In an unordered group, a
+//! consumer that handles one record at a time still waits for the older records that it would get first from a single shard.
+//!
+//! Brokers without the fleet feature `key_handover` do neither. The consumer then copies the settings, and in an ordered group
+//! waits until every older record is settled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,9 +45,9 @@ impl Order {
         })
     }
 
-    /// How many shards may be polled.
-    pub(crate) fn open_count(&self) -> u32 {
-        *self.open.borrow()
+    /// The first shard that waits for older records, if any does.
+    pub(crate) fn first_waiting(&self) -> Option<u32> {
+        self.reading.try_lock().is_err().then(|| *self.open.borrow())
     }
 
     /// Completes once the shard may be polled.
@@ -50,9 +55,14 @@ impl Order {
         if shard < self.first_added {
             return Ok(());
         }
+        let Details { follows_keys, settings, .. } = group.details(shard).await?;
+        if follows_keys && (settings.ordered || !self.always) {
+            return Ok(());
+        }
         let options = group.details(0).await?.settings;
         group.inherit(shard, options).await?;
-        if !self.always && !options.ordered {
+        let waits = if options.ordered { !follows_keys } else { self.always };
+        if !waits {
             return Ok(());
         }
         let mut changes = self.open.subscribe();
@@ -86,6 +96,9 @@ impl Order {
 
 /// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
 async fn has_passed(group: &Group, shard: u32, boundary: Offset, ordered: bool) -> bool {
+    if !ordered && group.details(shard).await.is_ok_and(|details| details.first_pending >= Some(boundary)) {
+        return true;
+    }
     let committed = match group.describe(shard).await {
         Ok(info) => Ok(info.committed),
         // This costs the broker more, but needs no permission to manage the group.
@@ -98,17 +111,22 @@ async fn has_passed(group: &Group, shard: u32, boundary: Offset, ordered: bool) 
 }
 
 impl Group {
-    /// A warning, if the consumers of this ordered group cannot start on shards that were added.
+    /// A warning, if the consumers of this ordered group cannot start on shards that were added, because the
+    /// brokers do not follow keys.
     #[doc(hidden)]
     pub async fn added_shards_warning(&self) -> Result<Option<String>, RequestError> {
         for step in self.place.leaders.route().await?.growth.iter() {
+            if step.boundaries.is_empty() || self.details(step.from).await?.follows_keys {
+                continue;
+            }
             for (shard, boundary) in (0..).zip(&step.boundaries) {
                 if !has_passed(self, shard, Offset(*boundary), true).await {
                     let Details { committed, first_dead_holder, .. } = self.details(shard).await?;
                     let first = first_dead_holder.into_iter().chain(committed).min().unwrap_or_default();
                     return Ok(Some(format!(
                         "warning: the ordered group `{}` reads the shards from {} on only after every older record is \
-                         settled, even a delayed one or a blocking dead letter; the first is {shard}/{first}",
+                         settled, even a delayed one or a blocking dead letter; the first is {shard}/{first}. To hold back only its \
+                         key, upgrade all brokers and run `felix cluster upgrade finish`",
                         self.name, step.from
                     )));
                 }

@@ -212,7 +212,11 @@ impl Items {
             let end = index + item.records() as u32;
             let (own, later) =
                 duplicates.split_at(duplicates.partition_point(|duplicate| duplicate.index < end));
-            let offset = own.first().filter(|first| first.index == index).map_or(next, |first| first.offset);
+            let (shard, offset) = match own.first().filter(|first| first.index == index) {
+                Some(Duplicate { earlier: Some(original), .. }) => (original.shard, Some(original.offset)),
+                Some(first) => (shard, first.offset),
+                None => (shard, next),
+            };
             next = next.map(|next| Offset(next.get() + item.records().saturating_sub(own.len()) as u64));
             (duplicates, index) = (later, end);
             item.settle(Ok(Stored { shard, offset, duplicates: own.len() as u32 }));

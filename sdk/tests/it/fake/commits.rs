@@ -60,7 +60,12 @@ fn commit(s: &mut State, m: &Commit<'_>) -> Result<Message<'static>, No> {
     let shard = shard_of(s, Some(&m.entity_key), m.shard);
     let number = m.producer_id.zip(m.sequence).map(|(id, sequence)| (id.get(), sequence.get()));
     let ok = |offset| {
-        Ok(Message::CommitOk(CommitOk { request_id: m.request_id, offset: Offset(offset), duplicate: false }))
+        Ok(Message::CommitOk(CommitOk {
+            request_id: m.request_id,
+            offset: Offset(offset),
+            duplicate: false,
+            shard: None,
+        }))
     };
     if let Some((producer, sequence)) = number {
         let known = s.commits.numbers.entry((shard, producer)).or_default();

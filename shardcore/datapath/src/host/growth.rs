@@ -1,10 +1,14 @@
 //! Gates the shards of streams that gain shards, and reports their boundaries. Scope: part of [`Hosts`].
 //! Invariants: a shard has its gate before it serves a write, and reports a boundary only under that gate.
 
+use std::sync::Arc;
+
 use felix_wire::control::{Boundary, ShardRef};
 
-use super::{Host, Hosts, Shared};
+use super::{Host, Hosts, Machine, Shared};
 use crate::env::Env;
+use crate::id::ShardId;
+use crate::projection::lineage::Inquiry;
 use crate::snapshot::FromCore;
 
 impl Host {
@@ -12,15 +16,31 @@ impl Host {
     pub(super) fn follow_growth(&mut self, shared: &mut Shared, env: &Env) {
         let (id, route) = (self.id, env.routes.route(self.id.stream));
         let growth = route.and_then(|route| route.growth.as_ref());
+        self.follow_lineage(env);
         let Some(shard) = self.stream() else { return };
         shard.set_gate(growth.map(|growth| growth.gate(id.shard)).unwrap_or_default());
         if growth.is_some_and(|growth| growth.needs_boundary(id.shard)) {
             shared.switching.insert(id);
         }
     }
+
+    /// Tells a durable shard that was added where its keys came from.
+    fn follow_lineage(&mut self, env: &Env) {
+        let Machine::Stream { records, groups } = &mut self.machine else { return };
+        let route = env.routes.route(self.id.stream).filter(|route| route.is_durable());
+        let lineage = route.and_then(|route| route.growth.as_ref()?.lineage(self.id.shard, route.shards()));
+        let lineage = lineage.filter(|_| env.routes.cluster.hands_over_keys()).map(Arc::new);
+        records.set_lineage(lineage.as_ref(), env.now);
+        groups.iter_mut().for_each(|groups| groups.set_lineage(lineage.as_ref()));
+    }
 }
 
 impl Hosts {
+    /// The questions for older shards, each with the shard that asks, for the caller to take.
+    pub fn inquiries(&mut self) -> &mut Vec<(ShardId, Inquiry)> {
+        &mut self.shared.inquiries
+    }
+
     /// Reports the boundaries that have become known.
     #[cold]
     pub(super) fn report_boundaries(&mut self, env: &Env) {
@@ -30,8 +50,9 @@ impl Hosts {
             };
             let (generation, is_opening) = (host.generation.0, host.is_opening());
             let growth = route.growth.as_ref().filter(|growth| growth.needs_boundary(id.shard));
-            let Some((growth, records)) = growth.zip(host.stream()) else { return false };
             // New routes pass over a shard that is about to move between cores.
+            host.follow_lineage(env);
+            let Some((growth, records)) = growth.zip(host.stream()) else { return false };
             records.set_gate(growth.gate(id.shard));
             let Some(offset) = records.boundary().filter(|_| !is_opening) else { return true };
             let (shard, shards) =

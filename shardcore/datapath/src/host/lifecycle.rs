@@ -327,10 +327,11 @@ impl Host {
         };
         let Some(log) = log else { return store.refused.get(&key).cloned().map_or(Ok(()), Err) };
         if let Machine::Stream { records, groups } = &mut self.machine
-            && let Some(records) = records.records(store)
+            && let Some(at) = records.records(store)
         {
             store.serve(log.at(), self.id, LogRole::Groups);
-            let groups = groups.insert(Box::new(GroupShard::open(log, records, env)));
+            let groups = groups.insert(Box::new(GroupShard::open(log, at, env)));
+            groups.set_lineage(records.lineage());
             warm.into_iter().for_each(|projection| groups.adopt(projection));
             groups.set_full(self.groups_full);
             shared.groups(groups, env, |groups, cx| groups.read_on(cx));

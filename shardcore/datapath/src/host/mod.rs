@@ -44,6 +44,7 @@ use crate::count::load::Timings;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
 use crate::projection::hash::Map;
+use crate::projection::lineage::Inquiry;
 use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
 use crate::shard::instance::Instance;
@@ -146,6 +147,8 @@ struct Shared {
     busy: Vec<ShardId>,
     /// Shards that owe the control plane a boundary.
     switching: BTreeSet<ShardId>,
+    /// The questions of added shards that the core has yet to send.
+    inquiries: Vec<(ShardId, Inquiry)>,
     /// The memory for cache values, including what other cores do not use.
     cache_budget: usize,
     /// The earliest deadline of any group.
@@ -196,7 +199,10 @@ impl Hosts {
     pub fn flush_one(&mut self, env: &Env) -> bool {
         let Some(id) = self.shared.dirty.pop() else { return false };
         if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
-            let Shared { rings, out, .. } = &mut self.shared;
+            let Shared { rings, out, inquiries, .. } = &mut self.shared;
+            if let Some(unsent) = shard.inquiries() {
+                inquiries.extend(unsent.drain(..).map(|inquiry| (id, inquiry)));
+            }
             let before = shard.ring_bytes();
             shard.flush(rings.free_bytes(env), out);
             rings.bytes = rings.bytes + shard.ring_bytes() - before;
@@ -225,6 +231,7 @@ impl Hosts {
             || self.replicas.has_work()
             || !self.shared.busy.is_empty()
             || !self.shared.dirty.is_empty()
+            || !self.shared.inquiries.is_empty()
     }
 
     /// Whether a sweep could find anything to do.
@@ -343,6 +350,9 @@ impl Shared {
     ) -> T {
         groups.set_conditions(env);
         let result = call(groups, &mut self.cx(env));
+        while let Some(inquiry) = groups.poll_inquiry() {
+            self.inquiries.push((groups.instance().id, inquiry));
+        }
         self.groups_due = [self.groups_due, groups.next_deadline()].into_iter().flatten().min();
         result
     }

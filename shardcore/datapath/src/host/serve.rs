@@ -169,6 +169,7 @@ impl Hosts {
             ShardInput::Ask { ask: Request::Lease(_), .. } => Needs::Members,
             ShardInput::Ask { ask: Request::Group(_), .. } => Needs::Groups,
             ShardInput::Ask { .. } | ShardInput::Watch { .. } => Needs::Cache,
+            ShardInput::InquiryResult(result) if result.inquiry.group.is_some() => Needs::Groups,
             _ => Needs::Stream,
         };
         let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
@@ -202,6 +203,9 @@ impl Hosts {
                     return groups.instance().refuse(requester(token), stale, &mut shared.out);
                 }
                 shared.groups(groups, env, |groups, cx| groups.request(requester(token), request, cx));
+            }
+            (Admission::Groups(groups), ShardInput::InquiryResult(result)) => {
+                shared.groups(groups, env, |groups, cx| groups.answered(*result, cx));
             }
             (Admission::Cache(cache), ShardInput::Ask { token, ask: request }) => {
                 shared.cache(cache, env, |cache, cx| cache.request(requester(token), request, cx));

@@ -177,7 +177,9 @@ impl Tiered {
             _ if self.blank => return true,
             ShardInput::Subscribe { start: Start::At(from), .. } => *from,
             ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
-                StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => return false,
+                StreamRequest::Commit { .. }
+                | StreamRequest::PublishIf { .. }
+                | StreamRequest::FindIds { .. } => return false,
                 StreamRequest::Fetch(fetch) => fetch.from,
                 _ => Offset(0),
             },

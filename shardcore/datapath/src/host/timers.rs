@@ -98,6 +98,8 @@ impl Hosts {
             match &mut host.machine {
                 Machine::Stream { records, groups } => {
                     records.handle_timeout(timeouts, &mut self.shared.cx(env));
+                    let window = || Duration::from_millis(env.routes.cluster.dedup_window_ms(host.id.stream));
+                    records.expire_older_ids(window, env.now);
                     if records.is_trimming() {
                         let protocol =
                             host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());

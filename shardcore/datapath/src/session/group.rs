@@ -141,7 +141,7 @@ fn read_extension(
         decode_named(details::NAME, message)
     {
         let what = match (set, progress) {
-            (None, None) => GroupWhat::Details,
+            (None, None) => GroupWhat::Details { connection },
             (Some(options), None) => GroupWhat::Configure { options, if_unset: inherit },
             (None, Some(ProgressRequest::Export { from })) => GroupWhat::Export { from },
             (None, Some(ProgressRequest::Import(progress))) => GroupWhat::Import(Box::new(progress)),
@@ -326,7 +326,9 @@ fn answering(
     match what {
         GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
         GroupWhat::Status
-        | GroupWhat::Details
+        | GroupWhat::Details { .. }
+        | GroupWhat::Unsettled(_)
+        | GroupWhat::Settled(_)
         | GroupWhat::Export { .. }
         | GroupWhat::Import(_)
         | GroupWhat::Configure { .. }

@@ -15,6 +15,7 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::id::{Generation, Offset, RequestId};
 use felix_wire::limits::{BATCH_RECORDS_MAX, JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
+use felix_wire::routing::key_hash;
 
 use super::cache::Answering;
 use super::inspect::inspected;
@@ -231,7 +232,8 @@ fn commit(m: &Commit<'_>, routed_by: u32) -> Result<StreamRequest, Refusal> {
         CommitRefused::KeyTooLong => Refusal::key_too_long(),
         CommitRefused::TooLarge { .. } => Refusal::limit("a commit must be at most 11 MiB"),
     })?;
-    Ok(StreamRequest::Commit { record, expected: m.expected_offset, number, routed_by })
+    let entity_hash = (m.shard.is_none() && m.id.is_some()).then(|| key_hash(&m.entity_key));
+    Ok(StreamRequest::Commit { record, expected: m.expected_offset, number, routed_by, entity_hash })
 }
 
 fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
@@ -342,11 +344,17 @@ pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut B
     let request_id = log_answer.request_id;
     let message = match (log_answer.of, reply) {
         (Answered::Commit, Reply::Placed(offset)) => {
-            Message::CommitOk(CommitOk { request_id, offset: *offset, duplicate: false })
+            Message::CommitOk(CommitOk { request_id, offset: *offset, duplicate: false, shard: None })
         }
         (Answered::Commit, &Reply::PlacedBefore(offset)) => {
-            Message::CommitOk(CommitOk { request_id, offset, duplicate: true })
+            Message::CommitOk(CommitOk { request_id, offset, duplicate: true, shard: None })
         }
+        (Answered::Commit, Reply::PlacedEarlier(earlier)) => Message::CommitOk(CommitOk {
+            request_id,
+            offset: earlier.offset,
+            duplicate: true,
+            shard: Some(earlier.shard),
+        }),
         (Answered::Publish, Reply::Placed(offset)) => {
             Message::PublishOk(PublishOk { request_id, offset: Some(*offset) })
         }

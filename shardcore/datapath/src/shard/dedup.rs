@@ -6,13 +6,15 @@
 //! Duplicates are removed before the sequence number is checked. After a batch of only duplicates, the client renumbers its
 //! later batches.
 
-use felix_wire::client::Duplicates;
+use felix_wire::client::{Duplicates, Entry, Records};
 use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
+use felix_wire::routing::key_hash;
 
 use super::durable::Write;
 use super::log::{NoClaim, Writer};
 use super::mail::{Ids, Job, ShardOutput};
 use super::numbers::{Content, Numbering, Sent};
+use super::older_ids::KeyedId;
 use super::request::Reply;
 use super::{Checked, Shard, ShardCx};
 use crate::id::{JobToken, Requester};
@@ -39,9 +41,11 @@ impl Shard {
     }
 
     /// Replies to a commit if it repeats an id, and returns whether it did. A retry is left to the sequence check.
+    /// `entity_hash` is as in the request.
     pub(super) fn answer_duplicate(
         &mut self,
         id: Fingerprint,
+        entity_hash: Option<u64>,
         number: Option<(ProducerId, Sequence)>,
         to: Requester,
         cx: &mut ShardCx<'_>,
@@ -49,16 +53,23 @@ impl Shard {
         self.load_ids(cx)?;
         let retried =
             number.and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
-        let (Some(offset), None, Some(log)) = (self.numbers.ids.get(id), retried, &mut self.log) else {
+        if retried.is_some() {
             return Ok(false);
-        };
+        }
+        let keyed = entity_hash.map(|key_hash| KeyedId { id, key_hash });
+        if let Some(earlier) = self.find_older_ids(keyed.into_iter(), cx.now)?.get(&id) {
+            self.instance.reply(to, Reply::PlacedEarlier(*earlier), cx.out);
+            return Ok(true);
+        }
+        let (Some(offset), Some(log)) = (self.numbers.ids.get(id), &mut self.log) else { return Ok(false) };
         log.reply_after(Offset(offset + 1), to, Reply::PlacedBefore(Offset(offset)), cx);
         Ok(true)
     }
 
     fn append_new(&mut self, from: CoreId, job: &Job, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
         self.load_ids(cx)?;
-        let (log, store) = self.log.as_ref().zip(cx.store.as_deref()).ok_or(NoClaim::Gone)?;
+        let next = self.log.as_ref().zip(cx.store.as_deref()).map(|(log, store)| log.next(store));
+        let next = next.ok_or(NoClaim::Gone)?;
         let retried = job
             .producer
             .and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
@@ -69,7 +80,7 @@ impl Shard {
                 stored.start,
                 (stored.end.0 - stored.start.0) as u32,
             ),
-            None => self.numbers.ids.sift(&job.records, log.next(store)),
+            None => self.sift(&job.records, next, cx)?,
         };
         let (writer, sent) = (
             Writer::Publish(from, job.token),
@@ -105,6 +116,18 @@ impl Shard {
             }
         }
         Ok(())
+    }
+
+    /// Splits a batch whose new records would be appended at `base`.
+    fn sift(&mut self, records: &Records, base: Offset, cx: &ShardCx<'_>) -> Result<Sifted, NoClaim> {
+        // Without a key, the id selects the shard.
+        let keyed = |entry: Entry<'_>| {
+            entry
+                .id()
+                .map(|id| KeyedId { id: Fingerprint::of(id), key_hash: key_hash(entry.key.unwrap_or(id)) })
+        };
+        let earlier = self.find_older_ids(records.entries().filter_map(keyed), cx.now)?;
+        Ok(self.numbers.ids.sift(records, base, &earlier))
     }
 
     /// Checks that no batch is stored under this sequence number or a later one. The client relies on that to renumber.

@@ -9,6 +9,7 @@ mod ahead;
 mod blocked;
 mod compact;
 mod fetch;
+mod growth;
 mod unsaved;
 
 use std::collections::BTreeMap;
@@ -252,7 +253,13 @@ impl GroupShard {
             GroupWhat::Describe => self.groups.describe(&group).map(Reply::Group),
             GroupWhat::Status => self.groups.status(&group).map(Box::new).map(Reply::GroupStatus),
             GroupWhat::Report(from) => self.groups.report(&group, &from, now, out).map(Reply::Claims),
-            GroupWhat::Details => self.groups.details(&group).map(Box::new).map(Reply::GroupDetails),
+            GroupWhat::Details { connection } => {
+                self.groups.details_for(&group, connection).map(Box::new).map(Reply::GroupDetails)
+            }
+            GroupWhat::Unsettled(offsets) => {
+                Ok(Reply::Inquiry(self.groups.unsettled(&group, offsets).into()))
+            }
+            GroupWhat::Settled(offsets) => Ok(Reply::Inquiry(self.groups.settled(&group, offsets).into())),
             GroupWhat::Configure { options, if_unset } => {
                 let configured = self.groups.configure(&group, options, if_unset, now, out);
                 configured.and_then(|()| self.groups.details(&group)).map(Box::new).map(Reply::Configured)

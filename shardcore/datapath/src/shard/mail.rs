@@ -9,6 +9,7 @@ use super::cache::watch::{WatchReply, WatchRequest};
 use super::request::{Reply, Request, RequestRefused};
 use crate::growth::ANY_COUNT;
 use crate::id::{RequestToken, ShardId};
+use crate::projection::lineage::{Answer, Inquiry};
 use crate::projection::stream::ring::Page;
 
 // Released paths.
@@ -128,6 +129,15 @@ pub enum ShardInput {
         token: SubToken,
         ask: WatchRequest,
     },
+    InquiryResult(Box<InquiryResult>),
+}
+
+/// The outcome of a shard's own question to an older shard.
+#[derive(Debug)]
+pub struct InquiryResult {
+    pub inquiry: Inquiry,
+    /// `None` if the older shard could not answer.
+    pub answer: Option<Answer>,
 }
 
 /// Why a publish came back. Nothing was claimed.

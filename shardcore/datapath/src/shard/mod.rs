@@ -16,6 +16,7 @@ pub mod log;
 pub mod mail;
 pub mod membership;
 mod numbers;
+mod older_ids;
 mod records;
 mod released;
 pub mod request;
@@ -49,6 +50,7 @@ use instance::Instance;
 use log::{Committed, Failure, NoClaim, ShardLog, Writer};
 use mail::{Bounce, Ending, FromShard, Ids, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
 use numbers::{Content, Numbering, Numbers, Sent};
+use older_ids::OlderIds;
 use records::Requests;
 use request::Request;
 use snapshots::Snapshots;
@@ -131,6 +133,8 @@ pub struct Shard {
     gate: Gate,
     /// The end of the log when the gate last changed.
     gated_at: Offset,
+    /// Present if the shard was added to its stream.
+    older_ids: Option<Box<OlderIds>>,
     /// It has appended or replayed an atomic commit.
     has_commits: bool,
     plain: PlainSpans,
@@ -157,6 +161,7 @@ impl Shard {
             fetched_until: Tick::ZERO,
             gate: Gate::default(),
             gated_at: Offset(0),
+            older_ids: None,
             has_commits: false,
             plain: PlainSpans::default(),
         }
@@ -436,6 +441,7 @@ impl Shard {
             ShardInput::Ask { token, ask: Request::Stream(request) } => {
                 self.request(Requester { core: from, token }, request, cx);
             }
+            ShardInput::InquiryResult(result) => self.ids_answered(&result.inquiry, result.answer, cx),
             // The host sends these to other machines.
             ShardInput::Ask { .. } | ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
         }
@@ -546,7 +552,7 @@ impl Shard {
         for i in 0..self.senders.len() {
             let Some(bytes) = self.senders[i].starved_bytes else { continue };
             let room = match &self.log {
-                Some(log) => !log.is_full(),
+                Some(log) => !log.is_full() && !self.awaits_older_ids(),
                 None => self.fits_core(bytes, free_bytes) && self.ring.make_room(bytes, pin),
             };
             if !room {

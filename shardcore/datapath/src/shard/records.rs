@@ -111,19 +111,26 @@ struct Conditional {
     expected: Option<Offset>,
     routed_by: u32,
     exclusive: Option<ExclusiveWriter>,
+    entity_hash: Option<u64>,
 }
 
 impl Conditional {
     fn of(request: &StreamRequest) -> Option<Conditional> {
         match *request {
-            StreamRequest::Commit { ref record, expected, number, routed_by } => {
+            StreamRequest::Commit { ref record, expected, number, routed_by, entity_hash } => {
                 let records = Records::from_payloads([event_of(record).unwrap_or_default()]);
                 let write = Write { records, commit: Some(record.clone()), producer: number };
-                Some(Conditional { write, expected, routed_by, exclusive: None })
+                Some(Conditional { write, expected, routed_by, exclusive: None, entity_hash })
             }
             StreamRequest::PublishIf { ref records, expected, routed_by, writer } => {
                 let write = Write { records: records.clone(), commit: None, producer: None };
-                Some(Conditional { write, expected: Some(expected), routed_by, exclusive: writer })
+                Some(Conditional {
+                    write,
+                    expected: Some(expected),
+                    routed_by,
+                    exclusive: writer,
+                    entity_hash: None,
+                })
             }
             _ => None,
         }
@@ -159,6 +166,7 @@ impl Shard {
                 }
             }
             StreamRequest::Fetch(fetch) => self.fetch(requester, *fetch, cx),
+            StreamRequest::FindIds { .. } => self.find_ids(requester, request, cx),
             StreamRequest::State { .. } => self.read_state(requester, request, cx),
             StreamRequest::Read { .. } => self.read_records(requester, request, cx),
             StreamRequest::TimeOf { .. } => self.find_time(requester, request, cx),
@@ -171,11 +179,11 @@ impl Shard {
     /// Appends a write or replies to it. Returns the write if it must wait for room or for the producers to load.
     fn try_write(&mut self, parked: Parked, cx: &mut ShardCx<'_>) -> Option<Parked> {
         let Request::Stream(request) = &parked.ask else { return None };
-        let Conditional { write, expected, routed_by, exclusive } = Conditional::of(request)?;
+        let Conditional { write, expected, routed_by, exclusive, entity_hash } = Conditional::of(request)?;
         let writer = Writer::Request(parked.asker);
         let id = write.commit.as_deref().and_then(id_of).map(Fingerprint::of);
         let answered = match id {
-            Some(id) => self.answer_duplicate(id, write.producer, parked.asker, cx),
+            Some(id) => self.answer_duplicate(id, entity_hash, write.producer, parked.asker, cx),
             None if exclusive.is_some_and(|own| own.has_ids) => self.load_ids(cx).map(|()| false),
             None => Ok(false),
         };

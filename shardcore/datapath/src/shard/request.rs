@@ -15,7 +15,7 @@ use felix_wire::client::group::claims::ClaimsResponse;
 use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::client::group::progress::Progress;
 use felix_wire::client::group::status::ShardStatus;
-use felix_wire::client::{Records, WriteTag};
+use felix_wire::client::{Earlier, Records, WriteTag};
 use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
 use felix_wire::kafka::KeptBatch;
 
@@ -26,6 +26,7 @@ use crate::id::Requester;
 use crate::projection::cache::Condition;
 use crate::projection::dedup::Fingerprint;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Report, Seek};
+use crate::projection::lineage::Answer;
 use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
 
@@ -100,6 +101,8 @@ pub enum StreamRequest {
         number: Option<(ProducerId, Sequence)>,
         /// As in `Place`.
         routed_by: u32,
+        /// The routing hash of the entity, if that chose the shard.
+        entity_hash: Option<u64>,
     },
     /// Publishes only if the next offset is `expected`.
     PublishIf { records: Records, expected: Offset, routed_by: u32, writer: Option<ExclusiveWriter> },
@@ -121,6 +124,8 @@ pub enum StreamRequest {
     Trim { before: Offset },
     /// Records for a Kafka client.
     Fetch(Fetch),
+    /// For an added shard: which of these ids belong to writes below an offset.
+    FindIds { ids: Vec<Fingerprint>, below: u64 },
 }
 
 /// A Kafka client's read of one shard.
@@ -289,7 +294,12 @@ pub enum GroupWhat {
     },
     /// Extends and settles a worker's claims.
     Report(Box<Report>),
-    Details,
+    Details {
+        connection: ConnectionId,
+    },
+    /// For an added shard: which of these records still hold their keys, and which no longer do.
+    Unsettled(Range<u64>),
+    Settled(Vec<u64>),
     Export {
         from: u64,
     },
@@ -390,7 +400,9 @@ impl Request {
                 GroupWhat::DeadLetters
                     | GroupWhat::Describe
                     | GroupWhat::Status
-                    | GroupWhat::Details
+                    | GroupWhat::Details { .. }
+                    | GroupWhat::Unsettled(_)
+                    | GroupWhat::Settled(_)
                     | GroupWhat::Export { .. }
                     | GroupWhat::List(_)
             ),
@@ -440,6 +452,7 @@ impl StreamRequest {
             StreamRequest::Commit { record, .. } => record.len(),
             StreamRequest::PublishIf { records, .. } => records.encoded_len(),
             StreamRequest::State { key } => key.len(),
+            StreamRequest::FindIds { ids, .. } => size_of_val(&ids[..]),
             StreamRequest::Read { .. }
             | StreamRequest::TimeOf { .. }
             | StreamRequest::EventTimeOf { .. }
@@ -496,6 +509,10 @@ pub enum Reply {
     Placed(Offset),
     /// The offset of an earlier write with the same id.
     PlacedBefore(Offset),
+    /// The same, on an older shard.
+    PlacedEarlier(Earlier),
+    /// For an added shard.
+    Inquiry(Box<Answer>),
     /// The next offset was not the expected one; nothing was written.
     OffsetMismatch {
         tail: Offset,

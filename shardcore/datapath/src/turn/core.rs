@@ -26,6 +26,7 @@ use felix_wire::id::CoreId;
 use super::clients::Clients;
 use super::context::Context;
 use super::forward::{Inbound, Outbound};
+use super::inquiries::Inquiries;
 use super::listing::Listings;
 use super::outbox::Outbox;
 use super::pending::PendingRequests;
@@ -54,6 +55,7 @@ pub struct Core {
     cx: Context,
     publishes: Publishes,
     requests: PendingRequests,
+    inquiries: Inquiries,
     readers: Readers,
     listings: Listings,
     /// A spare buffer for `deliver`.
@@ -98,6 +100,7 @@ impl Core {
                 has_moved: false,
             },
             requests: PendingRequests::default(),
+            inquiries: Inquiries::default(),
             readers: Readers::default(),
             listings: Listings::default(),
             outputs: Vec::new(),
@@ -134,6 +137,9 @@ impl Core {
         self.publishes.serve_credit(&mut self.cx);
         self.read_clients();
         self.run_kafka();
+        while let Some((from, inquiry)) = self.cx.hosts.inquiries().pop() {
+            self.inquiries.send(from, inquiry, &mut self.cx);
+        }
 
         // The logs batch this turn's appends and report earlier commits.
         if self.cx.hosts.run(&self.cx.env) {
@@ -166,7 +172,7 @@ impl Core {
     pub fn next_timeout(&mut self) -> Option<Tick> {
         // Pings wake a core often enough for the sweeps that no request waits for.
         let pings = self.cx.peers.as_ref().is_some_and(|peers| peers.is_pinging());
-        let busy = self.publishes.len() + self.requests.len() > 0
+        let busy = self.publishes.len() + self.requests.len() + self.inquiries.len() > 0
             || !pings && (self.cx.clients.sessions().len() > 0 || self.cx.hosts.needs_sweep())
             || !self.cx.inbound.is_idle()
             || !self.moves.is_idle()
@@ -236,6 +242,7 @@ impl Core {
         cx.hosts.sweep(&cx.env);
         self.publishes.sweep(cx);
         self.requests.retry(cx);
+        self.inquiries.sweep(cx);
         self.readers.sweep(cx);
         self.readers.retry_subscriptions(cx);
         self.retry_forwards();

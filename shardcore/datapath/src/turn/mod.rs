@@ -5,6 +5,7 @@ mod context;
 pub mod core;
 pub mod disks;
 mod forward;
+mod inquiries;
 pub mod lane;
 pub mod listing;
 mod outbox;

@@ -228,7 +228,7 @@ impl PendingRequests {
             || !cx.forward(
                 *shard,
                 Token::Request(token),
-                credential,
+                Some(credential),
                 Work::Request(request.clone()),
                 ANY_COUNT,
             )

@@ -96,6 +96,11 @@ impl IdWindow {
         self.find(id).map(|seen| seen.result)
     }
 
+    /// Whether any id belongs to a write below this offset.
+    pub fn has_below(&self, offset: u64) -> bool {
+        self.seen.iter().any(|seen| seen.result < offset)
+    }
+
     /// Remembers a write.
     pub fn insert(&mut self, id: Fingerprint, result: u64, at_ms: u64) {
         // A replay can add many ids between two calls of `trim`.

@@ -3,7 +3,7 @@
 
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::planted::{self, Defect};
-use felix_wire::client::{Duplicate, Entry, Records, RecordsBuilder};
+use felix_wire::client::{Duplicate, Earlier, Entry, Records, RecordsBuilder};
 use felix_wire::id::Offset;
 
 use super::{Fingerprint, IdWindow};
@@ -28,17 +28,18 @@ impl Sifted {
     }
 
     /// Leaves out the records for which `is_duplicate` holds. It gets an id and the offset that the record would have, and
-    /// replaces that offset with the original's.
+    /// replaces that offset with the original's place.
     fn without(
         mut self,
         base: Offset,
-        mut is_duplicate: impl FnMut(Fingerprint, &mut Option<Offset>) -> bool,
+        mut is_duplicate: impl FnMut(Fingerprint, &mut Duplicate) -> bool,
     ) -> Sifted {
         let mut index = 0;
         self.ids.retain(|id| {
-            let mut offset = Some(Offset(base.0 + u64::from(index) - self.duplicates.len() as u64));
-            let repeats = id.is_some_and(|id| is_duplicate(id, &mut offset));
-            self.duplicates.extend(repeats.then_some(Duplicate { index, offset }));
+            let offset = Some(Offset(base.0 + u64::from(index) - self.duplicates.len() as u64));
+            let mut duplicate = Duplicate { index, offset, earlier: None };
+            let repeats = id.is_some_and(|id| is_duplicate(id, &mut duplicate));
+            self.duplicates.extend(repeats.then_some(duplicate));
             index += 1;
             !repeats
         });
@@ -57,21 +58,25 @@ impl Sifted {
 }
 
 impl IdWindow {
-    /// Splits a batch whose new records would be appended at `base`.
-    pub fn sift(&self, records: &Records, base: Offset) -> Sifted {
+    /// Splits a batch whose new records would be appended at `base`. `older` has the ids that were found on older shards.
+    pub fn sift(&self, records: &Records, base: Offset, older: &Map<Fingerprint, Earlier>) -> Sifted {
         let mut in_batch = Map::with_capacity_and_hasher(records.count() as usize, HashState::default());
         let whole = Sifted::whole(records);
         self.prefetch(&whole.ids);
-        whole.without(base, |id, offset| {
+        whole.without(base, |id, Duplicate { offset, earlier, .. }| {
+            if let Some(original) = older.get(&id) {
+                (*offset, *earlier) = (None, Some(*original));
+                return true;
+            }
             let original = self.get(id).map(Offset).or_else(|| *in_batch.entry(id).or_insert(*offset));
             std::mem::replace(offset, original) != original
         })
     }
 
     /// Splits the retry of a batch whose new records were appended at `base`. An id that has been forgotten since is older
-    /// than those of the new records, so it was a duplicate.
+    /// than those of the new records, so it was a duplicate. So was one that is on an older shard.
     pub fn sift_again(&self, records: &Records, base: Offset, count: u32) -> Sifted {
-        Sifted::whole(records).without(base, |id, offset| {
+        Sifted::whole(records).without(base, |id, Duplicate { offset, .. }| {
             let original = self.get(id).map(Offset);
             let is_past = *offset >= Some(Offset(base.0 + u64::from(count)));
             count < records.count() && (std::mem::replace(offset, original) != original || is_past)

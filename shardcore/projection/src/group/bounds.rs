@@ -58,9 +58,9 @@ impl GroupsCore {
 
     /// Ends the replay with the groups that `other` replayed from the same log.
     pub fn adopt(&mut self, other: GroupsCore) {
-        let holes = std::mem::take(&mut self.holes);
+        let (holes, lineage) = (std::mem::take(&mut self.holes), self.lineage.take());
         let GroupsCore { extent, found_end, clock, enabled, .. } = *self;
-        *self = GroupsCore { extent, holes, found_end, clock, enabled, ..other };
+        *self = GroupsCore { extent, holes, found_end, clock, enabled, lineage, ..other };
         self.replayed();
     }
 

@@ -10,6 +10,7 @@ mod bounds;
 pub mod claims;
 mod compact;
 pub mod durable;
+mod growth;
 mod idle;
 mod keys;
 mod one;
@@ -23,6 +24,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_logstore::holes::Holes;
@@ -34,6 +36,7 @@ use felix_wire::id::{HolderId, LeaseId, Offset};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use slab::Slab;
 
+use crate::lineage::{Inquiry, Lineage};
 use crate::record::BadRecord;
 pub use bounds::{Notice, Rewind};
 pub use claims::{ConnectionId, PollId};
@@ -237,6 +240,9 @@ pub struct GroupsCore {
     timeline: Timeline,
     /// The cluster has enabled the fleet feature `queues`.
     enabled: bool,
+    /// Present if the shard was added to its stream.
+    lineage: Option<Arc<Lineage>>,
+    inquiries: Vec<Inquiry>,
 }
 
 impl GroupsCore {
@@ -264,6 +270,8 @@ impl GroupsCore {
             clock: Clock::default(),
             timeline: Timeline::default(),
             enabled: false,
+            lineage: None,
+            inquiries: Vec::new(),
         }
     }
 
@@ -376,7 +384,7 @@ impl GroupsCore {
         out: &mut Vec<GroupOutput>,
         work: impl FnOnce(&mut Group, Extent, &GroupSettings, &mut Vec<Outcome>) -> T,
     ) -> T {
-        let (_, group) = &mut self.groups[at];
+        let (name, group) = &mut self.groups[at];
         let (extent, settings) = (self.extent, self.settings.with(group.durable.options()));
         group.set_conditions(self.clock, self.full);
         let mut outcomes = Vec::new();
@@ -384,6 +392,7 @@ impl GroupsCore {
         let in_flight_max =
             settings.in_flight_max.min(if self.full { IN_FLIGHT_WHEN_FULL } else { usize::MAX });
         let settings = GroupSettings { in_flight_max, ..settings };
+        group.follow_keys(name, self.lineage.as_ref(), self.full, now, &mut self.inquiries);
         group.pump(now, extent, &settings, &mut outcomes);
         let (deadline, waits, changed) =
             (group.next_deadline(&settings), group.waiting() > 0, group.has_changes());

@@ -10,6 +10,7 @@
 
 mod backlog;
 mod holders;
+mod older;
 mod polls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,6 +142,7 @@ impl Group {
     pub fn next_deadline(&self, settings: &GroupSettings) -> Option<Tick> {
         let earlier = |a: Option<Tick>, b: Option<Tick>| a.or(b).min(b.or(a));
         let claims = earlier(self.claims.next_timer(), self.holders.next_deadline());
+        let claims = earlier(claims, self.next_question_at());
         earlier(claims, earlier(self.next_wait_end(), self.next_due(settings)))
     }
 

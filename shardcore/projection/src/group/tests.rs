@@ -7,6 +7,7 @@ use crate::test_log::TestLog;
 
 mod bounds;
 mod expiry;
+mod growth;
 mod model;
 mod queues;
 mod records;

@@ -215,6 +215,7 @@ impl RouteMaker {
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
+            key_handover: catalog.has_feature(control::KEY_HANDOVER_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             deleted_streams: self.deleted_streams(catalog),
             record_publishers: record_metadata

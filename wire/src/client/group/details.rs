@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::progress::{Progress, ProgressRequest};
 use super::status::StatusRequest;
+use crate::client::Earlier;
 use crate::id::Offset;
 
 /// The name of the extension, in requests and responses.
@@ -99,6 +100,18 @@ pub struct Details {
     pub stalled: bool,
     /// The group is ordered, but no record that it has read on this shard has a key.
     pub lacks_keys: bool,
+    /// The shard was added to the stream. It copies the group's settings and keeps each key in order by itself.
+    #[serde(default)]
+    pub follows_keys: bool,
+    /// A record on an older shard that one of the blocked records waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked_by: Option<Earlier>,
+    /// An older shard whose keys cannot be read now. The group delivers nothing here until they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited_shard: Option<u32>,
+    /// The first record that can be delivered now, or that this connection or a member with a lease has claimed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_pending: Option<Offset>,
     /// The response to [`DetailsRequest::progress`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,

@@ -8,6 +8,7 @@ use felix_sdk_client::internal::{millis, time};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment;
 use felix_sdk_tools::output::remark;
+use felix_wire::client::Earlier;
 use felix_wire::client::group::details::{BlockingKey, Details, GroupOptions};
 use felix_wire::input;
 use serde::Serialize;
@@ -112,6 +113,10 @@ pub struct Backlog {
     blocking_keys: Vec<BlockingKey>,
     stalled: bool,
     lacks_keys: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked_by: Option<Earlier>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    awaited_shard: Option<u32>,
 }
 
 impl Backlog {
@@ -120,7 +125,18 @@ impl Backlog {
     pub fn of(details: Details) -> Self {
         let Details { settings, delayed, next_due_ms, blocked, blocking_keys, stalled, lacks_keys, .. } =
             details;
-        Self { settings, delayed, next_due_ms, blocked, blocking_keys, stalled, lacks_keys }
+        let Details { blocked_by, awaited_shard, .. } = details;
+        Self {
+            settings,
+            delayed,
+            next_due_ms,
+            blocked,
+            blocking_keys,
+            stalled,
+            lacks_keys,
+            blocked_by,
+            awaited_shard,
+        }
     }
 
     pub fn cells(&self) -> [String; 3] {
@@ -153,6 +169,17 @@ impl Backlog {
             ];
             for (_, warning) in warnings.iter().filter(|(applies, _)| *applies) {
                 remark(&format!("warning: shard {shard}: {warning}"));
+            }
+            if let Some(older) = own.awaited_shard {
+                remark(&format!(
+                    "warning: shard {shard} delivers nothing until it has read the keys of the unsettled records on shard \
+                     {older}, which is unavailable or has too many"
+                ));
+            }
+            if let Some(Earlier { shard: older, offset }) = own.blocked_by {
+                remark(&format!(
+                    "shard {shard}: a record waits for {older}/{offset}, which has the same key"
+                ));
             }
             keys.extend(own.blocking_keys.iter().map(|key| (shard, key)));
         }

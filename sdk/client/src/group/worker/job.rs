@@ -93,7 +93,8 @@ pub enum WorkerEvent {
         /// The error.
         error: RequestError,
     },
-    /// To keep keys in order, shards that were added are not polled until the older records are settled.
+    /// To keep keys in order, shards that were added are not polled until the older records are handled; see
+    /// [`keep_order`](crate::DeliveriesBuilder::keep_order).
     AddedShardsWait {
         /// A shard that still has such records.
         older_shard: u32,

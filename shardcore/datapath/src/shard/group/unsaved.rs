@@ -56,7 +56,9 @@ impl GroupShard {
             | GroupWhat::DeadLetters
             | GroupWhat::Describe
             | GroupWhat::Status
-            | GroupWhat::Details
+            | GroupWhat::Details { .. }
+            | GroupWhat::Unsettled(_)
+            | GroupWhat::Settled(_)
             | GroupWhat::Export { .. }
             | GroupWhat::Report(_)
             | GroupWhat::Release(_)

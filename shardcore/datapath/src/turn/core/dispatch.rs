@@ -12,6 +12,7 @@ use crate::session::Action;
 use crate::shard::mail::{FromShard, ShardOutput};
 use crate::snapshot::{FromCore, LogOrder, ToCore};
 use crate::turn::context::{Context, Datagram, Mail};
+use crate::turn::inquiries::Inquiries;
 
 impl Core {
     /// Takes a datagram, or forwards it to the core that owns its connection.
@@ -246,6 +247,12 @@ impl Core {
             ShardOutput::AskBack { token, ask } if let Some(call) = CallToken::of(token) => {
                 let now = cx.env.now;
                 cx.kafka(|kafka| kafka.returned(call, ask, now));
+            }
+            ShardOutput::Answered { token, reply } if Inquiries::owns(token) => {
+                self.inquiries.complete(token, Some(reply), cx)
+            }
+            ShardOutput::AskBack { token, .. } if Inquiries::owns(token) => {
+                self.inquiries.complete(token, None, cx)
             }
             ShardOutput::Answered { token, reply } => self.requests.complete(token, &reply, cx),
             ShardOutput::AskBack { token, ask } => self.requests.returned(token, ask),

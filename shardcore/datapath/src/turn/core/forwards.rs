@@ -7,6 +7,7 @@ use crate::session::metadata;
 use crate::session::refusal::Refusal;
 use crate::turn::context::Context;
 use crate::turn::forward::{Admitted, Finished, Response, Token, Work};
+use crate::turn::inquiries::Inquiries;
 use crate::turn::publishes::Forwarded;
 
 impl Core {
@@ -75,6 +76,9 @@ impl Core {
                 }
             }
             (Ok(place), Work::Request(request)) => self.requests.serve_forward(from, &place, request, cx),
+            (Ok(place), Work::Inquiry(question)) => {
+                self.inquiries.serve_forward(from.ticket, &place, question, cx)
+            }
             (Err(refusal), _) => cx.respond(from.ticket, Response::Refused(Box::new(refusal))),
         }
         self.deliver();
@@ -84,6 +88,10 @@ impl Core {
         let cx = &mut self.cx;
         match (token, response) {
             (Token::Publish(token), response) => self.publishes.finish_forward(shard, token, response, cx),
+            (Token::Request(token), response) if Inquiries::owns(token) => {
+                let reply = if let Response::Reply(reply) = response { Some(reply) } else { None };
+                self.inquiries.complete(token, reply, cx);
+            }
             (Token::Request(token), Response::Reply(reply)) => self.requests.complete(token, &reply, cx),
             (Token::Request(token), Response::Refused(refusal)) => self.requests.refuse(token, &refusal, cx),
             (

@@ -9,6 +9,7 @@ use felix_wire::limits::BATCH_RECORDS_MAX;
 use felix_wire::peer::{Field, Malformed, Writer};
 use felix_wire::peer_layout;
 
+use crate::projection::lineage::Question;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::session::refusal::Refusal;
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Once, OnceBy, Reply, Request};
@@ -58,6 +59,8 @@ pub enum Work {
     },
     /// A cache or counter request.
     Request(Request),
+    /// A question of an added shard. Its binding has no token. It needs the fleet feature `key_handover`.
+    Inquiry(Question),
 }
 
 #[derive(Debug, PartialEq)]
@@ -98,6 +101,7 @@ impl Forward {
                 (1..=BATCH_RECORDS_MAX).contains(&records.count())
             }
             Work::Request(request) => key_of(request).is_none_or(|key| key.len() <= KEY_BYTES_MAX),
+            Work::Inquiry(_) => true,
         }
     }
 }
@@ -108,6 +112,7 @@ impl Work {
         match self {
             Work::Publish { records, .. } | Work::PublishOnce { records, .. } => records.encoded_len() as u64,
             Work::Request(request) => request.bytes() as u64,
+            Work::Inquiry(question) => question.bytes() as u64,
         }
     }
 }
@@ -129,7 +134,12 @@ peer_layout!(enum ToOwner { 0 => Bind { number, binding }, 1 => Forward(forward)
 peer_layout!(struct Binding { token, name, incarnation, shards });
 peer_layout!(struct StreamName { tenant, namespace, stream });
 peer_layout!(struct Forward { id, binding, shard, generation, work } if Forward::is_valid);
-peer_layout!(enum Work { 0 => Publish { acked, records }, 1 => Request(request), 2 => PublishOnce { acked, records } });
+peer_layout!(enum Work {
+    0 => Publish { acked, records },
+    1 => Request(request),
+    2 => PublishOnce { acked, records },
+    3 => Inquiry(question),
+});
 peer_layout!(enum Request {
     0 => CacheGet { key },
     1 => CachePut { key, ttl_ms, condition, value },
@@ -158,6 +168,7 @@ peer_layout!(enum Reply {
     3 => Sum(sum),
     4 => Keys(page),
     5 => AddedBefore(sum),
+    6 => Inquiry(answer),
 } except _);
 peer_layout!(struct KeysPage { keys, next });
 peer_layout!(enum ListedKey { 0 => Version(version), 1 => Sum(sum) });
@@ -204,6 +215,7 @@ impl Field for Refusal {
 
 #[cfg(test)]
 mod tests {
+    use felix_wire::client::group::details::GroupOptions;
     use felix_wire::client::{Duplicate, Entry, WriteTag};
     use felix_wire::id::{ProducerId, Sequence};
 
@@ -211,6 +223,7 @@ mod tests {
     use crate::peer::tests::decoders::fuzz;
     use crate::projection::cache::Condition;
     use crate::projection::dedup::Fingerprint;
+    use crate::projection::lineage::{Answer, KeyedRecord};
     use crate::store::{NotWritten, NumberRefusal};
 
     #[test]
@@ -239,6 +252,13 @@ mod tests {
             })
         };
         fuzz(&requests.map(Work::Request).map(forward));
+        let questions = [
+            Question::Ids { ids: vec![Fingerprint([1, 2])], below: 3 },
+            Question::Unsettled { group: "g".into(), offsets: 1..2 },
+            Question::Settled { group: "g".into(), offsets: vec![1, 2] },
+            Question::Keys { offsets: 1..2, shard: 3, shards: 4 },
+        ];
+        fuzz(&questions.map(Work::Inquiry).map(forward));
         let name = StreamName { tenant: "t".into(), namespace: "n".into(), stream: "s".into() };
         let binding = Binding { token: "a.b.c".into(), name, incarnation: Incarnation(5), shards: 6 };
         let records = Records::from_payloads(["a", "", "bc"]);
@@ -260,13 +280,21 @@ mod tests {
             Response::Reply(Reply::AddedBefore(-2)),
             Response::Deduplicated(Box::new(Duplicates {
                 base: version,
-                records: vec![Duplicate { index: 1, offset: version }],
+                records: vec![Duplicate { index: 1, offset: version, earlier: None }],
             })),
             Response::Reply(Reply::Condition { applied: true, version }),
             Response::Reply(Reply::Sum(Some(-2))),
             Response::Reply(Reply::Keys(KeysPage { keys, next: Some((3, 4)) })),
             Response::Refused(Box::new(Refusal { relayed_reason: Some("moving".into()), ..gap })),
         ];
+        fuzz(&responses.map(|response| FromOwner::Response { id: 1, response }));
+        let answers = [
+            Answer::Ids { offsets: vec![Some(1), None], has_more: true },
+            Answer::Unsettled { options: GroupOptions::default(), ranges: vec![1..2, 3..4], next: 5 },
+            Answer::Settled(vec![1]),
+            Answer::Keys { records: vec![KeyedRecord { key: 1, at: 2 }], next: 3 },
+        ];
+        let responses = answers.map(|answer| Response::Reply(Reply::Inquiry(Box::new(answer))));
         fuzz(&responses.map(|response| FromOwner::Response { id: 1, response }));
         fuzz(&[FromOwner::Draining]);
     }

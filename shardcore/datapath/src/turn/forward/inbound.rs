@@ -222,6 +222,9 @@ impl Arrival {
     }
 
     fn authorize(&mut self, clients: &mut Clients, env: &Env) -> Result<Granted<()>, Denied> {
+        if matches!(self.forward.work, Work::Inquiry(_)) {
+            return Ok(Granted::to_broker());
+        }
         let Bound { binding: Binding { token, name, .. }, principal, checked, .. } = &*self.bound;
         let unauthenticated = || Denied::Finally(Refusal::unauthenticated());
         let principal = match principal.get() {
@@ -254,6 +257,7 @@ impl Arrival {
             Work::Publish { .. } | Work::PublishOnce { .. } => {
                 principal.stream(Action::StreamPublish, name, ())
             }
+            Work::Inquiry(_) => unreachable!("it has no token"),
             Work::Request(Request::Keys(list)) => {
                 principal.cache_prefix(Action::CacheRead, name, &list.prefix, ())
             }
@@ -270,7 +274,9 @@ impl Arrival {
         let Binding { name, incarnation, shards, .. } = &self.bound.binding;
         let name = (&*name.tenant, &*name.namespace, &*name.stream);
         let route = match self.forward.work {
-            Work::Publish { .. } | Work::PublishOnce { .. } => env.routes.stream(name, scratch),
+            Work::Publish { .. } | Work::PublishOnce { .. } | Work::Inquiry(_) => {
+                env.routes.stream(name, scratch)
+            }
             Work::Request(_) => env.routes.cache(name, scratch),
         };
         let route = route.filter(|route| route.incarnation == *incarnation && route.shards() >= *shards);

@@ -55,7 +55,7 @@ struct Link {
     shard_credit: Map<ShardId, Credit>,
     numbers: Map<BindingKey, usize>,
     /// By binding number. Holding them keeps their addresses unique.
-    principals: Vec<Arc<Principal>>,
+    principals: Vec<Option<Arc<Principal>>>,
     binding_bytes: usize,
 }
 
@@ -67,11 +67,12 @@ struct Sent {
 
 impl Context {
     /// Sends `work` to the shard's owner. Returns false, having sent nothing, if it has to wait for a link or for credit.
+    /// Without a `principal`, the work is this broker's own.
     pub fn forward(
         &mut self,
         shard: ShardId,
         token: Token,
-        principal: &Arc<Principal>,
+        principal: Option<&Arc<Principal>>,
         work: Work,
         routed_by: u32,
     ) -> bool {
@@ -173,16 +174,21 @@ impl Link {
     /// The number of a binding, which is sent first if it is new.
     fn bind(
         &mut self,
-        principal: &Arc<Principal>,
+        principal: Option<&Arc<Principal>>,
         route: &StreamRoute,
         shards: u32,
         peers: &mut Peers,
     ) -> usize {
-        let key = BindingKey { principal: Arc::as_ptr(principal).addr(), stream: route.uid, shards };
+        let key = BindingKey {
+            principal: principal.map_or(0, |client| Arc::as_ptr(client).addr()),
+            stream: route.uid,
+            shards,
+        };
         if let Some(number) = self.numbers.get(&key) {
             return *number;
         }
-        let (token, name) = (principal.token.clone(), route.name.clone());
+        let (token, name) =
+            (principal.map(|client| client.token.clone()).unwrap_or_default(), route.name.clone());
         let binding = Binding { token, name, incarnation: route.incarnation, shards };
         if self.binding_bytes + binding.bytes() > BINDING_BYTES_MAX {
             (self.numbers, self.principals, self.binding_bytes) = Default::default();
@@ -190,7 +196,7 @@ impl Link {
         let number = self.principals.len();
         self.binding_bytes += binding.bytes();
         self.numbers.insert(key, number);
-        self.principals.push(Arc::clone(principal));
+        self.principals.push(principal.cloned());
         peers.write(self.conn, &ToOwner::Bind { number, binding });
         number
     }

@@ -115,7 +115,7 @@ impl Publishes {
             } else {
                 Work::Publish { acked, records }
             };
-            if !cx.forward(shard, Token::Publish(job.token), credential, work, job.routed_by) {
+            if !cx.forward(shard, Token::Publish(job.token), Some(credential), work, job.routed_by) {
                 return Sent::Nothing;
             }
             lane.forward();

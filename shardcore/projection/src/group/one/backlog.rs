@@ -15,6 +15,7 @@ use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::id::Offset;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 
+use super::older::Older;
 use super::{Extent, Group};
 use crate::group::claims::{PollId, Slot, State};
 use crate::group::keys::Keys;
@@ -66,6 +67,7 @@ pub(super) struct Scan {
 pub(super) struct Backlog {
     delayed: BinaryHeap<Reverse<Delayed>>,
     keys: Keys,
+    pub older: Older,
     /// Records that take their keys before anything is delivered: claimed ones, then dead letters and redriven ones.
     unread: [Ranges; 2],
     pub scan: Option<Scan>,
@@ -89,7 +91,7 @@ impl Backlog {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Delayed>() * self.delayed.len() + self.keys.memory_bytes()
+        size_of::<Delayed>() * self.delayed.len() + self.keys.memory_bytes() + self.older.memory_bytes()
     }
 
     /// The next records whose keys must be read first.
@@ -194,7 +196,7 @@ impl Group {
         }
     }
 
-    fn make_ready(&mut self, at: u64) {
+    pub(super) fn make_ready(&mut self, at: u64) {
         if self.claims.get(at).is_none() && !self.durable.is_finished(at) {
             let attempts = self.durable.attempts(at);
             self.claims.set(at, Slot { attempts, state: State::Ready { reclaimed: false } });
@@ -285,7 +287,8 @@ impl Group {
         let (at, entry) = (seen.offset.0, seen.entry.and_then(Entry::decode).unwrap_or_default());
         if ordered {
             self.backlog.saw_keys = self.backlog.saw_keys.max(Some(entry.key.is_some()));
-            if entry.key.is_some_and(|key| !self.backlog.keys.acquire(at, key)) {
+            let Backlog { keys, older, .. } = &mut self.backlog;
+            if entry.key.is_some_and(|key| !keys.acquire(at, key) || older.sets_aside(at, key)) {
                 self.claims.remove(at);
                 return false;
             }
@@ -325,7 +328,7 @@ impl Group {
 
     /// The size of the backlog, if that stops the group from reading on.
     pub fn stalled_at(&self) -> Option<usize> {
-        self.backlog.stalled.then(|| self.backlog.len())
+        self.backlog.stalled.then(|| self.backlog.len()).or_else(|| self.backlog.older.stalled_at())
     }
 
     /// Describes the settings and the backlog. `next_due_ms` is in steady time.
@@ -343,11 +346,13 @@ impl Group {
             nack_delay_max_ms: 0,
             delayed,
             next_due_ms,
-            blocked: self.backlog.keys.blocked() as u64,
+            blocked: (self.backlog.keys.blocked() + self.backlog.older.blocked()) as u64,
+            blocked_by: self.backlog.older.blocked_by(),
+            awaited_shard: self.backlog.older.awaited_shard(),
             blocking_keys: self.backlog.keys.most_blocking(),
             stalled: self.backlog.stalled,
             lacks_keys: self.lacks_keys(),
-            progress: None,
+            ..Details::default()
         }
     }
 }

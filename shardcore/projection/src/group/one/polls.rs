@@ -129,8 +129,8 @@ impl Group {
         out.extend(self.fenced.drain(..).map(Outcome::Empty));
         self.check_holders(now, extent, settings);
         self.wake_due(now, settings);
-        while let Some((place, first)) = self.waiting.first_key_value().filter(|_| !self.holders.is_waiting())
-        {
+        let is_open = !self.holders.is_waiting() && !self.backlog.older.holds_polls();
+        while let Some((place, first)) = self.waiting.first_key_value().filter(|_| is_open) {
             let (place, id, most) = (*place, first.poll.id, u64::from(first.poll.max_records));
             let wanted = match self.backlog.unread() {
                 Some(unread) => self.read_keys(id, unread),
@@ -157,7 +157,10 @@ impl Group {
     /// When the first waiting poll gets an empty response.
     pub(super) fn next_wait_end(&self) -> Option<Tick> {
         let (until, _) = *self.waits.first()?;
-        Some(if self.holders.is_waiting() || self.backlog.scan.is_some() { until + OVERTIME } else { until })
+        let is_undecided = self.holders.is_waiting()
+            || self.backlog.scan.is_some()
+            || self.backlog.older.is_undecided(until);
+        Some(if is_undecided { until + OVERTIME } else { until })
     }
 
     /// Has a poll read the keys of `unread`, unless another poll is reading keys.

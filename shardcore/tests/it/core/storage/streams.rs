@@ -27,7 +27,7 @@ pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest 
     let event = number.to_be_bytes();
     let record =
         CommitRecord { event: &event, changes: changes.to_vec(), id: None }.encode(1 << 20).expect("it fits");
-    StreamRequest::Commit { record, expected: None, number: None, routed_by: 1 }
+    StreamRequest::Commit { record, expected: None, number: None, routed_by: 1, entity_hash: None }
 }
 
 fn at(mut ask: StreamRequest, offset: u64) -> StreamRequest {

@@ -526,7 +526,7 @@ fn a_frame_of_duplicates_passes_its_number_on_unless_a_later_frame_may_still_arr
     let duplicate = || {
         Answer::Deduplicated(Duplicates {
             base: None,
-            records: vec![Duplicate { index: 0, offset: Some(Offset(4)) }],
+            records: vec![Duplicate { index: 0, offset: Some(Offset(4)), earlier: None }],
         })
     };
     let mut rig = Rig::idempotent();

@@ -1,0 +1,28 @@
+//! Passes questions and answers between the groups of an added shard and its host. Scope: methods of a shard's groups.
+//! Not here: what they mean (`projection::lineage`).
+
+use std::sync::Arc;
+
+use super::GroupShard;
+use crate::projection::lineage::{Inquiry, Lineage};
+use crate::shard::ShardCx;
+use crate::shard::mail::InquiryResult;
+
+impl GroupShard {
+    /// Takes where the shard's keys came from.
+    pub fn set_lineage(&mut self, lineage: Option<&Arc<Lineage>>) {
+        self.groups.set_lineage(lineage);
+    }
+
+    /// The next question for an older shard.
+    #[inline]
+    pub fn poll_inquiry(&mut self) -> Option<Inquiry> {
+        self.groups.inquiries().pop()
+    }
+
+    /// Takes the outcome of a question.
+    pub fn answered(&mut self, InquiryResult { inquiry, answer }: InquiryResult, cx: &mut ShardCx<'_>) {
+        self.groups.answered(&inquiry, answer, cx.now, &mut self.outputs);
+        self.flush(cx);
+    }
+}
