@@ -96,6 +96,9 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private: `identity` in `auth` keeps the callers of a connection apart. A broker sends it only in response to
+        /// that member.
+        SHARED_CONNECTIONS = (0, 0x0000_0400);
         /// Private: reads compressed frames (`client::compressed`) with this codec. Needs `BINARY_MESSAGES`.
         LZ4 = (0, 0x0000_0800);
         /// Private: as `LZ4`.

@@ -2,6 +2,9 @@
 //! Owns: the numbers. The decoders enforce those that protect memory; the session enforces the rest, because only
 //! it can answer with a coded error.
 
+/// Streams that a shared connection may rely on. A broker that allows fewer does not offer `SHARED_CONNECTIONS`.
+pub const SHARED_STREAMS_MIN: u32 = 1_024;
+
 /// Largest payload of one frame, bytes. The 0.6.2 client reads no more.
 pub const FRAME_PAYLOAD_MAX: u32 = 16 * 1024 * 1024;
 

@@ -1,13 +1,16 @@
-//! The broker's authorization matrix: every message of the protocol with each kind of credential.
+//! The broker's authorization matrix: every message of the protocol with each kind of credential, on a connection of
+//! its own and on one that all the credentials share.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
+use felix_wire::features::Features;
 use serde_json::{Value, json};
 
 use crate::support::plane::call;
-use crate::support::raw::{Line, auth, frame};
+use crate::support::raw::{Line, Raw, auth, frame};
 use crate::support::world::{NAMESPACE, TENANT, World};
-use crate::support::{DEADLINE, within};
+use crate::support::{DEADLINE, until, within};
 
 /// Requests that any valid token may send. `subscriptions_list` returns only the rows that the token may see.
 const UNRESTRICTED: [&str; 3] = ["topology", "producer_init", "subscriptions_list"];
@@ -41,11 +44,33 @@ fn request(name: &str) -> Value {
     request
 }
 
-/// Sends the request right after `auth`, without waiting. Returns the first error code, or else the response's type.
-async fn outcome(world: &World, credential: Option<(&str, &str)>, name: &str) -> String {
+/// `auth` for one caller of a shared connection. Each token is another caller.
+fn auth_as_caller(tenant: &str, token: &str) -> Value {
+    let mut message = auth(tenant, token);
+    let features =
+        message["client_features_hi"].as_u64().unwrap() | u64::from(Features::SHARED_CONNECTIONS.hi);
+    message["client_features_hi"] = json!(features);
+    message["identity"] = json!(BuildHasherDefault::<DefaultHasher>::default().hash_one(token));
+    message
+}
+
+/// The outcome of a request on a connection of its own, which must be the same on the `shared` one.
+async fn outcome(world: &World, shared: &Raw, credential: Option<(&str, &str)>, name: &str) -> String {
     let client = world.client().await;
+    let alone = outcome_on(&client, credential.map(|(tenant, token)| auth(tenant, token)), name).await;
+    client.conn.close(0_u32.into(), b"");
+    let sharing =
+        outcome_on(shared, credential.map(|(tenant, token)| auth_as_caller(tenant, token)), name).await;
+    // A request that is allowed may find what the first one left.
+    let verdict = |own: &str| ["error", "unauthenticated", "forbidden"].iter().position(|code| *code == own);
+    assert_eq!(verdict(&sharing), verdict(&alone), "{name}: {alone} alone, {sharing} on a shared connection");
+    alone
+}
+
+/// Sends the request right after `auth`, without waiting. Returns the first error code, or else the response's type.
+async fn outcome_on(client: &Raw, auth: Option<Value>, name: &str) -> String {
     let mut line = client.open().await;
-    let messages = credential.map(|(tenant, token)| auth(tenant, token)).into_iter().chain([request(name)]);
+    let messages = auth.into_iter().chain([request(name)]);
     line.write(&messages.flat_map(|message| frame(0, message.to_string().as_bytes())).collect::<Vec<_>>())
         .await;
     let mut response = line.json().await;
@@ -54,7 +79,6 @@ async fn outcome(world: &World, credential: Option<(&str, &str)>, name: &str) ->
     } else {
         line.ends().await;
     }
-    client.conn.close(0_u32.into(), b"");
     response["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
 }
 
@@ -135,52 +159,52 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
     let (good, other) = (token(TENANT, "app", 3_600), token("other", "app", 3_600));
     let (expired, revoked) = (token(TENANT, "brief", 1), token(TENANT, "gone", 3_600));
     let unrelated = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/s");
-    let narrow = world.plane.token(TENANT, "narrow", &[&unrelated], 3_600, "felix-broker");
+    // With the same subject and an earlier expiry, it would get the permissions of `good` if callers were not kept apart.
+    let narrow = world.plane.token(TENANT, "app", &[&unrelated], 3_000, "felix-broker");
     let forged = format!("{}.{}", good.rsplit_once('.').unwrap().0, other.rsplit_once('.').unwrap().1);
     world.client_of("good").await.authed(TENANT, &revoked).await;
+    let shared = world.client().await;
+    for token in [&good, &revoked] {
+        assert_eq!(outcome(&world, &shared, Some((TENANT, token)), "topology").await, "topology_view");
+    }
     let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", world.plane.url);
     assert_eq!(
         call("POST", &url, Some(&world.plane.operator_token), Some(&json!({"principal_id": "gone"}))).0,
         200
     );
-    let deadline = Instant::now() + DEADLINE;
     for token in [&expired, &revoked] {
-        while outcome(&world, Some((TENANT, token)), "topology").await != "unauthenticated" {
-            assert!(Instant::now() < deadline, "an expired or revoked token still works");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let is_refused = async |client: &Raw| {
+            outcome_on(client, Some(auth_as_caller(TENANT, token)), "topology").await == "unauthenticated"
+        };
+        until("the token stops working", async || {
+            is_refused(&shared).await && is_refused(&world.client().await).await
+        })
+        .await;
     }
 
+    let outcome =
+        async |credential: Option<(&str, &str)>, name: &str| outcome(&world, &shared, credential, name).await;
     let restricted = |name: &str| RESTRICTED.split(' ').any(|own| own == name);
     assert_eq!(message_types().filter(|name| restricted(name)).count(), RESTRICTED.split(' ').count());
     // `publish_width` only annotates later publishes, and has no response.
     for name in message_types().filter(|name| !["auth", "publish_width"].contains(name)) {
-        let allowed = outcome(&world, Some((TENANT, &good)), name).await;
+        let allowed = outcome(Some((TENANT, &good)), name).await;
         let is_rejected = ["invalid_request", "unsupported"].contains(&allowed.as_str());
         if !restricted(name) && !UNRESTRICTED.contains(&name) {
             assert!(is_rejected, "{name} is served ({allowed}), but is not in the matrix");
             continue;
         }
         assert!(!["forbidden", "unauthenticated"].contains(&allowed.as_str()), "{name}: {allowed}");
-        assert_eq!(outcome(&world, None, name).await, "error", "{name} without a token");
+        assert_eq!(outcome(None, name).await, "error", "{name} without a token");
         for (what, token) in
             [("forged", &forged), ("expired", &expired), ("revoked", &revoked), ("foreign", &other)]
         {
-            assert_eq!(
-                outcome(&world, Some((TENANT, token)), name).await,
-                "unauthenticated",
-                "{name}, {what}"
-            );
+            assert_eq!(outcome(Some((TENANT, token)), name).await, "unauthenticated", "{name}, {what}");
         }
         for credential in
             [(TENANT, narrow.as_str()), ("other", &other)].into_iter().filter(|_| restricted(name))
         {
-            assert_eq!(
-                outcome(&world, Some(credential), name).await,
-                "forbidden",
-                "{name} as {}",
-                credential.0
-            );
+            assert_eq!(outcome(Some(credential), name).await, "forbidden", "{name} as {}", credential.0);
         }
     }
 }

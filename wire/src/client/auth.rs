@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 
+use super::{Message, finish_frame};
 use crate::features::Features;
 use crate::flags::Flags;
 use crate::id::CoreId;
@@ -45,6 +47,32 @@ impl Auth<'_> {
     #[must_use]
     pub fn reads_features_hi(&self) -> bool {
         self.client_features.is_some_and(|lo| lo & Features::EXTENDED.lo != 0)
+    }
+}
+
+/// The `identity` member of `SHARED_CONNECTIONS`: the client's number for one caller of a connection. It is kept outside
+/// the struct because a new field would break code that constructs it.
+impl Auth<'_> {
+    /// Encodes the message as a frame, with the member if there is one.
+    pub fn encode_frame_for(self, identity: Option<u64>, out: &mut BytesMut) {
+        let start = out.len();
+        Message::Auth(self).encode_frame(out);
+        if let Some(identity) = identity {
+            // Replaces the closing brace.
+            out.truncate(out.len() - 1);
+            out.extend_from_slice(format!(r#","identity":{identity}}}"#).as_bytes());
+            finish_frame(out, start, Flags::JSON);
+        }
+    }
+
+    /// The member in the payload of an `auth` frame.
+    #[must_use]
+    pub fn identity(payload: &[u8]) -> Option<u64> {
+        #[derive(Deserialize)]
+        struct Member {
+            identity: u64,
+        }
+        serde_json::from_slice::<Member>(payload).ok().map(|member| member.identity)
     }
 }
 

@@ -1,7 +1,6 @@
 //! `auth`: which identity a stream acts as, and for how long.
-//! Scope: functions of a session. Invariants: an identity is (tenant, subject); a newer token for it, on any stream of
-//! the connection, replaces its permissions and extends it; once its last token has expired, none of its requests are
-//! served.
+//! Scope: functions of a session. Invariants: a newer token for an identity, on any stream of the connection, replaces
+//! its permissions and extends it; once its last token has expired, none of its requests are served.
 
 use std::sync::Arc;
 
@@ -12,15 +11,15 @@ use felix_wire::compression::Codec;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
+use felix_wire::limits::SHARED_STREAMS_MIN;
 
 use super::acks::AckDialect;
 use super::refusal::Refusal;
 use super::stream::{ClientWords, Phase};
-use super::{Cx, IDENTITIES_MAX, Identity, KEYS_WAIT, STREAMS_FIRST, Session, write_error};
+use super::{Cx, KEYS_WAIT, STREAMS_FIRST, Session, write_error};
 use crate::access::certificate::names_presenter;
 use crate::access::{Principal, TokenClock, Verdict};
 use crate::count::counters::Counter;
-use crate::count::tenants::Tenants;
 use crate::logging::log;
 use crate::snapshot::Keys;
 
@@ -123,7 +122,7 @@ impl Session {
             }
             return self.refuse_auth(id, &Refusal::unauthenticated(), "no auth first", cx);
         };
-        let words = client_words(&auth);
+        let words = client_words(&auth, &frame.payload, cx);
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.dialect.codes = words.features.contains(Features::ERROR_CODES);
         }
@@ -253,11 +252,12 @@ impl Session {
 
     fn accept(&mut self, id: StreamId, principal: Arc<Principal>, words: ClientWords, cx: &mut Cx<'_>) {
         if !self.is_authenticated() {
+            self.is_shared = words.caller.is_some();
             // Unauthenticated connections get fewer streams, because each costs memory.
             self.allow_streams(STREAMS_FIRST, cx);
             // The window comes from the core's budget. If that is used up, the connection keeps its small window.
             let left = cx.limits.windows_bytes_max.saturating_sub(*cx.windows_bytes);
-            let window = (cx.limits.conn_window as usize).min(left);
+            let window = self.base_window(cx.limits).min(left);
             if window > cx.limits.conn_window_before_auth as usize {
                 *cx.windows_bytes += window;
                 self.window_bytes = window;
@@ -265,7 +265,7 @@ impl Session {
             }
         }
         let paused = cx.tenants.quotas.pauses_new_stream(&principal.tenant);
-        let Some(identity) = self.identity_of(principal, cx.tenants) else {
+        let Some(identity) = self.identity_of(principal, words.caller, cx.tenants) else {
             return self.refuse_auth(id, &Refusal::limit("too many identities"), "too many identities", cx);
         };
         self.no_identity_since = None;
@@ -297,6 +297,7 @@ impl Session {
         }
         let hints = words.features.contains(Features::CORE_HINTS);
         let served = if cx.limits.has_logs { SERVER_FEATURES.union(LOGGED) } else { SERVER_FEATURES };
+        let served = if words.caller.is_some() { served | Features::SHARED_CONNECTIONS } else { served };
         let served =
             if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
         let served = if cx.routes.cluster.queues { served | Features::QUEUES_ENABLED } else { served };
@@ -328,53 +329,15 @@ impl Session {
         }
         self.read_no_more(id);
     }
-
-    /// Returns `None` if the connection already has too many identities.
-    fn identity_of(&mut self, principal: Arc<Principal>, tenants: &mut Tenants) -> Option<usize> {
-        let same =
-            |i: &Identity| i.principal.tenant == principal.tenant && i.principal.subject == principal.subject;
-        let Some(at) = self.identities.iter().position(same) else {
-            if self.identities.len() >= IDENTITIES_MAX {
-                return None;
-            }
-            let tenant = tenants.slot(&principal.tenant);
-            if !self.has_tenant(&principal.tenant) {
-                tenants.quotas.connections.add(&principal.tenant, 1);
-            }
-            self.identities.push(Identity { principal, tenant, expired: false, revoked: false });
-            return Some(self.identities.len() - 1);
-        };
-        let held = &mut self.identities[at];
-        if std::mem::take(&mut held.revoked) || principal.expires_s >= held.principal.expires_s {
-            held.principal = principal;
-        }
-        held.expired = false;
-        Some(at)
-    }
-
-    /// Marks identities whose last token has expired or been revoked, and returns them.
-    pub(super) fn expire_identities(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
-        let leeway = cx.limits.token_leeway.as_secs();
-        let mut ended = Vec::new();
-        for (at, identity) in self.identities.iter_mut().enumerate() {
-            if !identity.expired
-                && (identity.revoked || identity.principal.expires_s.saturating_add(leeway) <= cx.now_s)
-            {
-                identity.expired = true;
-                ended.push(at);
-            }
-        }
-        if !ended.is_empty() && self.identities.iter().all(|i| i.expired) {
-            self.no_identity_since.get_or_insert(cx.now);
-        }
-        ended
-    }
 }
 
-fn client_words(auth: &Auth<'_>) -> ClientWords {
+fn client_words(auth: &Auth<'_>, payload: &[u8], cx: &Cx<'_>) -> ClientWords {
+    let shares =
+        auth.features().contains(Features::SHARED_CONNECTIONS) && cx.limits.streams_max >= SHARED_STREAMS_MIN;
     ClientWords {
         flags: auth.client_flags,
         features: Features::announced(auth.client_features, auth.client_features_hi),
         extended: auth.client_features.is_some_and(|lo| lo & Features::EXTENDED.lo != 0),
+        caller: shares.then(|| Auth::identity(payload)).flatten(),
     }
 }

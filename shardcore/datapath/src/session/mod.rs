@@ -12,6 +12,7 @@ mod deadlines;
 mod events;
 mod frames;
 mod group;
+mod identities;
 pub mod inspect;
 mod keys;
 mod lease;
@@ -55,6 +56,8 @@ use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
 use answers::{AnswerSlot, ReplyTo};
 use cache::{Answering, Wording, write_answer, write_refusal};
+use identities::Identity;
+pub use identities::Reading;
 use inspect::ListQuery;
 use refusal::Refusal;
 use stream::{OUT_BYTES_MAX, Phase, Stream};
@@ -69,8 +72,9 @@ const VIOLATIONS_MAX: u32 = 8;
 const VIOLATIONS_WINDOW: Duration = Duration::from_secs(10);
 /// How long a stream waits for a key set before it is refused.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
-/// The most subjects that one connection may ever authenticate as.
-const IDENTITIES_MAX: usize = 1_024;
+/// A shared connection starts with this fraction (1/n) of the usual window. A gateway has dozens of them, and the budget
+/// must have room for their held streams.
+const SHARED_WINDOW_SHARE: usize = 8;
 /// Unread response bytes, over all streams, above which none of the connection's streams is read.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// Unread response bytes above which reads of values are refused, since many large values could be in flight.
@@ -226,18 +230,6 @@ pub struct WatchAction {
     pub reads_codes: bool,
 }
 
-/// A tenant and subject that a stream of the connection has authenticated as.
-#[derive(Debug)]
-struct Identity {
-    /// From the newest token.
-    principal: Arc<Principal>,
-    /// The slot of its tenant's metrics.
-    tenant: TenantSlot,
-    expired: bool,
-    /// It expires at the next sweep.
-    revoked: bool,
-}
-
 /// The result of `Session::pump`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pumped {
@@ -278,10 +270,10 @@ pub struct Session {
     held_streams: usize,
     /// This connection's share of the core's budget for receive windows.
     pub window_bytes: usize,
-    /// Subscriptions and watches of the connection; kept by the core.
-    pub subscriptions: u32,
-    /// Bytes of the keys and prefixes of its watches; kept by the core.
-    pub watched_bytes: usize,
+    /// The readers of the identities that are not callers.
+    reading: Reading,
+    /// Its first stream named a caller, so it carries the work of many, and none may hold up the others.
+    is_shared: bool,
     /// The stream that last requested `watch_leaders` notices.
     leader_watch: Option<StreamId>,
 }
@@ -310,8 +302,8 @@ impl Session {
             closing: false,
             held_streams: 0,
             window_bytes: 0,
-            subscriptions: 0,
-            watched_bytes: 0,
+            reading: Reading::default(),
+            is_shared: false,
             leader_watch: None,
         }
     }
@@ -507,17 +499,29 @@ impl Session {
     /// others. The credit comes from the core's window budget; if that is used up, held streams share the existing
     /// window.
     fn fit_window(&mut self, cx: &mut Cx<'_>) {
-        let base = cx.limits.conn_window as usize;
+        let base = self.base_window(cx.limits);
         if self.window_bytes < base {
             return;
         }
         let others = *cx.windows_bytes - self.window_bytes;
-        let window = window_with_held(self.held_streams, others, cx.limits);
+        let window = match self.is_shared {
+            true => {
+                window_with_credit(base, self.held_streams + self.partial_waiting.len(), others, cx.limits)
+            }
+            false => window_with_held(self.held_streams, others, cx.limits),
+        };
         if window != self.window_bytes {
             *cx.windows_bytes = others + window;
             self.window_bytes = window;
             cx.quic.set_receive_window(self.key, window as u64);
         }
+    }
+
+    /// The connection's window while no stream is held.
+    fn base_window(&self, limits: &CoreLimits) -> usize {
+        let whole = limits.conn_window as usize;
+        let least = (limits.conn_window_before_auth as usize * 2).min(whole);
+        if self.is_shared { (whole / SHARED_WINDOW_SHARE).max(least) } else { whole }
     }
 
     fn flush_stream(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
@@ -648,6 +652,10 @@ impl Session {
 
     fn violation(&mut self, cx: &mut Cx<'_>) {
         cx.counters.add(Counter::ProtocolViolations, 1);
+        // One caller's input, such as an oversized token, must not disconnect the others.
+        if self.is_shared {
+            return;
+        }
         if cx.now.saturating_since(self.violations_since) > VIOLATIONS_WINDOW {
             self.violations = 0;
             self.violations_since = cx.now;
@@ -721,8 +729,11 @@ impl Session {
 /// credit is bounded per connection and comes from half of the budget, so one client cannot take what new connections
 /// need.
 fn window_with_held(held_streams: usize, others: usize, limits: &CoreLimits) -> usize {
-    let base = limits.conn_window as usize;
-    let extra = held_streams.min(HELD_CREDIT_STREAMS_MAX) * limits.stream_window as usize;
+    window_with_credit(limits.conn_window as usize, held_streams.min(HELD_CREDIT_STREAMS_MAX), others, limits)
+}
+
+fn window_with_credit(base: usize, streams: usize, others: usize, limits: &CoreLimits) -> usize {
+    let extra = streams * limits.stream_window as usize;
     (base + extra).min((limits.windows_bytes_max / 2).saturating_sub(others)).max(base)
 }
 

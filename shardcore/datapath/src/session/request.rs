@@ -85,7 +85,7 @@ impl Session {
     fn answered_request(&mut self, id: StreamId, identity: usize, message: Message<'_>, cx: &mut Cx<'_>) {
         let expired = self.is_expired(identity);
         let Some(principal) = self.identities.get(identity).map(|i| Arc::clone(&i.principal)) else { return };
-        let number = self.number;
+        let number = self.connection_of(identity);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if expired {
             return write_error(stream, &Refusal::unauthenticated());
@@ -119,7 +119,7 @@ impl Session {
                 self.leader_watch = Some(id);
                 self.announce_leaders();
             }
-            Message::Extension(m) if extension_request(stream, (&principal, self.number), &m, cx) => {}
+            Message::Extension(m) if extension_request(stream, (&principal, number), &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),
             other if cache_request(stream, &principal, &other, cx) => {}
             other if group_request(stream, (&principal, number), &other, cx) => {}

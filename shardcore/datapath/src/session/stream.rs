@@ -52,6 +52,8 @@ pub struct ClientWords {
     pub features: Features,
     /// The client set the marker of the second word.
     pub extended: bool,
+    /// The client's number for one of the callers that share the connection.
+    pub caller: Option<u64>,
 }
 
 /// The shard count that a client declared it routes by.

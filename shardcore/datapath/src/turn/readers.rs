@@ -22,7 +22,7 @@ use crate::id::SubToken;
 use crate::projection::hash::Map;
 use crate::projection::stream::feed::Feed;
 use crate::route::Place;
-use crate::session::Session;
+use crate::session::Reading;
 use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
 use crate::shard::cache::watch::WatchRequest;
@@ -131,10 +131,10 @@ impl Readers {
     pub fn end(&mut self, token: SubToken, cx: &mut Context) {
         let outlet =
             if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
-        let Some(Outlet { conn, stream, tenant, .. }) = outlet else { return };
+        let Some(Outlet { conn, identity, stream, tenant, .. }) = outlet else { return };
         self.counts.remove(&tenant, 1);
         if let Some(session) = cx.clients.get(conn) {
-            session.subscriptions -= 1;
+            session.reading(identity).count -= 1;
         }
         if let Some(stream) = stream {
             self.by_stream.remove(&(conn, stream));
@@ -199,11 +199,11 @@ impl Readers {
         env.claim(Budget::Readers, self.subscription_count() + self.watch_count())
     }
 
-    fn is_full(&self, session: &Session, tenant: &str, env: &Env) -> bool {
+    fn is_full(&self, reading: Reading, tenant: &str, env: &Env) -> bool {
         let max = self.limit(env);
         self.subscription_count() + self.watch_count() >= max
             || !self.counts.admits(tenant, env.capacity(max))
-            || session.subscriptions >= env.limits.subscriptions_per_connection
+            || reading.count >= env.limits.subscriptions_per_connection
     }
 
     fn next_token(&mut self, key: usize) -> SubToken {

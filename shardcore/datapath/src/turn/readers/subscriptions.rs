@@ -100,13 +100,13 @@ impl Readers {
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        if self.is_full(session, &tenant, &cx.env) {
+        if self.is_full(*session.reading(identity), &tenant, &cx.env) {
             cx.session(conn, |s, cx| {
                 s.answer_refusal(reply_to, &Refusal::limit("too many subscriptions"), cx)
             });
             return;
         }
-        session.subscriptions += 1;
+        session.reading(identity).count += 1;
         self.counts.add(&tenant, 1);
         let frames = request.queue_frames.filter(|n| *n > 0).unwrap_or(limits.subscriber_queue_frames);
         let queue = QueueLimits {
@@ -225,8 +225,10 @@ impl Readers {
             }
             Wrote::Everything | Wrote::Blocked => {
                 if let Some((from, bytes_max)) = cursor.wants_page() {
-                    let readers =
-                        cx.clients.get(outlet.conn).map_or(1, |session| session.subscriptions.max(1));
+                    let readers = cx
+                        .clients
+                        .get(outlet.conn)
+                        .map_or(1, |session| session.reading(outlet.identity).count.max(1));
                     let bytes_max =
                         bytes_max.min((CONNECTION_PAGE_BYTES / readers as usize).max(PAGE_BYTES_MIN));
                     self.send(key, ShardInput::Pull { reader: Reader::CatchUp(token), from, bytes_max }, cx);

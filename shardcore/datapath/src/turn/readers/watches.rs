@@ -50,16 +50,17 @@ impl Readers {
             (*place.get(), ReplyTo { stream, slot }, interest.bytes().len());
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        if self.is_full(session, &tenant, &cx.env)
-            || session.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
+        let reading = session.reading(identity);
+        if self.is_full(*reading, &tenant, &cx.env)
+            || reading.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
             || self.watched_bytes.total() as usize + watched_bytes > WATCHED_BYTES_MAX
             || !self.watched_bytes.admits(&tenant, cx.env.capacity(WATCHED_BYTES_MAX))
         {
             cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit("too many watches"), cx));
             return;
         }
-        session.subscriptions += 1;
-        session.watched_bytes += watched_bytes;
+        reading.count += 1;
+        reading.watched_bytes += watched_bytes;
         self.watched_bytes.add(&tenant, watched_bytes as u64);
         self.counts.add(&tenant, 1);
         let token = SubToken(WATCH_BIT | self.next_token(self.watches.0.vacant_key()).0);
@@ -161,7 +162,7 @@ impl Readers {
         send(&outlet, WatchRequest::End, cx);
         self.watched_bytes.remove(&outlet.tenant, watch.watched_bytes as u64);
         if let Some(session) = cx.clients.get(outlet.conn) {
-            session.watched_bytes -= watch.watched_bytes;
+            session.reading(outlet.identity).watched_bytes -= watch.watched_bytes;
         }
         Some(outlet)
     }
