@@ -42,6 +42,7 @@
 //!
 //! [`ClientBuilder::retry_connect`] waits for a broker at startup, [`Client::connection_state`] serves a readiness
 //! probe, and [`Client::drain`] finishes writes at shutdown. Every operation's error has `is_not_found()`.
+//! A [`SharedClient`] acts for many users over a few connections.
 //!
 //! # Cancellation
 //!

@@ -62,7 +62,8 @@ async fn outcome(world: &World, shared: &Raw, credential: Option<(&str, &str)>, 
     let sharing =
         outcome_on(shared, credential.map(|(tenant, token)| auth_as_caller(tenant, token)), name).await;
     // A request that is allowed may find what the first one left.
-    let verdict = |own: &str| ["error", "unauthenticated", "forbidden"].iter().position(|code| *code == own);
+    let verdict =
+        |outcome: &str| ["error", "unauthenticated", "forbidden"].iter().position(|code| *code == outcome);
     assert_eq!(verdict(&sharing), verdict(&alone), "{name}: {alone} alone, {sharing} on a shared connection");
     alone
 }

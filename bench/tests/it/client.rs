@@ -194,7 +194,7 @@ async fn a_full_window_is_said_at_once_and_takes_again_when_something_is_settled
 
 /// Publishes without acks until nothing has been accepted for a while, which means that all buffers up to a stalled
 /// reader are full.
-async fn fill(publisher: &felix_sdk::Publisher) -> usize {
+pub async fn fill(publisher: &felix_sdk::Publisher) -> usize {
     let mut sent = 0;
     let mut taken_at = Instant::now();
     while taken_at.elapsed() < Duration::from_secs(2) {

@@ -24,6 +24,7 @@ mod odd_process;
 mod odd_readers;
 mod odd_shapes;
 mod repair;
+mod shared_connections;
 mod slow;
 mod support;
 mod tool;

@@ -517,6 +517,40 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
         assert gateway.call(f"GET streams/memory/records?cursor={cursor}").status == 410
 
 
+@pytest.mark.long
+@pytest.mark.upgrade
+def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path):
+    with Secured(tmp_path) as cluster:
+        cluster.ctrl()
+        flags = [f"--config={cluster.files / 'broker.toml'}", "--cores=0", "--pin=false", "--spin-us=0"]
+        broker = cluster.server("felix-broker", "broker-1", *flags)
+        broker.arguments[0] = str(pathlib.Path(RELEASED) / "felix-broker")
+        broker.start()
+        gateway, path = Gateway(cluster), f"streams/{cluster.stream()}/records"
+
+        def weight_of_new_callers(events):
+            """What a reader and a writer with one principal add to `--max-callers`."""
+            until("a publish", lambda: gateway.call(f"POST {path}", b"x").status == 200, WAIT_S)
+            assert next(events)["data"]["payload"] == "x"
+            before = gateway.used("callers")
+            reader, writer = (cluster.token("same", permission) for permission in (SUBSCRIBE, PUBLISH))
+            for token, statuses in [(reader, [200, 403]), (writer, [403, 200]), (reader, [200, 403])]:
+                replies = gateway.call(f"GET {path}", None, token), gateway.call(f"POST {path}", b"x", token)
+                assert [reply.status for reply in replies] == statuses
+            assert next(events)["data"]["payload"] == "x"
+            return gateway.used("callers") - before
+
+        with gateway.events(path) as events:
+            next(events)
+            assert weight_of_new_callers(events) == 2 * 25
+            assert broker_connections(broker) >= 3
+            broker.stop()
+            broker.arguments[0] = program("felix-broker")
+            broker.start()
+            assert weight_of_new_callers(events) == 2
+            assert broker_connections(broker) <= 3, "only the earlier callers may have dialled"
+
+
 def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
     for reason, *flags in [
         ("--plaintext",),

@@ -16,19 +16,21 @@ use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::backoff::{Backoff, jitter_seed};
-use crate::connection::{Identity, Link, Seat, Use};
+use crate::connection::{Hub, Identity, Link, Seat, Target, Use};
 use crate::error::Error;
-use crate::limits::CONNECTIONS_PER_CORE;
+use crate::limits::{CONNECTIONS_PER_CORE, EVENT_STREAMS_PER_CONNECTION};
 
 /// One broker.
 pub(crate) struct Broker {
     address: HostPort,
     server_name: Option<Arc<str>>,
     identity: Arc<Identity>,
+    /// Where an identity of a `SharedClient` gets its connections.
+    hub: Option<Arc<Hub>>,
     any_core: LinkSlot,
     cores: Mutex<HashMap<u8, Arc<LinkSlot>>>,
     /// Cleared when a connection lands on a core other than its target.
-    aimable: AtomicBool,
+    aimable: Arc<AtomicBool>,
     /// Set while a task dials on behalf of requests that stopped waiting.
     pub(crate) dialling: AtomicBool,
     /// The last attempt to connect failed for a reason other than the network, so a request waits for the real error.
@@ -38,13 +40,18 @@ pub(crate) struct Broker {
 impl Broker {
     /// A broker whose certificate must be for `server_name`, by default its host. Connects to nothing yet.
     pub(crate) fn new(address: HostPort, server_name: Option<Arc<str>>, identity: Arc<Identity>) -> Self {
+        let hub = identity
+            .sharing
+            .as_ref()
+            .map(|sharing| sharing.hub(&address, server_name.clone(), identity.tenant.clone()));
         Self {
             address,
             server_name,
             identity,
             any_core: LinkSlot::default(),
             cores: Mutex::default(),
-            aimable: AtomicBool::new(true),
+            aimable: hub.as_ref().map_or_else(|| Arc::new(true.into()), |hub| hub.aimable.clone()),
+            hub,
             dialling: AtomicBool::new(false),
             refuses: AtomicBool::new(false),
         }
@@ -87,7 +94,7 @@ impl Broker {
         }
         let slot = self.lock_cores().entry(aim).or_default().clone();
         let (link, seat) =
-            match slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim))).await {
+            match slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim), what)).await {
                 // That core may be at a connection limit, and any other one reaches its shards too.
                 Err(Error::Unreachable { .. } | Error::Auth(_)) if any.is_live() => {
                     return self.on_any_core(what).await;
@@ -107,7 +114,7 @@ impl Broker {
         let aim = self.any_core.live().first().and_then(|link| link.granted().core);
         let aim = aim.filter(|_| self.aimable.load(Ordering::Relaxed));
         let aim = aim.and_then(|core| u8::try_from(core.get()).ok());
-        self.any_core.get(what, &self.identity.cluster_changed, || self.connect(aim)).await
+        self.any_core.get(what, &self.identity.cluster_changed, || self.connect(aim, what)).await
     }
 
     /// Every live connection.
@@ -118,8 +125,13 @@ impl Broker {
         links
     }
 
-    async fn connect(&self, core: Option<u8>) -> Result<Link, Error> {
-        Link::connect(self.identity.clone(), &self.address, self.server_name.as_deref(), core).await
+    /// Boxed, so that the tasks that may have to reconnect stay small.
+    async fn connect(&self, core: Option<u8>, what: Use) -> Result<(Link, Seat), Error> {
+        let target = Target { broker: &self.address, server_name: self.server_name.as_deref(), core };
+        match &self.hub {
+            Some(hub) => Box::pin(hub.connect(&self.identity, target, what)).await,
+            None => Box::pin(Link::connect(&self.identity, target, what)).await,
+        }
     }
 
     fn lock_cores(&self) -> std::sync::MutexGuard<'_, HashMap<u8, Arc<LinkSlot>>> {
@@ -161,6 +173,15 @@ impl LinkSlot {
         self.live().into_iter().find_map(|link| link.seat(what).map(|seat| (link, seat)))
     }
 
+    /// The number of links, if no other may be added. Other identities may have filled a shared connection, so there only
+    /// this identity's streams count.
+    fn exhausted(&self) -> Option<usize> {
+        let (links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
+        let used: usize =
+            links.iter().map(|link| if link.is_shared() { link.seat_count() } else { whole }).sum();
+        (used >= CONNECTIONS_PER_CORE * whole).then_some(links.len())
+    }
+
     async fn get<F>(
         &self,
         what: Use,
@@ -168,7 +189,7 @@ impl LinkSlot {
         connect: impl FnOnce() -> F,
     ) -> Result<(Arc<Link>, Seat), Error>
     where
-        F: Future<Output = Result<Link, Error>>,
+        F: Future<Output = Result<(Link, Seat), Error>>,
     {
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
@@ -178,8 +199,7 @@ impl LinkSlot {
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
         }
-        let links = self.live().len();
-        if links >= CONNECTIONS_PER_CORE {
+        if let Some(links) = self.exhausted() {
             let message =
                 format!("all {links} connections have reached their limit of publish or event streams");
             return Err(Error::NoStream { message });
@@ -192,13 +212,11 @@ impl LinkSlot {
         }
         let started = Instant::now();
         match connect().await {
-            Ok(link) => {
+            Ok((link, seat)) => {
                 *attempts = Attempts::default();
                 let link = Arc::new(link);
-                let seat = link.seat(what);
                 self.links.lock().unwrap_or_else(PoisonError::into_inner).push(link.clone());
-                let nothing = || Error::NoStream { message: "a new connection has no room".to_owned() };
-                Ok((link, seat.ok_or_else(nothing)?))
+                Ok((link, seat))
             }
             Err(error) => {
                 let delay = attempts.backoff.next_delay(jitter_seed());

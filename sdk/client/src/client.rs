@@ -30,7 +30,7 @@ use crate::publish::PublisherBuilder;
 use crate::subscribe::SubscribeBuilder;
 use crate::topology::{ShardOwner, unreachable_leader};
 
-pub use builder::ClientBuilder;
+pub use builder::{ClientBuilder, SharedClient};
 pub use status::{ConnectionEvent, ConnectionState};
 
 /// How long `close` waits for the last packets to leave.
@@ -87,22 +87,22 @@ impl Client {
 
     /// Closes the connections of every clone and handle, and waits until the brokers are notified, which
     /// takes a few milliseconds, and a second at most. Writes in flight get an unknown outcome;
-    /// [`Client::drain`] waits for them.
+    /// [`Client::drain`] waits for them. A connection of a [`SharedClient`] stays open for its other identities.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
         self.shared.monitor.stop();
-        let links = self.shared.live_links();
-        let before: Vec<u64> = links.iter().map(|link| link.datagrams_sent()).collect();
-        for link in &links {
-            link.close();
-        }
+        let close = |link: Arc<Link>| {
+            let before = link.datagrams_sent();
+            link.close().then_some((link, before))
+        };
+        let closed = Vec::from_iter(self.shared.live_links().into_iter().filter_map(close));
         // A closed connection sends nothing but its close frame. There is no need to wait out the drain period (three
         // probe timeouts), which only repeats that frame to a peer that keeps sending.
         let all_notified = async {
             loop {
                 // Sleep before the first check too: another packet may have left between the count and the close.
                 tokio::time::sleep(CLOSE_LOOK).await;
-                if links.iter().zip(&before).all(|(link, before)| link.datagrams_sent() > *before) {
+                if closed.iter().all(|(link, before)| link.datagrams_sent() > *before) {
                     return;
                 }
             }
@@ -329,7 +329,7 @@ impl Shared {
             let Some(shared) = client.upgrade() else { return };
             match connected {
                 Ok(_) if shared.closed.load(Ordering::Acquire) => {
-                    broker.live_links().iter().for_each(|link| link.close())
+                    broker.live_links().iter().for_each(|link| _ = link.close())
                 }
                 Err(Error::Unreachable { .. }) => shared.avoid(&broker),
                 _ => {}

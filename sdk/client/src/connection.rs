@@ -1,45 +1,46 @@
-//! One authenticated QUIC connection to one broker. Scope: per connection.
-//! Owns: the connection, the capabilities that the broker granted on it, and the router for its event streams.
+//! One identity's link to one broker, over a connection that it may share. Scope: per identity and connection.
+//! Owns: the capabilities that the broker granted, and the identity's request streams.
 //! Invariants: every stream starts with `auth`, and nothing else is written before the response; every wait has a
 //! deadline; a refused token is replaced once, on a new stream.
 //! Not here: choosing a broker and reconnecting (`broker`).
 
+mod conn;
 mod dial;
 mod events;
 mod pulse;
+mod sharing;
+mod socket;
 mod stream;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use felix_wire::client::{Auth, Error as WireError, Form, Message};
 use felix_wire::compression::Codec;
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
-use felix_wire::id::CoreId;
-use felix_wire::quic::{Backlog, CloseAware};
-use quinn::{Connection, RecvStream, SendStream, VarInt};
-use tokio::sync::Notify;
+use felix_wire::id::{CoreId, SubscriptionId};
+use quinn::{RecvStream, SendStream};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::address::HostPort;
 use crate::error::{Error, Refusal};
-use crate::limits::{
-    CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_PER_CONNECTION, LANES_PER_CONNECTION,
-    STREAM_WINDOW_BYTES,
-};
+use crate::limits::{DIAL_STAGGER, SHARED_OWN_STREAMS};
 use crate::request::{Pools, Writers};
 use crate::retry::{OnRetry, Retry};
 use crate::tls::Transport;
 use crate::token::{Tokens, explain_refusal};
 use crate::trace::event;
 
-use events::EventRouter;
-use pulse::Pulse;
+use conn::Conn;
+pub(crate) use conn::Seat;
+pub(crate) use sharing::{Hub, Sharing};
 pub(crate) use stream::{AuthedStream, FrameRecv};
 
 /// Binary layouts this client reads: all but publisher, which annotated frames carry, and append time.
@@ -100,6 +101,8 @@ pub(crate) struct Identity {
     pub(crate) tenant: Arc<str>,
     pub(crate) tokens: Tokens,
     pub(crate) transport: Transport,
+    /// Set for an identity of a `SharedClient`.
+    pub(crate) sharing: Option<Arc<Sharing>>,
     pub(crate) deadlines: Deadlines,
     pub(crate) on_retry: Option<OnRetry>,
     /// A broker reported a change, so one that was unreachable may be back.
@@ -155,64 +158,106 @@ impl Granted {
 pub(crate) enum Use {
     /// A stream per request.
     Requests,
+    /// A request that may wait at the broker.
+    Waiting,
     /// A stream of publishes that stays open.
     Lane,
     /// An event stream.
     Events,
 }
 
-/// One live connection. Dropping the last reference closes it.
+/// Where a connection goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) broker: &'a HostPort,
+    /// The name that the certificate must be for, by default the broker's host.
+    pub(crate) server_name: Option<&'a str>,
+    pub(crate) core: Option<u8>,
+}
+
+/// One identity's use of a live connection. Dropping the last reference ends its streams.
 pub struct Link {
-    connection: Connection,
-    backlog: Arc<Backlog>,
+    conn: Arc<Conn>,
     identity: Arc<Identity>,
+    /// Tells the broker which of a connection's identities a stream is for. Only a `SharedClient` sends it.
+    number: Option<u64>,
     granted: Granted,
     pools: Pools,
-    router: EventRouter,
-    pulse: Arc<Pulse>,
-    subscriptions: Arc<AtomicU32>,
-    lanes: Arc<AtomicU32>,
-    /// Falls when the broker turns out to allow fewer streams.
-    lanes_max: AtomicU32,
-    /// Each wait for the broker to allow a stream holds a clone, so cancelled waits are not counted.
-    opening: Arc<()>,
+    member: Option<Member>,
+    seats: Arc<()>,
+    closed: AtomicBool,
+}
+
+/// What a link has only if its connection is shared.
+struct Member {
+    /// The streams without a seat that it can open whatever the others do.
+    streams: Arc<Semaphore>,
+    /// Has no permits. Closing it ends the link's streams, since the connection stays open.
+    open: Arc<Semaphore>,
 }
 
 impl Link {
-    /// Dials `broker`, targeting `core` if given, and authenticates a first stream.
+    /// Dials a connection that is not shared, authenticates a first stream and reserves room for `what`.
     ///
     /// # Errors [`Error::Unreachable`] if no handshake completed; otherwise the authentication error.
     pub(crate) async fn connect(
-        identity: Arc<Identity>,
-        broker: &HostPort,
-        server_name: Option<&str>,
-        core: Option<u8>,
-    ) -> Result<Self, Error> {
-        let backlog = Arc::new(Backlog::default());
-        let config = identity.transport.client_config(core, &backlog);
-        let connection = dial::dial(broker, server_name, config, &identity).await?;
-        let router = EventRouter::default();
-        tokio::spawn(router.clone().run(connection.clone(), backlog.clone()));
-        let mut link = Self {
-            connection,
-            backlog,
+        identity: &Arc<Identity>,
+        target: Target<'_>,
+        what: Use,
+    ) -> Result<(Link, Seat), Error> {
+        Link::new(Conn::dial(target, &identity.transport, identity).await?, identity.clone())
+            .start(what)
+            .await
+    }
+
+    /// `conn` must have admitted the identity.
+    fn new(conn: Arc<Conn>, identity: Arc<Identity>) -> Link {
+        Link {
+            number: identity.sharing.is_some().then(|| conn.next_number()),
+            conn,
             identity,
             granted: Granted::SILENT,
-            pools: Pools::new(&Granted::SILENT),
-            router,
-            subscriptions: Arc::default(),
-            lanes: Arc::default(),
-            pulse: Pulse::start(),
-            lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
-            opening: Arc::default(),
-        };
-        let mut first = link.open().await?;
-        link.granted = first.granted;
-        link.pools = Pools::new(&link.granted);
-        // Closes the stream on both sides. Its grants apply to the whole connection.
+            pools: Pools::new(&Granted::SILENT, false),
+            member: None,
+            seats: Arc::default(),
+            closed: AtomicBool::new(false),
+        }
+    }
+
+    /// Authenticates the first identity of a connection.
+    async fn start(mut self, what: Use) -> Result<(Link, Seat), Error> {
+        self.introduce().await?;
+        event!(DEBUG, broker = %self.remote(), core = ?self.granted.core, "connected");
+        let seat = self.seat(what);
+        Ok((
+            self,
+            seat.ok_or_else(|| Error::NoStream { message: "a new connection has no room".to_owned() })?,
+        ))
+    }
+
+    /// Authenticates a first stream, whose grants apply to the whole link.
+    async fn introduce(&mut self) -> Result<(), Error> {
+        let mut first = self.open().await?;
         drop(first.send.finish());
-        event!(DEBUG, %broker, core = ?link.granted.core, "connected");
-        Ok(link)
+        self.granted = first.granted;
+        if self.number.is_some() && self.granted.features.contains(Features::SHARED_CONNECTIONS) {
+            self.share();
+        }
+        self.pools = Pools::new(&self.granted, self.is_shared());
+        Ok(())
+    }
+
+    fn share(&mut self) {
+        self.conn.prepare_to_share();
+        self.member.get_or_insert_with(|| Member {
+            streams: Arc::new(Semaphore::new(SHARED_OWN_STREAMS)),
+            open: Arc::new(Semaphore::new(0)),
+        });
+    }
+
+    /// Whether other identities may use the connection too.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.member.is_some()
     }
 
     pub fn granted(&self) -> &Granted {
@@ -224,65 +269,58 @@ impl Link {
     }
 
     pub(crate) fn remote(&self) -> SocketAddr {
-        self.connection.remote_address()
+        self.conn.quic.remote_address()
     }
 
-    /// Whether the connection is not yet known to be closed or to have expired.
+    /// Whether the link is not yet known to be closed or to have expired.
     pub(crate) fn is_live(&self) -> bool {
-        self.connection.close_reason().is_none() && !self.pulse.has_stopped()
+        !self.closed.load(Ordering::Acquire) && self.conn.is_live()
     }
 
     /// Completes when the connection ends. Does not keep the link alive.
     pub(crate) fn lost(&self) -> impl Future<Output = Error> + use<> {
-        let connection = self.connection.clone();
+        let connection = self.conn.quic.clone();
         async move { Error::lost_by(connection.closed().await) }
     }
 
-    pub(crate) fn router(&self) -> &EventRouter {
-        &self.router
+    /// The event stream of subscription `id`.
+    ///
+    /// # Errors [`Error::Lost`] when the connection ends first, [`Error::TimedOut`] when the stream does not come.
+    pub(crate) async fn events(&self, id: SubscriptionId) -> Result<FrameRecv, Error> {
+        Ok(self.bind(self.conn.router.claim(id).await?))
     }
 
-    /// Closes the connection and notifies the broker.
-    pub(crate) fn close(&self) {
-        CloseAware::prepare_close(self.connection.congestion_state());
-        self.connection.close(VarInt::from_u32(0), b"");
+    /// Changes whenever the broker reports new leaders, and once at the start.
+    ///
+    /// # Errors As [`Link::open`].
+    pub(crate) async fn notices(&self) -> Result<watch::Receiver<()>, Error> {
+        let notices = match self.conn.notices(None) {
+            None => self.conn.notices(Some(self.open().await?)),
+            running => running,
+        };
+        notices.ok_or_else(|| Error::lost("the broker sends no notices"))
+    }
+
+    /// Ends the link's streams. Returns true if that closed the connection, which notifies the broker.
+    pub(crate) fn close(&self) -> bool {
+        self.member.iter().for_each(|member| member.open.close());
+        !self.closed.swap(true, Ordering::AcqRel) && self.conn.leave()
     }
 
     pub(crate) fn datagrams_sent(&self) -> u64 {
-        self.connection.stats().udp_tx.datagrams
+        self.conn.quic.stats().udp_tx.datagrams
     }
 
     /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
     pub(crate) fn seat(&self, what: Use) -> Option<Seat> {
-        let (held, most) = match what {
-            Use::Requests => {
-                let crowded = self.lanes.load(Ordering::Relaxed) > self.lanes_max.load(Ordering::Relaxed);
-                return (!crowded).then_some(Seat { connection: self.connection.clone(), of: None });
-            }
-            Use::Lane => (&self.lanes, self.lanes_max.load(Ordering::Relaxed)),
-            Use::Events => (&self.subscriptions, EVENT_STREAMS_PER_CONNECTION),
-        };
-        let taken = held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < most).then_some(n + 1));
-        let before = taken.ok()?;
-        if what == Use::Events {
-            apply_window(&self.connection, before + 1);
-        }
-        Some(Seat { connection: self.connection.clone(), of: Some((what, held.clone())) })
+        let mut seat = self.conn.seat(what, self.is_shared())?;
+        seat.counted = seat.is_reserved().then(|| self.seats.clone());
+        Some(seat)
     }
 
-    /// Opens a stream as soon as the broker allows it. A timeout lowers this connection's limit on publish streams.
-    async fn open_bi(&self) -> Result<(SendStream, RecvStream), Error> {
-        let waited = self.identity.deadlines.request;
-        let waiting = self.opening.clone();
-        let opened = tokio::time::timeout(waited, self.connection.open_bi()).await;
-        if opened.is_err() {
-            let opening = u32::try_from(Arc::strong_count(&waiting) - 1).unwrap_or(u32::MAX);
-            let open = self.lanes.load(Ordering::Relaxed).saturating_sub(opening);
-            self.lanes_max.fetch_min((open - open / 4).saturating_sub(1), Ordering::Relaxed);
-        }
-        let message =
-            format!("the connection is at the broker's stream limit, and no stream ended within {waited:?}");
-        opened.map_err(|_| Error::NoStream { message })?.map_err(Error::lost_by)
+    /// The long-lived streams that this link has reserved.
+    pub(crate) fn seat_count(&self) -> usize {
+        Arc::strong_count(&self.seats) - 1
     }
 
     /// Opens a stream and authenticates it, with one newer token when the first is refused.
@@ -290,21 +328,46 @@ impl Link {
     /// # Errors
     /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded answer, else
     /// transport errors. Nothing but `auth` was written.
-    pub(crate) async fn open(&self) -> Result<AuthedStream, Error> {
+    pub(crate) fn open(&self) -> impl Future<Output = Result<AuthedStream, Error>> {
+        self.open_on(Seat::default())
+    }
+
+    /// As [`Link::open`], for a stream that holds `seat`.
+    pub(crate) async fn open_on(&self, seat: Seat) -> Result<AuthedStream, Error> {
         let token = self.identity.tokens.current().await?;
-        let refused = match self.authenticate(&token).await {
-            Err(Error::Auth(refusal)) => refusal,
-            outcome => return outcome,
+        let _permit = if seat.is_lane() { None } else { self.stream_permit().await? };
+        let stream = match self.authenticate(&token).await {
+            Err(Error::Auth(refused)) => match self.identity.tokens.after_refusal(&token).await? {
+                Some(newer) => self.authenticate(&newer).await?,
+                None => return Err(Error::Auth(refused)),
+            },
+            outcome => outcome?,
         };
-        match self.identity.tokens.after_refusal(&token).await? {
-            Some(newer) => self.authenticate(&newer).await,
-            None => Err(Error::Auth(refused)),
+        Ok(AuthedStream { _seat: Some(seat), _permit, ..stream })
+    }
+
+    /// On a shared connection, waits until this identity may have another stream without a seat.
+    async fn stream_permit(&self) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        let Some(member) = &self.member else { return Ok(None) };
+        let waited = self.identity.deadlines.request;
+        tokio::select! {
+            biased;
+            _ = member.open.acquire() => Err(Error::Closed),
+            spare = self.conn.spare.clone().acquire_owned() => Ok(spare.ok()),
+            guaranteed = member.streams.clone().acquire_owned() => Ok(guaranteed.ok()),
+            () = tokio::time::sleep(waited) => Err(conn::at_stream_limit(waited)),
         }
     }
 
+    /// Makes a stream end when the link is closed.
+    fn bind(&self, mut stream: FrameRecv) -> FrameRecv {
+        stream.open = self.member.as_ref().map(|member| member.open.clone());
+        stream
+    }
+
     async fn authenticate(&self, token: &str) -> Result<AuthedStream, Error> {
-        let opened = self.open_bi().await?;
         let waited = self.identity.deadlines.request;
+        let opened = self.conn.open_bi(waited).await?;
         match tokio::time::timeout(waited, self.exchange_auth(opened, token)).await {
             Ok(outcome) => outcome,
             Err(_) => Err(Error::TimedOut { what: "auth", waited }),
@@ -316,9 +379,10 @@ impl Link {
         (send, recv): (SendStream, RecvStream),
         token: &str,
     ) -> Result<AuthedStream, Error> {
-        let recv = FrameRecv::new(recv, self.backlog.clone());
-        let mut stream = AuthedStream { send, recv, granted: Granted::SILENT, _seat: None };
-        let (lo, hi) = client_features().words(true);
+        let recv = self.bind(FrameRecv::new(recv, self.conn.backlog.clone()));
+        let mut stream = AuthedStream { send, recv, granted: Granted::SILENT, _seat: None, _permit: None };
+        let sharing = if self.number.is_some() { Features::SHARED_CONNECTIONS } else { Features::NONE };
+        let (lo, hi) = client_features().union(sharing).words(true);
         let auth = Auth {
             tenant_id: Cow::Borrowed(&self.identity.tenant),
             token: Cow::Borrowed(token),
@@ -326,7 +390,9 @@ impl Link {
             client_features: Some(lo),
             client_features_hi: hi,
         };
-        stream.write(&Message::Auth(auth)).await?;
+        let mut out = BytesMut::new();
+        auth.encode_frame_for(self.number, &mut out);
+        stream.send.write_chunk(out.freeze()).await.map_err(Error::lost_by)?;
         let Some(frame) = stream.recv.next().await? else {
             return Err(Error::lost("the broker ended the stream without responding to auth"));
         };
@@ -378,11 +444,13 @@ impl Link {
 
     /// Sends something in the background, to find out early if the broker has lost the connection.
     pub(crate) fn probe(self: &Arc<Self>) {
-        let link = self.clone();
-        tokio::spawn(async move { tokio::time::timeout(DIAL_STAGGER, link.renew()).await });
+        if !self.is_shared() || self.conn.take_probe() {
+            let link = self.clone();
+            tokio::spawn(async move { tokio::time::timeout(DIAL_STAGGER, link.renew()).await });
+        }
     }
 
-    /// Presents the current token on a throwaway stream. A newer token extends every stream on this connection.
+    /// Presents the current token on a throwaway stream. A newer token extends every stream of this link.
     ///
     /// # Errors
     /// As [`Link::open`].
@@ -399,27 +467,8 @@ impl Drop for Link {
     }
 }
 
-/// A long-lived stream's reservation on its connection, including an event stream's share of the receive window.
-pub(crate) struct Seat {
-    connection: Connection,
-    of: Option<(Use, Arc<AtomicU32>)>,
-}
-
-impl Drop for Seat {
-    fn drop(&mut self) {
-        let Some((what, held)) = &self.of else { return };
-        let left = held.fetch_sub(1, Ordering::Relaxed) - 1;
-        if *what == Use::Events {
-            apply_window(&self.connection, left);
-        }
-    }
-}
-
-/// Sizes the receive window so that another stream has room even if every subscription is paused.
-fn apply_window(connection: &Connection, subscriptions: u32) {
-    let window =
-        u64::from(CONNECTION_WINDOW_BYTES) + u64::from(subscriptions) * u64::from(STREAM_WINDOW_BYTES);
-    connection.set_receive_window(VarInt::from_u64(window).unwrap_or(VarInt::MAX));
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Decodes a JSON or binary message. The stream's frame reader decides which forms are allowed.

@@ -39,6 +39,11 @@ pub async fn entry_link(client: &Client) -> Result<Arc<Link>, Error> {
     client.shared.entry().await
 }
 
+/// Whether a broker has made this identity of a `SharedClient` use a connection of its own.
+pub fn has_own_connection(client: &Client) -> bool {
+    client.shared.live_links().iter().any(|link| !link.is_shared())
+}
+
 /// Whether the client watches the cluster's brokers.
 pub fn watches_brokers(client: &Client) -> bool {
     client.shared.monitor.is_running()

@@ -43,7 +43,7 @@ pub use bytes::Bytes;
 pub use cache::keys::{CacheKey, CounterSum, KeyListing};
 pub use cache::watch::{Change, Watch, WatchBuilder, WatchError, WatchItem, WatchNotice, WatchStart};
 pub use cache::{Cache, Condition, Conditional, Entry};
-pub use client::{Client, ClientBuilder, ConnectionEvent, ConnectionState};
+pub use client::{Client, ClientBuilder, ConnectionEvent, ConnectionState, SharedClient};
 pub use connection::Deadlines;
 pub use counter::{Added, Counters};
 #[cfg(feature = "refresh")]

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use felix_wire::limits::{FRAME_PAYLOAD_MAX, KEY_LEN_MAX, NAME_LEN_MAX};
+use felix_wire::limits::{FRAME_PAYLOAD_MAX, KEY_LEN_MAX, NAME_LEN_MAX, SHARED_STREAMS_MIN};
 
 /// Timeout for connecting to one address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,6 +100,23 @@ pub const EVENT_STREAMS_MAX: u32 = 2 * EVENT_STREAMS_PER_CONNECTION;
 pub const LANES_PER_CONNECTION: u32 = 768;
 /// Connections to one core of a broker. Only thousands of publish streams or subscriptions need more than one.
 pub const CONNECTIONS_PER_CORE: usize = 8;
+/// Identities on one shared connection.
+pub(crate) const IDENTITIES_PER_CONNECTION: u32 = 128;
+/// Streams for lookups and prompt requests that each of them is guaranteed.
+pub(crate) const SHARED_OWN_STREAMS: usize = 3;
+/// More such streams, for whichever identities need them.
+pub(crate) const SHARED_SPARE_STREAMS: usize = 120;
+/// Publish and long-poll streams of a shared connection. Beyond them an identity uses another connection.
+pub(crate) const SHARED_LANES: u32 = 384;
+// A broker returns credit for ended streams in steps of an eighth of its limit.
+const _: () = assert!(
+    IDENTITIES_PER_CONNECTION * SHARED_OWN_STREAMS as u32 + SHARED_SPARE_STREAMS as u32 + SHARED_LANES
+        < SHARED_STREAMS_MIN / 8 * 7
+);
+/// Sockets that the connections of one runtime may have, which is also the number of flows to a broker. There is one per
+/// CPU, within these bounds. Each has a receive buffer of 2.2 MiB.
+pub(crate) const SOCKETS_MIN: usize = 4;
+pub(crate) const SOCKETS_MAX: usize = 64;
 /// Requests in flight per stream, if the broker responds in order.
 pub const ORDERED_REQUESTS_PER_STREAM: usize = 64;
 /// Request streams per connection to such a broker, so that packet loss on one does not delay all requests.

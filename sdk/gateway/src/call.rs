@@ -242,6 +242,29 @@ fn header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a s
     headers.get(name).map(|value| value.to_str().map_err(invalid)).transpose()
 }
 
+/// Whether a header names a media type.
+fn has_type(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
+    let types = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    types.split([',', ';']).any(|listed| listed.trim().eq_ignore_ascii_case(wanted))
+}
+
+/// Whether the request is an event stream or a poll, which can stay in flight without doing anything.
+fn may_idle(request: &Parts) -> bool {
+    #[derive(Deserialize)]
+    struct Follow {
+        follow: bool,
+    }
+    let route = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    match request.method {
+        Method::GET => {
+            route.ends_with("/keys")
+                || has_type(&request.headers, ACCEPT, EVENT_STREAM)
+                || Query::<Follow>::try_from_uri(&request.uri).is_ok_and(|query| query.follow)
+        }
+        _ => route.ends_with("/poll"),
+    }
+}
+
 fn credential<'a>(request: &'a Parts, in_query: Option<&'a str>) -> Result<Credential<'a>, Problem> {
     let tenant = header(&request.headers, "felix-tenant")?;
     let value = request.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));

@@ -101,6 +101,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_readers_of_all_tenants_leave_room_for_each_tenants_writers() {
+        for size in (2..200).chain([10_000]) {
+            let all = Pool::new("all", "--test", size);
+            let (readers, tenants) =
+                (all.for_readers("readers", "--test"), ["a", "b", "c", "d"].map(Arc::from));
+            let read = |tenant| Some((readers.take(tenant, 1).ok()?, all.take(tenant, 1).ok()?));
+            let _held =
+                Vec::from_iter(tenants.iter().flat_map(|tenant| std::iter::from_fn(move || read(tenant))));
+            assert!(tenants.iter().all(|tenant| all.take(tenant, 1).is_ok()), "{size}");
+        }
+    }
+
+    #[test]
     fn a_greedy_tenant_leaves_a_ninth_and_gets_it_all_back() {
         let (pool, greedy) = (Pool::new("test", "--test", 90), Arc::from("greedy"));
         let fill = || Vec::from_iter(std::iter::from_fn(|| pool.take(&greedy, 1).ok()));

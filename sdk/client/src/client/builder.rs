@@ -2,6 +2,8 @@
 //! Owns: the settings and their defaults.
 //! Invariants: a client exists only after one broker accepted the identity.
 
+mod shared;
+
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use crate::address::HostPort;
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::status::{ConnectionEvent, OnEvent};
 use crate::client::{Client, Shared, keep_identity_fresh};
-use crate::connection::{Deadlines, Identity};
+use crate::connection::{Deadlines, Identity, Sharing};
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::learned::{Learned, merge};
@@ -22,6 +24,8 @@ use crate::limits::STREAM_WINDOW_BYTES;
 use crate::retry::{OnRetry, Retry};
 use crate::tls::{CertificateFiles, Transport, Trust};
 use crate::token::{TokenResult, TokenSource, Tokens};
+
+pub use shared::SharedClient;
 
 /// Settings of a client. At least a broker, a tenant and a token are needed.
 #[must_use = "a builder does nothing until `connect`"]
@@ -42,6 +46,8 @@ pub struct ClientBuilder {
     learned: Option<Learned>,
     stream_window: Option<u32>,
     identity_patience: Option<Duration>,
+    /// Set for an identity of a [`SharedClient`].
+    sharing: Option<Arc<Sharing>>,
 }
 
 debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
@@ -210,15 +216,19 @@ impl ClientBuilder {
         let seeds = self.brokers.iter().map(|text| HostPort::parse(text)).collect::<Result<Vec<_>, _>>()?;
         let tenant = self.tenant.take().ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
         let tokens = tokens.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
-        let (transport, this) = tokio::task::spawn_blocking(move || (self.transport(), self))
-            .await
-            .map_err(|e| Error::config(e.to_string()))?;
+        let (transport, this) = match &self.sharing {
+            Some(sharing) => (self.shared_transport(sharing).await, self),
+            None => tokio::task::spawn_blocking(move || (self.transport(), self))
+                .await
+                .map_err(|e| Error::config(e.to_string()))?,
+        };
         self = this;
         let identity = Identity {
             writers: Default::default(),
             tenant: tenant.into(),
             tokens,
             transport: transport?,
+            sharing: self.sharing,
             deadlines: self.deadlines,
             on_retry: self.on_retry,
             cluster_changed: tokio::sync::Notify::new(),

@@ -1,21 +1,20 @@
 //! Learns of failovers from the brokers that survive them, and of streams that gain shards or change their compression.
 //! Scope: one per client. It watches a lone broker only once a stream is in use.
-//! Owns: the `watch_leaders` streams, and the list of handles to update.
+//! Owns: the tasks that read `watch_leaders` notices, and the list of handles to update.
 //! Invariants: its tasks do not keep the client alive while they wait; a quiet cluster costs no requests.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use felix_wire::client::topology::watch_leaders;
-use felix_wire::client::{Message, ShardKind};
+use felix_wire::client::ShardKind;
 use tokio::task::JoinSet;
 
 use super::Shared;
 use crate::address::HostPort;
 use crate::backoff::{Backoff, jitter_seed};
 use crate::broker::Broker;
-use crate::connection::{Link, decode, unexpected};
+use crate::connection::Link;
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::limits::{BROKERS_WATCHED, LOOKUPS_MAX};
@@ -161,15 +160,11 @@ async fn keep_watching(client: Weak<Shared>, task: usize) {
 
 /// The broker sends a notice at once, which covers whatever was missed, and another after each change.
 async fn watch(client: &Weak<Shared>, broker: &Arc<Broker>, backoff: &mut Backoff) -> Result<(), Error> {
-    let link = broker.link().await?;
-    let mut stream = link.open().await?;
-    stream.write(&watch_leaders()).await?;
+    // The requests are boxed, because thousands of identities may be waiting here.
+    let link = Box::pin(broker.link()).await?;
+    let mut notices = Box::pin(link.notices()).await?;
     let mut first = true;
-    while let Some(frame) = stream.recv.next().await? {
-        match decode(&frame)? {
-            Message::Extension(_) => while stream.recv.buffered()?.is_some() {},
-            other => return Err(unexpected("watch_leaders", &other)),
-        }
+    while notices.changed().await.is_ok() {
         let shared = client.upgrade().ok_or(Error::Closed)?;
         shared.set_avoided(broker, None);
         if !std::mem::take(&mut first) {
@@ -177,8 +172,8 @@ async fn watch(client: &Weak<Shared>, broker: &Arc<Broker>, backoff: &mut Backof
             shared.prefer(broker);
             shared.recheck_brokers();
         }
-        shared.monitor.refresh_handles(&link).await?;
-        shared.discover(&link).await?;
+        Box::pin(shared.monitor.refresh_handles(&link)).await?;
+        Box::pin(shared.discover(&link)).await?;
         backoff.reset();
     }
     Ok(())

@@ -5,31 +5,37 @@
 //! be slow to notice that the broker is back.
 //! Not here: authentication and everything after it.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
-use quinn::{ClientConfig, Connection, Endpoint};
+use quinn::{ClientConfig, Connection};
 use rustls_pki_types::ServerName;
-use socket2::SockRef;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::address::HostPort;
 use crate::connection::Identity;
+use crate::connection::socket::Flow;
 use crate::error::Error;
-use crate::limits::{DIAL_AGAIN, DIAL_STAGGER, MTU_UPPER_BOUND, UDP_BUFFER_BYTES};
+use crate::limits::{DIAL_AGAIN, DIAL_STAGGER};
 
 const WRONG_NAME_ADVICE: &str = "to expect another name, pass --server-name (`server_name` in the SDK)";
 
+/// A connection that has completed its handshake.
+pub(super) struct Dialled {
+    pub(super) connection: Connection,
+    pub(super) flow: Flow,
+}
+
 /// Dials `broker`, staggering the address families. Its certificate must be for `server_name`, by default the dialled
-/// host. The connection owns its socket.
+/// host.
 ///
 /// # Errors [`Error::Unreachable`] with the last address's error, no later than the connect deadline.
-pub(crate) async fn dial(
+pub(super) async fn dial(
     broker: &HostPort,
     server_name: Option<&str>,
     config: ClientConfig,
     identity: &Identity,
-) -> Result<Connection, Error> {
+) -> Result<Dialled, Error> {
     let timeout = identity.deadlines.connect;
     let unreachable = |message: String| Error::Unreachable { broker: broker.to_string(), message };
     let race = async {
@@ -55,7 +61,7 @@ async fn race(
     server_name: Option<&str>,
     config: ClientConfig,
     redial: &Notify,
-) -> Result<Connection, String> {
+) -> Result<Dialled, String> {
     let ordered = interleave(addresses);
     let mut attempts = JoinSet::new();
     let mut last = String::from("no address");
@@ -95,34 +101,15 @@ async fn handshake(
     address: SocketAddr,
     server_name: String,
     config: ClientConfig,
-) -> Result<Connection, String> {
-    let local: SocketAddr = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let endpoint = bind(local).map_err(|e| format!("{address}: {e}"))?;
-    let connecting =
-        endpoint.connect_with(config, address, &server_name).map_err(|e| format!("{address}: {e}"))?;
-    connecting.await.map_err(|error| {
+) -> Result<Dialled, String> {
+    let flow = Flow::to(address).map_err(|e| format!("{address}: {e}"))?;
+    let connecting = flow.connect(config, &server_name).map_err(|e| format!("{address}: {e}"))?;
+    connecting.await.map(|connection| Dialled { connection, flow }).map_err(|error| {
         let message = format!("{address}: {error}");
         // quinn passes on only the text of a TLS error.
         let wrong_name = ["not valid for name", "NotValidForName"].iter().any(|text| message.contains(text));
         if wrong_name { format!("{message}; {WRONG_NAME_ADVICE}") } else { message }
     })
-}
-
-/// Binds a socket with large buffers. With the default size, events at full speed overflow it.
-fn bind(local: SocketAddr) -> std::io::Result<Endpoint> {
-    let socket = std::net::UdpSocket::bind(local)?;
-    let buffers = SockRef::from(&socket);
-    // Best effort: smaller buffers cost only speed.
-    let _ = buffers.set_recv_buffer_size(UDP_BUFFER_BYTES);
-    let _ = buffers.set_send_buffer_size(UDP_BUFFER_BYTES);
-    let runtime = quinn::default_runtime().ok_or_else(|| std::io::Error::other("no async runtime"))?;
-    // The default would limit what the broker sends to 1,472 bytes, whatever the path allows.
-    let mut config = quinn::EndpointConfig::default();
-    config.max_udp_payload_size(MTU_UPPER_BOUND).map_err(std::io::Error::other)?;
-    Endpoint::new(config, None, socket, runtime)
 }
 
 /// Alternates IPv4 and IPv6, each in the resolver's order, so that a broken family costs one stagger delay.

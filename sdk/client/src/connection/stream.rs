@@ -7,6 +7,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::Message;
@@ -14,7 +15,8 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use felix_wire::quic::{Backlog, Busy};
-use quinn::{ReadError, RecvStream, SendStream};
+use quinn::{ConnectionError, ReadError, RecvStream, SendStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::connection::{Granted, Seat};
 use crate::error::Error;
@@ -34,6 +36,8 @@ pub(crate) struct FrameRecv {
     /// Data arrives unrequested, so it can pile up whenever the reader is not waiting for it.
     carries_events: bool,
     busy: Option<Busy>,
+    /// On a shared connection, this is closed with the stream's link.
+    pub(super) open: Option<Arc<Semaphore>>,
 }
 
 impl FrameRecv {
@@ -41,7 +45,7 @@ impl FrameRecv {
         let mut reader = FrameReader::new(FRAME_PAYLOAD_MAX);
         reader.trust(TRUSTED_BYTES);
         let chunks = Box::new(std::array::from_fn(|_| Bytes::new()));
-        Self { recv, reader, chunks, backlog, carries_events: false, busy: None }
+        Self { recv, reader, chunks, backlog, carries_events: false, busy: None, open: None }
     }
 
     /// The event stream of a subscription or watch.
@@ -83,7 +87,11 @@ impl FrameRecv {
 
     async fn read_chunks(&mut self) -> Result<Option<usize>, ReadError> {
         let mut read = pin!(self.recv.read_chunks(&mut *self.chunks));
+        let mut closed = pin!(self.open.as_deref().map(Semaphore::acquire));
         poll_fn(|cx| {
+            if closed.as_mut().as_pin_mut().is_some_and(|closed| closed.poll(cx).is_ready()) {
+                return Poll::Ready(Err(ReadError::ConnectionLost(ConnectionError::LocallyClosed)));
+            }
             let polled = read.as_mut().poll(cx);
             if polled.is_pending() {
                 self.busy = None;
@@ -126,10 +134,18 @@ pub(crate) struct AuthedStream {
     /// What the answer to this stream's `auth` granted.
     pub(crate) granted: Granted,
     /// Set for a long-lived stream, to hold its reservation on the connection.
-    pub(crate) _seat: Option<Seat>,
+    pub(super) _seat: Option<Seat>,
+    /// Set for any other stream of a shared connection.
+    pub(super) _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl AuthedStream {
+    /// The stream as part of the connection, which outlives the link that opened it.
+    pub(super) fn detached(mut self) -> AuthedStream {
+        (self.recv.open, self._permit) = (None, None);
+        self
+    }
+
     /// Writes one JSON message.
     ///
     /// # Errors

@@ -201,7 +201,7 @@ impl Driver {
         let via = if self.lane.is_idempotent() { Via::Leader } else { Via::AnyBroker };
         let (link, seat) = self.core.leaders.link_to(owner, Use::Lane, via).await?;
         let opened = async {
-            let stream = AuthedStream { _seat: Some(seat), ..link.open().await? };
+            let stream = link.open_on(seat).await?;
             let granted = &stream.granted;
             if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
                 return Err(Error::NotServed { what: "acknowledged binary publishes" });

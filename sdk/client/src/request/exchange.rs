@@ -14,7 +14,7 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::connection::{Link, decode, refusal, refusal_of, unexpected};
+use crate::connection::{Link, Seat, decode, refusal, refusal_of, unexpected};
 use crate::error::{Error, Refusal};
 use crate::limits::ZERO_COPY_BYTES;
 use crate::request::lane::Request;
@@ -69,6 +69,7 @@ impl Failed {
 /// # Errors No response arrived. The error states whether anything was sent.
 pub(crate) async fn exchange<'m, T: Send + 'static>(
     link: &Link,
+    seat: Seat,
     terms: Terms,
     message: &(impl Fn(RequestId) -> Message<'m> + Sync),
     read: Read<T>,
@@ -80,7 +81,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     tokio::pin!(deposed);
     let room = tokio::select! {
         biased;
-        room = timeout_at(due, link.pools().of(pace).room(link)) => room,
+        room = timeout_at(due, link.pools().of(pace).room(link, seat)) => room,
         error = &mut deposed => return Err(Failed::unsent(error)),
     };
     let (lane, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;

@@ -205,10 +205,10 @@ impl Place {
     ) -> Result<Said<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
         let via = if leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
+        let what = if call.waits.is_some() { Use::Waiting } else { Use::Requests };
         let connected =
-            timeout(connect_wait, leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests, via)))
-                .await;
-        let (link, _) = connected
+            timeout(connect_wait, leaders.unless_deposed(owner, leaders.link_to(owner, what, via))).await;
+        let (link, seat) = connected
             .unwrap_or_else(|_| Err(self.shared.connect_timed_out(owner)))
             .map_err(Failed::unsent)?;
         leaders.check_cores(owner, &link);
@@ -218,7 +218,7 @@ impl Place {
         let tag = if let Repeat::Tagged(tag) = call.repeat { Some(tag) } else { None };
         let terms = Terms { tag, what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
         let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
-        let said = exchange(&link, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
+        let said = exchange(&link, seat, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
             Err(Failed::NoAnswer(none)) => self.shared.note(&none.error, &link),

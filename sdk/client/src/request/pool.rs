@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use felix_wire::features::Features;
 use tokio::sync::Semaphore;
 
-use crate::connection::{Granted, Link};
+use crate::connection::{Granted, Link, Seat};
 use crate::error::Error;
 use crate::limits::{
     ORDERED_REQUESTS_PER_STREAM, ORDERED_STREAMS_PER_CONNECTION, REQUEST_STREAMS_PER_CONNECTION,
-    WAITING_STREAMS_PER_CONNECTION,
+    SHARED_OWN_STREAMS, WAITING_STREAMS_PER_CONNECTION,
 };
 use crate::request::lane::{Lane, Room};
 
@@ -46,10 +46,10 @@ impl Pool {
         }
     }
 
-    /// A stream with room for one more request. Waits if the pool is full.
+    /// A stream with room for one more request. Waits if the pool is full. A new stream keeps `seat`.
     ///
     /// # Errors The error from opening a stream.
-    pub(crate) async fn room(&self, link: &Link) -> Result<(Arc<Lane>, Room), Error> {
+    pub(crate) async fn room(&self, link: &Link, seat: Seat) -> Result<(Arc<Lane>, Room), Error> {
         let mut permit = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
         match self.find(permit) {
             Ok(found) => return Ok(found),
@@ -60,7 +60,7 @@ impl Pool {
             Ok(found) => return Ok(found),
             Err(back) => permit = back,
         }
-        let lane = Arc::new(Lane::start(link.open().await?, self.window));
+        let lane = Arc::new(Lane::start(link.open_on(seat).await?, self.window));
         let no_room = |_| Error::NoStream { message: "a new stream has no room".to_owned() };
         let room = lane.room(permit).map_err(no_room)?;
         self.lock().push(lane.clone());
@@ -94,9 +94,10 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    /// Sizes the pools for the broker's capabilities.
-    pub(crate) fn new(granted: &Granted) -> Self {
+    /// Sizes the pools for the broker's capabilities. On a shared connection, they leave a guaranteed stream for lookups.
+    pub(crate) fn new(granted: &Granted, is_shared: bool) -> Self {
         let prompt = match granted.features.contains(Features::ORDERED_ANSWERS) {
+            true if is_shared => Pool::new(SHARED_OWN_STREAMS - 1, ORDERED_REQUESTS_PER_STREAM),
             true => Pool::new(ORDERED_STREAMS_PER_CONNECTION, ORDERED_REQUESTS_PER_STREAM),
             false => Pool::new(REQUEST_STREAMS_PER_CONNECTION, 1),
         };

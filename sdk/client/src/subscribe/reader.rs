@@ -310,7 +310,7 @@ impl Reader {
         match decode(&frame)? {
             Message::Subscribed(answer) => {
                 let id = answer.subscription_id;
-                let recv = link.router().claim(id).await?;
+                let recv = link.events(id).await?;
                 let (start, live) = (answer.start_offset, answer.live_offset);
                 let incarnation = Message::incarnation(&frame.payload);
                 let source =

@@ -41,15 +41,15 @@ pub struct Reading {
 impl Session {
     /// The counts that an identity's readers are limited by.
     pub fn reading(&mut self, identity: usize) -> &mut Reading {
-        match self.identities.get_mut(identity).filter(|own| own.caller.is_some()) {
-            Some(own) => &mut own.reading,
+        match self.identities.get_mut(identity).filter(|held| held.caller.is_some()) {
+            Some(held) => &mut held.reading,
             None => &mut self.reading,
         }
     }
 
     /// The connection as consumer groups see it. Each caller counts as a connection of its own.
     pub(super) fn connection_of(&self, identity: usize) -> ConnectionId {
-        let caller = self.identities.get(identity).and_then(|own| own.caller).unwrap_or(0);
+        let caller = self.identities.get(identity).and_then(|held| held.caller).unwrap_or(0);
         // These bits lie between the core and its count of connections.
         ConnectionId(self.number.0 ^ ((caller & 0xffff) << 32))
     }
@@ -61,10 +61,10 @@ impl Session {
         caller: Option<u64>,
         tenants: &mut Tenants,
     ) -> Option<usize> {
-        let same = |own: &Identity| {
-            own.caller == caller
-                && own.principal.tenant == principal.tenant
-                && own.principal.subject == principal.subject
+        let same = |held: &Identity| {
+            held.caller == caller
+                && held.principal.tenant == principal.tenant
+                && held.principal.subject == principal.subject
         };
         let Some(at) = self.identities.iter().position(same) else {
             return self.add_identity(principal, caller, tenants);
@@ -106,8 +106,11 @@ impl Session {
         }
         let mut has_stream = [false; IDENTITIES_MAX];
         self.streams.values().filter_map(|stream| stream.identity).for_each(|at| has_stream[at] = true);
-        self.identities.iter().zip(has_stream).position(|(own, has_stream)| {
-            own.caller.is_some() && !has_stream && own.reading.count == 0 && *own.principal.tenant == *tenant
+        self.identities.iter().zip(has_stream).position(|(held, has_stream)| {
+            held.caller.is_some()
+                && !has_stream
+                && held.reading.count == 0
+                && *held.principal.tenant == *tenant
         })
     }
 

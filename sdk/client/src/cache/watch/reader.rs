@@ -232,7 +232,7 @@ impl Reader {
                 if wanted.current && answer.retained_count.is_none() {
                     return Err(Error::protocol("the watch response lacks the count of current values"));
                 }
-                let recv = link.router().claim(answer.subscription_id).await?;
+                let recv = link.events(answer.subscription_id).await?;
                 let incarnation = Message::incarnation(&frame.payload);
                 Ok(Reply::Started(
                     answer,

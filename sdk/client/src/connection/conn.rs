@@ -1,0 +1,220 @@
+//! One QUIC connection, which one identity uses or several share. Scope: per connection.
+//! Owns: the connection, the router of its event streams, and the counts of its long-lived streams and its identities.
+//! Invariants: a long-lived stream has a seat, so other streams always find room; the connection closes when its last
+//! identity leaves, and admits none after that.
+//! Not here: tokens and requests (`Link`), choosing a connection to share (`sharing`).
+
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use felix_wire::client::Message;
+use felix_wire::client::topology::watch_leaders;
+use felix_wire::quic::{Backlog, CloseAware};
+use quinn::{Connection, RecvStream, SendStream, VarInt};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+
+use super::dial::{Dialled, dial};
+use super::events::EventRouter;
+use super::pulse::Pulse;
+use super::socket::Flow;
+use super::{AuthedStream, Identity, Target, Use, decode, lock};
+use crate::error::Error;
+use crate::limits::{
+    CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_PER_CONNECTION, IDENTITIES_PER_CONNECTION,
+    LANES_PER_CONNECTION, SHARED_LANES, SHARED_SPARE_STREAMS, STREAM_WINDOW_BYTES,
+};
+use crate::tls::Transport;
+
+pub(super) struct Conn {
+    pub(super) quic: Connection,
+    pub(super) backlog: Arc<Backlog>,
+    pub(super) router: EventRouter,
+    /// Streams without a seat that any identity of a shared connection may use.
+    pub(super) spare: Arc<Semaphore>,
+    pulse: Arc<Pulse>,
+    identities: AtomicU32,
+    last_number: AtomicU64,
+    subscriptions: AtomicU32,
+    lanes: AtomicU32,
+    /// Falls when the broker turns out to allow fewer streams.
+    lanes_max: AtomicU32,
+    /// Each wait for the broker to allow a stream holds a clone, so cancelled waits are not counted.
+    opening: Arc<()>,
+    /// Never read here, so that each clone starts with the latest notice unseen.
+    notices: Mutex<Option<watch::Receiver<()>>>,
+    probed: Mutex<Option<Instant>>,
+    _flow: Flow,
+}
+
+/// A long-lived stream's reservation on its connection, including an event stream's share of the receive window.
+#[derive(Default)]
+pub(crate) struct Seat {
+    of: Option<(Use, Arc<Conn>)>,
+    /// Lets the link count its seats.
+    pub(super) counted: Option<Arc<()>>,
+}
+
+impl Conn {
+    /// Dials a connection for its first identity, which must call [`Conn::leave`] in the end.
+    pub(super) async fn dial(
+        target: Target<'_>,
+        transport: &Transport,
+        identity: &Identity,
+    ) -> Result<Arc<Conn>, Error> {
+        let backlog = Arc::new(Backlog::default());
+        let config = transport.client_config(target.core, &backlog);
+        let Dialled { connection, flow } = dial(target.broker, target.server_name, config, identity).await?;
+        let router = EventRouter::default();
+        tokio::spawn(router.clone().run(connection.clone(), backlog.clone()));
+        Ok(Arc::new(Conn {
+            quic: connection,
+            backlog,
+            router,
+            spare: Arc::new(Semaphore::new(SHARED_SPARE_STREAMS)),
+            pulse: Pulse::start(),
+            identities: AtomicU32::new(1),
+            last_number: AtomicU64::new(0),
+            subscriptions: AtomicU32::new(0),
+            lanes: AtomicU32::new(0),
+            lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
+            opening: Arc::default(),
+            notices: Mutex::default(),
+            probed: Mutex::default(),
+            _flow: flow,
+        }))
+    }
+
+    /// Whether the connection is not yet known to be closed or to have expired.
+    pub(super) fn is_live(&self) -> bool {
+        self.quic.close_reason().is_none() && !self.pulse.has_stopped()
+    }
+
+    /// Leaves room for the streams that each identity is guaranteed.
+    pub(super) fn prepare_to_share(&self) {
+        self.lanes_max.fetch_min(SHARED_LANES, Relaxed);
+    }
+
+    /// Admits another identity if there is room. It must call [`Conn::leave`] in the end.
+    pub(super) fn enter(&self) -> bool {
+        let admit = |count| (1..IDENTITIES_PER_CONNECTION).contains(&count).then_some(count + 1);
+        self.identities.fetch_update(AcqRel, Acquire, admit).is_ok()
+    }
+
+    /// Closes the connection after its last identity, and returns whether it did.
+    pub(super) fn leave(&self) -> bool {
+        let was_last = self.identities.fetch_sub(1, AcqRel) == 1;
+        if was_last {
+            CloseAware::prepare_close(self.quic.congestion_state());
+            self.quic.close(VarInt::from_u32(0), b"");
+        }
+        was_last
+    }
+
+    /// A number that no other identity of this connection has had.
+    pub(super) fn next_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
+    pub(super) fn seat(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<Seat> {
+        let most = match what {
+            Use::Events => EVENT_STREAMS_PER_CONNECTION,
+            Use::Lane => self.lanes_max.load(Relaxed),
+            // A lone identity's pool of such streams is bounded, but the pools of many together are not.
+            Use::Waiting if is_shared => self.lanes_max.load(Relaxed),
+            Use::Requests | Use::Waiting => {
+                return (self.lanes.load(Relaxed) <= self.lanes_max.load(Relaxed)).then(Seat::default);
+            }
+        };
+        let before = self.held(what).fetch_update(Relaxed, Relaxed, |n| (n < most).then_some(n + 1)).ok()?;
+        if what == Use::Events {
+            self.apply_window(before + 1);
+        }
+        Some(Seat { of: Some((what, self.clone())), counted: None })
+    }
+
+    /// Opens a stream as soon as the broker allows it. A timeout lowers this connection's limit on publish streams.
+    pub(super) async fn open_bi(&self, waited: Duration) -> Result<(SendStream, RecvStream), Error> {
+        let waiting = self.opening.clone();
+        let opened = tokio::time::timeout(waited, self.quic.open_bi()).await;
+        if opened.is_err() {
+            let opening = u32::try_from(Arc::strong_count(&waiting) - 1).unwrap_or(u32::MAX);
+            let open = self.lanes.load(Relaxed).saturating_sub(opening);
+            self.lanes_max.fetch_min((open - open / 4).saturating_sub(1), Relaxed);
+        }
+        opened.map_err(|_| at_stream_limit(waited))?.map_err(Error::lost_by)
+    }
+
+    /// The broker's `watch_leaders` notices. It sends them on one stream per connection, so all identities get them from
+    /// there. If no such stream is running, `stream` becomes it.
+    pub(super) fn notices(&self, stream: Option<AuthedStream>) -> Option<watch::Receiver<()>> {
+        let mut notices = lock(&self.notices);
+        notices.take_if(|receiver| receiver.has_changed().is_err());
+        if let Some(stream) = stream.filter(|_| notices.is_none()) {
+            let (sender, receiver) = watch::channel(());
+            tokio::spawn(relay_notices(stream.detached(), sender));
+            *notices = Some(receiver);
+        }
+        notices.clone()
+    }
+
+    /// Whether a probe is due. One identity's probe serves all.
+    pub(super) fn take_probe(&self) -> bool {
+        let mut probed = lock(&self.probed);
+        probed.take_if(|at| at.elapsed() >= DIAL_STAGGER);
+        probed.is_none() && probed.replace(Instant::now()).is_none()
+    }
+
+    fn held(&self, what: Use) -> &AtomicU32 {
+        if what == Use::Events { &self.subscriptions } else { &self.lanes }
+    }
+
+    /// Sizes the receive window so that another stream has room even if every subscription is paused.
+    fn apply_window(&self, subscriptions: u32) {
+        let window =
+            u64::from(CONNECTION_WINDOW_BYTES) + u64::from(subscriptions) * u64::from(STREAM_WINDOW_BYTES);
+        self.quic.set_receive_window(VarInt::from_u64(window).unwrap_or(VarInt::MAX));
+    }
+}
+
+impl Seat {
+    /// Whether it has reserved a bidirectional stream.
+    pub(super) fn is_lane(&self) -> bool {
+        self.of.as_ref().is_some_and(|(what, _)| *what != Use::Events)
+    }
+
+    /// Whether it has reserved anything.
+    pub(super) fn is_reserved(&self) -> bool {
+        self.of.is_some()
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let Some((what, conn)) = &self.of else { return };
+        let left = conn.held(*what).fetch_sub(1, Relaxed) - 1;
+        if *what == Use::Events {
+            conn.apply_window(left);
+        }
+    }
+}
+
+pub(super) fn at_stream_limit(waited: Duration) -> Error {
+    let message =
+        format!("the connection is at the broker's stream limit, and no stream ended within {waited:?}");
+    Error::NoStream { message }
+}
+
+/// Runs until the stream fails or carries something else. Its readers then start another.
+async fn relay_notices(mut stream: AuthedStream, notices: watch::Sender<()>) -> Result<(), Error> {
+    stream.write(&watch_leaders()).await?;
+    while let Some(frame) = stream.recv.next().await? {
+        let Message::Extension(_) = decode(&frame)? else { break };
+        while stream.recv.buffered()?.is_some() {}
+        notices.send_replace(());
+    }
+    Ok(())
+}
