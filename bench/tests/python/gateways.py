@@ -5,6 +5,7 @@ import dataclasses
 import http.client
 import json
 import ssl
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -91,6 +92,12 @@ class Gateway(Server):
 
     def used(self, pool: str) -> float:
         return self.metric(f'pool_used{{pool="{pool}"')
+
+
+def broker_connections(broker: Server) -> float:
+    with urllib.request.urlopen(f"{broker.ready['metrics_url']}/metrics", timeout=WAIT_S) as response:
+        lines = response.read().decode().splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith("felix_connections{"))
 
 
 def finish(connection: http.client.HTTPSConnection) -> Reply:

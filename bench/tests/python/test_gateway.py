@@ -14,10 +14,11 @@ import sys
 import pytest
 
 from certificates import write_authority_and_leaf
-from gateways import WAIT_S, Gateway, finish
+from gateways import WAIT_S, Gateway, broker_connections, finish
 from monitoring import FILES, prometheus_program
-from processes import ROOT
-from secured import Secured, granting
+from processes import ROOT, program
+from releases import RELEASED
+from secured import PUBLISH, SUBSCRIBE, Secured, granting
 from waiting import suspend, until
 
 ORIGIN = "https://app.example.com"
@@ -320,11 +321,15 @@ def test_a_connection_quota_is_worth_a_retry(cluster, one):
     cluster.run("tenant", "quota", "acme", "--connections=1")
 
     def refusal():
-        key = cluster.out("key", "create", "more", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
-        reply = one.call("GET streams/s/records", None, key, felix_tenant="acme")
+        """Only a gateway that has no connection for the tenant yet needs another."""
+        gateway = Gateway(cluster)
+        reply = gateway.call("GET streams/s/records", None, cluster.acme, felix_tenant="acme")
+        gateway.stop()
         return reply.status != 200 and reply.status
 
     assert until("a new caller is refused", refusal) == 429
+    key = cluster.out("key", "create", "more", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
+    one.ok("GET streams/s/records", None, key, felix_tenant="acme")
     cluster.run("tenant", "quota", "acme", "--connections=unlimited")
     until("new callers are accepted", lambda: not refusal())
 
@@ -389,12 +394,14 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
 
 
 def test_the_authorization_matrix_covers_every_route(cluster, one):
+    """The tokens name one principal and share a connection, yet each keeps its own permissions."""
     document = one.ok("GET /v1/openapi.json", secret="")
     assert document == json.loads((ROOT / "docs/gateway-openapi.json").read_text()), "replace it with /v1/openapi.json"
     permissions = {permission for _, allowed in MATRIX.values() for permission in allowed}
     permissions |= {f"{action}:stream:main/default/other" for action in ["stream.publish", "stream.subscribe"]}
     tokens = {own: cluster.token("matrix", own) for own in permissions | {f"group.consume:{GROUP}2"}}
     one.ok("POST streams/s/records", b"job")
+    connections = broker_connections(cluster.servers[1])
     claims = {"claims": [own["claim"] for own in one.ok("POST streams/s/groups/g/poll")["records"]]}
     valid = cluster.admin_token("felix-broker")
     forged = valid[:-8] + valid[-8:][::-1]
@@ -418,6 +425,7 @@ def test_the_authorization_matrix_covers_every_route(cluster, one):
             assert status(secret) == 401, (name, secret)
         for permission, token in tokens.items():
             assert (status(token) == 403) == (permission not in allowed), (name, permission)
+    assert broker_connections(cluster.servers[1]) <= connections
 
 
 def test_a_tenant_reaches_only_its_own_streams(cluster, one):
@@ -464,8 +472,15 @@ def test_only_listed_origins_get_cors_headers(one, two):
 def test_a_greedy_tenant_and_idle_connections_leave_room_for_others(cluster):
     gateway = Gateway(cluster, "--max-connections=18", "--max-callers=3", "--body-memory=16MiB")
     with contextlib.ExitStack() as stack:
-        for _ in range(16):
+        for _ in range(14):
             stack.enter_context(gateway.events("streams/s/records"))
+        for reader in "GET streams/s/records?follow=true", "GET caches/c/keys", "POST streams/s/groups/g/poll":
+            assert gateway.call(reader).problem == (429, "overloaded", "not_written")
+        gateway.ok("POST streams/s/records", b"readers leave room")
+        until("the publish has ended", lambda: gateway.used("requests") == 14)
+        for _ in range(2):
+            stack.enter_context(contextlib.closing(gateway.begin("POST streams/s/records", content_length="1")))
+        until("the uploads are counted", lambda: gateway.used("requests") == 16)
         assert gateway.call("GET streams/s/records").problem == (429, "overloaded", "not_written")
         for _ in range(40):
             stack.enter_context(socket.create_connection(("127.0.0.1", gateway.port)))
@@ -481,6 +496,13 @@ def test_a_greedy_tenant_and_idle_connections_leave_room_for_others(cluster):
     for number in range(4):
         gateway.ok("GET streams/s/records", None, cluster.token(f"user-{number}", f"stream.subscribe:{STREAM}"))
     assert gateway.used("callers") == 3
+    with contextlib.ExitStack() as stack:
+        *readers, late = (cluster.token(f"reader-{number}", f"stream.subscribe:{STREAM}") for number in range(3))
+        for token in readers * 2:
+            stack.enter_context(gateway.events("streams/s/records", token))
+        with contextlib.closing(gateway.begin("GET streams/s/records?follow=true", None, late)) as connection:
+            assert connection.getresponse().status == 429
+        gateway.ok("POST streams/s/records", b"readers leave room")
     until("bad keys are limited", lambda: gateway.call("GET streams/s/records", None, "bad.key").status == 429)
     assert gateway.stop() == 0
 
@@ -529,7 +551,7 @@ def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path)
         gateway, path = Gateway(cluster), f"streams/{cluster.stream()}/records"
 
         def weight_of_new_callers(events):
-            """What a reader and a writer with one principal add to `--max-callers`."""
+            """What a reader and a writer with one principal add to the pool of callers."""
             until("a publish", lambda: gateway.call(f"POST {path}", b"x").status == 200, WAIT_S)
             assert next(events)["data"]["payload"] == "x"
             before = gateway.used("callers")
@@ -542,13 +564,15 @@ def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path)
 
         with gateway.events(path) as events:
             next(events)
-            assert weight_of_new_callers(events) == 2 * 25
-            assert broker_connections(broker) >= 3
-            broker.stop()
-            broker.arguments[0] = program("felix-broker")
-            broker.start()
-            assert weight_of_new_callers(events) == 2
-            assert broker_connections(broker) <= 3, "only the earlier callers may have dialled"
+            for connections in 2, 1:
+                until("a publish", lambda: gateway.call(f"POST {path}", b"x", writer).status == 200, WAIT_S)
+                assert next(events)["data"]["payload"] == "x"
+                assert gateway.call(f"POST {path}", b"x", reader).status == 403
+                assert gateway.call(f"GET {path}", None, writer).status == 403
+                until("the connections", lambda own=connections: broker_connections(broker) == own, WAIT_S)
+                broker.stop()
+                broker.arguments[0] = program("felix-broker")
+                broker.start()
 
 
 def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):

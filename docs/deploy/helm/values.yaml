@@ -40,8 +40,9 @@ gateway:
   replicas: 0
   # A secret of type kubernetes.io/tls. Behind an ingress that has TLS, set `plaintext: true` in the settings instead.
   tlsSecret: ""
+  # Enough for 5,000 users who each have an idle event stream.
   resources:
-    requests: {cpu: 100m, memory: 256Mi}
+    requests: {cpu: 100m, memory: 512Mi}
   # Flags of `felix gateway`; for example, `allow_origin: [https://app.example.com]`.
   settings: {}
   nodeSelector: {}

@@ -6,7 +6,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Path, Query};
+use axum::extract::{FromRequestParts, MatchedPath, Path, Query};
 use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
@@ -54,7 +54,14 @@ pub struct Seat {
     pub gateway: Arc<Gateway>,
     pub caller: Arc<Caller>,
     _share: Share,
+    _reading: Option<Reading>,
     _busy: Arc<()>,
+}
+
+/// What an event stream or a poll holds in addition.
+struct Reading {
+    _request: Share,
+    _caller: Arc<Share>,
 }
 
 /// Bytes that count towards a pool for as long as anything refers to them.
@@ -80,6 +87,13 @@ impl Call {
         let Peer { address, busy } = request.extensions.remove().expect("the listener names the peer");
         let caller = gateway.callers.find(credential(&request, in_query)?, address).await?;
         let query = format!("/?{}", others.join("&")).parse().map_err(Problem::invalid)?;
+        let _reading = match may_idle(&request) {
+            true => Some(Reading {
+                _request: gateway.reading_requests.take(&caller.tenant, 1)?,
+                _caller: gateway.callers.admit_reader(&caller)?,
+            }),
+            false => None,
+        };
         let _share = gateway.requests.take(&caller.tenant, 1)?;
         gateway.body_memory.take(&caller.tenant, 0)?;
 
@@ -89,7 +103,7 @@ impl Call {
         let (namespace, name, item) = (part("namespace"), part("name"), part("group") + &part("key"));
         check_name(NameKind::Namespace, &namespace).map_err(Problem::invalid)?;
         check_name(NameKind::Stream, &name).map_err(Problem::invalid)?;
-        let seat = Arc::new(Seat { gateway, caller, _share, _busy: busy });
+        let seat = Arc::new(Seat { gateway, caller, _share, _reading, _busy: busy });
         Ok(Call {
             seat,
             name: (namespace, name).into(),
@@ -183,23 +197,17 @@ impl Call {
         )))
     }
 
-    /// Whether a header names a media type.
-    fn has_type(&self, name: HeaderName, wanted: &str) -> bool {
-        let types = self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        types.split([',', ';']).any(|own| own.trim().eq_ignore_ascii_case(wanted))
-    }
-
     pub fn is_json(&self) -> bool {
-        self.has_type(CONTENT_TYPE, JSON)
+        has_type(&self.headers, CONTENT_TYPE, JSON)
     }
 
     pub fn wants_events(&self) -> bool {
-        self.has_type(ACCEPT, EVENT_STREAM)
+        has_type(&self.headers, ACCEPT, EVENT_STREAM)
     }
 
     /// Whether `Accept` has this parameter. Unlike one in the query, it does not make an older gateway fail the request.
     pub fn accepts(&self, parameter: &str) -> bool {
-        self.has_type(ACCEPT, parameter)
+        has_type(&self.headers, ACCEPT, parameter)
     }
 
     /// A deduplication id. It has no spaces, so the ids of a batch, which do, never equal it.
@@ -245,7 +253,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a s
 /// Whether a header names a media type.
 fn has_type(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
     let types = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    types.split([',', ';']).any(|listed| listed.trim().eq_ignore_ascii_case(wanted))
+    types.split([',', ';']).any(|own| own.trim().eq_ignore_ascii_case(wanted))
 }
 
 /// Whether the request is an event stream or a poll, which can stay in flight without doing anything.

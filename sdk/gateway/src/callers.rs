@@ -1,16 +1,20 @@
-//! One SDK client for each credential in use. Scope: per process.
-//! Invariants: a client serves only requests with exactly its credential and tenant; brokers authorize every request, so
-//! nothing here decides access; callers are bounded, and idle ones give way.
+//! One SDK identity for each credential in use, on connections that they share. Scope: per process.
+//! Invariants: an identity serves only requests with exactly its credential and tenant; brokers authorize every request, so
+//! nothing here decides access; callers are bounded, idle ones give way, and readers cannot hold every place.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use felix_sdk_client::internal::{HostPort, Http, REFUSED, check_tls_files, expiry_refusal, path};
-use felix_sdk_client::{Client, ClientBuilder, Deadlines, Error, ErrorCode, StreamName, TokenResult};
+use felix_sdk_client::internal::{
+    HostPort, Http, REFUSED, check_tls_files, expiry_refusal, has_own_connection, path,
+};
+use felix_sdk_client::{
+    Client, ClientBuilder, Deadlines, Error, ErrorCode, SharedClient, StreamName, TokenResult,
+};
 use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::settings::Settings;
@@ -41,7 +45,12 @@ pub struct Credential<'a> {
 
 pub struct Callers {
     cluster: Arc<Cluster>,
+    client: SharedClient,
     pub pool: Arc<Pool>,
+    /// The callers that have an event stream or a poll.
+    pub readers: Arc<Pool>,
+    /// What a caller with its own connections counts as.
+    unshared_weight: usize,
     /// By the hash of the credential.
     known: Mutex<HashMap<Vec<u8>, Arc<Login>>>,
     logins: Semaphore,
@@ -56,6 +65,10 @@ pub struct Caller {
     pub tenant: Arc<str>,
     used: Mutex<Instant>,
     handles: Mutex<HashMap<HandleKey, Box<dyn Any + Send>>>,
+    /// What it counts as in a pool.
+    weight: usize,
+    /// Its place among the readers, which its event streams and polls hold together.
+    reading: Mutex<Weak<Share>>,
     _share: Share,
 }
 
@@ -135,10 +148,14 @@ impl Credential<'_> {
 }
 
 impl Callers {
-    pub fn new(cluster: Cluster, max: u64) -> Callers {
+    pub fn new(cluster: Cluster, shared_max: u32, unshared_max: u32) -> Callers {
+        let pool = Pool::new("callers", "--max-shared-callers or --max-callers", shared_max.into());
         Callers {
+            client: cluster.builder().share_connections(),
             cluster: Arc::new(cluster),
-            pool: Pool::new("callers", "--max-callers", max),
+            readers: pool.for_readers("reading_callers", "callers for event streams and polls"),
+            unshared_weight: shared_max.div_ceil(unshared_max) as usize,
+            pool,
             known: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             bad_keys: Mutex::default(),
@@ -160,7 +177,7 @@ impl Callers {
     async fn connect(&self, credential: &Credential<'_>, address: IpAddr) -> Result<Arc<Caller>, Problem> {
         let (tenant, secret) = (self.tenant(credential)?, credential.secret.to_owned());
         let _turn = self.logins.acquire().await;
-        let builder = self.cluster.builder().tenant(&*tenant);
+        let builder = self.client.identity().tenant(&*tenant);
         let builder = if credential.is_key() {
             if lock(&self.bad_keys).get(&address).is_some_and(|count| *count >= BAD_KEYS_MAX) {
                 return Err(Problem::overloaded("too many invalid service keys came from this address"));
@@ -183,8 +200,9 @@ impl Callers {
             }
             _ => error.into(),
         })?;
+        let weight = if has_own_connection(&client) { self.unshared_weight } else { 1 };
         let _share = loop {
-            match self.pool.take(&tenant, 1) {
+            match self.pool.take(&tenant, weight) {
                 Err(_) if self.evict() => {}
                 taken => break taken?,
             }
@@ -194,8 +212,21 @@ impl Callers {
             tenant,
             used: Mutex::new(Instant::now()),
             handles: Mutex::default(),
+            weight,
+            reading: Mutex::default(),
             _share,
         }))
+    }
+
+    /// Counts a caller among the readers until the result is dropped.
+    pub fn admit_reader(&self, caller: &Caller) -> Result<Arc<Share>, Problem> {
+        let mut reading = lock(&caller.reading);
+        if let Some(share) = reading.upgrade() {
+            return Ok(share);
+        }
+        let share = Arc::new(self.readers.take(&caller.tenant, caller.weight)?);
+        *reading = Arc::downgrade(&share);
+        Ok(share)
     }
 
     /// The tenant that a credential claims to be for. The cluster verifies that.
@@ -225,7 +256,7 @@ impl Callers {
         Ok(tenant.into())
     }
 
-    /// Disconnects the caller that has been idle for longest. Returns false if none is idle.
+    /// Forgets the caller that has been idle for longest. Returns false if none is idle.
     fn evict(&self) -> bool {
         let mut known = lock(&self.known);
         let idle = known.iter().filter_map(|(hash, login)| Some((idle_since(login)?, hash)));

@@ -41,12 +41,14 @@ use tokio::net::TcpSocket;
 use self::callers::{Callers, Cluster};
 use self::certificate::Certificate;
 pub use self::cors::origin;
-use self::limits::{BODY_BYTES_MAX, LISTEN_BACKLOG, UPKEEP_PAUSE};
+use self::limits::{BODY_BYTES_MAX, CALLERS_DEFAULT, LISTEN_BACKLOG, SHARED_CALLERS_DEFAULT, UPKEEP_PAUSE};
 use self::listener::Listener;
 use self::monitor::Monitor;
 use self::pool::Pool;
 
 pub const DEFAULT_PORT: u16 = 8_480;
+/// Descriptors for UDP sockets, connections to the control plane and scrapes.
+const OTHER_FILES: u64 = 512;
 
 #[derive(Clone, Debug, Args)]
 pub struct GatewayArgs {
@@ -73,10 +75,14 @@ pub struct GatewayArgs {
     #[arg(long, env = "FELIX_GATEWAY_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000,
           value_parser = clap::value_parser!(u32).range(1..))]
     max_connections: u32,
-    /// The most tokens and service keys in use at once; keep it below the brokers' max_connections_per_ip
-    #[arg(long, env = "FELIX_GATEWAY_MAX_CALLERS", value_name = "N", default_value_t = 400,
+    /// The most tokens and service keys in use at once if each needs its own connections to the brokers
+    #[arg(long, env = "FELIX_GATEWAY_MAX_CALLERS", value_name = "N", default_value_t = CALLERS_DEFAULT,
           value_parser = clap::value_parser!(u32).range(1..))]
     max_callers: u32,
+    /// The same if they share connections: 10000 unless --max-callers is changed, and then its value
+    #[arg(long, env = "FELIX_GATEWAY_MAX_SHARED_CALLERS", value_name = "N",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    max_shared_callers: Option<u32>,
     /// Memory for the bodies of requests and responses
     #[arg(long, env = "FELIX_GATEWAY_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB",
           value_parser = body_memory)]
@@ -97,6 +103,8 @@ struct Gateway {
     callers: Callers,
     /// Requests in flight, including event streams.
     requests: Arc<Pool>,
+    /// The event streams and polls among them.
+    reading_requests: Arc<Pool>,
     body_memory: Arc<Pool>,
     origins: Vec<String>,
     monitor: Monitor,
@@ -132,9 +140,16 @@ impl GatewayArgs {
     async fn serve(self, cluster: Cluster) -> Outcome {
         let files = self.tls_cert.as_ref().map(|chain| Certificate::load(chain, self.tls_key.as_ref()));
         let certificate = files.transpose().map_err(Failure::usage)?;
+        let shared_callers_max = self.max_shared_callers.unwrap_or(match self.max_callers {
+            CALLERS_DEFAULT => SHARED_CALLERS_DEFAULT,
+            changed => changed,
+        });
+        let requests = Pool::new("requests", "--max-connections", self.max_connections.into());
         let gateway = Arc::new(Gateway {
-            callers: Callers::new(cluster, self.max_callers.into()),
-            requests: Pool::new("requests", "--max-connections", self.max_connections.into()),
+            callers: Callers::new(cluster, shared_callers_max, self.max_callers),
+            reading_requests: requests
+                .for_readers("reading_requests", "--max-connections for event streams and polls"),
+            requests,
             body_memory: Pool::new("body_bytes", "--body-memory", self.body_memory),
             origins: self.allow_origin,
             monitor: Monitor::default(),
@@ -172,11 +187,11 @@ impl GatewayArgs {
         Ok(())
     }
 
-    /// Each connection takes a descriptor, and each caller one for every broker core that it uses.
+    /// Each HTTP connection takes a descriptor.
     fn raise_file_limit(&self) {
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
         _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-        let needed = u64::from(self.max_connections) + 4 * u64::from(self.max_callers);
+        let needed = u64::from(self.max_connections) + OTHER_FILES;
         if let Some(limit) = getrlimit(Resource::Nofile).current.filter(|limit| *limit < needed) {
             remark(&format!(
                 "warning: only {limit} files may be open; raise that limit to {needed}, or lower --max-connections"

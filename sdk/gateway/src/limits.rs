@@ -18,6 +18,12 @@ pub const PAGE_BYTES: u64 = 1 << 20;
 pub const READ_AHEAD_BYTES: u32 = 128 << 10;
 /// Streams, groups and caches that one caller keeps open.
 pub const HANDLES_MAX: usize = 256;
+/// The default of `--max-callers`. It is below the brokers' default `max_connections_per_ip`.
+pub const CALLERS_DEFAULT: u32 = 400;
+/// The default of `--max-shared-callers`, unless `--max-callers` was changed.
+pub const SHARED_CALLERS_DEFAULT: u32 = 10_000;
+/// Event streams and polls leave this fraction (1/n) of the connections and callers to other requests.
+pub const RESERVED_SHARE: u64 = 8;
 /// Callers that may be connecting at once.
 pub const LOGINS_MAX: usize = 64;
 /// Rejected service keys per address and [`UPKEEP_PAUSE`]. The control plane limits the gateway's own address.
@@ -42,7 +48,7 @@ pub const NOT_FOUND_PATIENCE: Duration = Duration::from_secs(1);
 pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(1);
 /// An idle event stream sends a comment this often, so that proxies keep it open.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// An unused caller's connections are closed after this long.
+/// An unused caller is forgotten after this long.
 pub const CALLER_IDLE: Duration = Duration::from_secs(120);
 pub const UPKEEP_PAUSE: Duration = Duration::from_secs(5);
 /// How long requests in flight may take at shutdown.

@@ -59,7 +59,8 @@ pub async fn serve(address: SocketAddr, gateway: &Gateway) -> Outcome {
         "Responses to API requests",
         gateway.monitor.responses.clone(),
     );
-    let pools = [&gateway.requests, &gateway.body_memory, &gateway.callers.pool];
+    let Gateway { requests, reading_requests, body_memory, callers, .. } = gateway;
+    let pools = [requests, reading_requests, body_memory, &callers.pool, &callers.readers];
     registry.register_collector(Box::new(Pools(pools.map(Arc::clone))));
     let interrupt = gateway.interrupt.clone();
     let ready = async move || match interrupt.happened() {
@@ -70,7 +71,7 @@ pub async fn serve(address: SocketAddr, gateway: &Gateway) -> Outcome {
 }
 
 #[derive(Debug)]
-struct Pools([Arc<Pool>; 3]);
+struct Pools([Arc<Pool>; 5]);
 
 impl Collector for Pools {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {

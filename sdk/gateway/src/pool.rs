@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::limits::RESERVED_SHARE;
 use super::problem::Problem;
 
 #[derive(Debug)]
 pub struct Pool {
     /// Its name in metrics.
     pub name: &'static str,
-    /// The flag that sets its size.
+    /// The flag that sets its size, for error messages.
     flag: &'static str,
     pub size: u64,
     held: Mutex<Held>,
@@ -32,6 +33,12 @@ pub struct Share {
 impl Pool {
     pub fn new(name: &'static str, flag: &'static str, size: u64) -> Arc<Pool> {
         Arc::new(Pool { name, flag, size, held: Mutex::default() })
+    }
+
+    /// A smaller pool that event streams and polls draw from as well. However long they stay, they cannot exhaust this
+    /// pool or a tenant's share of it.
+    pub fn for_readers(&self, name: &'static str, flag: &'static str) -> Arc<Pool> {
+        Pool::new(name, flag, (self.size - self.size.div_ceil(RESERVED_SHARE)).max(1))
     }
 
     pub fn take(self: &Arc<Self>, tenant: &Arc<str>, amount: usize) -> Result<Share, Problem> {
@@ -107,8 +114,7 @@ mod tests {
             let (readers, tenants) =
                 (all.for_readers("readers", "--test"), ["a", "b", "c", "d"].map(Arc::from));
             let read = |tenant| Some((readers.take(tenant, 1).ok()?, all.take(tenant, 1).ok()?));
-            let _held =
-                Vec::from_iter(tenants.iter().flat_map(|tenant| std::iter::from_fn(move || read(tenant))));
+            let _held = Vec::from_iter(tenants.iter().flat_map(|own| std::iter::from_fn(move || read(own))));
             assert!(tenants.iter().all(|tenant| all.take(tenant, 1).is_ok()), "{size}");
         }
     }
