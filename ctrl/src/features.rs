@@ -3,9 +3,9 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, KEY_HANDOVER_FEATURE, Node,
-    PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
-    REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, JOB_STATE_FEATURE,
+    KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
+    RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -39,6 +39,8 @@ pub enum Feature {
     PackedBatches,
     /// A new cluster enables it when its first broker registers.
     KeyHandover,
+    /// A new cluster enables it when its first broker registers.
+    JobState,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -58,7 +60,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 12] = [
+    pub const ALL: [Feature; 13] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -71,6 +73,7 @@ impl Feature {
         Feature::BatchRepair,
         Feature::PackedBatches,
         Feature::KeyHandover,
+        Feature::JobState,
     ];
 
     pub fn name(self) -> &'static str {
@@ -86,6 +89,7 @@ impl Feature {
             Feature::BatchRepair => BATCH_REPAIR_FEATURE,
             Feature::PackedBatches => PACKED_BATCHES_FEATURE,
             Feature::KeyHandover => KEY_HANDOVER_FEATURE,
+            Feature::JobState => JOB_STATE_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -140,7 +144,7 @@ impl Feature {
             | Feature::ShardScaling
             | Feature::Queues
             | Feature::Compaction => row::automatic_storage_features(),
-            Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover => {
+            Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover | Feature::JobState => {
                 row::automatic_repair_features()
             }
             _ => row::automatic_features(),

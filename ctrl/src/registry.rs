@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 7] = [
+const FIRST_FEATURES: [Feature; 8] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
@@ -123,6 +123,7 @@ const FIRST_FEATURES: [Feature; 7] = [
     Feature::BatchRepair,
     Feature::PackedBatches,
     Feature::KeyHandover,
+    Feature::JobState,
 ];
 
 /// Marks a serving node as draining.

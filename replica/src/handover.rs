@@ -49,7 +49,8 @@ impl Handover {
             *self = Handover::Paused { drained: false, until: now + PAUSE_MAX };
         }
         if let Handover::Paused { drained, .. } = self {
-            *drained |= confirmed && committed == storage.ends() && holds(committed);
+            // The host may append once it sees the pause, to pass state to the successor.
+            *drained = (*drained || confirmed) && committed == storage.ends() && holds(committed);
         }
     }
 

@@ -119,6 +119,9 @@ impl Work for Pages {
                     request_id,
                     lease: None,
                     count: Some(count),
+                    attempts: 0,
+                    token: None,
+                    reason: None,
                 })
             }
             (None, Next::Seek) if self.polls == 0 && self.acking.is_empty() => {
@@ -137,6 +140,7 @@ impl Work for Pages {
             (None, Next::Poll) if self.polls < self.polls_max => {
                 self.polls += 1;
                 Message::GroupPoll(GroupPoll {
+                    token: None,
                     tenant_id,
                     namespace,
                     stream,

@@ -172,6 +172,7 @@ impl Queue<'_> {
             set: Some(GroupOptions { ordered, ..GroupOptions::default() }),
             inherit: false,
             progress: None,
+            jobs: None,
         });
         let request = body.named(details::NAME, RequestId(1));
         self.dialog

@@ -9,6 +9,7 @@ mod durable;
 mod durable_faults;
 mod evidence;
 mod examples;
+mod group_jobs;
 mod group_leases;
 mod group_safety;
 mod group_shares;

@@ -1,3 +1,4 @@
+use felix_wire::client::group::status::RecordCounts;
 use felix_wire::control::{AssignmentKey, ClientWork, ClusterLoad, CopySample, GroupSample, ResourceKind};
 use serde_json::{from_value, json};
 
@@ -90,6 +91,22 @@ fn a_missed_report_makes_the_broker_start_again() {
     assert_eq!(send(LoadReport { process: RandomId(2), ..report(0, &[]) }), None);
     send(report(1, &[(9, 1), (0, 1)]));
     assert_eq!(view(&loads, &supervisor, NOW).shards[0].core, None, "no such core, and no such shard");
+}
+
+#[test]
+fn a_group_has_counts_only_if_every_leader_reports_them() {
+    let counts =
+        RecordCounts { ready: 2, delayed: 3, blocked: 4, oldest_ready_age_ms: Some(7), ..Default::default() };
+    for (other, wanted) in [(Some(counts), [4, 6, 8, 7].map(Some)), (None, [None; 4])] {
+        let (supervisor, mut loads) = (cluster(2, 0), Loads::default());
+        let mut report = report(0, &[(0, 30), (0, 10)]);
+        for (shard, counts) in report.shards.iter_mut().zip([Some(counts), other]) {
+            shard.groups = vec![GroupSample { group: "g".into(), counts, ..GroupSample::default() }];
+        }
+        loads.report(&supervisor, "b", report, NOW);
+        let group = view(&loads, &supervisor, NOW).groups.remove(0);
+        assert_eq!([group.ready, group.delayed, group.blocked, group.oldest_ready_age_ms], wanted);
+    }
 }
 
 #[test]

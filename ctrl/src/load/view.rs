@@ -5,9 +5,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_wire::client::group::status::RecordCounts;
 use felix_wire::control::{
-    Assignment, AssignmentKey, BrokerLoad, ClusterLoad, GroupLoad, Lifecycle, ShardLoad, ShardSample,
-    StreamLoad,
+    Assignment, AssignmentKey, BrokerLoad, ClusterLoad, GroupLoad, GroupSample, Lifecycle, ShardLoad,
+    ShardSample, StreamLoad,
 };
 
 use super::{Loads, Measured, cost, rounded};
@@ -106,27 +107,59 @@ impl Loads {
         };
         let samples: Vec<&ShardSample> = stream.iter().filter_map(last).collect();
         let held = sum(samples.iter().map(|sample| sample.items));
-        let mut groups = BTreeMap::<&str, [u64; 3]>::new();
+        let mut groups = BTreeMap::<&str, GroupTotals>::new();
         for (sample, group) in
             samples.iter().flat_map(|sample| sample.groups.iter().map(move |group| (sample, group)))
         {
-            let [lag, in_flight, dead_letters] = groups.entry(&group.group).or_insert([held, 0, 0]);
-            *lag = lag.saturating_sub(sample.items).saturating_add(group.lag);
-            *in_flight = in_flight.saturating_add(group.in_flight);
-            *dead_letters = dead_letters.saturating_add(group.dead_letters);
+            groups.entry(&group.group).or_insert_with(|| GroupTotals::new(held)).add(group, sample.items);
         }
-        groups.into_iter().map(move |(group, figures)| {
-            let [lag, in_flight, dead_letters] = figures.map(|figure| complete.then_some(figure));
+        groups.into_iter().map(move |(group, totals)| {
+            let counts = totals.counts.filter(|_| complete);
             GroupLoad {
                 tenant_id: key.tenant_id.clone(),
                 namespace: key.namespace.clone(),
                 stream: key.stream.clone(),
                 group: group.to_owned(),
-                lag,
-                in_flight,
-                dead_letters,
+                lag: complete.then_some(totals.lag),
+                in_flight: complete.then_some(totals.in_flight),
+                dead_letters: complete.then_some(totals.dead_letters),
+                ready: counts.map(|counts| counts.ready),
+                delayed: counts.map(|counts| counts.delayed),
+                blocked: counts.map(|counts| counts.blocked),
+                oldest_ready_age_ms: counts.map(|counts| counts.oldest_ready_age_ms.unwrap_or(0)),
             }
         })
+    }
+}
+
+/// A group's figures, summed over its shards.
+struct GroupTotals {
+    lag: u64,
+    in_flight: u64,
+    dead_letters: u64,
+    /// `None` if an older broker leads a shard.
+    counts: Option<RecordCounts>,
+}
+
+impl GroupTotals {
+    /// The totals of a group that has not started on a stream with `held` records.
+    fn new(held: u64) -> GroupTotals {
+        let counts = Some(RecordCounts { ready: held, ..RecordCounts::default() });
+        GroupTotals { lag: held, in_flight: 0, dead_letters: 0, counts }
+    }
+
+    /// Takes the group's sample from a shard with `held` records.
+    fn add(&mut self, sample: &GroupSample, held: u64) {
+        self.lag = self.lag.saturating_sub(held).saturating_add(sample.lag);
+        self.in_flight = self.in_flight.saturating_add(sample.in_flight);
+        self.dead_letters = self.dead_letters.saturating_add(sample.dead_letters);
+        self.counts = self.counts.zip(sample.counts).map(|(total, more)| RecordCounts {
+            ready: total.ready.saturating_sub(held).saturating_add(more.ready),
+            delayed: total.delayed.saturating_add(more.delayed),
+            blocked: total.blocked.saturating_add(more.blocked),
+            oldest_ready_age_ms: total.oldest_ready_age_ms.max(more.oldest_ready_age_ms),
+            ..total
+        });
     }
 }
 

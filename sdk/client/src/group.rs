@@ -1,7 +1,7 @@
 //! Consumer groups of one stream: claiming records, settling them, and the group itself. Scope: per handle.
 //! Owns: building group requests and interpreting their responses.
 //! Invariants: a poll that may have claimed records is never resent; an ack may be, because it is idempotent;
-//! settlements and extensions identify the delivery attempt if the broker supports that.
+//! settlements and extensions name their claim, so that the broker can refuse a superseded one.
 //! Not here: continuous polling (`deliveries`), running handlers (`worker`).
 
 mod ack;
@@ -9,6 +9,7 @@ mod buffer;
 pub(crate) mod deliveries;
 mod holdings;
 pub(crate) mod ids;
+pub(crate) mod jobs;
 mod keeper;
 pub(crate) mod lease;
 mod limit;
@@ -19,6 +20,7 @@ mod prefetch;
 mod room;
 pub(crate) mod settings;
 pub(crate) mod status;
+mod tokens;
 mod unsettled;
 pub(crate) mod worker;
 
@@ -28,21 +30,24 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use felix_wire::client::group::details::Backoff;
+use felix_wire::client::group::jobs::cut_reason;
 use felix_wire::client::{
     Entry, GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
     StartPosition,
 };
 use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
-use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
+use felix_wire::id::{ClaimToken, LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 
+use crate::backoff::jitter_seed;
 use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::group::deliveries::DeliveriesBuilder;
 use crate::group::ids::{InheritedId, Source, effect_id};
 use crate::group::status::Pinned;
+use crate::group::tokens::Tokens;
 use crate::group::unsettled::Unsettled;
 use crate::group::worker::{Worker, WorkerBuilder};
 use crate::limits::GROUP_NAME_LEN_MAX;
@@ -199,6 +204,7 @@ pub struct Group {
     /// Set in the handles of a running worker.
     worker: Option<Arc<Worker>>,
     unsettled: Arc<Unsettled>,
+    tokens: Arc<Tokens>,
     pinned: Arc<Mutex<Option<Pinned>>>,
 }
 
@@ -218,7 +224,7 @@ impl Client {
             )));
         }
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
-        let (unsettled, pinned) = Default::default();
+        let (unsettled, tokens, pinned) = Default::default();
         Ok(Group {
             place,
             name: group.into(),
@@ -227,6 +233,7 @@ impl Client {
             backoff: None,
             worker: None,
             unsettled,
+            tokens,
             pinned,
         })
     }
@@ -328,6 +335,8 @@ impl Group {
         call.waits = Some(poll.wait);
         self.pin(shard).await?;
         let stream = self.claimed_stream();
+        // A worker's claims are fenced by its holder id.
+        let token = self.worker.is_none().then(|| ClaimToken(jitter_seed()));
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
             Message::GroupPoll(GroupPoll {
@@ -344,6 +353,7 @@ impl Group {
                 visibility_ms: self.visibility.map_or(0, millis),
                 lease,
                 holder: self.worker.as_ref().map(|worker| worker.holder),
+                token,
             })
         };
         let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {
@@ -356,31 +366,34 @@ impl Group {
             (claim.shard, claim.lease, *source) = (shard, lease, polled_from);
             self.unsettled.claimed(*claim);
         }
+        if let Some(token) = token {
+            self.tokens.insert(records.iter().map(|polled| polled.delivery.claim), token);
+        }
         Ok(records)
     }
 
-    /// Acknowledges a record. Acknowledging twice is harmless. Without a lease, a late ack settles the record even if
-    /// its claim has expired and another consumer now holds it.
+    /// Acknowledges a record. Acknowledging twice is harmless.
     ///
     /// # Errors
-    /// See [`RequestError`]. The code is `stale_claim` if the claim is no longer valid.
+    /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
-        let stream = self.claimed_stream();
+        let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let acked = async {
             let call = self.call("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
-            self.place.answer(call, |id| Message::GroupAck(self.claimed(&stream, claim, id)), done).await
+            self.place
+                .answer(call, |id| Message::GroupAck(self.claimed(&stream, claim, token, id)), done)
+                .await
         };
         self.settled(claim, acked).await
     }
 
     /// Reports a failed attempt. The record is redelivered after `delay`, or else after the
-    /// [backoff](Group::nack_backoff).
+    /// [handle's backoff](Group::nack_backoff), or else the group's, or else one second that doubles up to five minutes.
     ///
     /// # Errors
     /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
-        let delay = self.nack_delay(claim, delay.into());
-        self.settled(claim, self.give_back(claim, delay, false)).await
+        self.nack_with_reason(claim, delay, "").await
     }
 
     fn nack_delay(&self, claim: Claim, delay: Option<Duration>) -> Option<Duration> {
@@ -393,7 +406,8 @@ impl Group {
     /// # Errors
     /// As [`Group::nack`].
     pub async fn release(&self, claim: Claim) -> Result<(), RequestError> {
-        self.settled(claim, self.give_back(claim, None, true)).await
+        // The next claim has the same attempt number, so only the token can stop a late ack. It is kept.
+        self.ended(claim, self.give_back(claim, None, None).await)
     }
 
     /// Runs a settlement, then stops tracking the claim whatever the result.
@@ -402,7 +416,13 @@ impl Group {
         claim: Claim,
         settlement: impl Future<Output = Result<(), RequestError>>,
     ) -> Result<(), RequestError> {
+        let token = self.tokens.get(claim);
         let answer = settlement.await;
+        self.tokens.remove(claim, 1, token.filter(|_| answer.is_ok()));
+        self.ended(claim, answer)
+    }
+
+    fn ended(&self, claim: Claim, answer: Result<(), RequestError>) -> Result<(), RequestError> {
         self.unsettled.settled(claim);
         if answer.as_ref().is_err_and(|error| error.code() == Some(&ErrorCode::StaleClaim)) {
             self.unsettled.note_stale();
@@ -410,12 +430,14 @@ impl Group {
         answer
     }
 
+    /// Nacks a record, or releases it if there is no `reason`.
     async fn give_back(
         &self,
         claim: Claim,
         delay: Option<Duration>,
-        unread: bool,
+        reason: Option<&str>,
     ) -> Result<(), RequestError> {
+        let (token, backoff) = (self.tokens.get(claim), reason.map(|_| delay.is_none()));
         let delay = delay.filter(|delay| !delay.is_zero());
         let controls = Features::GROUP_CLAIM_CONTROL;
         let named = self.place.features().await?.contains(controls);
@@ -436,7 +458,10 @@ impl Group {
                 delay_ms: delay.map_or(0, millis),
                 attempts: if named { claim.attempts } else { 0 },
                 lease: claim.lease,
-                unread,
+                unread: reason.is_none(),
+                token,
+                backoff,
+                reason: reason.filter(|reason| !reason.is_empty()).map(|reason| cut_reason(reason).into()),
             })
         };
         self.place.answer(call, message, done).await
@@ -449,7 +474,7 @@ impl Group {
     pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
         let call = self.call("group_extend", needs, claim.shard, Repeat::Read).await?;
-        let stream = self.claimed_stream();
+        let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
             Message::GroupExtend(GroupExtend {
@@ -463,6 +488,7 @@ impl Group {
                 extend_ms: millis(by),
                 request_id,
                 lease: claim.lease,
+                token,
             })
         };
         let read = |answer: &Message<'_>| match answer {
@@ -472,7 +498,7 @@ impl Group {
         self.place.answer(call, message, read).await.map(Duration::from_millis)
     }
 
-    /// Settles a record as a dead letter.
+    /// Settles a record as a dead letter, whoever holds it. A consumer should use [`Group::reject`].
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -480,19 +506,6 @@ impl Group {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
         let call = self.call("group_dead_letter", needs, shard, Repeat::Same).await?;
         self.place.answer(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
-    }
-
-    /// Dead-letters a claimed record.
-    pub(crate) async fn bury(&self, claim: Claim) -> Result<(), RequestError> {
-        let stream = self.claimed_stream();
-        let buried = async {
-            let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-            let call = self.call("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
-            self.place
-                .answer(call, |id| Message::GroupDeadLetter(self.claimed(&stream, claim, id)), done)
-                .await
-        };
-        self.settled(claim, buried).await
     }
 
     /// Lists one shard's dead letters, lowest offset first.
@@ -692,13 +705,24 @@ impl Group {
             request_id,
             lease: None,
             count: None,
+            attempts: 0,
+            token: None,
+            reason: None,
         }
     }
 
-    fn claimed<'a>(&'a self, stream: &'a str, claim: Claim, request_id: RequestId) -> GroupOffset<'a> {
+    fn claimed<'a>(
+        &'a self,
+        stream: &'a str,
+        claim: Claim,
+        token: Option<ClaimToken>,
+        request_id: RequestId,
+    ) -> GroupOffset<'a> {
         GroupOffset {
             stream: stream.into(),
             lease: claim.lease,
+            attempts: claim.attempts,
+            token,
             ..self.record(claim.shard, claim.offset, request_id)
         }
     }

@@ -127,7 +127,7 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
     assert_eq!(place.run(&poll).ok(), "", "all are claimed");
     place.run(&["group", "ack", "orders", "g", "0/0/1"]).ok();
     place.run(&["group", "ack", "orders", "g", "0/9"]).fails(4, "0/9: refused");
-    place.run(&["group", "nack", "orders", "g", "0/1/1"]).ok();
+    place.run(&["group", "nack", "orders", "g", "0/1/1", "--delay", "0s"]).ok();
     place.run(&["group", "dead", "add", "orders", "g", "0/2", "0/3"]).ok();
     place.run(&["group", "dead", "discard", "orders", "g", "0/3"]).ok();
     place.run(&["group", "dead", "discard", "orders", "g", "0/3"]).fails(5, "0/3: refused");

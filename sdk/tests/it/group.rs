@@ -215,7 +215,8 @@ async fn many_records_are_acked_with_one_request_for_each_run_and_each_by_itself
     let (_client, group) = group(&broker).await;
     assert_eq!(poll(&group, 10).await.len(), 10);
     let claims = [5, 0, 2, 1, 8, 10, 9].map(|offset| claim(offset, 1));
-    let results = group.ack_all(&claims).await;
+    // Without tokens, the record that was never polled is in a run with those that were.
+    let results = group.with_token(None).ack_all(&claims).await;
     let refused: Vec<usize> = (0..claims.len()).filter(|place| results[*place].is_err()).collect();
     assert_eq!(refused, [5], "{results:?}");
     assert_eq!(results[5].as_ref().unwrap_err().code(), Some(&ErrorCode::InvalidRequest), "never handed out");

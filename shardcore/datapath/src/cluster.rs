@@ -44,6 +44,8 @@ pub struct Cluster {
     pub counter_delete: bool,
     /// Every broker can store group settings, delays, deduplication ids and idempotent cache writes.
     pub queues: bool,
+    /// Every broker reads group logs with failure reasons and handed-over claims.
+    pub job_state: bool,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
     /// Every broker can hold compacted streams, and the catalog can store Kafka configs.

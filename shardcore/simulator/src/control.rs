@@ -267,6 +267,7 @@ impl View {
             packed_batches: true,
             key_handover: true,
             queues: true,
+            job_state: true,
             ..Cluster::default()
         };
         for route in routes {

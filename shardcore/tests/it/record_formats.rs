@@ -11,9 +11,10 @@ use felix_shardcore::projection::cache::record::{
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
 use felix_shardcore::projection::dedup::{Fingerprint, IdWindow};
-use felix_shardcore::projection::group::record::{self, Change, Setting};
+use felix_shardcore::projection::group::record::{self, Change, SavedClaims, Setting};
 use felix_wire::client::WriteTag;
-use felix_wire::id::Offset;
+use felix_wire::client::group::jobs::Failure;
+use felix_wire::id::{ClaimToken, LeaseId, Offset};
 
 const EXAMPLES: [&str; 4] = [
     // A put of `felix` = `log` with an expiry.
@@ -122,6 +123,38 @@ fn due_times_workers_and_settings_match_their_golden_files() {
     ];
     let files: [&[u8]; 2] =
         [include_bytes!("../golden/group-changes.bin"), include_bytes!("../golden/group-changes-packed.bin")];
+    for (golden, encode) in files.into_iter().zip([record::encode, record::encode_packed]) {
+        let mut bytes = Vec::new();
+        encode("workers", &changes, &mut bytes);
+        assert_eq!((record::decode(golden), &bytes[..]), (Ok(("workers", changes.clone())), golden));
+    }
+}
+
+#[test]
+fn failures_and_saved_claims_match_the_golden_files() {
+    let failure = Failure { reason: "timed out".into(), failed_at_ms: WRITTEN_MS, attempts: 5 };
+    let bare = SavedClaims {
+        base: 42,
+        count: 3,
+        attempts: 1,
+        left_ms: 30_000,
+        token: None,
+        lease: None,
+        single: false,
+        member: Box::default(),
+    };
+    let (token, lease, member) =
+        (Some(ClaimToken(0x0123_4567_89ab_cdef)), Some(LeaseId(7)), (*b"app\0w1").into());
+    let full = SavedClaims { base: 45, count: 1, token, lease, single: true, member, ..bare };
+    let changes = vec![
+        Change::Dead { base: 41, count: 1 },
+        Change::Failed { at: 41, failure: failure.into() },
+        Change::Claims(bare.into()),
+        Change::Claims(full.into()),
+        Change::ForgetClaims,
+    ];
+    let files: [&[u8]; 2] =
+        [include_bytes!("../golden/group-jobs.bin"), include_bytes!("../golden/group-jobs-packed.bin")];
     for (golden, encode) in files.into_iter().zip([record::encode, record::encode_packed]) {
         let mut bytes = Vec::new();
         encode("workers", &changes, &mut bytes);

@@ -2,6 +2,7 @@
 
 pub mod claims;
 pub mod details;
+pub mod jobs;
 pub mod progress;
 pub mod status;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json;
 use super::subscribe::StartPosition;
-use crate::id::{HolderId, LeaseId, Offset, RequestId, ShardIndex};
+use crate::id::{ClaimToken, HolderId, LeaseId, Offset, RequestId, ShardIndex};
 
 /// `group_poll`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +59,9 @@ pub struct GroupPoll<'a> {
     /// Private, `QUEUES`: the worker will report these claims through [`claims`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<HolderId>,
+    /// Private: a random number that tells this poll's claims from all others on the same records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<ClaimToken>,
 }
 
 /// `group_records`.
@@ -128,6 +132,20 @@ pub struct GroupOffset<'a> {
     /// atomically. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u32>,
+    /// Private, for `group_ack` and `group_dead_letter`: applies only to the claim of this delivery; 0 applies to any.
+    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+    pub attempts: u32,
+    /// Private: applies only to a claim of the poll with this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<ClaimToken>,
+    /// Private, for `group_dead_letter`: why the record failed.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "json::opt_text::deserialize"
+    )]
+    #[serde(borrow)]
+    pub reason: Option<Cow<'a, str>>,
 }
 
 /// `group_dead_letters`, `group_describe`, `group_delete`: a request about the group.
@@ -185,6 +203,21 @@ pub struct GroupNack<'a> {
     /// count it.
     #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
     pub unread: bool,
+    /// Private: applies only to a claim of the poll with this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<ClaimToken>,
+    /// Private: what a `delay_ms` of 0 means. With `true`, the group's backoff or else the default one. With `false`, no
+    /// delay. If absent, the group's backoff or else no delay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backoff: Option<bool>,
+    /// Private: why the attempt failed. It is stored if the record becomes a dead letter.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "json::opt_text::deserialize"
+    )]
+    #[serde(borrow)]
+    pub reason: Option<Cow<'a, str>>,
 }
 
 /// `group_extend`.
@@ -215,6 +248,9 @@ pub struct GroupExtend<'a> {
     /// Private, `GROUP_LEASES`: the shard lease that the request is sent under.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
+    /// Private: applies only to a claim of the poll with this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<ClaimToken>,
 }
 
 /// `group_extended`.

@@ -89,6 +89,8 @@ pub struct ClusterEvent {
 pub const RECORD_METADATA_FEATURE: &str = "record_metadata";
 /// The fleet feature of brokers that store group settings, delays, deduplication ids and idempotent cache writes.
 pub const QUEUES_FEATURE: &str = "queues";
+/// The fleet feature of brokers whose group logs store failure reasons, and claims at a handover.
+pub const JOB_STATE_FEATURE: &str = "job_state";
 /// The fleet feature that makes every broker store the subject of the publisher's token with each record.
 pub const PUBLISHER_PRINCIPAL_FEATURE: &str = "publisher_principal";
 

@@ -5,6 +5,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{AssignmentKey, Boundary, CopyOrders, CopySample, RandomId, ResourceKind, ShardRef, is_default};
+use crate::client::group::status::RecordCounts;
 use crate::storage::{MoveProgress, ShardFault, VolumeOrders, VolumeSample, VolumeView};
 
 /// The most shards and groups together in one [`LoadReport`].
@@ -204,6 +205,9 @@ pub struct GroupSample {
     pub lag: u64,
     pub in_flight: u64,
     pub dead_letters: u64,
+    /// Older brokers leave it out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub counts: Option<RecordCounts>,
 }
 
 /// Body of `POST /v1/nodes/{id}/load`, sent once a second.
@@ -332,6 +336,18 @@ pub struct GroupLoad {
     pub lag: Option<u64>,
     pub in_flight: Option<u64>,
     pub dead_letters: Option<u64>,
+    /// Records that wait only for a consumer. This and the next figures are also absent while an older broker leads a shard.
+    #[serde(default)]
+    pub ready: Option<u64>,
+    /// Records that are not due yet.
+    #[serde(default)]
+    pub delayed: Option<u64>,
+    /// Records that wait for an earlier record with their key.
+    #[serde(default)]
+    pub blocked: Option<u64>,
+    /// How long the oldest ready record has waited; 0 if none is ready.
+    #[serde(default)]
+    pub oldest_ready_age_ms: Option<u64>,
 }
 
 /// Body of `POST /v1/shard-pins`.

@@ -1928,6 +1928,7 @@ impl<'a> GroupPoll<'a> {
   pub const VT_VISIBILITY_MS: ::flatbuffers::VOffsetT = 14;
   pub const VT_LEASE: ::flatbuffers::VOffsetT = 16;
   pub const VT_HOLDER: ::flatbuffers::VOffsetT = 18;
+  pub const VT_TOKEN: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1939,6 +1940,7 @@ impl<'a> GroupPoll<'a> {
     args: &'args GroupPollArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupPoll<'bldr>> {
     let mut builder = GroupPollBuilder::new(_fbb);
+    if let Some(x) = args.token { builder.add_token(x); }
     if let Some(x) = args.holder { builder.add_holder(x); }
     if let Some(x) = args.lease { builder.add_lease(x); }
     builder.add_visibility_ms(args.visibility_ms);
@@ -2007,6 +2009,13 @@ impl<'a> GroupPoll<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupPoll::VT_HOLDER, None)}
   }
+  #[inline]
+  pub fn token(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupPoll::VT_TOKEN, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupPoll<'_> {
@@ -2023,6 +2032,7 @@ impl ::flatbuffers::Verifiable for GroupPoll<'_> {
      .visit_field::<u64>("visibility_ms", Self::VT_VISIBILITY_MS, false)?
      .visit_field::<u64>("lease", Self::VT_LEASE, false)?
      .visit_field::<u64>("holder", Self::VT_HOLDER, false)?
+     .visit_field::<u64>("token", Self::VT_TOKEN, false)?
      .finish();
     Ok(())
   }
@@ -2036,6 +2046,7 @@ pub struct GroupPollArgs<'a> {
     pub visibility_ms: u64,
     pub lease: Option<u64>,
     pub holder: Option<u64>,
+    pub token: Option<u64>,
 }
 impl<'a> Default for GroupPollArgs<'a> {
   #[inline]
@@ -2049,6 +2060,7 @@ impl<'a> Default for GroupPollArgs<'a> {
       visibility_ms: 0,
       lease: None,
       holder: None,
+      token: None,
     }
   }
 }
@@ -2091,6 +2103,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupPollBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<u64>(GroupPoll::VT_HOLDER, holder);
   }
   #[inline]
+  pub fn add_token(&mut self, token: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupPoll::VT_TOKEN, token);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupPollBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupPollBuilder {
@@ -2117,6 +2133,7 @@ impl ::core::fmt::Debug for GroupPoll<'_> {
       ds.field("visibility_ms", &self.visibility_ms());
       ds.field("lease", &self.lease());
       ds.field("holder", &self.holder());
+      ds.field("token", &self.token());
       ds.finish()
   }
 }
@@ -2141,6 +2158,9 @@ impl<'a> GroupSettle<'a> {
   pub const VT_OFFSET: ::flatbuffers::VOffsetT = 8;
   pub const VT_LEASE: ::flatbuffers::VOffsetT = 10;
   pub const VT_COUNT: ::flatbuffers::VOffsetT = 12;
+  pub const VT_ATTEMPTS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_TOKEN: ::flatbuffers::VOffsetT = 16;
+  pub const VT_REASON: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2152,8 +2172,11 @@ impl<'a> GroupSettle<'a> {
     args: &'args GroupSettleArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupSettle<'bldr>> {
     let mut builder = GroupSettleBuilder::new(_fbb);
+    if let Some(x) = args.token { builder.add_token(x); }
     if let Some(x) = args.lease { builder.add_lease(x); }
     builder.add_offset(args.offset);
+    if let Some(x) = args.reason { builder.add_reason(x); }
+    builder.add_attempts(args.attempts);
     if let Some(x) = args.count { builder.add_count(x); }
     if let Some(x) = args.group { builder.add_group(x); }
     builder.add_what(args.what);
@@ -2196,6 +2219,27 @@ impl<'a> GroupSettle<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(GroupSettle::VT_COUNT, None)}
   }
+  #[inline]
+  pub fn attempts(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(GroupSettle::VT_ATTEMPTS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn token(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupSettle::VT_TOKEN, None)}
+  }
+  #[inline]
+  pub fn reason(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(GroupSettle::VT_REASON, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupSettle<'_> {
@@ -2209,6 +2253,9 @@ impl ::flatbuffers::Verifiable for GroupSettle<'_> {
      .visit_field::<u64>("offset", Self::VT_OFFSET, false)?
      .visit_field::<u64>("lease", Self::VT_LEASE, false)?
      .visit_field::<u32>("count", Self::VT_COUNT, false)?
+     .visit_field::<u32>("attempts", Self::VT_ATTEMPTS, false)?
+     .visit_field::<u64>("token", Self::VT_TOKEN, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("reason", Self::VT_REASON, false)?
      .finish();
     Ok(())
   }
@@ -2219,6 +2266,9 @@ pub struct GroupSettleArgs<'a> {
     pub offset: u64,
     pub lease: Option<u64>,
     pub count: Option<u32>,
+    pub attempts: u32,
+    pub token: Option<u64>,
+    pub reason: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for GroupSettleArgs<'a> {
   #[inline]
@@ -2229,6 +2279,9 @@ impl<'a> Default for GroupSettleArgs<'a> {
       offset: 0,
       lease: None,
       count: None,
+      attempts: 0,
+      token: None,
+      reason: None,
     }
   }
 }
@@ -2259,6 +2312,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupSettleBuilder<'a, 'b, A>
     self.fbb_.push_slot_always::<u32>(GroupSettle::VT_COUNT, count);
   }
   #[inline]
+  pub fn add_attempts(&mut self, attempts: u32) {
+    self.fbb_.push_slot::<u32>(GroupSettle::VT_ATTEMPTS, attempts, 0);
+  }
+  #[inline]
+  pub fn add_token(&mut self, token: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupSettle::VT_TOKEN, token);
+  }
+  #[inline]
+  pub fn add_reason(&mut self, reason: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupSettle::VT_REASON, reason);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupSettleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupSettleBuilder {
@@ -2282,6 +2347,9 @@ impl ::core::fmt::Debug for GroupSettle<'_> {
       ds.field("offset", &self.offset());
       ds.field("lease", &self.lease());
       ds.field("count", &self.count());
+      ds.field("attempts", &self.attempts());
+      ds.field("token", &self.token());
+      ds.field("reason", &self.reason());
       ds.finish()
   }
 }
@@ -2307,6 +2375,9 @@ impl<'a> GroupNack<'a> {
   pub const VT_ATTEMPTS: ::flatbuffers::VOffsetT = 10;
   pub const VT_LEASE: ::flatbuffers::VOffsetT = 12;
   pub const VT_UNREAD: ::flatbuffers::VOffsetT = 14;
+  pub const VT_TOKEN: ::flatbuffers::VOffsetT = 16;
+  pub const VT_BACKOFF: ::flatbuffers::VOffsetT = 18;
+  pub const VT_REASON: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2318,11 +2389,14 @@ impl<'a> GroupNack<'a> {
     args: &'args GroupNackArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupNack<'bldr>> {
     let mut builder = GroupNackBuilder::new(_fbb);
+    if let Some(x) = args.token { builder.add_token(x); }
     if let Some(x) = args.lease { builder.add_lease(x); }
     builder.add_delay_ms(args.delay_ms);
     builder.add_offset(args.offset);
+    if let Some(x) = args.reason { builder.add_reason(x); }
     builder.add_attempts(args.attempts);
     if let Some(x) = args.group { builder.add_group(x); }
+    if let Some(x) = args.backoff { builder.add_backoff(x); }
     builder.add_unread(args.unread);
     builder.finish()
   }
@@ -2370,6 +2444,27 @@ impl<'a> GroupNack<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GroupNack::VT_UNREAD, Some(false)).unwrap()}
   }
+  #[inline]
+  pub fn token(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupNack::VT_TOKEN, None)}
+  }
+  #[inline]
+  pub fn backoff(&self) -> Option<bool> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupNack::VT_BACKOFF, None)}
+  }
+  #[inline]
+  pub fn reason(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(GroupNack::VT_REASON, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupNack<'_> {
@@ -2384,6 +2479,9 @@ impl ::flatbuffers::Verifiable for GroupNack<'_> {
      .visit_field::<u32>("attempts", Self::VT_ATTEMPTS, false)?
      .visit_field::<u64>("lease", Self::VT_LEASE, false)?
      .visit_field::<bool>("unread", Self::VT_UNREAD, false)?
+     .visit_field::<u64>("token", Self::VT_TOKEN, false)?
+     .visit_field::<bool>("backoff", Self::VT_BACKOFF, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("reason", Self::VT_REASON, false)?
      .finish();
     Ok(())
   }
@@ -2395,6 +2493,9 @@ pub struct GroupNackArgs<'a> {
     pub attempts: u32,
     pub lease: Option<u64>,
     pub unread: bool,
+    pub token: Option<u64>,
+    pub backoff: Option<bool>,
+    pub reason: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for GroupNackArgs<'a> {
   #[inline]
@@ -2406,6 +2507,9 @@ impl<'a> Default for GroupNackArgs<'a> {
       attempts: 0,
       lease: None,
       unread: false,
+      token: None,
+      backoff: None,
+      reason: None,
     }
   }
 }
@@ -2440,6 +2544,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupNackBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(GroupNack::VT_UNREAD, unread, false);
   }
   #[inline]
+  pub fn add_token(&mut self, token: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupNack::VT_TOKEN, token);
+  }
+  #[inline]
+  pub fn add_backoff(&mut self, backoff: bool) {
+    self.fbb_.push_slot_always::<bool>(GroupNack::VT_BACKOFF, backoff);
+  }
+  #[inline]
+  pub fn add_reason(&mut self, reason: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupNack::VT_REASON, reason);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupNackBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupNackBuilder {
@@ -2464,6 +2580,9 @@ impl ::core::fmt::Debug for GroupNack<'_> {
       ds.field("attempts", &self.attempts());
       ds.field("lease", &self.lease());
       ds.field("unread", &self.unread());
+      ds.field("token", &self.token());
+      ds.field("backoff", &self.backoff());
+      ds.field("reason", &self.reason());
       ds.finish()
   }
 }
@@ -2488,6 +2607,7 @@ impl<'a> GroupExtend<'a> {
   pub const VT_ATTEMPTS: ::flatbuffers::VOffsetT = 8;
   pub const VT_EXTEND_MS: ::flatbuffers::VOffsetT = 10;
   pub const VT_LEASE: ::flatbuffers::VOffsetT = 12;
+  pub const VT_TOKEN: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2499,6 +2619,7 @@ impl<'a> GroupExtend<'a> {
     args: &'args GroupExtendArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupExtend<'bldr>> {
     let mut builder = GroupExtendBuilder::new(_fbb);
+    if let Some(x) = args.token { builder.add_token(x); }
     if let Some(x) = args.lease { builder.add_lease(x); }
     builder.add_extend_ms(args.extend_ms);
     builder.add_offset(args.offset);
@@ -2543,6 +2664,13 @@ impl<'a> GroupExtend<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupExtend::VT_LEASE, None)}
   }
+  #[inline]
+  pub fn token(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupExtend::VT_TOKEN, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupExtend<'_> {
@@ -2556,6 +2684,7 @@ impl ::flatbuffers::Verifiable for GroupExtend<'_> {
      .visit_field::<u32>("attempts", Self::VT_ATTEMPTS, false)?
      .visit_field::<u64>("extend_ms", Self::VT_EXTEND_MS, false)?
      .visit_field::<u64>("lease", Self::VT_LEASE, false)?
+     .visit_field::<u64>("token", Self::VT_TOKEN, false)?
      .finish();
     Ok(())
   }
@@ -2566,6 +2695,7 @@ pub struct GroupExtendArgs<'a> {
     pub attempts: u32,
     pub extend_ms: u64,
     pub lease: Option<u64>,
+    pub token: Option<u64>,
 }
 impl<'a> Default for GroupExtendArgs<'a> {
   #[inline]
@@ -2576,6 +2706,7 @@ impl<'a> Default for GroupExtendArgs<'a> {
       attempts: 0,
       extend_ms: 0,
       lease: None,
+      token: None,
     }
   }
 }
@@ -2606,6 +2737,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupExtendBuilder<'a, 'b, A>
     self.fbb_.push_slot_always::<u64>(GroupExtend::VT_LEASE, lease);
   }
   #[inline]
+  pub fn add_token(&mut self, token: u64) {
+    self.fbb_.push_slot_always::<u64>(GroupExtend::VT_TOKEN, token);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupExtendBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupExtendBuilder {
@@ -2629,6 +2764,7 @@ impl ::core::fmt::Debug for GroupExtend<'_> {
       ds.field("attempts", &self.attempts());
       ds.field("extend_ms", &self.extend_ms());
       ds.field("lease", &self.lease());
+      ds.field("token", &self.token());
       ds.finish()
   }
 }

@@ -168,7 +168,7 @@ async fn settle(group: &Group, delivery: &Delivery, records: &Shared) {
     let what = lock(records).delivered(place, number);
     let outcome = match what {
         Settle::Finish => group.ack(delivery.claim).await,
-        Settle::GiveBack => group.nack(delivery.claim, None).await,
+        Settle::GiveBack => group.nack(delivery.claim, Duration::ZERO).await,
     };
     match outcome {
         Ok(()) if what == Settle::Finish => lock(records).settled(place),

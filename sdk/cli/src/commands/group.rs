@@ -289,14 +289,7 @@ impl Verb {
                     each(&claims, async |claim| Ok(group.nack(claim, delay).await?)).await
                 })
             }
-            Verb::Extend { group, claim: ClaimArg(claim), by } => {
-                if claim.attempts == 0 {
-                    return Err(Failure::usage("the claim needs its attempts: shard/offset/attempts"));
-                }
-                let held = group.with(context, async |group| Ok(group.extend(claim, by).await?))?;
-                remark(&format!("held for {} ms", held.as_millis()));
-                Ok(())
-            }
+            Verb::Extend { group, claim, by } => group.extend(context, claim, by),
             Verb::Seek { group, to, shard, .. } => {
                 let positions = group.with(context, async |group| seek(group, to, shard).await)?;
                 list::point_out_kafka_group(context, &group.stream, &group.group);
@@ -318,6 +311,15 @@ impl Verb {
 }
 
 impl GroupArgs {
+    fn extend(&self, context: &Context, ClaimArg { claim, token }: ClaimArg, by: Duration) -> Outcome {
+        if claim.attempts == 0 {
+            return Err(Failure::usage("the claim needs its attempts: shard/offset/attempts"));
+        }
+        let held = self.with(context, async |group| Ok(group.with_token(token).extend(claim, by).await?))?;
+        remark(&format!("held for {} ms", held.as_millis()));
+        Ok(())
+    }
+
     /// Runs requests against the group.
     fn with<T>(&self, context: &Context, request: impl AsyncFnOnce(&Group) -> Outcome<T>) -> Outcome<T> {
         on_runtime(async {

@@ -6,6 +6,7 @@
 use felix_wire::client::{GroupOffset, Message};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
+use felix_wire::id::ClaimToken;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use tokio::task::JoinSet;
 
@@ -17,10 +18,11 @@ const AT_ONCE: usize = 64;
 /// Listing this many claims costs about as much as a request for one range.
 const CLAIMS_PER_REQUEST: usize = 8;
 
-/// Claims on consecutive offsets of one shard under one lease, with their indexes in the input.
+/// Equal claims on consecutive offsets of one shard, with their indexes in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Run {
     first: Claim,
+    token: Option<ClaimToken>,
     places: Vec<usize>,
 }
 
@@ -37,19 +39,21 @@ impl Run {
 }
 
 /// Runs of at most `most` claims.
-fn runs(claims: &[Claim], most: usize) -> Vec<Run> {
-    let mut sorted: Vec<(usize, Claim)> = claims.iter().copied().enumerate().collect();
-    sorted.sort_by_key(|(_, claim)| (claim.shard, claim.lease, claim.offset));
+fn runs(claims: &[Claim], most: usize, token: impl Fn(Claim) -> Option<ClaimToken>) -> Vec<Run> {
+    let mut sorted =
+        Vec::from_iter(claims.iter().enumerate().map(|(place, claim)| (place, *claim, token(*claim))));
+    sorted.sort_by_key(|(_, claim, token)| (claim.shard, claim.lease, *token, claim.offset));
     let mut runs: Vec<Run> = Vec::new();
-    for (place, claim) in sorted {
+    for (place, claim, token) in sorted {
         let follows = |run: &&mut Run| {
             let due = run.first.offset.0.checked_add(run.places.len() as u64);
-            (run.first.shard, run.first.lease, due) == (claim.shard, claim.lease, Some(claim.offset.0))
+            (Claim { offset: claim.offset, ..run.first }, run.token, due)
+                == (claim, token, Some(claim.offset.0))
                 && run.places.len() < most
         };
         match runs.last_mut().filter(follows) {
             Some(run) => run.places.push(place),
-            None => runs.push(Run { first: claim, places: vec![place] }),
+            None => runs.push(Run { first: claim, token, places: vec![place] }),
         }
     }
     runs
@@ -66,7 +70,7 @@ impl Group {
         };
         let ranges = features.contains(Features::GROUP_RANGES);
         let most = if ranges { GROUP_POLL_RECORDS_MAX as usize } else { 1 };
-        let runs = runs(claims, most);
+        let runs = runs(claims, most, |claim| self.tokens.get(claim));
         if features.contains(Features::QUEUES) {
             for place in self.ack_scattered(claims, &runs).await {
                 self.unsettled.settled(claims[place]);
@@ -103,8 +107,9 @@ impl Group {
     /// indexes of those that are settled. The others still need their own requests, which also report why.
     async fn ack_scattered(&self, claims: &[Claim], runs: &[Run]) -> Vec<usize> {
         let mut requests = JoinSet::new();
-        for of_shard in runs.chunk_by(|a, b| (a.first.shard, a.first.lease) == (b.first.shard, b.first.lease))
-        {
+        let poll_of = |run: &Run| (run.first.shard, run.first.lease, run.token);
+        for of_shard in runs.chunk_by(|a, b| poll_of(a) == poll_of(b)) {
+            let token = of_shard[0].token;
             let places = Vec::from_iter(of_shard.iter().flat_map(|run| run.places.iter().copied()));
             if of_shard.len() < 3 || places.len() > CLAIMS_PER_REQUEST * of_shard.len() {
                 continue;
@@ -113,7 +118,7 @@ impl Group {
                 let (group, listed) =
                     (self.clone(), Vec::from_iter(places.iter().map(|place| claims[*place])));
                 requests.spawn(async move {
-                    let settled = group.ack_listed(listed[0].shard, &listed).await.unwrap_or_default();
+                    let settled = group.ack_listed(&listed, token).await.unwrap_or_default();
                     places
                         .into_iter()
                         .zip(settled)
@@ -131,7 +136,7 @@ impl Group {
     async fn ack_run(&self, run: &Run) -> Vec<(usize, Result<(), RequestError>)> {
         if let (first, 2..) = (run.first, run.places.len()) {
             let count = u32::try_from(run.places.len()).unwrap_or(u32::MAX);
-            let answer = self.ack_range(first, count).await;
+            let answer = self.ack_range(first, count, run.token).await;
             let refused = answer.as_ref().err().and_then(RequestError::code);
             if !matches!(refused, Some(ErrorCode::StaleClaim | ErrorCode::InvalidRequest)) {
                 run.claims().for_each(|(_, claim)| self.unsettled.settled(claim));
@@ -145,15 +150,20 @@ impl Group {
         results
     }
 
-    async fn ack_range(&self, first: Claim, count: u32) -> Result<(), RequestError> {
+    async fn ack_range(
+        &self,
+        first: Claim,
+        count: u32,
+        token: Option<ClaimToken>,
+    ) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_RANGES);
         let call = self.call("group_ack", needs, first.shard, Repeat::Same).await?;
         let stream = self.claimed_stream();
         let message = |id| {
-            let one = self.claimed(&stream, first, id);
+            let one = self.claimed(&stream, first, token, id);
             Message::GroupAck(GroupOffset { count: Some(count), ..one })
         };
-        self.place.answer(call, message, done).await
+        self.place.answer(call, message, done).await.inspect(|()| self.tokens.remove(first, count, token))
     }
 }
 
@@ -179,7 +189,7 @@ mod tests {
             claim(1, 5, None),
         ];
         let found: Vec<(Claim, Vec<usize>)> =
-            runs(&claims, 9).into_iter().map(|run| (run.first, run.places)).collect();
+            runs(&claims, 9, |_| None).into_iter().map(|run| (run.first, run.places)).collect();
         let wanted = [
             (claims[1], vec![1]),
             (claims[3], vec![3]),
@@ -189,7 +199,7 @@ mod tests {
             (claims[4], vec![4]),
         ];
         assert_eq!(found, wanted);
-        for run in runs(&claims, 9) {
+        for run in runs(&claims, 9, |_| None) {
             for (place, of) in run.claims() {
                 assert_eq!((of.shard, of.offset), (claims[place].shard, claims[place].offset));
             }
@@ -199,9 +209,9 @@ mod tests {
     #[test]
     fn a_run_has_no_more_than_a_request_may_have() {
         let claims: Vec<Claim> = (0..7).map(|offset| claim(0, offset, None)).collect();
-        let lengths: Vec<usize> = runs(&claims, 3).iter().map(|run| run.places.len()).collect();
+        let lengths: Vec<usize> = runs(&claims, 3, |_| None).iter().map(|run| run.places.len()).collect();
         assert_eq!(lengths, [3, 3, 1]);
-        assert_eq!(runs(&claims, 1).len(), 7);
-        assert!(runs(&[], 3).is_empty());
+        assert_eq!(runs(&claims, 1, |_| None).len(), 7);
+        assert!(runs(&[], 3, |_| None).is_empty());
     }
 }

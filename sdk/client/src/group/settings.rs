@@ -154,8 +154,7 @@ impl Group {
         request: ProgressRequest,
     ) -> Result<Option<Progress>, RequestError> {
         let repeat = if matches!(request, ProgressRequest::Import(_)) { Repeat::Same } else { Repeat::Read };
-        let request =
-            DetailsRequest { target: self.target(shard), set: None, inherit: false, progress: Some(request) };
+        let request = DetailsRequest { progress: Some(request), ..self.details_request(shard) };
         match self.send_details(&request, repeat).await {
             Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(None),
             details => Ok(details?.progress),
@@ -169,11 +168,19 @@ impl Group {
         set: Option<GroupOptions>,
         inherit: bool,
     ) -> Result<Details, RequestError> {
-        let request = DetailsRequest { target: self.target(shard), set, inherit, progress: None };
+        let request = DetailsRequest { set, inherit, ..self.details_request(shard) };
         self.send_details(&request, if set.is_some() { Repeat::Same } else { Repeat::Read }).await
     }
 
-    async fn send_details(&self, request: &DetailsRequest, repeat: Repeat) -> Result<Details, RequestError> {
+    pub(super) fn details_request(&self, shard: u32) -> DetailsRequest {
+        DetailsRequest { target: self.target(shard), set: None, inherit: false, progress: None, jobs: None }
+    }
+
+    pub(super) async fn send_details(
+        &self,
+        request: &DetailsRequest,
+        repeat: Repeat,
+    ) -> Result<Details, RequestError> {
         let body = Body::new(request);
         let call = Call::new("group settings", Features::QUEUES, request.target.shard.0, repeat);
         let read = |answer: &Message<'_>| read_response(details::NAME, answer);

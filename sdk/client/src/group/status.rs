@@ -14,7 +14,7 @@ use super::Group;
 use crate::error::Error;
 use crate::request::{Call, Repeat, RequestError};
 
-/// A group's lag and losses on one shard.
+/// A group's backlog and losses on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
@@ -31,6 +31,20 @@ pub struct GroupStatus {
     /// Where the broker moved the group after finding it past the end of the log, for example after a restore. Reported
     /// until the broker restarts.
     pub rewound_to: Option<Offset>,
+    /// Records that wait only for a consumer. Those after the first count as ready until a poll finds them delayed or
+    /// blocked. This and the following fields are `None` from older brokers.
+    pub ready: Option<u64>,
+    /// Records that are claimed.
+    pub in_flight: Option<u64>,
+    /// Records that are not due yet, including nacked ones.
+    pub delayed: Option<u64>,
+    /// Records that wait for an earlier record with their key.
+    pub blocked: Option<u64>,
+    /// Records on the dead-letter list.
+    pub dead_letters: Option<u64>,
+    /// The time since the first ready record was appended or became due, or zero if none is ready. It is also `None` for
+    /// about a second, until the broker has read that record.
+    pub oldest_ready_age: Option<Duration>,
 }
 
 /// What the broker reported before the first poll.
@@ -54,7 +68,7 @@ impl RequestError {
 }
 
 impl Group {
-    /// Reports what the group has lost on one shard. Needs permission to consume or to manage the group.
+    /// Reports the group's backlog and losses on one shard. Needs permission to consume or to manage the group.
     ///
     /// # Errors
     /// See [`RequestError`]. Older brokers cause [`Error::NotServed`].
@@ -67,6 +81,15 @@ impl Group {
             lost_records: status.lost_records,
             lost_dead_letters: status.lost_dead_letters,
             rewound_to: status.rewound_to,
+            ready: status.counts.map(|counts| counts.ready),
+            in_flight: status.counts.map(|counts| counts.in_flight),
+            delayed: status.counts.map(|counts| counts.delayed),
+            blocked: status.counts.map(|counts| counts.blocked),
+            dead_letters: status.counts.map(|counts| counts.dead_letters),
+            oldest_ready_age: status
+                .counts
+                .and_then(|counts| counts.oldest_ready_age_ms)
+                .map(Duration::from_millis),
         })
     }
 

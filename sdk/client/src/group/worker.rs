@@ -201,6 +201,7 @@ impl WorkerBuilder {
 
     /// Like [`WorkerBuilder::run`], for a handler that returns a `Result`. `Ok(())` acknowledges the record, and
     /// `Ok(settle)` settles it as given. An error nacks it with the backoff, and goes to [`WorkerBuilder::on_event`].
+    /// The error of the last attempt becomes the dead letter's [reason](crate::DeadLetter::reason).
     ///
     /// ```no_run
     /// # use felix_sdk_client as felix_sdk;

@@ -42,6 +42,7 @@ impl Hosts {
             self.all.values().filter(|host| !stays(host)).map(|host| host.id).collect();
         for id in leaving {
             let why = if env.routes.route(id.stream).is_some() { Ending::Moved } else { Ending::Deleted };
+            self.save_claims_if_converting(id, env);
             self.close(id, why, env);
             self.all.remove(&id);
         }
@@ -59,6 +60,15 @@ impl Hosts {
         }
         self.open_waiting(env);
         self.share_cache_memory(env);
+    }
+
+    /// An unreplicated shard reopens as a replicated one before it moves, and its groups keep their claims through that.
+    fn save_claims_if_converting(&mut self, id: ShardId, env: &Env) {
+        let converts = env.routes.cluster.replicas.contains_key(&id);
+        let host = self.all.get_mut(&id).filter(|host| converts && !host.replicated);
+        if let Some(groups) = host.and_then(Host::groups) {
+            self.shared.groups(groups, env, |groups, cx| groups.set_handing_over(true, cx));
+        }
     }
 
     fn assign(&mut self, id: ShardId, generation: Generation, route: &Arc<StreamRoute>, env: &Env) {

@@ -7,7 +7,7 @@ use felix_logstore::engine::Histogram;
 use felix_logstore::log::Log;
 use felix_runtime::clock::Tick;
 use felix_wire::control::{
-    CoreLoad, GroupSample, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, Traffic,
+    CoreLoad, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, Traffic,
 };
 use felix_wire::id::Offset;
 use felix_wire::storage::VolumeSample;
@@ -17,7 +17,6 @@ use super::{Host, Hosts, Machine};
 use crate::count::load::{CoreSample, ShardWork, Stage, Timings, merge};
 use crate::env::Env;
 use crate::id::ShardId;
-use crate::projection::group::GroupPage;
 use crate::shard::mail::{FromShard, ShardOutput};
 use crate::snapshot::StreamRoute;
 use crate::store::Store;
@@ -183,8 +182,7 @@ impl Host {
                 sample.uncompressed_bytes = log.and_then(Log::uncompressed_bytes);
                 sample.items = records.count_from(Offset(0), store);
                 (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(store));
-                sample.groups =
-                    groups.iter().flat_map(|groups| group_samples(groups.list(LOAD_GROUPS_MAX))).collect();
+                sample.groups = groups.iter().flat_map(|groups| groups.samples(LOAD_GROUPS_MAX)).collect();
                 sample.condition.groups = groups.as_ref().map_or(0, |groups| groups.counts().0);
                 records.ring_bytes()
             }
@@ -206,15 +204,6 @@ impl Host {
 fn new_sample(id: ShardId, route: &StreamRoute, per_second: Traffic, env: &Env) -> ShardSample {
     let shard = ShardRef { incarnation: route.incarnation.0, index: id.shard.0 };
     ShardSample { per_second, ..ShardSample::idle(shard, env.core.0) }
-}
-
-fn group_samples(GroupPage { groups, .. }: GroupPage) -> impl Iterator<Item = GroupSample> {
-    groups.into_iter().map(|(name, info)| GroupSample {
-        group: name.into(),
-        lag: info.lag,
-        in_flight: info.in_flight,
-        dead_letters: info.dead_letters,
-    })
 }
 
 fn per_second(work: Traffic, elapsed: Duration) -> Traffic {

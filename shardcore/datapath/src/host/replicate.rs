@@ -8,11 +8,11 @@ use std::sync::Arc;
 use felix_logstore::id::ShardKey;
 use felix_replica::{Body, DiskOp, Halt, LOGS, Output, Replica};
 
-use super::Hosts;
 use super::commit::visible_at;
 use super::repair::Exchange;
 use super::replica::{Files, LocalReplica, Trim};
 use super::replicas::ReplicaLog;
+use super::{Host, Hosts};
 use crate::cluster::{Envelope, LinkEvent};
 use crate::count::counters::Counter;
 use crate::env::Env;
@@ -284,7 +284,18 @@ impl Hosts {
         let again = self.replicas.all[slot].serving
             && outputs.iter().any(|output| !matches!(output, Output::Send { .. }));
         outputs.into_iter().for_each(|output| self.carry_out(slot, output, env));
-        again
+        self.follow_handover(slot, env) || again
+    }
+
+    /// Tells a shard's groups that their leader has paused for a handover, or has resumed. Returns whether it did.
+    fn follow_handover(&mut self, slot: usize, env: &Env) -> bool {
+        let replica = &self.replicas.all[slot];
+        let paused = replica.protocol.as_ref().is_some_and(Replica::is_paused);
+        let host = if replica.serving { self.all.get_mut(&replica.id) } else { None };
+        let groups = host.and_then(Host::groups).filter(|groups| groups.is_handing_over() != paused);
+        let Some(groups) = groups else { return false };
+        self.shared.groups(groups, env, |groups, cx| groups.set_handing_over(paused, cx));
+        true
     }
 
     /// Names the cause in the replies of a machine that has just closed, and logs it.

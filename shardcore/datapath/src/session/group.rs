@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use felix_wire::client::group::claims::{self, ClaimsRequest};
-use felix_wire::client::group::details::{self, DetailsRequest};
+use felix_wire::client::group::details::{self, Backoff, DetailsRequest};
+use felix_wire::client::group::jobs::cut_reason;
 use felix_wire::client::group::progress::ProgressRequest;
 use felix_wire::client::group::status::{self, Body, StatusRequest, StatusResponse, decode_named};
 use felix_wire::client::{
-    Extension, Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupOffset,
-    GroupPosition, GroupRecord, GroupRecords, GroupView, Message, PageRecord, StartPosition, encode_page,
+    Extension, Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupNack,
+    GroupOffset, GroupPosition, GroupRecord, GroupRecords, GroupView, Message, PageRecord, StartPosition,
+    encode_page,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::error_code::{ErrorCode, RetryClass};
@@ -27,7 +29,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
-use crate::projection::group::{ConnectionId, GroupPage, Report, Seek, check_member_name};
+use crate::projection::group::{ConnectionId, Fence, GroupPage, Nack, Report, Seek, check_member_name};
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
@@ -39,6 +41,7 @@ struct Wanted<'m> {
     shard: ShardIndex,
     group: &'m str,
     lease: Option<LeaseId>,
+    fence: Fence,
     request_id: RequestId,
     right: Right,
 }
@@ -102,7 +105,15 @@ pub(super) fn extension_request(
                 _ => principal.group(Right::GroupManage, name, group, ()).is_ok(),
             };
             let right = if manages { Right::GroupManage } else { Right::GroupConsume };
-            let wanted = Wanted { name, shard: m.shard, group, lease: None, request_id, right };
+            let wanted = Wanted {
+                name,
+                shard: m.shard,
+                group,
+                lease: None,
+                fence: Fence::default(),
+                request_id,
+                right,
+            };
             hand_on(stream, principal, &wanted, what, cx);
         }
         Err(refusal) => write_error(stream, &refusal),
@@ -137,17 +148,16 @@ fn read_extension(
         }));
         return Ok(ExtensionRequest { request_id, target, what });
     }
-    if let Some((request_id, DetailsRequest { target, set, inherit, progress })) =
+    if let Some((request_id, DetailsRequest { target, set, inherit, progress, jobs })) =
         decode_named(details::NAME, message)
     {
-        let what = match (set, progress) {
-            (None, None) => GroupWhat::Details { connection },
-            (Some(options), None) => GroupWhat::Configure { options, if_unset: inherit },
-            (None, Some(ProgressRequest::Export { from })) => GroupWhat::Export { from },
-            (None, Some(ProgressRequest::Import(progress))) => GroupWhat::Import(Box::new(progress)),
-            (Some(_), Some(_)) => {
-                return Err(Refusal::invalid("a request cannot have both `set` and `progress`"));
-            }
+        let what = match (set, progress, jobs) {
+            (None, None, None) => GroupWhat::Details { connection },
+            (Some(options), None, None) => GroupWhat::Configure { options, if_unset: inherit },
+            (None, Some(ProgressRequest::Export { from }), None) => GroupWhat::Export { from },
+            (None, Some(ProgressRequest::Import(progress)), None) => GroupWhat::Import(Box::new(progress)),
+            (None, None, Some(request)) => GroupWhat::Jobs(request),
+            _ => return Err(Refusal::invalid("a request can have only one of `set`, `progress` and `jobs`")),
         };
         return Ok(ExtensionRequest { request_id, target, what });
     }
@@ -168,6 +178,7 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
                 shard: $m.shard,
                 group: &$m.group,
                 lease: $lease,
+                fence: fence(message),
                 request_id: $m.request_id,
                 right: Right::$right,
             })
@@ -189,11 +200,42 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
             shard: m.shard,
             group: &m.after,
             lease: None,
+            fence: Fence::default(),
             request_id: m.request_id,
             right: Right::GroupManage,
         }),
         _ => None,
     }
+}
+
+fn fence(message: &Message<'_>) -> Fence {
+    match message {
+        Message::GroupPoll(m) => Fence { attempts: 0, token: m.token },
+        Message::GroupAck(m) | Message::GroupDeadLetter(m) => Fence { attempts: m.attempts, token: m.token },
+        Message::GroupNack(m) => Fence { attempts: m.attempts, token: m.token },
+        Message::GroupExtend(m) => Fence { attempts: m.attempts, token: m.token },
+        _ => Fence::default(),
+    }
+}
+
+fn nack(m: &GroupNack<'_>) -> Nack {
+    let backoff = match m.backoff {
+        Some(true) => Some(Backoff::WORKER),
+        Some(false) => None,
+        None => Some(Backoff::default()),
+    };
+    Nack {
+        offset: m.offset,
+        attempts: m.attempts,
+        delay: Duration::from_millis(m.delay_ms),
+        backoff: backoff.filter(|_| m.delay_ms == 0 && !m.unread),
+        unread: m.unread,
+        reason: reason(m.reason.as_deref()),
+    }
+}
+
+fn reason(given: Option<&str>) -> Box<str> {
+    cut_reason(given.unwrap_or_default()).into()
 }
 
 fn understood(
@@ -224,14 +266,13 @@ fn understood(
             return Err(Refusal::invalid("only group_ack accepts a count"));
         }
         Message::GroupAck(m) => GroupWhat::Ack { offset: m.offset, count: m.count.unwrap_or(1) },
-        Message::GroupNack(m) => {
-            let (offset, attempts, delay) = (m.offset, m.attempts, ms(m.delay_ms));
-            GroupWhat::Nack { offset, attempts, delay, unread: m.unread }
-        }
+        Message::GroupNack(m) => GroupWhat::Nack(nack(m)),
         Message::GroupExtend(m) => {
             GroupWhat::Extend { offset: m.offset, attempts: m.attempts, by: ms(m.extend_ms) }
         }
-        Message::GroupDeadLetter(m) => GroupWhat::DeadLetter { offset: m.offset },
+        Message::GroupDeadLetter(m) => {
+            GroupWhat::DeadLetter { offset: m.offset, reason: reason(m.reason.as_deref()) }
+        }
         Message::GroupDeadLetters(_) => GroupWhat::DeadLetters,
         Message::GroupDiscard(m) => GroupWhat::Discard { offset: m.offset },
         Message::GroupRedrive(m) => GroupWhat::Redrive { offset: m.offset },
@@ -269,7 +310,7 @@ fn hand_on(
     mut what: GroupWhat,
     cx: &mut Cx<'_>,
 ) {
-    let Wanted { name, shard, group, lease, request_id, right } = *wanted;
+    let Wanted { name, shard, group, lease, fence, request_id, right } = *wanted;
     let (stream_name, pinned) = status::split_pinned_name(name.2);
     let name = (name.0, name.1, stream_name);
     let granted = match &what {
@@ -307,7 +348,7 @@ fn hand_on(
         Err(error) => return write_error(stream, &Refusal::from_route(&error)),
     };
     let answering = answering(&what, stream.features, request_id, incarnation);
-    let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
+    let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, fence, what }));
     queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
 }
 
@@ -331,6 +372,7 @@ fn answering(
         | GroupWhat::Settled(_)
         | GroupWhat::Export { .. }
         | GroupWhat::Import(_)
+        | GroupWhat::Jobs(_)
         | GroupWhat::Configure { .. }
         | GroupWhat::Report(_) => Answering::GroupStatus { request_id, incarnation },
         GroupWhat::Extend { .. }
@@ -340,7 +382,7 @@ fn answering(
         | GroupWhat::Delete
         | GroupWhat::List(_) => Answering::Group { request_id },
         GroupWhat::Ack { .. }
-        | GroupWhat::Nack { .. }
+        | GroupWhat::Nack(_)
         | GroupWhat::Release(_)
         | GroupWhat::DeadLetter { .. }
         | GroupWhat::Discard { .. }
@@ -353,7 +395,7 @@ fn check_delay(what: &mut GroupWhat, route: &StreamRoute, cx: &Cx<'_>) -> Result
     let Some(age_ms) = retention_age_ms(route, &cx.routes.cluster, cx.hosts.store()) else { return Ok(()) };
     match what {
         GroupWhat::Report(from) => from.retention_ms = Some(age_ms),
-        GroupWhat::Nack { delay, .. } if cx.limits.groups.outlasts(*delay, age_ms) => {
+        GroupWhat::Nack(Nack { delay, .. }) if cx.limits.groups.outlasts(*delay, age_ms) => {
             return Err(delay_too_long(age_ms));
         }
         _ => {}

@@ -171,7 +171,7 @@ impl Refusal {
             | GroupRefused::TooOld { .. } => ErrorCode::InvalidRequest,
             GroupRefused::StaleClaim | GroupRefused::StaleLease => ErrorCode::StaleClaim,
             GroupRefused::NotListed => ErrorCode::NotFound,
-            GroupRefused::TooManyPolls => ErrorCode::Overloaded,
+            GroupRefused::TooManyPolls | GroupRefused::AwaitingWorkers => ErrorCode::Overloaded,
             GroupRefused::TooManyGroups
             | GroupRefused::NoRoomForGroups
             | GroupRefused::TooManyDeadLetters

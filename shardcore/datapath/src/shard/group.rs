@@ -10,6 +10,7 @@ mod blocked;
 mod compact;
 mod fetch;
 mod growth;
+mod jobs;
 mod unsaved;
 
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use felix_logstore::holes::Holes;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
-use felix_wire::id::{CoreId, LeaseId, Offset};
+use felix_wire::id::{ClaimToken, CoreId, LeaseId, Offset};
 use felix_wire::limits::GROUP_LIST_MAX;
 use slab::Slab;
 
@@ -75,6 +76,7 @@ pub struct GroupShard {
     ahead: Ahead,
     blocked: Blocked,
     unsaved: Unsaved,
+    handing_over: bool,
     /// Replies not yet handed to the log.
     answers: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
@@ -101,6 +103,7 @@ impl GroupShard {
             ahead: Ahead::default(),
             blocked: Blocked::default(),
             unsaved: Unsaved::default(),
+            handing_over: false,
             answers: Vec::new(),
             outputs: Vec::new(),
         }
@@ -207,12 +210,13 @@ impl GroupShard {
     }
 
     fn carry_out(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        let Request::Group(request) = request else { return };
-        let GroupRequest { group, lease, mut what } = *request;
-        if let Err(why) = self.groups.check_lease(&group, lease) {
-            return self.answers.push((requester, Reply::Refused(RequestRefused::Group(why))));
+        if self.handing_over {
+            return self.instance.give_back(requester, request, cx.out);
         }
-        if let Some(why) = self.refuses(&what, cx) {
+        let Request::Group(request) = request else { return };
+        let superseded = self.check_fences(&request).err().map(RequestRefused::Group);
+        let GroupRequest { group, lease, fence, mut what } = *request;
+        if let Some(why) = superseded.or_else(|| self.refuses(&what, cx)) {
             return self.answers.push((requester, Reply::Refused(why)));
         }
         if matches!(what, GroupWhat::Status | GroupWhat::List(_)) {
@@ -224,23 +228,17 @@ impl GroupShard {
         let (now, out) = (cx.now, &mut self.outputs);
         let done = |done: Result<(), GroupRefused>| done.map(|()| Reply::Written);
         let reply = match what {
-            GroupWhat::Poll { .. } => return self.poll(requester, group, lease, what, cx),
+            GroupWhat::Poll { .. } => return self.poll(requester, group, (lease, fence.token), what, cx),
             GroupWhat::Ack { offset, count } => done(self.groups.ack(&group, (offset, count), now, out)),
-            GroupWhat::Nack { offset, attempts, delay, unread } => {
-                done(self.groups.nack(&group, (offset, attempts), (delay, unread), now, out))
-            }
-            GroupWhat::Release(records) => {
-                for record in records {
-                    let claim = (record.offset, record.attempts);
-                    // A claim that has already ended needs no release.
-                    let _ = self.groups.nack(&group, claim, (Duration::ZERO, true), now, out);
-                }
-                Ok(Reply::Written)
-            }
+            GroupWhat::Nack(nack) => done(self.groups.nack(&group, &nack, now, out)),
+            GroupWhat::Release(records) => Ok(self.release(&group, &records, now)),
             GroupWhat::Extend { offset, attempts, by } => {
                 self.groups.extend(&group, (offset, attempts), by, now, out).map(Reply::Extended)
             }
-            GroupWhat::DeadLetter { offset } => done(self.groups.dead_letter(&group, offset, now, out)),
+            GroupWhat::DeadLetter { offset, reason } => {
+                done(self.groups.dead_letter(&group, offset, &reason, now, out))
+            }
+            GroupWhat::Jobs(request) => self.jobs(&group, request, cx),
             GroupWhat::DeadLetters => {
                 self.groups.dead_letters(&group, DEAD_LETTERS_MAX).map(Reply::DeadLetters)
             }
@@ -283,7 +281,7 @@ impl GroupShard {
         &mut self,
         requester: Requester,
         group: Box<str>,
-        lease: Option<LeaseId>,
+        (lease, token): (Option<LeaseId>, Option<ClaimToken>),
         what: GroupWhat,
         cx: &mut ShardCx<'_>,
     ) {
@@ -303,8 +301,18 @@ impl GroupShard {
         let id = PollId(self.next_poll);
         self.next_poll += 1;
         let wait_until = (wait > Duration::ZERO).then(|| cx.now + wait);
-        let poll =
-            Poll { id, connection, max_records, visibility, wait_until, member, reclaim, lease, holder };
+        let poll = Poll {
+            id,
+            connection,
+            max_records,
+            visibility,
+            wait_until,
+            member,
+            reclaim,
+            lease,
+            holder,
+            token,
+        };
         match self.groups.poll(&group, poll, cx.now, &mut self.outputs) {
             Ok(()) => {
                 self.polls.insert(id, OpenPoll { requester, group, record_bytes_max });
@@ -465,6 +473,10 @@ impl GroupShard {
                 self.groups.expire(cx.now);
             }
             self.shard_ends(end, cx);
+            self.groups.scout(cx.now, &mut self.outputs);
+            if !self.outputs.is_empty() {
+                self.flush(cx);
+            }
             self.groups.rest(cx.now);
         }
     }
@@ -484,4 +496,5 @@ impl GroupShard {
 fn set_conditions(groups: &mut GroupsCore, env: &Env) {
     let clock = Clock { now: env.now, steady_ms: env.steady_ms };
     groups.set_conditions(clock, &env.timeline, env.routes.cluster.queues);
+    groups.set_job_state(env.routes.cluster.job_state);
 }

@@ -13,6 +13,7 @@ use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::claims::ClaimsResponse;
 use felix_wire::client::group::details::{Details, GroupOptions};
+use felix_wire::client::group::jobs::JobsRequest;
 use felix_wire::client::group::progress::Progress;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::client::{Earlier, Records, WriteTag};
@@ -25,7 +26,9 @@ use crate::access::ManagedGroups;
 use crate::id::Requester;
 use crate::projection::cache::Condition;
 use crate::projection::dedup::Fingerprint;
-use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Report, Seek};
+use crate::projection::group::{
+    ConnectionId, Fence, GroupInfo, GroupPage, GroupRefused, Handed, Nack, Report, Seek,
+};
 use crate::projection::lineage::Answer;
 use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
@@ -273,6 +276,8 @@ pub struct GroupRequest {
     pub group: Box<str>,
     /// The lease under which the client polls or settles, if any.
     pub lease: Option<LeaseId>,
+    /// The claim that a settlement is about, or the token for a poll's claims.
+    pub fence: Fence,
     pub what: GroupWhat,
 }
 
@@ -304,6 +309,7 @@ pub enum GroupWhat {
         from: u64,
     },
     Import(Box<Progress>),
+    Jobs(JobsRequest),
     Configure {
         options: GroupOptions,
         if_unset: bool,
@@ -312,13 +318,7 @@ pub enum GroupWhat {
         offset: Offset,
         count: u32,
     },
-    Nack {
-        offset: Offset,
-        attempts: u32,
-        delay: Duration,
-        /// The consumer never looked at the record.
-        unread: bool,
-    },
+    Nack(Nack),
     /// Returns records that never reached the client.
     Release(Vec<Handed>),
     Extend {
@@ -328,6 +328,7 @@ pub enum GroupWhat {
     },
     DeadLetter {
         offset: Offset,
+        reason: Box<str>,
     },
     DeadLetters,
     Discard {
@@ -404,6 +405,7 @@ impl Request {
                     | GroupWhat::Unsettled(_)
                     | GroupWhat::Settled(_)
                     | GroupWhat::Export { .. }
+                    | GroupWhat::Jobs(JobsRequest::DeadLetters { .. })
                     | GroupWhat::List(_)
             ),
         }
@@ -423,7 +425,18 @@ impl Request {
             Request::Group(request) => {
                 let member = match &request.what {
                     GroupWhat::Poll { member, .. } => member.as_ref().map_or(0, |member| member.len()),
-                    GroupWhat::Report(from) => size_of_val(&from.report.claims[..]),
+                    GroupWhat::Report(from) => {
+                        size_of_val(&from.report.claims[..])
+                            + from
+                                .report
+                                .reasons
+                                .values()
+                                .map(|reason| size_of_val(reason) + reason.len())
+                                .sum::<usize>()
+                    }
+                    GroupWhat::Nack(Nack { reason, .. }) | GroupWhat::DeadLetter { reason, .. } => {
+                        reason.len()
+                    }
                     GroupWhat::Import(progress) => progress.bytes(),
                     _ => 0,
                 };
@@ -497,7 +510,7 @@ pub enum Reply {
     Group(GroupInfo),
     GroupStatus(Box<ShardStatus>),
     GroupDetails(Box<Details>),
-    /// The details after a change of settings.
+    /// The details after a change of settings or records.
     Configured(Box<Details>),
     Claims(ClaimsResponse),
     Groups(GroupPage),

@@ -135,8 +135,14 @@ fn deliver(to: ShardId, inquiry: Inquiry, answer: Option<Answer>, cx: &mut Conte
 }
 
 fn request_of(question: Question) -> Request {
-    let of_group =
-        |group: &str, what| Request::Group(Box::new(GroupRequest { group: group.into(), lease: None, what }));
+    let of_group = |group: &str, what| {
+        Request::Group(Box::new(GroupRequest {
+            group: group.into(),
+            lease: None,
+            fence: Default::default(),
+            what,
+        }))
+    };
     match question {
         Question::Ids { ids, below } => Request::Stream(Box::new(StreamRequest::FindIds { ids, below })),
         Question::Unsettled { group, offsets } => of_group(&group, GroupWhat::Unsettled(offsets)),

@@ -150,14 +150,15 @@ impl PendingRequests {
             let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect());
             let token =
                 RequestToken(self.in_flight.insert(InFlight { answering: None, bytes: 0, ..entry }) as u64);
-            self.retries.push((token, Request::Group(Box::new(GroupRequest { group, lease: None, what }))));
+            let request = GroupRequest { group, lease: None, fence: Default::default(), what };
+            self.retries.push((token, Request::Group(Box::new(request))));
         }
     }
 
     /// Takes back a request that had no effect.
     pub fn returned(&mut self, token: RequestToken, request: Request) {
         if self.in_flight.get(token.0 as usize).is_some_and(InFlight::is_release) {
-            // The shard has closed, and the claims to release ended with it.
+            // The shard has closed or is moving. The claims to release end with it, or expire.
             self.remove(token);
         } else {
             self.retries.push((token, request));

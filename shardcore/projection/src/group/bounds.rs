@@ -51,7 +51,10 @@ impl GroupsCore {
             group.note_use(self.clock.now);
             let lost = group.shard_starts(self.extent.start, self.extent, &self.holes);
             let (now, found_end) = (self.clock.now, self.found_end);
-            self.with(at, now, &mut Vec::new(), |group, _, _, _| group.await_holders(now, found_end));
+            self.with(at, now, &mut Vec::new(), |group, extent, settings, _| {
+                group.await_holders(now, found_end);
+                group.adopt_claims(now, extent, settings);
+            });
             self.note_lost(at, lost);
         }
     }
@@ -59,8 +62,8 @@ impl GroupsCore {
     /// Ends the replay with the groups that `other` replayed from the same log.
     pub fn adopt(&mut self, other: GroupsCore) {
         let (holes, lineage) = (std::mem::take(&mut self.holes), self.lineage.take());
-        let GroupsCore { extent, found_end, clock, enabled, .. } = *self;
-        *self = GroupsCore { extent, holes, found_end, clock, enabled, lineage, ..other };
+        let GroupsCore { extent, found_end, clock, enabled, job_state, .. } = *self;
+        *self = GroupsCore { extent, holes, found_end, clock, enabled, job_state, lineage, ..other };
         self.replayed();
     }
 
@@ -116,6 +119,7 @@ impl GroupsCore {
     /// `GroupName`.
     pub fn status(&self, group: &str) -> Result<ShardStatus, GroupRefused> {
         let lag = Some(self.describe(group)?.lag);
+        let counts = Some(self.counts(group));
         let group = self.names.get(group).map(|at| &self.groups[*at].1);
         let lost = group.map(|group| group.durable.lost()).unwrap_or_default();
         let settings = self.settings.with(group.map(|group| group.durable.options()).unwrap_or_default());
@@ -127,6 +131,7 @@ impl GroupsCore {
             lost_records: lost.records,
             lost_dead_letters: lost.dead_letters,
             rewound_to: group.and_then(|group| group.rewound_to).map(Offset),
+            counts,
         })
     }
 }

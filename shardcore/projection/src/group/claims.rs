@@ -1,4 +1,4 @@
-//! Tracks which consumer holds which records of one group. Scope: one per group; none of it is durable.
+//! Tracks which consumer holds which records of one group. Scope: one per group; logged only at a handover.
 //! Owns: a slot for every unfinished record that was delivered or awaits redelivery, stored once per run of consecutive
 //! records with equal slots; the times at which claims end.
 //! Invariants: runs are non-empty and disjoint, so a record has at most one slot; a run appears once in `timers` if it
@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_runtime::clock::Tick;
-use felix_wire::id::{HolderId, LeaseId};
+use felix_wire::id::{ClaimToken, HolderId, LeaseId};
 
 /// Identifies a poll. The caller chooses the id and must not reuse it until the poll is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,9 +35,14 @@ pub enum State {
         connection: ConnectionId,
         lease: Option<LeaseId>,
         holding: Option<Holding>,
+        token: Option<ClaimToken>,
+        /// Its poll returned no other record.
+        single: bool,
     },
     /// Ready for redelivery. Records reclaimed from a predecessor go first.
     Ready { reclaimed: bool },
+    /// Ready for a last attempt, which it must have to itself.
+    Suspect,
     /// Out of attempts, but the dead-letter list is full.
     Exhausted,
 }
@@ -117,6 +122,7 @@ pub struct Claims {
     ready: BTreeSet<(bool, u64)>,
     timers: BTreeSet<(Tick, u64)>,
     exhausted: BTreeSet<u64>,
+    suspects: BTreeSet<u64>,
     members: BTreeMap<Box<[u8]>, Member>,
     names: BTreeMap<u64, Box<[u8]>>,
     next_member: u64,
@@ -191,6 +197,11 @@ impl Claims {
         self.ready.first().and_then(|(_, at)| self.run_of(*at))
     }
 
+    /// The lowest record that waits for an attempt to itself.
+    pub fn first_suspect(&self) -> Option<u64> {
+        self.suspects.first().copied()
+    }
+
     /// The lowest record that waits for room in the dead-letter list.
     pub fn first_exhausted(&self) -> Option<u64> {
         self.exhausted.first().copied()
@@ -249,6 +260,9 @@ impl Claims {
             State::Ready { reclaimed } => {
                 self.ready.insert((!reclaimed, start));
             }
+            State::Suspect => {
+                self.suspects.insert(start);
+            }
             State::Exhausted => {
                 self.exhausted.insert(start);
             }
@@ -271,6 +285,9 @@ impl Claims {
             }
             State::Ready { reclaimed } => {
                 self.ready.remove(&(!reclaimed, start));
+            }
+            State::Suspect => {
+                self.suspects.remove(&start);
             }
             State::Exhausted => {
                 self.exhausted.remove(&start);
@@ -311,6 +328,11 @@ impl Claims {
         self.members.insert(name.into(), Member { id, held: 0 });
         self.names.insert(id, name.into());
         MemberId(id)
+    }
+
+    /// The name of a member that holds records.
+    pub fn name(&self, member: MemberId) -> Option<&[u8]> {
+        self.names.get(&member.0).map(Box::as_ref)
     }
 
     /// Forgets a member that holds nothing.
@@ -377,6 +399,8 @@ mod tests {
                     connection: ConnectionId(rng.below(2)),
                     lease,
                     holding: None,
+                    token: None,
+                    single: false,
                 }
             }
             3 => State::Ready { reclaimed: rng.chance(500_000) },

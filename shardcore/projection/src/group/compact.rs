@@ -99,7 +99,7 @@ impl GroupsCore {
                 continue;
             };
             let snapshot = group.durable.snapshot();
-            changes += snapshot.len();
+            changes += snapshot.len().max(group.durable.changes());
             run.step_bytes += bytes_of(&group.durable, name);
             drafts.push(Draft::new(name, snapshot, self.enabled));
         }

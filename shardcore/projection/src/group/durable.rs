@@ -1,16 +1,19 @@
 //! The state of one group that its log stores. Scope: one per group; a pure function of its changes.
 //! Invariants: every record below the position is finished, unless it was redriven; `done` and `dead` are disjoint;
-//! only unfinished records have attempts. Only `Position` and `truncate` lower the position.
+//! only unfinished records have attempts, and only dead letters have failures. Only `Position` and `truncate` lower the position.
 //! Not here: who holds what (`claims`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use felix_wire::client::group::details::GroupOptions;
+use felix_wire::client::group::jobs::Failure;
 use felix_wire::client::group::progress::{ENTRIES_MAX, GroupRetry, Progress};
 use felix_wire::id::HolderId;
 
+use super::failures::Failures;
 use super::ranges::Ranges;
-use super::record::{Change, Setting};
+use super::record::{CHANGE_BYTES, Change, SavedClaims, Setting};
 
 /// What retention took from a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,7 +41,7 @@ impl std::ops::AddAssign for Lost {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Retry {
     attempts: u32,
-    /// Zero unless its last attempt ended in a worker's nack, or in one with a delay.
+    /// Zero if its last attempt expired. A nack without a delay may also leave zero, unless one attempt remains.
     due_ms: u64,
 }
 
@@ -58,6 +61,9 @@ pub struct Durable {
     options: GroupOptions,
     /// Each worker's grace period, in milliseconds.
     holders: BTreeMap<HolderId, u64>,
+    failures: Failures,
+    /// The claims of a leader that is handing over.
+    saved_claims: Vec<Arc<SavedClaims>>,
 }
 
 impl Durable {
@@ -120,6 +126,21 @@ impl Durable {
         &self.dead
     }
 
+    /// Why a dead letter failed.
+    pub fn failure(&self, at: u64) -> Option<&Failure> {
+        self.failures.get(at)
+    }
+
+    /// The claims that the next leader adopts.
+    pub fn saved_claims(&self) -> &[Arc<SavedClaims>] {
+        &self.saved_claims
+    }
+
+    /// The size of its failures and saved claims.
+    pub fn extra_bytes(&self) -> usize {
+        self.failures.bytes() + self.saved_claims.iter().map(|claims| claims.bytes()).sum::<usize>()
+    }
+
     /// Records below the position that are to be redelivered.
     pub fn redriven(&self) -> &BTreeSet<u64> {
         &self.redriven
@@ -166,10 +187,10 @@ impl Durable {
         at
     }
 
-    /// The approximate number of changes in a [`Self::snapshot`].
+    /// The approximate size of a [`Self::snapshot`], in units of [`CHANGE_BYTES`].
     pub fn changes(&self) -> usize {
         let fixed = if self.lost.is_empty() { 2 } else { 5 };
-        fixed + self.entries()
+        fixed + self.entries() + self.extra_bytes() / CHANGE_BYTES
     }
 
     /// Everything that retention has taken from the group.
@@ -199,6 +220,8 @@ impl Durable {
         self.finish(end, u64::MAX);
         self.done.remove(end, u64::MAX);
         self.dead.remove(end, u64::MAX);
+        self.failures.remove(end, u64::MAX);
+        self.saved_claims.clear();
         self.position = self.position.map(|position| position.min(end));
     }
 
@@ -208,6 +231,7 @@ impl Durable {
             Change::Forget => *self = Durable::default(),
             Change::Position { at } => {
                 (self.done, self.attempts, self.redriven) = Default::default();
+                self.saved_claims.clear();
                 self.position = Some(at);
             }
             Change::Done { base, count } => {
@@ -215,6 +239,7 @@ impl Durable {
                 self.finish(base, end);
                 let above = base.max(self.position.unwrap_or(0));
                 self.dead.remove(base, end);
+                self.failures.remove(base, end);
                 self.done.insert(above, end);
             }
             Change::Attempts { at, attempts } => {
@@ -236,9 +261,17 @@ impl Durable {
                 self.done.remove(base, end);
                 self.dead.insert(base, end);
             }
+            Change::Failed { at, failure } => {
+                if self.dead.contains(at) {
+                    self.failures.insert(at, failure);
+                }
+            }
+            Change::Claims(claims) => self.saved_claims.push(claims),
+            Change::ForgetClaims => self.saved_claims = Vec::new(),
             Change::Discard { base, count } => self.discard(base, base.saturating_add(count)),
             Change::Redrive { at } => {
                 self.dead.remove(at, at.saturating_add(1));
+                self.failures.remove(at, at.saturating_add(1));
                 self.attempts.remove(&at);
                 if self.position.is_some_and(|position| at < position) {
                     self.redriven.insert(at);
@@ -249,6 +282,7 @@ impl Durable {
                 self.lost += lost;
                 self.finish(0, at);
                 self.dead.remove(0, at);
+                self.failures.remove(0, at);
                 self.done.remove(0, at);
                 self.position = self.position.map(|position| position.max(at));
             }
@@ -261,6 +295,7 @@ impl Durable {
         let above = base.max(self.position.unwrap_or(0));
         let listed: Vec<(u64, u64)> = self.dead.within(above, end).collect();
         self.dead.remove(base, end);
+        self.failures.remove(base, end);
         listed.into_iter().for_each(|(start, stop)| self.done.insert(start, stop));
     }
 
@@ -329,6 +364,10 @@ impl Durable {
         let done = self.done.iter().map(|(base, end)| Change::Done { base, count: end - base });
         let dead = self.dead.iter().map(|(base, end)| Change::Dead { base, count: end - base });
         changes.extend(done.chain(dead));
+        changes.extend(
+            self.failures.iter().map(|(at, failure)| Change::Failed { at, failure: failure.clone() }),
+        );
+        changes.extend(self.saved_claims.iter().cloned().map(Change::Claims));
         changes.extend(self.redriven.iter().map(|at| Change::Redrive { at: *at }));
         for (&at, &Retry { attempts, due_ms }) in &self.attempts {
             changes.push(Change::Attempts { at, attempts });

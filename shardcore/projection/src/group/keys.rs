@@ -91,6 +91,25 @@ impl Keys {
         next
     }
 
+    /// Whether another record holds the key.
+    pub fn is_taken(&self, at: u64, key: &[u8]) -> bool {
+        self.holder_of.get(&self.holder_of.hasher().hash_one(key)).is_some_and(|holder| *holder != at)
+    }
+
+    /// Removes a record that may wait for a key. It visits every key that has waiting records.
+    pub fn forget(&mut self, at: u64) {
+        if self.held_by.contains_key(&at) {
+            return;
+        }
+        self.queues.retain(|_, Blocked { offsets, .. }| {
+            if let Ok(place) = offsets.binary_search(&at) {
+                offsets.remove(place);
+                self.blocked -= 1;
+            }
+            !offsets.is_empty()
+        });
+    }
+
     /// The records below `end` that hold a key.
     pub fn holders_below(&self, end: u64) -> Vec<u64> {
         self.held_by.keys().copied().filter(|at| *at < end).collect()

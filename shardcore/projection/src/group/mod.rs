@@ -3,15 +3,17 @@
 //! the shard's.
 //! Owns: the groups; which of them wait for a deadline or for records; the progress of their log's compaction.
 //! Invariants: replaying the log rebuilds a group's durable state (`tests.rs`); a change is logged before any response
-//! that reveals it; claims are in memory only, and workers reassert theirs to a new leader.
+//! that reveals it; claims are logged only at a handover, and workers reassert theirs to a new leader.
 //! Not here: reading the records to deliver (`shard`), members' names (`session`).
 
 mod bounds;
 pub mod claims;
 mod compact;
 pub mod durable;
+mod failures;
 mod growth;
 mod idle;
+mod jobs;
 mod keys;
 mod one;
 mod progress;
@@ -19,6 +21,7 @@ mod queues;
 pub mod ranges;
 pub mod record;
 mod refusal;
+mod scout;
 #[cfg(test)]
 mod tests;
 
@@ -31,8 +34,7 @@ use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::planted::{self, Defect};
-use felix_wire::client::group::details::Backoff;
-use felix_wire::id::{HolderId, LeaseId, Offset};
+use felix_wire::id::{ClaimToken, HolderId, LeaseId, Offset};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use slab::Slab;
 
@@ -43,10 +45,12 @@ pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
 use durable::Durable;
-pub use one::{Clock, Report, Seen};
+pub use one::{Clock, Fence, Nack, Report, Seen};
 use one::{Extent, Group, Outcome};
 use record::Change;
 pub use refusal::{GroupRefused, check_group_name, check_member_name};
+pub use scout::SCOUT;
+use scout::Scout;
 
 /// The most groups that one shard may have.
 pub const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;
@@ -119,6 +123,8 @@ pub struct Poll {
     pub lease: Option<LeaseId>,
     /// The worker that will report on the claims.
     pub holder: Option<HolderId>,
+    /// The number that settlements must name, if they name any.
+    pub token: Option<ClaimToken>,
 }
 
 /// Records to read for a poll, in response order. Read as many as fit the response, but at least one, then call
@@ -243,6 +249,9 @@ pub struct GroupsCore {
     /// Present if the shard was added to its stream.
     lineage: Option<Arc<Lineage>>,
     inquiries: Vec<Inquiry>,
+    /// The cluster has enabled the fleet feature `job_state`.
+    job_state: bool,
+    scout: Scout,
 }
 
 impl GroupsCore {
@@ -272,6 +281,8 @@ impl GroupsCore {
             enabled: false,
             lineage: None,
             inquiries: Vec::new(),
+            job_state: false,
+            scout: Scout::default(),
         }
     }
 
@@ -334,7 +345,10 @@ impl GroupsCore {
             Change::Due { .. } => planted::is(Defect::DelayForgotten),
             _ => false,
         };
-        changes.iter().filter(|change| !forgotten(change)).for_each(|change| group.durable.apply(*change));
+        changes
+            .iter()
+            .filter(|change| !forgotten(change))
+            .for_each(|change| group.durable.apply(change.clone()));
         // A follower's replay never ends, so deleted groups cannot wait for that.
         if group.durable == Durable::default() {
             self.remove(at);
@@ -387,6 +401,8 @@ impl GroupsCore {
         let (name, group) = &mut self.groups[at];
         let (extent, settings) = (self.extent, self.settings.with(group.durable.options()));
         group.set_conditions(self.clock, self.full);
+        let wall_ms = self.clock.steady_ms.saturating_sub_signed(self.timeline.skew_ms());
+        group.failure_time_ms = (self.job_state && !self.full).then_some(wall_ms);
         let mut outcomes = Vec::new();
         let done = work(group, extent, &settings, &mut outcomes);
         let in_flight_max =
@@ -474,7 +490,9 @@ impl GroupsCore {
 
     /// Cancels a poll.
     pub fn cancel(&mut self, poll: PollId, now: Tick, out: &mut Vec<GroupOutput>) {
-        if let Some(at) = self.polls.remove(&poll) {
+        if poll == SCOUT {
+            self.scouted(&[], now, out);
+        } else if let Some(at) = self.polls.remove(&poll) {
             self.with(at, now, out, |group, _, _, _| group.cancel(poll));
         }
     }
@@ -519,26 +537,19 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, _, _| group.ack(offset.0, count, now, extent))
     }
 
-    /// Returns a record for redelivery after `delay`, or else the group's backoff. A nonzero `attempts` must match the
-    /// current claim. The attempt is not counted if the record is `unread`.
+    /// Returns a claimed record for redelivery.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
     pub fn nack(
         &mut self,
         group: &str,
-        (offset, attempts): (Offset, u32),
-        (delay, unread): (Duration, bool),
+        nack: &Nack,
         now: Tick,
         out: &mut Vec<GroupOutput>,
     ) -> Result<(), GroupRefused> {
-        let at = self.known(group, offset)?;
-        self.with(at, now, out, |group, extent, settings, _| {
-            let backoff = group.durable.options().backoff(Backoff::default());
-            let attempt = group.durable.attempts(offset.0).saturating_add(1);
-            let delay = if delay.is_zero() && !unread { backoff.delay(attempt) } else { delay };
-            group.nack((offset.0, attempts), (delay, unread), (now, extent), settings)
-        })
+        let at = self.known(group, nack.offset)?;
+        self.with(at, now, out, |group, extent, settings, _| group.nack(nack, now, extent, settings))
     }
 
     /// Extends a claim to `by` from now, capped at the longest claim. Returns the duration granted.
@@ -567,11 +578,12 @@ impl GroupsCore {
         &mut self,
         group: &str,
         offset: Offset,
+        reason: &str,
         now: Tick,
         out: &mut Vec<GroupOutput>,
     ) -> Result<(), GroupRefused> {
         let at = self.known(group, offset)?;
-        self.with(at, now, out, |group, extent, _, _| group.dead_letter(offset.0, now, extent))
+        self.with(at, now, out, |group, extent, _, _| group.dead_letter(offset.0, reason, now, extent))
     }
 
     /// Up to `most` dead letters, lowest first. Like an ack, the reply waits for changes to settle.

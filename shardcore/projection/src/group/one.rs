@@ -9,26 +9,34 @@
 //! claims are not dead-lettered while the volume is full.
 
 mod backlog;
+mod counts;
+mod handover;
 mod holders;
+mod isolation;
 mod older;
 mod polls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_logstore::holes::Holes;
 use felix_runtime::clock::Tick;
-use felix_wire::id::{LeaseId, Offset};
+use felix_wire::client::group::details::Backoff;
+use felix_wire::client::group::jobs::{CancelOutcome, Failure, cut_reason};
+use felix_wire::id::{ClaimToken, LeaseId, Offset};
 
 use super::claims::{Claims, ConnectionId, PollId, Run, Slot, State};
 use super::durable::{Durable, Lost};
 use super::record::Change;
 use super::{
-    DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, IN_FLIGHT_WHEN_FULL, RECLAIMS_MAX, Rewind,
+    BACKLOG_MAX, DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, IN_FLIGHT_WHEN_FULL,
+    RECLAIMS_MAX, Rewind,
 };
 use backlog::Backlog;
 pub use backlog::{Clock, Seen};
+use counts::Sighting;
 use holders::Holders;
 pub use holders::Report;
 use polls::PollRequest;
@@ -52,6 +60,36 @@ impl Extent {
     }
 }
 
+/// The claim that a request is about. The default matches any claim.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Fence {
+    /// Zero matches any delivery.
+    pub attempts: u32,
+    pub token: Option<ClaimToken>,
+}
+
+/// A request to redeliver a claimed record.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Nack {
+    pub offset: Offset,
+    /// Zero matches any delivery.
+    pub attempts: u32,
+    pub delay: Duration,
+    /// Replaces `delay` by the group's backoff, with this as its default.
+    pub backoff: Option<Backoff>,
+    /// The consumer never looked at the record, so the attempt is not counted.
+    pub unread: bool,
+    /// It is stored if the record becomes a dead letter.
+    pub reason: Box<str>,
+}
+
+impl Nack {
+    /// Returns a record at once, without counting the attempt.
+    pub fn release(offset: Offset, attempts: u32) -> Nack {
+        Nack { offset, attempts, unread: true, ..Nack::default() }
+    }
+}
+
 /// The next action for a poll.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -65,6 +103,8 @@ pub struct Group {
     pub durable: Durable,
     /// Set when this process found the group past the end of the log.
     pub rewound_to: Option<u64>,
+    /// The time to store with a failure, in milliseconds since 1970. `None` while failures are not stored.
+    pub failure_time_ms: Option<u64>,
     /// The latest run of offsets without records. The record after it may go to a later poll.
     gap: Range<u64>,
     claims: Claims,
@@ -88,6 +128,9 @@ pub struct Group {
     /// The highest lease that has polled; `fenced` holds polls under lower leases that still need an answer.
     lease: Option<LeaseId>,
     fenced: Vec<PollId>,
+    /// The suspect that was delivered last.
+    trial: Option<u64>,
+    sighting: Option<Sighting>,
 }
 
 impl Group {
@@ -125,6 +168,7 @@ impl Group {
             + ENTRY_BYTES * entries
             + RUN_BYTES * (self.claims.runs() + polls)
             + self.backlog.memory_bytes()
+            + self.durable.extra_bytes()
     }
 
     /// Drops the non-durable state.
@@ -134,6 +178,7 @@ impl Group {
             used: self.used,
             lease: self.lease,
             rewound_to: self.rewound_to,
+            sighting: self.sighting,
             ..Group::new(durable, extent, self.handed_end.max(self.next))
         };
     }
@@ -185,7 +230,7 @@ impl Group {
             if spare && run.slot.attempts >= settings.attempts_max {
                 self.release(run, State::Ready { reclaimed: false });
             } else {
-                self.expire(run, settings, extent);
+                self.expire(run, State::Ready { reclaimed: false }, settings, extent);
             }
             spent += run.records() as usize;
         }
@@ -199,28 +244,33 @@ impl Group {
     }
 
     /// Counts a failed delivery, and dead-letters the records if they are out of attempts.
-    fn fail(&mut self, run: Run, then: State, settings: &GroupSettings, extent: Extent) {
+    fn fail(&mut self, run: Run, then: State, reason: &str, settings: &GroupSettings, extent: Extent) {
         let attempts = run.slot.attempts;
         if attempts >= settings.attempts_max {
-            return (run.start..run.end).for_each(|at| self.bury(at, attempts, extent));
+            return (run.start..run.end).for_each(|at| self.bury(at, attempts, reason, extent));
         }
         self.claims.set_run(Run { slot: Slot { attempts, state: then }, ..run });
         (run.start..run.end).for_each(|at| self.change(Change::Attempts { at, attempts }, extent));
     }
 
     /// Dead-letters a record, or marks it exhausted until the list has room.
-    fn bury(&mut self, at: u64, attempts: u32, extent: Extent) {
+    fn bury(&mut self, at: u64, attempts: u32, reason: &str, extent: Extent) {
         let dead = self.durable.dead();
         if dead.ranges() >= DEAD_RANGES_MAX && dead.needs_range(at) {
             self.claims.set(at, Slot { attempts, state: State::Exhausted });
             return self.change(Change::Attempts { at, attempts }, extent);
         }
-        self.list_as_dead(at, extent);
+        self.list_as_dead(at, reason, extent);
     }
 
-    fn list_as_dead(&mut self, at: u64, extent: Extent) {
+    fn list_as_dead(&mut self, at: u64, reason: &str, extent: Extent) {
+        let attempts = self.claims.get(at).map_or_else(|| self.durable.attempts(at), |slot| slot.attempts);
         self.claims.remove(at);
         self.change(Change::Dead { base: at, count: 1 }, extent);
+        if let Some(failed_at_ms) = self.failure_time_ms {
+            let failure = Arc::new(Failure { reason: cut_reason(reason).into(), failed_at_ms, attempts });
+            self.change(Change::Failed { at, failure }, extent);
+        }
         if !self.durable.needs_key(at) {
             self.release_keys([at]);
         }
@@ -232,7 +282,7 @@ impl Group {
             if dead.ranges() >= DEAD_RANGES_MAX && dead.needs_range(at) {
                 return;
             }
-            self.list_as_dead(at, extent);
+            self.list_as_dead(at, "", extent);
         }
     }
 
@@ -257,7 +307,7 @@ impl Group {
         if !matches!(change, Change::Position { .. } | Change::Forget | Change::Set { .. }) {
             self.log_position(extent);
         }
-        self.durable.apply(change);
+        self.durable.apply(change.clone());
         self.changes.push(change);
     }
 
@@ -291,6 +341,26 @@ impl Group {
         Ok(())
     }
 
+    /// Whether each of these records has the claim that `fence` names, or was acknowledged, or was never delivered.
+    pub fn passes(&self, records: Range<u64>, fence: Fence) -> bool {
+        let mut at = records.start;
+        while at < records.end {
+            at = match self.claims.run_of(at) {
+                Some(Run { end, slot: Slot { attempts, state: State::Claimed { token, .. } }, .. })
+                    if [0, attempts].contains(&fence.attempts) && [None, token].contains(&fence.token) =>
+                {
+                    end
+                }
+                Some(_) => return false,
+                None => match self.durable.finished_until(at) {
+                    Some(end) => end,
+                    None => return at >= self.handed_end,
+                },
+            };
+        }
+        self.durable.dead().within(records.start, records.end).next().is_none()
+    }
+
     /// The slot of a claimed record. A nonzero `attempts` must match the claim.
     fn held(&self, at: u64, attempts: u32, extent: Extent) -> Result<Slot, GroupRefused> {
         match self.claims.get(at) {
@@ -304,28 +374,32 @@ impl Group {
         }
     }
 
-    /// Returns a claimed record for redelivery after `delay`. If `unread`, the attempt is not counted.
+    /// Returns a claimed record for redelivery.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
     pub fn nack(
         &mut self,
-        (at, attempts): (u64, u32),
-        (delay, unread): (Duration, bool),
-        (now, extent): (Tick, Extent),
+        nack: &Nack,
+        now: Tick,
+        extent: Extent,
         settings: &GroupSettings,
     ) -> Result<(), GroupRefused> {
         self.used = now;
-        let slot = self.held(at, attempts, extent)?;
+        let at = nack.offset.0;
+        let slot = self.held(at, nack.attempts, extent)?;
+        let backoff = nack.backoff.map(|default| self.durable.options().backoff(default));
+        let delay = backoff.map_or(nack.delay, |backoff| backoff.delay(slot.attempts));
         let then = State::Ready { reclaimed: false };
         let run = Run { start: at, end: at + 1, slot };
-        if unread {
+        if nack.unread {
             self.release(run, then);
         } else {
-            self.fail(run, then, settings, extent);
+            self.fail(run, then, &nack.reason, settings, extent);
         }
-        // A worker's nack always leaves a due time, which shows that the attempt did not end in a crash.
-        let is_logged = !delay.is_zero() || !unread && slot.holder().is_some();
+        // A due time shows that the attempt did not end in a crash, so the record is no suspect.
+        let is_logged =
+            !delay.is_zero() || !nack.unread && (slot.holder().is_some() || self.is_suspect(at, settings));
         if is_logged && self.claims.get(at).is_some_and(|slot| slot.state == then) {
             self.retry_after(at, delay.min(settings.visibility_max), now, extent);
         }
@@ -357,7 +431,13 @@ impl Group {
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim` when it is finished, `TooManyDeadLetters`.
-    pub fn dead_letter(&mut self, at: u64, now: Tick, extent: Extent) -> Result<(), GroupRefused> {
+    pub fn dead_letter(
+        &mut self,
+        at: u64,
+        reason: &str,
+        now: Tick,
+        extent: Extent,
+    ) -> Result<(), GroupRefused> {
         self.used = now;
         let dead = self.durable.dead();
         if dead.contains(at) {
@@ -373,8 +453,32 @@ impl Group {
         if self.claims.get(at).is_none() {
             self.cancel_delay(at);
         }
-        self.list_as_dead(at, extent);
+        self.list_as_dead(at, reason, extent);
         Ok(())
+    }
+
+    /// Finishes a record that no consumer holds, whether or not a poll has reached it.
+    ///
+    /// # Errors
+    /// `AwaitingWorkers`, or there is no room to remember the record.
+    pub fn cancel_record(&mut self, at: u64, extent: Extent) -> Result<CancelOutcome, GroupRefused> {
+        if at < extent.start || self.durable.is_finished(at) {
+            return Ok(CancelOutcome::Finished);
+        }
+        match self.claims.get(at).map(|slot| slot.state) {
+            Some(State::Claimed { .. }) => return Ok(CancelOutcome::Claimed),
+            _ if self.holders.may_be_held(at) => return Err(GroupRefused::AwaitingWorkers),
+            Some(_) => self.claims.remove(at),
+            None if self.has_reached(at) => self.cancel_delay(at),
+            // Each of these can add a range.
+            None if self.backlog.is_frozen() => return Err(GroupRefused::NoRoomForGroups),
+            None if self.durable.entries() >= BACKLOG_MAX => return Err(GroupRefused::TooManyUnfinished),
+            None => {}
+        }
+        self.backlog.unblock(at);
+        self.finish(at, 1, extent);
+        self.release_keys([at]);
+        Ok(CancelOutcome::Cancelled)
     }
 
     /// Takes a dead letter off the list.
@@ -422,7 +526,7 @@ impl Group {
         }
         for run in self.claims.held_elsewhere(member, connection) {
             if !self.challenge(run) {
-                self.fail(run, State::Ready { reclaimed: true }, settings, extent);
+                self.take_over(run, State::Ready { reclaimed: true }, settings, extent);
             }
         }
     }

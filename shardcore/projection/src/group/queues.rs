@@ -75,7 +75,8 @@ impl GroupsCore {
         };
         group.set_conditions(self.clock, self.full);
         let warned = group.lacks_keys();
-        let taken = group.screen(poll, seen, now, &self.timeline);
+        let settings = self.settings.with(group.durable.options());
+        let taken = group.screen(poll, seen, now, &self.timeline, &settings);
         if group.lacks_keys() && !warned {
             self.notices.entry(name.clone()).or_default().lacks_keys = true;
         }

@@ -16,10 +16,21 @@
 //! | 9 due | A nacked record | Its due time, on the clock of cache logs; 1 for no delay. Code 4 erases it |
 //! | 10 worker | A worker's id | The milliseconds that a new leader waits for it; 0 removes it |
 //! | 11 setting | 1 ordered, 2 block on dead letter, 3 attempts, 4 visibility, 5 backoff, 6 longest backoff | The value, with times in milliseconds; all bits set for the default |
+//!
+//! Three more need the fleet feature `job_state`. Further fields follow the number, with the same layout in both kinds:
+//!
+//! | Code | Offset field | Number | Further fields |
+//! |---|---|---|---|
+//! | 12 failure | A dead letter | When it failed, in milliseconds since 1970 | Attempts (4), reason's length (2), reason |
+//! | 13 claims | The first claimed record | The record count | Attempts (4), milliseconds left (8), flags (1), token (8) if flag 1, lease (8) if flag 2, member's length (2), member. Flag 4: polled alone |
+//! | 14 forget claims | 0 | 0 | |
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::sync::Arc;
+
 use felix_wire::client::group::details::GroupOptions;
-use felix_wire::id::HolderId;
+use felix_wire::client::group::jobs::{Failure, REASON_LEN_MAX};
+use felix_wire::id::{ClaimToken, HolderId, LeaseId};
 
 use crate::record::{Fields, RECORD_VERSION, RecordFault};
 
@@ -29,11 +40,11 @@ const PACKED: u8 = 2;
 const UNSET: u64 = u64::MAX;
 /// The maximum length of a group name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Bytes of one change.
+/// Bytes of one change, without further fields.
 pub const CHANGE_BYTES: usize = 17;
 
 /// One change to a group's durable state. Offsets refer to the shard's records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Erases the group.
     Forget,
@@ -57,6 +68,57 @@ pub enum Change {
     Holder { holder: HolderId, grace_ms: u64 },
     /// One of the group's own settings has changed.
     Set { setting: Setting, value: u64 },
+    /// Why a dead letter failed.
+    Failed { at: u64, failure: Arc<Failure> },
+    /// The leader is handing over, and its successor takes these claims.
+    Claims(Arc<SavedClaims>),
+    /// The saved claims were adopted, or the handover was called off.
+    ForgetClaims,
+}
+
+/// The equal claims on `count` records from `base`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedClaims {
+    pub base: u64,
+    pub count: u64,
+    pub attempts: u32,
+    /// A duration, so that the two leaders' clocks need not agree.
+    pub left_ms: u64,
+    pub token: Option<ClaimToken>,
+    pub lease: Option<LeaseId>,
+    /// Its poll returned no other record.
+    pub single: bool,
+    /// Empty for a consumer without a name. At most 65,535 bytes.
+    pub member: Box<[u8]>,
+}
+
+impl SavedClaims {
+    /// The most bytes that it takes in the log.
+    pub fn bytes(&self) -> usize {
+        CHANGE_BYTES + 31 + self.member.len()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.attempts.to_le_bytes());
+        out.extend_from_slice(&self.left_ms.to_le_bytes());
+        out.push(
+            u8::from(self.token.is_some()) | u8::from(self.lease.is_some()) << 1 | u8::from(self.single) << 2,
+        );
+        out.extend(self.token.iter().flat_map(|token| token.0.to_le_bytes()));
+        out.extend(self.lease.iter().flat_map(|lease| lease.0.to_le_bytes()));
+        put_bytes(&self.member, out);
+    }
+
+    fn decode(base: u64, count: u64, fields: &mut Fields<'_>) -> Result<SavedClaims, RecordFault> {
+        let (attempts, left_ms, flags) = (fields.u32()?, fields.u64()?, fields.u8()?);
+        if flags > 7 {
+            return Err(RecordFault::Malformed("the flags of a claim"));
+        }
+        let token = (flags & 1 != 0).then(|| fields.u64()).transpose()?.map(ClaimToken);
+        let lease = (flags & 2 != 0).then(|| fields.u64()).transpose()?.map(LeaseId);
+        let member = read_bytes(fields)?.into();
+        Ok(SavedClaims { base, count, attempts, left_ms, token, lease, single: flags & 4 != 0, member })
+    }
 }
 
 /// A field of [`GroupOptions`].
@@ -112,8 +174,8 @@ impl Setting {
 }
 
 impl Change {
-    fn fields(self) -> (u8, u64, u64) {
-        match self {
+    fn fields(&self) -> (u8, u64, u64) {
+        match *self {
             Change::Forget => (1, 0, 0),
             Change::Position { at } => (2, at, 0),
             Change::Done { base, count } => (3, base, count),
@@ -125,10 +187,25 @@ impl Change {
             Change::Due { at, due_ms } => (9, at, due_ms),
             Change::Holder { holder, grace_ms } => (10, holder.0, grace_ms),
             Change::Set { setting, value } => (11, setting as u64, value),
+            Change::Failed { at, ref failure } => (12, at, failure.failed_at_ms),
+            Change::Claims(ref claims) => (13, claims.base, claims.count),
+            Change::ForgetClaims => (14, 0, 0),
         }
     }
 
-    fn new(code: u8, at: u64, count: u64) -> Result<Change, RecordFault> {
+    /// Appends the fields that follow the number.
+    fn encode_rest(&self, out: &mut Vec<u8>) {
+        match self {
+            Change::Failed { failure, .. } => {
+                out.extend_from_slice(&failure.attempts.to_le_bytes());
+                put_bytes(failure.reason.as_bytes(), out);
+            }
+            Change::Claims(claims) => claims.encode(out),
+            _ => {}
+        }
+    }
+
+    fn decode(code: u8, at: u64, count: u64, rest: &mut Fields<'_>) -> Result<Change, RecordFault> {
         let change = match code {
             1 => Change::Forget,
             2 => Change::Position { at },
@@ -150,9 +227,18 @@ impl Change {
                     value: count,
                 }
             }
+            12 => {
+                let attempts = rest.u32()?;
+                let reason =
+                    str::from_utf8(read_bytes(rest)?).ok().filter(|text| text.len() <= REASON_LEN_MAX);
+                let reason = reason.ok_or(RecordFault::Malformed("a failure reason"))?.into();
+                Change::Failed { at, failure: Arc::new(Failure { reason, failed_at_ms: count, attempts }) }
+            }
+            13 => Change::Claims(Arc::new(SavedClaims::decode(at, count, rest)?)),
+            14 => Change::ForgetClaims,
             other => return Err(RecordFault::Kind(other)),
         };
-        let ranged = matches!(code, 3 | 5 | 6);
+        let ranged = matches!(code, 3 | 5 | 6 | 13);
         if ranged && (count == 0 || at.checked_add(count).is_none()) {
             return Err(RecordFault::Malformed("a range of offsets"));
         }
@@ -181,7 +267,7 @@ pub fn decode(payload: &[u8]) -> Result<(&str, Vec<Change>), RecordFault> {
         let code = fields.u8()?;
         at = if kind == PACKED { at.wrapping_add(read_varint(&mut fields)?) } else { fields.u64()? };
         let count = if kind == PACKED { read_varint(&mut fields)? } else { fields.u64()? };
-        changes.push(Change::new(code, at, count)?);
+        changes.push(Change::decode(code, at, count, &mut fields)?);
     }
     Ok((name, changes))
 }
@@ -198,6 +284,7 @@ pub fn encode(name: &str, changes: &[Change], out: &mut Vec<u8>) {
         out.push(code);
         out.extend_from_slice(&at.to_le_bytes());
         out.extend_from_slice(&count.to_le_bytes());
+        change.encode_rest(out);
     }
 }
 
@@ -215,6 +302,7 @@ pub fn encode_packed(name: &str, changes: &[Change], out: &mut Vec<u8>) {
             }
             out.push(number as u8);
         }
+        change.encode_rest(out);
     }
 }
 
@@ -222,6 +310,17 @@ fn put_header(kind: u8, name: &str, out: &mut Vec<u8>) {
     assert!(name.len() <= NAME_BYTES_MAX, "a name of {} bytes", name.len());
     out.extend_from_slice(&[RECORD_VERSION, kind, name.len() as u8]);
     out.extend_from_slice(name.as_bytes());
+}
+
+fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    assert!(bytes.len() <= usize::from(u16::MAX), "a field of {} bytes", bytes.len());
+    out.extend_from_slice(&(bytes.len() as u16).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+fn read_bytes<'a>(fields: &mut Fields<'a>) -> Result<&'a [u8], RecordFault> {
+    let len = fields.u16()?;
+    fields.bytes(len.into())
 }
 
 /// Accepts only the shortest encoding.

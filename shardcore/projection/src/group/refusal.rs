@@ -36,6 +36,10 @@ pub enum GroupRefused {
     StaleClaim,
     #[error("a newer lease now holds this shard")]
     StaleLease,
+    #[error(
+        "the shard has a new leader, which is waiting for workers to list their claims; retry in a few seconds"
+    )]
+    AwaitingWorkers,
     #[error("the record is not a dead letter of this group")]
     NotListed,
     #[error("the dead-letter list is full; discard or redrive some")]

@@ -1,4 +1,5 @@
 use felix_runtime::sim::SimRng;
+use felix_wire::client::group::details::Backoff;
 
 use super::*;
 use crate::cache::compact::LogShape;
@@ -8,6 +9,7 @@ use crate::test_log::TestLog;
 mod bounds;
 mod expiry;
 mod growth;
+mod jobs;
 mod model;
 mod queues;
 mod records;
@@ -29,7 +31,7 @@ struct Shard {
 impl Shard {
     fn new(records: u64, settings: GroupSettings) -> Shard {
         let mut core = GroupsCore::new(settings, Offset(0), Offset(0));
-        core.enabled = true;
+        (core.enabled, core.job_state) = (true, true);
         let mut out = Vec::new();
         core.shard_ends(Offset(records), Tick::ZERO, &mut out);
         Shard { core, log: TestLog::default(), now: Tick::ZERO, polls: 0, out, entries: Vec::new() }
@@ -47,6 +49,7 @@ impl Shard {
             reclaim: false,
             lease: None,
             holder: None,
+            token: None,
         }
     }
 
@@ -69,6 +72,9 @@ impl Shard {
             for output in std::mem::take(&mut self.out) {
                 match output {
                     GroupOutput::Empty(poll) => answers.push((poll, Vec::new())),
+                    GroupOutput::Fetch(Fetch { poll: SCOUT, offsets }) => {
+                        self.core.scouted(&seen(&self.entries, &offsets), self.now, &mut self.out);
+                    }
                     GroupOutput::Fetch(Fetch { poll, offsets }) => {
                         answers.extend(self.read(poll, &offsets).map(|records| (poll, records)));
                     }
@@ -80,9 +86,7 @@ impl Shard {
     }
 
     fn read(&mut self, poll: PollId, offsets: &[Offset]) -> Option<Vec<(u64, u32)>> {
-        let entry = |at: Offset| Some(&self.entries[(at.0 as usize).checked_rem(self.entries.len())?][..]);
-        let seen = offsets.iter().map(|&offset| Seen { offset, entry: entry(offset), appended_ms: 0 });
-        let taken = self.core.screen(poll, seen, self.now);
+        let taken = self.core.screen(poll, seen(&self.entries, offsets).into_iter(), self.now);
         let handed = self.core.fetched(poll, (&taken, &[]), self.now, &mut self.out)?;
         Some(handed.iter().map(|own| (own.offset.0, own.attempts)).collect())
     }
@@ -123,7 +127,10 @@ impl Shard {
     }
 
     fn give_back(&mut self, claim: (u64, u32), how: (Duration, bool)) -> Result<(), GroupRefused> {
-        let done = self.core.nack("g", (Offset(claim.0), claim.1), how, self.now, &mut self.out);
+        let ((at, attempts), (delay, unread)) = (claim, how);
+        let backoff = (delay.is_zero() && !unread).then(Backoff::default);
+        let nack = Nack { offset: Offset(at), attempts, delay, backoff, unread, ..Nack::default() };
+        let done = self.core.nack("g", &nack, self.now, &mut self.out);
         self.append();
         done
     }
@@ -152,6 +159,7 @@ impl Shard {
         let mut core = GroupsCore::new(self.core.settings, Offset(extent.start), Offset(extent.end));
         let clock = Clock { now: self.now, steady_ms: self.now.as_micros() / 1_000 };
         core.set_conditions(clock, &Timeline::default(), true);
+        core.set_job_state(true);
         self.log.batches.iter().for_each(|batch| core.replay(batch).unwrap());
         core.replayed();
         Shard {
@@ -163,6 +171,11 @@ impl Shard {
             entries: self.entries.clone(),
         }
     }
+}
+
+fn seen<'a>(entries: &'a [Vec<u8>], offsets: &[Offset]) -> Vec<Seen<'a>> {
+    let entry = |at: Offset| Some(&entries[(at.0 as usize).checked_rem(entries.len())?][..]);
+    offsets.iter().map(|&offset| Seen { offset, entry: entry(offset), appended_ms: 0 }).collect()
 }
 
 fn offsets(records: &[(u64, u32)]) -> Vec<u64> {
@@ -198,7 +211,7 @@ fn an_ack_of_many_finishes_all_of_them_or_none() {
     let mut shard = Shard::new(12, GroupSettings::default());
     shard.poll(10);
     shard.ack(3).unwrap();
-    shard.core.dead_letter("g", Offset(5), shard.now, &mut shard.out).unwrap();
+    shard.core.dead_letter("g", Offset(5), "", shard.now, &mut shard.out).unwrap();
     shard.nack(8, 0, Duration::ZERO).unwrap();
     let before = shard.info();
     assert_eq!(shard.ack_run(2, 7), Err(GroupRefused::StaleClaim), "8 was given back");
@@ -319,7 +332,7 @@ fn the_last_attempt_makes_a_dead_letter_and_the_position_passes_it() {
 fn dead_letters_are_discarded_redriven_and_added_by_hand() {
     let mut shard = Shard::new(5, GroupSettings::default());
     let (now, g) = (Tick::ZERO, "g");
-    let dead_letter = |shard: &mut Shard, at| shard.core.dead_letter(g, Offset(at), now, &mut shard.out);
+    let dead_letter = |shard: &mut Shard, at| shard.core.dead_letter(g, Offset(at), "", now, &mut shard.out);
     assert_eq!(dead_letter(&mut shard, 0), Err(GroupRefused::NeverHandedOut));
     shard.poll(4);
     shard.ack(3).unwrap();
@@ -495,10 +508,9 @@ fn delays_without_end_do_not_grow_what_a_group_holds() {
     let mut shard = Shard::new(1_000_000, GroupSettings::default());
     while let found @ [_, ..] = &shard.poll(512)[..] {
         for (at, attempts) in found {
-            shard
-                .core
-                .nack("g", (Offset(*at), *attempts), (3_600 * SECOND, false), shard.now, &mut shard.out)
-                .unwrap();
+            let nack =
+                Nack { offset: Offset(*at), attempts: *attempts, delay: 3_600 * SECOND, ..Nack::default() };
+            shard.core.nack("g", &nack, shard.now, &mut shard.out).unwrap();
         }
     }
     assert_eq!((shard.info().owed, shard.core.stalled_at()), (RETRIES_MAX as u64, Some(RETRIES_MAX)));
@@ -535,7 +547,7 @@ fn a_seek_moves_the_group_and_voids_its_claims() {
     assert_eq!(shard.poll(9), []);
     assert_eq!(seek(&mut shard, Seek::Offset(Offset(4)), false), Ok((4, true)));
     assert_eq!(offsets(&shard.poll(3)), [4, 5, 6]);
-    shard.core.dead_letter("g", Offset(5), shard.now, &mut shard.out).unwrap();
+    shard.core.dead_letter("g", Offset(5), "", shard.now, &mut shard.out).unwrap();
     assert_eq!(seek(&mut shard, Seek::Earliest, false), Ok((0, true)));
     assert_eq!(shard.ack(4), Err(GroupRefused::NeverHandedOut).or(Err(GroupRefused::StaleClaim)));
     assert_eq!(offsets(&shard.poll(20)), [0, 1, 2, 3, 4, 6, 7, 8, 9], "a dead letter stays one");

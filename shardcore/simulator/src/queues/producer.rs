@@ -90,8 +90,13 @@ impl Producer {
             visibility_ms: Some(self.plan.visibility.as_millis() as u64),
             ..GroupOptions::default()
         };
-        let request =
-            DetailsRequest { target: self.plan.target(), set: Some(options), inherit: false, progress: None };
+        let request = DetailsRequest {
+            target: self.plan.target(),
+            set: Some(options),
+            inherit: false,
+            progress: None,
+            jobs: None,
+        };
         encode(&Body::new(&request).named(details::NAME, RequestId(1)))
     }
 

@@ -148,6 +148,7 @@ impl Worker {
     fn poll(&mut self, now: Tick) {
         let target = self.plan.target();
         let poll = GroupPoll {
+            token: None,
             tenant_id: target.tenant_id.into(),
             namespace: target.namespace.into(),
             stream: target.stream.into(),

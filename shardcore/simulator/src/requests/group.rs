@@ -125,6 +125,7 @@ impl GroupWorkload {
         let queue = around.histories.queue(self.group()).0;
         let reclaim = reclaims.map(|member| queue.reclaiming(member, around.now));
         let poll = GroupPoll {
+            token: None,
             tenant_id: TENANT.into(),
             namespace: NAMESPACE.into(),
             stream: stream_name(self.plan.stream).into(),
@@ -190,6 +191,9 @@ impl GroupWorkload {
             request_id,
             lease: None,
             count: (count > 1).then_some(count),
+            attempts: 0,
+            token: None,
+            reason: None,
         };
         Message::GroupAck(ack).encode_frame(out);
         Ticket::Ack { offset, count }
@@ -208,6 +212,9 @@ impl GroupWorkload {
             attempts,
             lease: None,
             unread: false,
+            token: None,
+            backoff: None,
+            reason: None,
         };
         Message::GroupNack(nack).encode_frame(out);
     }

@@ -20,7 +20,7 @@ use crate::client::reply::{Error, NotLeader};
 use crate::client::subscribe::StartPosition;
 use crate::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use crate::frame::DecodeError;
-use crate::id::{Generation, LeaseId, Offset, RequestId, Sequence, ShardIndex};
+use crate::id::{ClaimToken, Generation, LeaseId, Offset, RequestId, Sequence, ShardIndex};
 
 type Decoded<'a> = Result<Message<'a>, DecodeError>;
 
@@ -84,12 +84,16 @@ fn group_request<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
             reclaim: m.reclaim(),
             visibility_ms: m.visibility_ms(),
             holder: m.holder().map(Into::into),
+            token: m.token().map(ClaimToken),
             lease: m.lease().map(LeaseId),
         })));
     }
     if let Some(m) = head.body_as_group_settle() {
         let (offset, lease) = (Offset(m.offset()), m.lease().map(LeaseId));
-        let of = grouped!(m => GroupOffset { offset, request_id, lease, count: m.count() });
+        let (token, reason) = (m.token().map(ClaimToken), m.reason().map(Cow::Borrowed));
+        let of = grouped!(m => GroupOffset {
+            offset, request_id, lease, count: m.count(), attempts: m.attempts(), token, reason
+        });
         return Ok(match m.what() {
             fb::Settle::Ack => Message::GroupAck(of),
             fb::Settle::DeadLetter => Message::GroupDeadLetter(of),
@@ -101,8 +105,9 @@ fn group_request<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
     if let Some(m) = head.body_as_group_nack() {
         let (offset, delay_ms, attempts) = (Offset(m.offset()), m.delay_ms(), m.attempts());
         let (lease, unread) = (m.lease().map(LeaseId), m.unread());
+        let (token, reason) = (m.token().map(ClaimToken), m.reason().map(Cow::Borrowed));
         let nack = grouped!(m => GroupNack {
-            offset, request_id, delay_ms, attempts, lease, unread
+            offset, request_id, delay_ms, attempts, lease, unread, token, backoff: m.backoff(), reason
         });
         return Ok(Message::GroupNack(nack));
     }
@@ -110,7 +115,7 @@ fn group_request<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
         let (offset, attempts, extend_ms) = (Offset(m.offset()), m.attempts(), m.extend_ms());
         let lease = m.lease().map(LeaseId);
         let extend = grouped!(m => GroupExtend {
-            offset, attempts, extend_ms, request_id, lease
+            offset, attempts, extend_ms, request_id, lease, token: m.token().map(ClaimToken)
         });
         return Ok(Message::GroupExtend(extend));
     }

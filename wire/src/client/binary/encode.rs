@@ -139,6 +139,7 @@ fn group_request(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
                 reclaim: m.reclaim,
                 visibility_ms: m.visibility_ms,
                 holder: m.holder.map(|holder| holder.0),
+                token: m.token.map(|token| token.0),
                 lease: m.lease.map(LeaseId::get),
             };
             (fb::Body::GroupPoll, fb::GroupPoll::create(b, &args).as_union_value(), m.request_id)
@@ -151,18 +152,25 @@ fn group_request(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
             let group = group_of!(m);
             let (offset, delay_ms, attempts) = (m.offset.0, m.delay_ms, m.attempts);
             let (lease, unread) = (m.lease.map(LeaseId::get), m.unread);
+            let (token, backoff) = (m.token.map(|token| token.0), m.backoff);
+            let reason = m.reason.as_deref().map(|reason| b.create_string(reason));
             body!(
                 b,
                 m.request_id,
                 GroupNack,
-                GroupNackArgs { group, offset, delay_ms, attempts, lease, unread }
+                GroupNackArgs { group, offset, delay_ms, attempts, lease, unread, token, backoff, reason }
             )
         }
         Message::GroupExtend(m) => {
             let group = group_of!(m);
             let (offset, attempts, extend_ms) = (m.offset.0, m.attempts, m.extend_ms);
-            let lease = m.lease.map(LeaseId::get);
-            body!(b, m.request_id, GroupExtend, GroupExtendArgs { group, offset, attempts, extend_ms, lease })
+            let (lease, token) = (m.lease.map(LeaseId::get), m.token.map(|token| token.0));
+            body!(
+                b,
+                m.request_id,
+                GroupExtend,
+                GroupExtendArgs { group, offset, attempts, extend_ms, lease, token }
+            )
         }
         Message::GroupDeadLetters(m) => inquiry(b, m, fb::Inquiry::DeadLetters),
         Message::GroupDescribe(m) => inquiry(b, m, fb::Inquiry::Describe),
@@ -184,7 +192,14 @@ fn group_request(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
 fn settle(b: &mut Fbb<'_>, m: &GroupOffset<'_>, what: fb::Settle) -> Body {
     let group = group(b, [&m.tenant_id, &m.namespace, &m.stream, &m.group], m.shard);
     let (offset, lease, count) = (m.offset.0, m.lease.map(LeaseId::get), m.count);
-    body!(b, m.request_id, GroupSettle, GroupSettleArgs { group, what, offset, lease, count })
+    let (attempts, token) = (m.attempts, m.token.map(|token| token.0));
+    let reason = m.reason.as_deref().map(|reason| b.create_string(reason));
+    body!(
+        b,
+        m.request_id,
+        GroupSettle,
+        GroupSettleArgs { group, what, offset, lease, count, attempts, token, reason }
+    )
 }
 
 fn inquiry(b: &mut Fbb<'_>, m: &GroupRequest<'_>, what: fb::Inquiry) -> Body {

@@ -1,14 +1,15 @@
 //! The `group_claims` extension, behind `Features::QUEUES`: a worker extends and settles its claims on one shard.
 //!
-//! Claims are not logged. A new leader accepts those that the worker lists, and delivers nothing until each worker that
+//! A worker's claims are not logged. A new leader accepts those that the worker lists, and delivers nothing until each worker that
 //! held claims has sent a complete list, or a grace period has passed. A request can be repeated safely.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::status::StatusRequest;
-use crate::id::{HolderId, LeaseId, Offset};
+use crate::id::{ClaimToken, HolderId, LeaseId, Offset};
 
 /// The name of the extension, in requests and responses.
 pub const NAME: &str = "group_claims";
@@ -44,6 +45,12 @@ pub struct ClaimReport {
     /// No more heartbeats follow until the worker gets another record, so a new leader need not wait for it.
     pub leave: bool,
     pub claims: Vec<ClaimUpdate>,
+    /// Why the records at these offsets are nacked or dead-lettered.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reasons: BTreeMap<u64, Box<str>>,
+    /// With [`NO_HOLDER`]: applies only to claims of the poll with this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<ClaimToken>,
 }
 
 /// One claim, and what to do with it.

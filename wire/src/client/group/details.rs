@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::jobs::{JobsRequest, JobsResponse};
 use super::progress::{Progress, ProgressRequest};
 use super::status::StatusRequest;
 use crate::client::Earlier;
@@ -26,6 +27,9 @@ pub struct DetailsRequest {
     /// Exports or imports the state of the group's records instead. Only `progress` is then set in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<ProgressRequest>,
+    /// Lists dead letters or cancels a record instead. Only `jobs` is then set in the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jobs: Option<JobsRequest>,
 }
 
 /// The settings that are stored with a group. Absent values use the broker's defaults.
@@ -61,14 +65,14 @@ impl GroupOptions {
 }
 
 /// A delay that doubles with each attempt.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,
     pub max: Duration,
 }
 
 impl Backoff {
-    /// What workers use if neither they nor their group set one.
+    /// The default, if neither the consumer nor its group sets one.
     pub const WORKER: Self = Self { first: Duration::from_secs(1), max: Duration::from_secs(300) };
 
     /// The delay after a failed attempt, counted from 1.
@@ -115,6 +119,9 @@ pub struct Details {
     /// The response to [`DetailsRequest::progress`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
+    /// The response to [`DetailsRequest::jobs`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jobs: Option<JobsResponse>,
 }
 
 /// A key whose unsettled record holds back others.

@@ -62,6 +62,26 @@ pub struct ShardStatus {
     /// Where this broker process moved the group after finding it past the end of the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewound_to: Option<Offset>,
+    /// Absent from older brokers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counts: Option<RecordCounts>,
+}
+
+/// A group's unfinished records on one shard, by state, and its dead letters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RecordCounts {
+    /// Records that wait only for a consumer, and later ones that the group has not read yet.
+    pub ready: u64,
+    pub in_flight: u64,
+    /// Records that are not due yet.
+    pub delayed: u64,
+    /// Records that wait for an earlier record with their key.
+    pub blocked: u64,
+    pub dead_letters: u64,
+    /// The time since the first ready record was appended or became due; 0 if none is ready. Absent until the broker has
+    /// read that record.
+    pub oldest_ready_age_ms: Option<u64>,
 }
 
 /// The encoded request or response of a group extension.

@@ -1,6 +1,7 @@
 //! Sends a worker's extensions and settlements to one shard. Scope: functions of a group.
 //! Invariants: a broker without `group_claims` gets the same updates as separate requests.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::client::Message;
@@ -11,12 +12,16 @@ use felix_wire::client::group::details::Backoff;
 use felix_wire::client::group::status::{Body, StatusRequest, read_response};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
+use felix_wire::id::ClaimToken;
 use tokio::task::JoinSet;
 
 use crate::error::Error;
 use crate::group::{Claim, Group, millis};
 use crate::limits::{GROUP_LEAVE_PATIENCE, WORKER_VISIBILITY};
 use crate::request::{Call, Repeat, RequestError};
+
+/// The most bytes of JSON for the reasons in a report. With the longest list of claims, they still fit its body.
+const REASON_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Update {
@@ -25,11 +30,26 @@ pub(super) struct Update {
 }
 
 /// See [`ClaimReport`].
+#[derive(Default)]
 pub(super) struct Report {
     pub shard: u32,
     pub updates: Vec<Update>,
     pub complete: bool,
     pub leave: bool,
+    pub reasons: BTreeMap<u64, Box<str>>,
+    pub token: Option<ClaimToken>,
+}
+
+/// As many of these reasons as fit a report, by offset. Those of the latest attempts are the most likely to be stored.
+pub(super) fn fitting_reasons(mut reasons: Vec<(Claim, &str)>) -> BTreeMap<u64, Box<str>> {
+    reasons.sort_by_key(|(claim, _)| std::cmp::Reverse(claim.attempts));
+    let mut bytes = 0;
+    let fitting = reasons.into_iter().take_while(|(_, reason)| {
+        let escaped = reason.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count();
+        bytes += 26 + reason.len() + 5 * escaped;
+        bytes <= REASON_BYTES_MAX
+    });
+    fitting.map(|(claim, reason)| (claim.offset.0, reason.into())).collect()
 }
 
 #[derive(Default)]
@@ -67,17 +87,27 @@ impl Group {
             Vec::from_iter(claims.iter().map(|&claim| Update { claim, action: ClaimAction::Release }));
         match self.worker {
             // The broker ignores `leave` while the worker holds other claims.
-            Some(_) => self.report(&Report { shard, updates, complete: false, leave: true }).await,
+            Some(_) => self.report(&Report { shard, updates, leave: true, ..Report::default() }).await,
             None => self.report_each(&updates).await,
         };
         claims.into_iter().for_each(|claim| self.unsettled.settled(claim));
     }
 
-    /// Acknowledges claims of one shard and lease in one request, and returns which of them that has settled.
-    pub(crate) async fn ack_listed(&self, shard: u32, claims: &[Claim]) -> Result<Vec<bool>, RequestError> {
+    /// Acknowledges some claims of one poll in one request, and returns which of them that has settled.
+    pub(crate) async fn ack_listed(
+        &self,
+        claims: &[Claim],
+        token: Option<ClaimToken>,
+    ) -> Result<Vec<bool>, RequestError> {
         let updates = claims.iter().map(|&claim| Update { claim, action: ClaimAction::Ack }).collect();
-        let response = self.send_report(&Report { shard, updates, complete: false, leave: false }).await?;
-        Ok(response.outcomes.iter().map(|outcome| *outcome == ClaimOutcome::Settled).collect())
+        let response =
+            self.send_report(&Report { shard: claims[0].shard, updates, token, ..Report::default() }).await?;
+        let settled =
+            Vec::from_iter(response.outcomes.iter().map(|outcome| *outcome == ClaimOutcome::Settled));
+        for (claim, _) in claims.iter().zip(&settled).filter(|(_, is_settled)| **is_settled) {
+            self.tokens.remove(*claim, 1, token);
+        }
+        Ok(settled)
     }
 
     pub(super) async fn report(&self, report: &Report) -> Response {
@@ -124,6 +154,8 @@ impl Group {
                 complete: report.complete,
                 leave: report.leave,
                 claims: report.updates.iter().map(update).collect(),
+                reasons: report.reasons.clone(),
+                token: report.token,
             },
         });
         let call = Call::new(claims::NAME, Features::QUEUES, report.shard, Repeat::Read);
@@ -147,7 +179,7 @@ impl Group {
         let mut response = Response { per_claim: true, ..Response::default() };
         for update in updates {
             let Some(result) = (if is_ack(update) { acked.next() } else { others.next() }) else { break };
-            let is_last = self.pinned().iter().any(|pinned| update.claim.attempts >= pinned.attempts_max);
+            let is_last = self.is_last_attempt(update.claim);
             let outcome = result.map(|extended| {
                 response.visibility = extended.or(response.visibility);
                 match update.action {
@@ -176,7 +208,7 @@ impl Group {
                 self.nack(claim, delay_ms.map(Duration::from_millis).or(backoff)).await?;
             }
             ClaimAction::Release => self.release(claim).await?,
-            ClaimAction::DeadLetter => self.bury(claim).await?,
+            ClaimAction::DeadLetter => self.reject(claim, "").await?,
         }
         Ok(None)
     }

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, HEARTBEAT};
+use felix_wire::client::group::jobs::cut_reason;
 use felix_wire::error_code::RetryClass;
 use felix_wire::id::Offset;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
-use super::report::{Report, Response, Update};
+use super::report::{Report, Response, Update, fitting_reasons};
 use crate::group::prefetch::Held;
 use crate::group::{Claim, Polled};
 
@@ -52,6 +53,8 @@ enum Check {
 
 struct Entry {
     update: Update,
+    /// Why its handler failed.
+    reason: Option<Box<str>>,
     check: Check,
     /// Until its handler starts.
     polled: Option<Polled>,
@@ -146,6 +149,7 @@ impl Roster {
         let needs_check = claim.attempts > 1 || now < shard.doubted_until;
         let entry = Entry {
             update: Update { claim, action: ClaimAction::Hold },
+            reason: None,
             check: if needs_check { Check::Pending } else { Check::Clear },
             polled: Some(Polled { delivery, entry, source }),
             place: Some(place),
@@ -193,6 +197,15 @@ impl Roster {
             self.shards.get(&key.shard).is_none_or(|shard| !shard.entries.contains_key(&key.serial));
         self.suspect.take_if(|own| *own == key && is_lost);
         self.set(key, action);
+    }
+
+    /// Notes why a handler failed, for the settlement of its claim.
+    pub fn set_reason(&mut self, key: Key, reason: &str) {
+        if let Some(entry) =
+            self.shards.get_mut(&key.shard).and_then(|shard| shard.entries.get_mut(&key.serial))
+        {
+            entry.reason = Some(cut_reason(reason).into());
+        }
     }
 
     /// No more records will arrive. With `release`, those that have not started are returned.
@@ -331,9 +344,12 @@ impl Shard {
         let listed = self.entries.iter_mut().filter_map(|(serial, entry)| {
             (std::mem::take(&mut entry.changed) || all).then_some((*serial, entry.update))
         });
-        let (serials, updates) = listed.unzip();
+        let (serials, updates): (Vec<u64>, _) = listed.unzip();
+        let entries = serials.iter().map(|serial| &self.entries[serial]);
+        let reasons = entries.filter_map(|entry| Some((entry.update.claim, entry.reason.as_deref()?)));
+        let reasons = fitting_reasons(reasons.collect());
         self.in_flight = Some(InFlight { serials, sent_at: now });
-        Some(Report { shard, updates, complete: self.awaited, leave })
+        Some(Report { shard, updates, complete: self.awaited, leave, reasons, token: None })
     }
 }
 

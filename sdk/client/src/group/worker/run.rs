@@ -143,6 +143,13 @@ impl Work {
             // The worker is stopping, which is not the record's fault.
             Err(_) => return self.roster.finished(key, claim, ClaimAction::Release),
         };
+        match &handled {
+            Err(WorkerEvent::HandlerFailed { error, .. }) => self.roster.set_reason(key, error),
+            Err(WorkerEvent::HandlerPanicked(_)) => self.roster.set_reason(key, "the handler panicked"),
+            Err(WorkerEvent::HandlerTimedOut(_)) => self.roster.set_reason(key, "the handler timed out"),
+            Ok(Settle::DeadLetter) => self.roster.set_reason(key, "the handler rejected the record"),
+            _ => {}
+        }
         let settle = handled.unwrap_or_else(|event| {
             self.report.panicked += u64::from(matches!(event, WorkerEvent::HandlerPanicked(_)));
             self.report.timed_out += u64::from(matches!(event, WorkerEvent::HandlerTimedOut(_)));

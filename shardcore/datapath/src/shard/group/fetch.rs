@@ -17,11 +17,15 @@ use super::ahead::Plan;
 use super::blocked::{Blocked, Cached};
 use crate::logging::log;
 use crate::projection::commit::record::event_of;
-use crate::projection::group::{Fetch, PollId, Seen};
+use crate::projection::group::{Fetch, PollId, SCOUT, Seen};
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
 use crate::store::PageReader;
+
+/// The reasons of the dead letters that a read causes.
+const DAMAGED: &str = "the record is damaged";
+const TOO_LARGE: &str = "the record is too large for this client";
 
 /// The result of looking for a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -282,7 +286,7 @@ impl Fetching {
 impl GroupShard {
     pub(super) fn fetch(&mut self, fetch: Fetch, cx: &mut ShardCx<'_>) {
         let mut fetching = Fetching::new(fetch);
-        if !self.blocked.is_empty() {
+        if !self.blocked.is_empty() && fetching.poll != SCOUT {
             fetching.take_cached(&mut self.blocked);
         }
         let slot = self.fetches.insert(fetching);
@@ -302,8 +306,9 @@ impl GroupShard {
                 fetching.take(batches, Payloads::Shared);
                 continue;
             }
-            let bad_ahead = fetching.until_max > from;
-            let (until, bytes_max) = match self.ahead.plan((from, until), bad_ahead, slot) {
+            // Neither damage ahead nor the scout's position should replace the pages that polls use.
+            let is_apart = fetching.until_max > from || fetching.poll == SCOUT;
+            let (until, bytes_max) = match self.ahead.plan((from, until), is_apart, slot) {
                 Plan::Wait => return,
                 Plan::Ahead { bytes } => (self.groups.records_end().max(until), bytes),
                 Plan::Apart { bytes } => (until, bytes.min(left)),
@@ -367,12 +372,15 @@ impl GroupShard {
     fn fetched(&mut self, slot: usize, cx: &mut ShardCx<'_>) {
         let fetching = self.fetches.remove(slot);
         let poll = fetching.poll;
+        if poll == SCOUT {
+            return self.groups.scouted(&Vec::from_iter(fetching.seen()), cx.now, &mut self.outputs);
+        }
         let group = self.polls.get(&poll).map(|open| open.group.clone());
         for offset in fetching.which(&Found::Dead) {
             log!(ERROR, %offset, group = group.as_deref(), "dead-lettered a damaged record");
             if let Some(group) = &group {
                 // If the list is full, the record stays unfinished and is tried again.
-                let _ = self.groups.dead_letter(group, offset, cx.now, &mut self.outputs);
+                let _ = self.groups.dead_letter(group, offset, DAMAGED, cx.now, &mut self.outputs);
             }
         }
         let taken = self.groups.screen(poll, fetching.seen(), cx.now);
@@ -389,10 +397,11 @@ impl GroupShard {
                 open.record_bytes_max
             );
             log!(WARN, group = &*open.group, "{why}");
-            let refused = match self.groups.dead_letter(&open.group, offset, cx.now, &mut self.outputs) {
-                Ok(()) => RequestRefused::Limit(why.into()),
-                Err(refused) => RequestRefused::Group(refused),
-            };
+            let refused =
+                match self.groups.dead_letter(&open.group, offset, TOO_LARGE, cx.now, &mut self.outputs) {
+                    Ok(()) => RequestRefused::Limit(why.into()),
+                    Err(refused) => RequestRefused::Group(refused),
+                };
             self.groups.cancel(poll, cx.now, &mut self.outputs);
             return self.end_poll(poll, Reply::Refused(refused));
         }

@@ -6,6 +6,7 @@
 
 use felix_logstore::record::BatchKind;
 use felix_wire::client::group::claims::ClaimOutcome;
+use felix_wire::client::group::jobs::JobsRequest;
 
 use super::GroupShard;
 use crate::projection::group::Draft;
@@ -64,7 +65,8 @@ impl GroupShard {
             | GroupWhat::Release(_)
             | GroupWhat::List(_) => false,
             // An unread nack does not change the log.
-            GroupWhat::Nack { unread, .. } => !unread,
+            GroupWhat::Nack(nack) => !nack.unread,
+            GroupWhat::Jobs(request) => matches!(request, JobsRequest::Cancel { .. }),
             GroupWhat::Ack { .. }
             | GroupWhat::DeadLetter { .. }
             | GroupWhat::Discard { .. }

@@ -23,6 +23,9 @@ use crate::group::ranges::Ranges;
 use crate::group::record::{Change, Setting};
 use crate::group::{BACKLOG_MAX, GroupSettings, IN_FLIGHT_WHEN_FULL, LAPSES_MAX, RETRIES_MAX};
 
+/// The scout stops at this backlog, so that groups which nobody polls need little memory.
+const SCOUTED_MAX: usize = BACKLOG_MAX / 8;
+
 /// Relates ticks to steady time, which due times are in.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock {
@@ -83,6 +86,35 @@ pub(super) struct Backlog {
 impl Backlog {
     pub fn delayed(&self) -> usize {
         self.delayed.len()
+    }
+
+    /// The number of delayed records that are not due. It visits them all if some are.
+    pub fn not_due(&self, now_ms: u64) -> usize {
+        match self.first_due_ms() {
+            Some(due_ms) if due_ms <= now_ms => {
+                self.delayed.iter().filter(|Reverse(delayed)| delayed.due_ms > now_ms).count()
+            }
+            _ => self.delayed.len(),
+        }
+    }
+
+    pub fn first_due_ms(&self) -> Option<u64> {
+        self.delayed.peek().map(|Reverse(first)| first.due_ms)
+    }
+
+    /// The number of records that wait for their keys.
+    pub fn blocked(&self) -> usize {
+        self.keys.blocked() + self.older.blocked()
+    }
+
+    /// Removes a record that was finished while it may have waited for its key.
+    pub fn unblock(&mut self, at: u64) {
+        self.keys.forget(at);
+    }
+
+    /// Whether the tenant has no memory left.
+    pub fn is_frozen(&self) -> bool {
+        self.frozen_max.is_some()
     }
 
     /// About the number of records that it tracks.
@@ -243,6 +275,7 @@ impl Group {
         seen: impl Iterator<Item = Seen<'a>>,
         now: Tick,
         timeline: &Timeline,
+        settings: &GroupSettings,
     ) -> Vec<Offset> {
         let Some(request) = self.reading.get_mut(&id) else { return Vec::new() };
         if self.backlog.scan.is_some_and(|scan| scan.poll == id && scan.from.is_none()) {
@@ -252,11 +285,14 @@ impl Group {
             return Vec::new();
         }
         let (most, ordered) = (request.poll.max_records as usize, self.durable.options().ordered);
+        // A worker isolates suspects itself, over all its shards.
+        let isolates = request.poll.holder.is_none() && self.durable.retries() > 0;
         let mut taken = Vec::with_capacity(seen.size_hint().1.unwrap_or(0));
         let (mut reserved, mut set_aside) = (0..0, 0);
         for seen in seen {
             let at = seen.offset.0;
-            if ordered || seen.entry.is_some_and(Entry::has_headers) {
+            let is_suspect = isolates && self.is_suspect(at, settings);
+            if ordered || is_suspect || seen.entry.is_some_and(Entry::has_headers) {
                 if !reserved.contains(&at) {
                     // A seek or a change of settings has taken the record from this poll.
                     let run =
@@ -264,13 +300,15 @@ impl Group {
                     let Some(run) = run else { continue };
                     reserved = run.start..run.end;
                 }
-                if !self.admit(seen, ordered, self.clock.steady_ms(now), timeline) {
+                if !self.admit(seen, ordered, self.clock.steady_ms(now), timeline)
+                    || is_suspect && !self.start_trial(at, taken.is_empty())
+                {
                     set_aside += 1;
                     continue;
                 }
             }
             taken.push(seen.offset);
-            if taken.len() == most {
+            if taken.len() == most || is_suspect {
                 break;
             }
         }
@@ -293,13 +331,44 @@ impl Group {
                 return false;
             }
         }
-        let mut due_ms = self.durable.due_ms(at);
-        if !entry.headers.is_empty() && !planted::is(Defect::DeliverAtIgnored) {
-            // Headers from before the cluster checked them may be malformed, and then mean nothing.
-            let own = entry.due_ms(timeline.without_steps(seen.appended_ms, now_ms)).unwrap_or_default();
-            due_ms = due_ms.max(own.map(|wall_ms| timeline.steady_ms(wall_ms)));
-        }
+        let due_ms = self.due_ms(seen, &entry, now_ms, timeline);
         due_ms.filter(|due_ms| *due_ms > now_ms).inspect(|due_ms| self.delay(at, *due_ms)).is_none()
+    }
+
+    /// When the record is due in steady time, if it has a delay of its own or from a nack.
+    fn due_ms(&self, seen: Seen<'_>, entry: &Entry<'_>, now_ms: u64, timeline: &Timeline) -> Option<u64> {
+        let nacked = self.durable.due_ms(seen.offset.0);
+        if entry.headers.is_empty() || planted::is(Defect::DeliverAtIgnored) {
+            return nacked;
+        }
+        // Headers from before the cluster checked them may be malformed, and then mean nothing.
+        let published = entry.due_ms(timeline.without_steps(seen.appended_ms, now_ms)).unwrap_or_default();
+        nacked.max(published.map(|wall_ms| timeline.steady_ms(wall_ms)))
+    }
+
+    /// When the record was appended or is due, whichever is later, in steady time.
+    pub(super) fn ready_ms(&self, seen: Seen<'_>, now_ms: u64, timeline: &Timeline) -> u64 {
+        let entry = seen.entry.and_then(Entry::decode).unwrap_or_default();
+        let appended_ms = timeline.steady_ms(timeline.without_steps(seen.appended_ms, now_ms));
+        appended_ms.max(self.due_ms(seen, &entry, now_ms, timeline).unwrap_or(0))
+    }
+
+    /// Moves the first unreached record to the backlog if it is delayed or blocked, and returns whether it did.
+    pub(super) fn pass_if_held_back(&mut self, seen: Seen<'_>, now_ms: u64, timeline: &Timeline) -> bool {
+        let (at, entry) = (seen.offset.0, seen.entry.and_then(Entry::decode).unwrap_or_default());
+        let ordered = self.durable.options().ordered;
+        let may_read_on = self.backlog.scan.is_none()
+            && self.backlog.unread.iter().all(Ranges::is_empty)
+            && !self.holders.is_waiting()
+            && !self.backlog.is_frozen()
+            && self.backlog.len() < SCOUTED_MAX;
+        let is_held_back = self.due_ms(seen, &entry, now_ms, timeline) > Some(now_ms)
+            || ordered && entry.key.is_some_and(|key| self.backlog.keys.is_taken(at, key));
+        if may_read_on && is_held_back {
+            self.next = at + 1;
+            self.admit(seen, ordered, now_ms, timeline);
+        }
+        may_read_on && is_held_back
     }
 
     /// Takes the keys of unread records. A read that starts at `first` and lacks a record will never find it.
@@ -346,7 +415,7 @@ impl Group {
             nack_delay_max_ms: 0,
             delayed,
             next_due_ms,
-            blocked: (self.backlog.keys.blocked() + self.backlog.older.blocked()) as u64,
+            blocked: self.backlog.blocked() as u64,
             blocked_by: self.backlog.older.blocked_by(),
             awaited_shard: self.backlog.older.awaited_shard(),
             blocking_keys: self.backlog.keys.most_blocking(),

@@ -16,7 +16,7 @@ use felix_wire::client::group::claims::{
 use felix_wire::client::group::details::Backoff;
 use felix_wire::id::HolderId;
 
-use super::{Extent, Group};
+use super::{Extent, Group, Nack};
 use crate::group::claims::{ConnectionId, Holding, Run, Slot, State};
 use crate::group::record::Change;
 use crate::group::{GRACE_MAX, GRACE_MIN, GroupSettings, POLLS_MAX};
@@ -47,6 +47,11 @@ pub(super) struct Holders {
 impl Holders {
     pub fn is_waiting(&self) -> bool {
         !self.awaited.is_empty()
+    }
+
+    /// Whether an awaited holder may be running a record that has no claim here.
+    pub fn may_be_held(&self, at: u64) -> bool {
+        self.is_waiting() && at < self.inherited_end
     }
 
     pub fn next_deadline(&self) -> Option<Tick> {
@@ -128,28 +133,13 @@ impl Group {
         if !missing.is_empty() {
             let theirs = |run: &Run| run.slot.holder().is_some_and(|holder| missing.contains_key(&holder));
             for run in self.claims.within(0, u64::MAX).filter(theirs).collect::<Vec<_>>() {
-                self.expire(run, settings, extent);
+                self.expire(run, State::Ready { reclaimed: false }, settings, extent);
             }
         }
         let silent: Vec<_> = self.holders.seen.extract_if(.., |_, seen| *seen + GRACE_MAX <= now).collect();
         missing.into_iter().chain(silent).for_each(|(holder, _)| self.unregister(holder, extent));
         let Holders { seen, awaited, check_at, .. } = &mut self.holders;
         *check_at = awaited.values().copied().chain(seen.values().map(|seen| *seen + GRACE_MAX)).min();
-    }
-
-    /// Ends claims that were not settled in time. A worker may have died of any record that it ran, so a last attempt counts
-    /// only if the record ran alone. With one attempt, a record must never run twice.
-    pub(super) fn expire(&mut self, run: Run, settings: &GroupSettings, extent: Extent) {
-        let (ready, attempts) = (State::Ready { reclaimed: false }, run.slot.attempts);
-        let shared =
-            matches!(run.slot.state, State::Claimed { holding: Some(Holding { alone: false, .. }), .. });
-        if !shared || attempts < settings.attempts_max.max(2) || planted::is(Defect::NeighbourBlamed) {
-            return self.fail(run, ready, settings, extent);
-        }
-        self.release(run, ready);
-        // This also erases the due time of an earlier nack, which makes the record a suspect.
-        (run.start..run.end)
-            .for_each(|at| self.change(Change::Attempts { at, attempts: attempts - 1 }, extent));
     }
 
     /// Extends and settles a worker's claims.
@@ -161,7 +151,8 @@ impl Group {
         settings: &GroupSettings,
     ) -> ClaimsResponse {
         self.used = now;
-        let ClaimReport { holder, lease, visibility_ms, complete, leave, ref claims } = from.report;
+        let ClaimReport { holder, lease, visibility_ms, complete, leave, token, .. } = from.report;
+        let ClaimReport { claims, reasons, .. } = &from.report;
         let visibility = settings.claim_time(Duration::from_millis(visibility_ms));
         let mut outcomes = Vec::with_capacity(claims.len());
         for &update in claims {
@@ -170,9 +161,9 @@ impl Group {
             let is_own = |slot: Slot| {
                 slot.attempts == update.attempts
                     && match slot.state {
-                        State::Claimed { holding: None, lease: claimed_under, .. } => {
-                            is_plain_ack && claimed_under == lease
-                        }
+                        State::Claimed {
+                            holding: None, lease: claimed_under, token: polled_with, ..
+                        } => is_plain_ack && claimed_under == lease && [None, polled_with].contains(&token),
                         _ => slot.holder() == Some(holder),
                     }
             };
@@ -188,7 +179,8 @@ impl Group {
                 let member = from.member.as_deref().map(|name| self.claims.member(name));
                 let holding = Some(Holding { holder, alone: action == ClaimAction::Isolate });
                 let (until, connection) = (now + visibility, from.connection);
-                let state = State::Claimed { until, member, connection, lease, holding };
+                let state =
+                    State::Claimed { until, member, connection, lease, holding, token: None, single: false };
                 self.claims.set(at, Slot { attempts: update.attempts, state });
             }
             outcomes.push(match (action, from.retention_ms) {
@@ -197,7 +189,13 @@ impl Group {
                 {
                     ClaimOutcome::DelayTooLong(max)
                 }
-                _ => self.update(ClaimUpdate { action, ..update }, now, extent, settings),
+                _ => self.update(
+                    ClaimUpdate { action, ..update },
+                    reasons.get(&at).map_or("", Box::as_ref),
+                    now,
+                    extent,
+                    settings,
+                ),
             });
         }
         if complete && self.holders.awaited.remove(&holder).is_some() {
@@ -259,6 +257,7 @@ impl Group {
     fn update(
         &mut self,
         update: ClaimUpdate,
+        reason: &str,
         now: Tick,
         extent: Extent,
         settings: &GroupSettings,
@@ -271,14 +270,18 @@ impl Group {
             }
             ClaimAction::Ack => self.ack(at, 1, now, extent),
             ClaimAction::Nack(delay_ms) => {
-                let backoff = self.durable.options().backoff(Backoff::WORKER).delay(attempts);
-                let delay = delay_ms.map_or(backoff, Duration::from_millis);
-                self.nack((at, attempts), (delay, false), (now, extent), settings)
+                let nack = Nack {
+                    offset: update.offset,
+                    attempts,
+                    delay: Duration::from_millis(delay_ms.unwrap_or(0)),
+                    backoff: delay_ms.is_none().then_some(Backoff::WORKER),
+                    unread: false,
+                    reason: reason.into(),
+                };
+                self.nack(&nack, now, extent, settings)
             }
-            ClaimAction::Release => {
-                self.nack((at, attempts), (Duration::ZERO, true), (now, extent), settings)
-            }
-            ClaimAction::DeadLetter => self.dead_letter(at, now, extent),
+            ClaimAction::Release => self.nack(&Nack::release(update.offset, attempts), now, extent, settings),
+            ClaimAction::DeadLetter => self.dead_letter(at, reason, now, extent),
         };
         match settled {
             Ok(()) if self.durable.dead().contains(at) => ClaimOutcome::DeadLettered,

@@ -91,7 +91,7 @@ impl Group {
             match run.slot.state {
                 // The holder is alive and has only rejoined, as it does after every broker restart.
                 State::Claimed { connection, .. } if connection == by => self.release(run, then),
-                _ => self.fail(run, then, settings, extent),
+                _ => self.take_over(run, then, settings, extent),
             }
         }
         let leased = |request: &PollRequest| request.poll.lease.is_some();
@@ -132,9 +132,12 @@ impl Group {
         let is_open = !self.holders.is_waiting() && !self.backlog.older.holds_polls();
         while let Some((place, first)) = self.waiting.first_key_value().filter(|_| is_open) {
             let (place, id, most) = (*place, first.poll.id, u64::from(first.poll.max_records));
+            let is_worker = first.poll.holder.is_some();
             let wanted = match self.backlog.unread() {
                 Some(unread) => self.read_keys(id, unread),
-                None => self.gather(id, most + self.backlog.surplus, now, extent, settings),
+                None => self
+                    .gather_suspect(id, is_worker)
+                    .unwrap_or_else(|| self.gather(id, most + self.backlog.surplus, now, extent, settings)),
             };
             if wanted.is_empty() {
                 break;
@@ -221,7 +224,7 @@ impl Group {
                 continue;
             } else if attempts >= settings.attempts_max {
                 self.next += 1;
-                self.bury(at, attempts, extent);
+                self.bury(at, attempts, "", extent);
                 continue;
             }
             let most = room.min((in_flight_max - self.claims.len()) as u64);
@@ -272,9 +275,10 @@ impl Group {
                 continue;
             };
             let attempts = run.slot.attempts.saturating_add(1);
-            let Poll { connection, lease, holder, .. } = request.poll;
+            let Poll { connection, lease, holder, token, .. } = request.poll;
             let holding = holder.map(|holder| Holding { holder, alone: false });
-            let state = State::Claimed { until, member, connection, lease, holding };
+            let single = taken.len() == 1;
+            let state = State::Claimed { until, member, connection, lease, holding, token, single };
             self.claims.set_run(Run { slot: Slot { attempts, state }, ..run });
             handed.extend((run.start..run.end).map(|at| {
                 let skipped = (1..=at).take_while(|back| gone.binary_search(&Offset(at - back)).is_ok());

@@ -32,7 +32,7 @@ fn a_shortened_log_clears_acks_attempts_and_dead_letters_past_its_end() {
     shard.poll(8);
     shard.ack_run(2, 4).unwrap();
     for at in [0, 6] {
-        shard.core.dead_letter("g", Offset(at), shard.now, &mut shard.out).unwrap();
+        shard.core.dead_letter("g", Offset(at), "", shard.now, &mut shard.out).unwrap();
     }
     shard.nack(7, 1, Duration::ZERO).unwrap();
     let mut shard = shard.restarted_with(Extent { start: 0, end: 4 });

@@ -159,7 +159,7 @@ impl Run {
         } else if at % 3 == 0 {
             shard.nack(at, 0, 3_600 * SECOND).unwrap();
         } else if at % 3 == 1 {
-            shard.core.dead_letter("g", Offset(at), shard.now, &mut shard.out).unwrap();
+            shard.core.dead_letter("g", Offset(at), "", shard.now, &mut shard.out).unwrap();
             shard.append();
         }
     }
@@ -248,7 +248,7 @@ fn a_poll_without_a_wait_sees_the_last_ack_on_the_older_shard() {
     (0..5_000).for_each(|_| _ = stream.publish(key));
     stream.grow(2);
     stream.publish(key);
-    assert_eq!(stream.poll(1, false), []);
+    assert_eq!(stream.poll(1, false), [0_u64; 0]);
     let details = stream.shards[1].core.details("g").unwrap();
     assert_eq!((details.settings, details.blocked), (ORDERED, 1));
     assert_eq!(details.blocked_by.map(|older| (older.shard, older.offset.0)), Some((0, 4_999)));
@@ -260,7 +260,7 @@ fn a_poll_without_a_wait_sees_the_last_ack_on_the_older_shard() {
     for shard in &mut stream.shards {
         shard.core.seek("g", (Seek::Earliest, false), shard.now, &mut shard.out).unwrap();
     }
-    assert_eq!(stream.poll(1, false), [], "a replay starts with the older records");
+    assert_eq!(stream.poll(1, false), [0_u64; 0], "a replay starts with the older records");
 }
 
 #[test]
@@ -286,8 +286,8 @@ fn an_older_shard_that_is_down_or_has_too_large_a_backlog_holds_back_an_ordered_
     stream.keys[0] = vec![0; BACKLOG_MAX + 1];
     stream.grow(2);
     stream.publish(moving_keys().next().unwrap());
-    assert_eq!(stream.poll(1, true), [], "the settings are unknown");
-    assert_eq!(stream.poll(1, false), []);
+    assert_eq!(stream.poll(1, true), [0_u64; 0], "the settings are unknown");
+    assert_eq!(stream.poll(1, false), [0_u64; 0]);
     assert_eq!(stream.shards[1].core.details("g").unwrap().awaited_shard, Some(0));
     assert!(stream.shards[1].core.memory_bytes() < 10_000);
     let first = &mut stream.shards[0];

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_wire::client::group::jobs::CancelOutcome;
+
 use super::*;
 
 const RECORDS: u64 = 400;
@@ -18,6 +20,8 @@ enum Is {
     New,
     Ready,
     Claimed(Tick),
+    /// It waits for a last attempt to itself.
+    Suspect,
     /// It stays so until a poll finds it due.
     Delayed(Tick),
     Done,
@@ -32,9 +36,12 @@ struct Record {
     recorded: u32,
     /// The due time in the log.
     due: Option<Tick>,
+    /// Its poll returned no other record.
+    single: bool,
+    token: u64,
 }
 
-const NEW: Record = Record { is: Is::New, attempts: 0, recorded: 0, due: None };
+const NEW: Record = Record { is: Is::New, attempts: 0, recorded: 0, due: None, single: false, token: 0 };
 
 struct History {
     rng: SimRng,
@@ -46,6 +53,10 @@ struct History {
     /// Polls have passed the records below this.
     reached: u64,
     lost: durable::Lost,
+    /// The suspect that was delivered last.
+    trial: Option<u64>,
+    /// How many more records than it wants a poll reads.
+    surplus: usize,
     /// The durable state at each earlier end of the group log.
     past: Vec<(Offset, Option<Durable>)>,
     met: BTreeMap<&'static str, u32>,
@@ -67,6 +78,8 @@ impl History {
             position: 0,
             reached: 0,
             lost: durable::Lost::default(),
+            trial: None,
+            surplus: 0,
             past: Vec::new(),
             met: BTreeMap::new(),
         }
@@ -85,6 +98,10 @@ impl History {
         let now = self.shard.now;
         for record in &mut self.records {
             if matches!(record.is, Is::Claimed(until) if until <= now) {
+                if record.attempts == SETTINGS.attempts_max && !record.single {
+                    record.attempts -= 1;
+                    *self.met.entry("spared").or_default() += 1;
+                }
                 record.fail(Is::Ready);
                 *self.met.entry("lapsed").or_default() += 1;
             }
@@ -100,21 +117,77 @@ impl History {
         let visibility = self.rng.duration(Duration::from_secs(130));
         let holds =
             if visibility.is_zero() { SETTINGS.visibility } else { visibility.min(SETTINGS.visibility_max) };
-        let poll = Poll { visibility, ..self.shard.new_poll(max) };
-        let in_flight = self.count(|is| matches!(is, Is::Claimed(_)));
-        let (now, mut unfinished) = (self.shard.now, in_flight + self.count(|is| is == Is::Ready));
+        let token = self.rng.below(u64::MAX);
+        let poll = Poll { visibility, token: Some(ClaimToken(token)), ..self.shard.new_poll(max) };
+        let wanted = self.next_records(max as usize);
+        let found = self.shard.poll_with(poll).expect("it does not wait");
+        let other = offsets(&found).into_iter().find(|at| !wanted.contains(at));
+        assert_eq!(offsets(&found), wanted, "{other:?} is {:?}", other.map(|at| self.records[at as usize]));
+        let (until, single) = (self.shard.now + holds, found.len() == 1);
+        for (at, attempts) in found {
+            let record = self.at(at);
+            *record =
+                Record { is: Is::Claimed(until), attempts: record.attempts + 1, single, token, ..*record };
+            assert_eq!(attempts, record.attempts);
+            assert!(attempts <= SETTINGS.attempts_max);
+        }
+    }
+
+    /// What a poll gets. It reads again for as long as it only sets suspects aside.
+    fn next_records(&mut self, max: usize) -> Vec<u64> {
+        let trial = self.trial.map(|at| self.records[at as usize]);
+        let on_trial = trial.is_some_and(|record| matches!(record.is, Is::Claimed(_)) && record.attempts > 1);
+        loop {
+            self.wake_due();
+            let suspect = (0..self.tail).find(|at| !on_trial && self.records[*at as usize].is == Is::Suspect);
+            let read = suspect.map_or_else(|| self.gather(max + self.surplus), |at| vec![at]);
+            if read.is_empty() {
+                return read;
+            }
+            read.iter().for_each(|at| self.at(*at).is = Is::Ready);
+            let (mut taken, mut set_aside) = (Vec::new(), 0);
+            for at in read {
+                let is_suspect = self.at(at).is_suspect();
+                if is_suspect && (on_trial || !taken.is_empty()) {
+                    (self.at(at).is, set_aside) = (Is::Suspect, set_aside + 1);
+                    continue;
+                }
+                taken.push(at);
+                if is_suspect {
+                    self.trial = Some(at);
+                    self.meet("isolated");
+                }
+                if is_suspect || taken.len() == max {
+                    break;
+                }
+            }
+            self.surplus = if taken.len() < max { 2 * set_aside } else { set_aside };
+            if !taken.is_empty() {
+                return taken;
+            }
+        }
+    }
+
+    fn unfinished(&self) -> usize {
+        self.count(|is| matches!(is, Is::Claimed(_) | Is::Ready | Is::Suspect))
+    }
+
+    fn wake_due(&mut self) {
+        let (now, room) = (self.shard.now, SETTINGS.in_flight_max.saturating_sub(self.unfinished()));
         let is_due = |record: &&mut Record| matches!(record.is, Is::Delayed(until) if until <= now);
         let mut due = Vec::from_iter(self.records.iter_mut().filter(is_due));
         due.sort_by_key(|record| record.due);
-        for record in due.into_iter().take(SETTINGS.in_flight_max.saturating_sub(unfinished)) {
-            record.is = Is::Ready;
-            unfinished += 1;
-        }
-        let room = (SETTINGS.in_flight_max - in_flight).min(max as usize);
+        due.into_iter().take(room).for_each(|record| record.is = Is::Ready);
+    }
+
+    /// The records to read: redeliveries, then new ones.
+    fn gather(&mut self, max: usize) -> Vec<u64> {
+        let (now, in_flight) = (self.shard.now, self.count(|is| matches!(is, Is::Claimed(_))));
+        let room = SETTINGS.in_flight_max.saturating_sub(in_flight).min(max);
         let (records, all) = (&self.records, self.start..self.tail);
         let of = |wanted: Is| all.clone().filter(move |at| records[*at as usize].is == wanted);
         let mut wanted: Vec<u64> = of(Is::Ready).take(room).collect();
-        let fresh = (SETTINGS.in_flight_max.saturating_sub(unfinished)).min(room - wanted.len());
+        let fresh = (SETTINGS.in_flight_max.saturating_sub(self.unfinished())).min(room - wanted.len());
         let most = wanted.len() + fresh;
         for at in Vec::from_iter(of(Is::New)) {
             match self.at(at).due {
@@ -125,16 +198,40 @@ impl History {
         }
         self.reached = wanted[most - fresh..].last().map_or(self.reached, |last| last + 1);
         self.reached = if wanted.len() < most { self.tail } else { self.reached };
-        let found = self.shard.poll_with(poll).expect("it does not wait");
-        let other = offsets(&found).into_iter().find(|at| !wanted.contains(at));
-        assert_eq!(offsets(&found), wanted, "{other:?} is {:?}", other.map(|at| self.records[at as usize]));
-        let until = self.shard.now + holds;
-        for (at, attempts) in found {
-            let record = self.at(at);
-            record.attempts += 1;
-            record.is = Is::Claimed(until);
-            assert_eq!(attempts, record.attempts);
-            assert!(attempts <= SETTINGS.attempts_max);
+        wanted
+    }
+
+    /// Checks that only the current claim of a record passes its fence.
+    fn fence(&mut self) {
+        let at = self.some_record();
+        let Some(record) = self.records[..self.tail as usize].get(at as usize).copied() else { return };
+        let passes = |attempts, token| {
+            let fence = Fence { attempts, token: Some(ClaimToken(token)) };
+            self.shard.core.check_fence("g", Offset(at), 1, fence).is_ok()
+        };
+        let Record { attempts, token, .. } = record;
+        let found = [passes(attempts, token), passes(attempts + 1, token), passes(attempts, !token)];
+        match record.is {
+            Is::Claimed(_) => assert_eq!(found, [true, false, false]),
+            Is::Done => assert_eq!(found, [true; 3]),
+            // An ack fails all the same.
+            Is::New => {}
+            _ => assert_eq!(found, [false; 3], "{record:?}"),
+        }
+    }
+
+    fn cancel(&mut self) {
+        let at = self.rng.below(self.tail + 1);
+        let outcome = match self.records[..self.tail as usize].get(at as usize).map(|record| record.is) {
+            None => Err(GroupRefused::InFuture { tail: Offset(self.tail) }),
+            Some(Is::Done | Is::Dead) => Ok(CancelOutcome::Finished),
+            Some(Is::Claimed(_)) => Ok(CancelOutcome::Claimed),
+            Some(_) => Ok(CancelOutcome::Cancelled),
+        };
+        assert_eq!(self.shard.cancel(at), outcome);
+        if outcome == Ok(CancelOutcome::Cancelled) {
+            self.at(at).finish();
+            self.meet("cancelled");
         }
     }
 
@@ -185,6 +282,9 @@ impl History {
                 (record.attempts, record.is) = (record.attempts - 1, then);
             } else {
                 self.at(at).fail(then);
+                if self.at(at).is_suspect() {
+                    self.at(at).due = Some(Tick::ZERO + MS);
+                }
             }
             if self.at(at).is == Is::Delayed(until) {
                 self.at(at).due = Some(until);
@@ -222,7 +322,7 @@ impl History {
         for (at, record) in self.records.iter_mut().enumerate().filter(|(_, record)| record.is != Is::Dead) {
             *record = if (at as u64) < to { Record { is: Is::Done, ..NEW } } else { NEW };
         }
-        (self.position, self.reached) = (to, to);
+        (self.position, self.reached, self.surplus) = (to, to, 0);
         self.meet("seek");
     }
 
@@ -238,20 +338,33 @@ impl History {
         self.position = self.position.max(self.start);
     }
 
-    fn restart(&mut self) {
+    /// Changes the leader. Claims survive if that is `planned`.
+    fn restart(&mut self, planned: bool) {
         let redriven: BTreeSet<u64> =
             self.shard.core.durable("g").map(|durable| durable.redriven().clone()).unwrap_or_default();
-        self.shard = self.shard.restarted();
-        self.reached = self.position;
+        self.shard = if planned { self.shard.moved() } else { self.shard.restarted() };
+        (self.reached, self.trial, self.surplus) = (self.position, None, 0);
+        let latest = self.shard.now + SETTINGS.visibility_max;
         for at in 0..self.tail {
             let record = self.at(at);
-            if !matches!(record.is, Is::Done | Is::Dead) {
-                record.is =
-                    if redriven.contains(&at) { record.due.map_or(Is::Ready, Is::Delayed) } else { Is::New };
-                record.attempts = record.recorded;
+            match record.is {
+                Is::Done | Is::Dead => {}
+                Is::Claimed(until) if planned => {
+                    let left_ms = until.saturating_since(self.shard.now).as_millis() as u32 + 1;
+                    self.at(at).is = Is::Claimed(latest.min(self.shard.now + left_ms * MS));
+                    self.trial = self.trial.or(self.at(at).is_suspect().then_some(at));
+                }
+                _ => {
+                    record.is = if redriven.contains(&at) {
+                        record.due.map_or(Is::Ready, Is::Delayed)
+                    } else {
+                        Is::New
+                    };
+                    record.attempts = record.recorded;
+                }
             }
         }
-        self.meet("restarted");
+        self.meet(if planned { "moved" } else { "restarted" });
     }
 
     fn rest(&mut self) {
@@ -265,8 +378,13 @@ impl History {
             return;
         }
         let position = self.position;
-        self.reached = position;
-        for (at, record) in self.records.iter_mut().enumerate().filter(|(_, record)| record.is == Is::Ready) {
+        (self.reached, self.trial, self.surplus) = (position, None, 0);
+        for (at, record) in self
+            .records
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, record)| matches!(record.is, Is::Ready | Is::Suspect))
+        {
             record.is =
                 if (at as u64) < position { record.due.map_or(Is::Ready, Is::Delayed) } else { Is::New };
         }
@@ -290,10 +408,17 @@ impl History {
             tail: Offset(self.tail),
             lag: ahead.filter(|record| !any_delayed || record.is != Is::Done).count() as u64,
             in_flight: self.count(|is| matches!(is, Is::Claimed(_))) as u64,
-            owed: self.count(|is| matches!(is, Is::Ready | Is::Delayed(_))) as u64,
+            owed: self.count(|is| matches!(is, Is::Ready | Is::Suspect | Is::Delayed(_))) as u64,
             dead_letters: self.count(|is| is == Is::Dead) as u64,
         };
         assert_eq!(self.shard.info(), info);
+        let counts = self.shard.core.counts("g");
+        let unfinished = self.count(|is| !matches!(is, Is::Done | Is::Dead)) as u64;
+        assert_eq!(counts.ready + counts.delayed + counts.in_flight, unfinished, "{counts:?}");
+        for at in self.shard.dead() {
+            let failure = self.shard.core.durable("g").and_then(|durable| durable.failure(at));
+            assert_eq!(failure.map(|failure| failure.attempts), Some(SETTINGS.attempts_max));
+        }
         assert_eq!(self.shard.core.durable("g").map(Durable::lost), Some(self.lost));
         self.past.push((self.shard.log.end, self.shard.core.durable("g").cloned()));
     }
@@ -323,7 +448,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        match self.rng.below(100) {
+        match self.rng.below(108) {
             0..25 => self.poll(),
             25..50 => self.ack(),
             50..65 => self.nack(),
@@ -335,9 +460,12 @@ impl History {
             83..91 => self.dead(),
             91 => self.seek(),
             92 => self.retain(),
-            93 => self.restart(),
+            93 => self.restart(false),
             94 => self.rest(),
             95 => self.compact(),
+            96 => self.restart(true),
+            97..100 => self.cancel(),
+            100..104 => self.fence(),
             _ if !self.past.is_empty() => self.rebuild(),
             _ => {}
         }
@@ -346,6 +474,10 @@ impl History {
 }
 
 impl Record {
+    fn is_suspect(&self) -> bool {
+        self.recorded + 1 >= SETTINGS.attempts_max && self.due.is_none()
+    }
+
     fn finish(&mut self) {
         *self = Record { is: Is::Done, ..NEW };
     }
@@ -375,14 +507,18 @@ fn random_histories_hand_out_what_the_model_says_and_their_log_says_it_again() {
     let wanted = [
         "ack",
         "ack of many",
+        "cancelled",
         "compacted",
         "discarded",
+        "isolated",
         "lapsed",
+        "moved",
         "nack",
         "rebuilt",
         "redriven",
         "restarted",
         "seek",
+        "spared",
     ];
     if only.is_none() {
         let missing: Vec<_> = wanted.iter().filter(|what| !met.contains_key(*what)).collect();

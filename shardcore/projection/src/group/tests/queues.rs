@@ -1,18 +1,21 @@
 //! Delays, key order, settings and reasserted claims.
 
+use std::sync::Arc;
+
 use ClaimAction::{Ack, Hold, Isolate, Nack};
 use ClaimOutcome::{DeadLettered, Held, Lost, Settled, Suspect};
 use felix_wire::client::directive::DELIVER_AT_HEADER;
 use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate};
 use felix_wire::client::group::details::{BlockingKey, GroupOptions};
+use felix_wire::client::group::jobs::Failure;
 use felix_wire::client::group::progress::{ENTRIES_MAX, GroupRetry, Progress};
 use felix_wire::client::{Entry, Headers};
 
 use super::*;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
 
-fn entry(key: Option<u8>, due: Option<Duration>) -> Vec<u8> {
+pub(super) fn entry(key: Option<u8>, due: Option<Duration>) -> Vec<u8> {
     let mut headers = Vec::new();
     if let Some(due) = due {
         Headers::push(
@@ -27,7 +30,7 @@ fn entry(key: Option<u8>, due: Option<Duration>) -> Vec<u8> {
 
 impl Shard {
     /// An ordered group on a record for each letter. `-` has no key.
-    fn ordered(keys: &str, block_on_dead_letter: bool) -> Shard {
+    pub(super) fn ordered(keys: &str, block_on_dead_letter: bool) -> Shard {
         let mut shard = Shard::new(keys.len() as u64, GroupSettings::default());
         shard.entries = keys.bytes().map(|key| entry((key != b'-').then_some(key), None)).collect();
         shard
@@ -36,15 +39,15 @@ impl Shard {
         shard
     }
 
-    fn configure(&mut self, options: GroupOptions) -> Result<(), GroupRefused> {
+    pub(super) fn configure(&mut self, options: GroupOptions) -> Result<(), GroupRefused> {
         self.core.configure("g", options, false, self.now, &mut self.out).map(|()| self.append())
     }
 
-    fn take(&mut self) -> Vec<u64> {
+    pub(super) fn take(&mut self) -> Vec<u64> {
         offsets(&self.poll(100))
     }
 
-    fn work(&mut self, holder: u64, max: u32) -> Vec<(u64, u32)> {
+    pub(super) fn work(&mut self, holder: u64, max: u32) -> Vec<(u64, u32)> {
         let poll = Poll { holder: Some(HolderId(holder)), ..self.new_poll(max) };
         self.poll_with(poll).unwrap()
     }
@@ -78,8 +81,8 @@ impl Shard {
         self.core.import("g", &progress, self.now, &mut self.out).map(|_| self.append())
     }
 
-    fn bury(&mut self, at: u64) {
-        self.core.dead_letter("g", Offset(at), self.now, &mut self.out).unwrap();
+    pub(super) fn bury(&mut self, at: u64) {
+        self.core.dead_letter("g", Offset(at), "", self.now, &mut self.out).unwrap();
         self.append();
     }
 }
@@ -184,9 +187,12 @@ fn the_largest_snapshot_fits_a_batch() {
     let retries = (0..RETRIES_MAX as u64).map(|n| n * 40_000);
     let retries = retries
         .flat_map(|at| [Change::Attempts { at, attempts: 1_000 }, Change::Due { at, due_ms: 1 << 41 }]);
-    let (changes, mut bytes) = (Vec::from_iter(done.chain(retries)), Vec::new());
+    let failure = Arc::new(Failure { reason: "x".repeat(512).into(), failed_at_ms: 1 << 41, attempts: 5 });
+    let failed = (0..failures::FAILURE_BYTES_MAX as u64 / 512)
+        .map(|at| Change::Failed { at, failure: failure.clone() });
+    let (changes, mut bytes) = (Vec::from_iter(done.chain(retries).chain(failed)), Vec::new());
     Draft::new("g", changes.clone(), true).encode(&mut bytes);
-    assert!(bytes.len() < 10 << 20 && record::decode(&bytes) == Ok(("g", changes)));
+    assert!(bytes.len() < 12 << 20 && record::decode(&bytes) == Ok(("g", changes)));
 }
 
 #[test]

@@ -1,9 +1,21 @@
 //! The encoding of group records.
 
+use felix_wire::client::group::jobs::Failure;
+
 use super::*;
 
 #[test]
 fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
+    let claims = record::SavedClaims {
+        base: 9,
+        count: 2,
+        attempts: 1,
+        left_ms: u64::MAX,
+        token: Some(ClaimToken(0)),
+        lease: None,
+        single: true,
+        member: (*b"m").into(),
+    };
     let changes = [
         Change::Forget,
         Change::Position { at: u64::MAX },
@@ -13,6 +25,12 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         Change::Discard { base: 5, count: 1 },
         Change::Redrive { at: 6 },
         Change::Start { at: 7 },
+        Change::Failed {
+            at: 8,
+            failure: Failure { reason: "zu spät".into(), failed_at_ms: 9, attempts: 5 }.into(),
+        },
+        Change::Claims(claims.into()),
+        Change::ForgetClaims,
     ];
     let mut bytes = Vec::new();
     record::encode("gruppe ö", &changes, &mut bytes);
@@ -32,7 +50,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         rng.fill(&mut bytes);
         bytes[..4].copy_from_slice(&[1, 1, 1, b'g']);
         for change in bytes[4..].chunks_mut(17) {
-            change[0] %= 13;
+            change[0] %= 16;
             change[2..9].iter_mut().filter(|_| rng.below(3) > 0).for_each(|byte| *byte = 0);
             change[10..].iter_mut().filter(|_| rng.below(3) > 0).for_each(|byte| *byte = 0);
         }

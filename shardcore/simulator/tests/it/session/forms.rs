@@ -198,6 +198,7 @@ fn numbers_and_polls_are_refused_in_the_binary_form_too() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
     let poll = Message::GroupPoll(GroupPoll {
+        token: None,
         tenant_id: TENANT.into(),
         namespace: NAMESPACE.into(),
         stream: "s".into(),

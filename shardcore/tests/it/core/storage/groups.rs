@@ -11,7 +11,9 @@ use super::*;
 use felix_shardcore::access::Principal;
 use felix_shardcore::count::counters::Counter;
 use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::group::{ConnectionId, GRACE_MAX, GroupInfo, GroupRefused, Report, Seek};
+use felix_shardcore::projection::group::{
+    ConnectionId, Fence, GRACE_MAX, GroupInfo, GroupRefused, Nack, Report, Seek,
+};
 use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
@@ -49,7 +51,12 @@ pub(super) fn restart(mut world: World, policy: Fsync) -> World {
 }
 
 pub(super) fn send(world: &mut World, token: u64, what: GroupWhat) {
-    let ask = Request::Group(Box::new(GroupRequest { group: "g".into(), lease: None, what }));
+    let ask = Request::Group(Box::new(GroupRequest {
+        group: "g".into(),
+        lease: None,
+        fence: Fence::default(),
+        what,
+    }));
     world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
 }
 
@@ -156,8 +163,7 @@ fn polls_at_once_share_what_was_read_ahead_and_each_record_is_handed_out_once() 
     assert!(got.iter().copied().eq((1..321).map(|at| (at, at, 1))), "{got:?}");
     assert_eq!(reads.load(Ordering::Relaxed), 2, "one for these, and one ahead of those that come");
     for offset in [300, 5, 17] {
-        let nack =
-            GroupWhat::Nack { offset: Offset(offset), attempts: 1, delay: Duration::ZERO, unread: false };
+        let nack = GroupWhat::Nack(Nack { offset: Offset(offset), attempts: 1, ..Nack::default() });
         assert_eq!(ask(&mut world, nack), Reply::Written);
     }
     let wanted = [(5, 5, 2), (17, 17, 2), (300, 300, 2), (321, 321, 1), (322, 322, 1)];
@@ -245,7 +251,7 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     assert_eq!(ask(&mut world, GroupWhat::DeadLetters), Reply::DeadLetters(vec![Offset(0)]));
     assert_eq!(ask(&mut world, GroupWhat::Redrive { offset: Offset(0) }), Reply::Written);
     assert_eq!(polled(&mut world, 9), [(0, 0, 1)]);
-    let back = GroupWhat::Nack { offset: Offset(0), attempts: 1, delay: MS * 1_000, unread: false };
+    let back = GroupWhat::Nack(Nack { offset: Offset(0), attempts: 1, delay: MS * 1_000, ..Nack::default() });
     assert_eq!(ask(&mut world, back.clone()), Reply::Written);
     let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleClaim));
     assert_eq!(ask(&mut world, back), stale);
@@ -258,7 +264,10 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     assert_eq!(ask(&mut world, extend), Reply::Extended(MS * 60_000));
     world.run(MS * 55_000);
     assert_eq!(polled(&mut world, 9), [], "it is held longer");
-    assert_eq!(ask(&mut world, GroupWhat::DeadLetter { offset: Offset(0) }), Reply::Written);
+    assert_eq!(
+        ask(&mut world, GroupWhat::DeadLetter { offset: Offset(0), reason: "".into() }),
+        Reply::Written
+    );
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), Reply::Written);
     let unlisted = Reply::Refused(RequestRefused::Group(GroupRefused::NotListed));
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), unlisted);
@@ -336,7 +345,12 @@ fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>,
         issue: Default::default(),
     });
     let managed = who.managed_groups(("t", "n", "s")).unwrap().get().clone();
-    let ask = GroupRequest { group: after.into(), lease: None, what: GroupWhat::List(managed) };
+    let ask = GroupRequest {
+        group: after.into(),
+        lease: None,
+        fence: Fence::default(),
+        what: GroupWhat::List(managed),
+    };
     world.ask(0, ShardInput::Ask { token: RequestToken(9), ask: Request::Group(Box::new(ask)) });
     world.run(MS * 30);
     let replies = answers(world);
@@ -353,7 +367,12 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
     let names: Vec<String> = (0..GROUP_LIST_MAX + 3).map(name).collect();
     for name in &names {
         let what = GroupWhat::Seek { to: Seek::Earliest, if_new: true };
-        let ask = Request::Group(Box::new(GroupRequest { group: name.as_str().into(), lease: None, what }));
+        let ask = Request::Group(Box::new(GroupRequest {
+            group: name.as_str().into(),
+            lease: None,
+            fence: Fence::default(),
+            what,
+        }));
         world.ask(0, ShardInput::Ask { token: RequestToken(1), ask });
     }
     world.run(MS * 30);
@@ -423,7 +442,7 @@ fn groups_of_a_volume_that_is_nearly_full_go_on_and_refuse_writes_alone() {
     world.run(Duration::from_secs(2));
     let full = Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace { volume: 0 }));
     assert_eq!(ask(&mut world, GroupWhat::Ack { offset: Offset(1), count: 1 }), full);
-    let unread = GroupWhat::Nack { offset: Offset(2), attempts: 1, delay: Duration::ZERO, unread: true };
+    let unread = GroupWhat::Nack(Nack::release(Offset(2), 1));
     assert_eq!(ask(&mut world, unread), Reply::Written, "there is nothing to write");
     assert_eq!(polled(&mut world, 1), [(2, 2, 1)]);
     // Expiring a claim is also a write, and finds no space either.
@@ -470,8 +489,12 @@ fn a_group_crosses_the_hole_of_a_power_loss_in_a_few_polls() {
 fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     let mut world = world(Fsync::OnCommit, 5);
     let mut poll_under = |lease: u64| {
-        let ask =
-            GroupRequest { group: "g".into(), lease: Some(LeaseId(lease)), what: poll(1, Duration::ZERO) };
+        let ask = GroupRequest {
+            group: "g".into(),
+            lease: Some(LeaseId(lease)),
+            fence: Fence::default(),
+            what: poll(1, Duration::ZERO),
+        };
         let mut reply = None;
         for _ in 0..20 {
             let token = RequestToken(1);

@@ -6,7 +6,7 @@ use felix_wire::id::LeaseId;
 use super::groups::{answers, poll, poll_from, world};
 use super::*;
 use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::group::GroupRefused;
+use felix_shardcore::projection::group::{Fence, GroupRefused, Nack};
 use felix_shardcore::shard::membership::{
     Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
 };
@@ -38,7 +38,12 @@ fn waiting(member: &str, view: &LeasesView) -> LeaseWhat {
 }
 
 fn under(world: &mut World, token: u64, lease: LeaseId, what: GroupWhat) -> Vec<(u64, Reply)> {
-    let ask = Request::Group(Box::new(GroupRequest { group: "g".into(), lease: Some(lease), what }));
+    let ask = Request::Group(Box::new(GroupRequest {
+        group: "g".into(),
+        lease: Some(lease),
+        fence: Fence::default(),
+        what,
+    }));
     world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
     world.run(MS * 30);
     answers(world)
@@ -62,6 +67,7 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
             ask: Request::Group(Box::new(GroupRequest {
                 group: "g".into(),
                 lease: None,
+                fence: Fence::default(),
                 what: GroupWhat::Describe,
             })),
         },
@@ -87,9 +93,9 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleLease));
     for what in [
         GroupWhat::Ack { offset: Offset(1), count: 1 },
-        GroupWhat::Nack { offset: Offset(1), attempts: 0, delay: Duration::ZERO, unread: false },
+        GroupWhat::Nack(Nack { offset: Offset(1), attempts: 0, ..Nack::default() }),
         GroupWhat::Extend { offset: Offset(1), attempts: 2, by: MS * 100 },
-        GroupWhat::DeadLetter { offset: Offset(1) },
+        GroupWhat::DeadLetter { offset: Offset(1), reason: "".into() },
         poll(1, Duration::ZERO),
     ] {
         assert_eq!(under(&mut world, 9, first, what), [(9, stale.clone())]);

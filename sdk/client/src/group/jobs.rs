@@ -1,0 +1,144 @@
+//! Failing and cancelling jobs, and why dead letters failed. Scope: functions of a group.
+
+use std::time::{Duration, SystemTime};
+
+use felix_wire::client::group::details::DetailsRequest;
+use felix_wire::client::group::jobs::{
+    CancelOutcome, DEAD_LETTERS_PAGE_MAX, JobsRequest, JobsResponse, ListedDeadLetter, cut_reason,
+};
+use felix_wire::client::{GroupOffset, Message};
+use felix_wire::features::Features;
+use felix_wire::id::Offset;
+
+use super::{Claim, Group, done, time};
+use crate::error::Error;
+use crate::request::{Repeat, RequestError};
+
+/// A record that a group has given up on.
+///
+/// Its details are `None` if an older broker listed it or dead-lettered it, if it was restored from a backup, or if the
+/// shard has so many dead letters that it has dropped the details of the first ones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The shard.
+    pub shard: u32,
+    /// The record's offset.
+    pub offset: Offset,
+    /// Why its last attempt failed: the consumer's text, or the broker's, such as "the claim expired".
+    pub reason: Option<String>,
+    /// When it became a dead letter.
+    pub failed_at: Option<SystemTime>,
+    /// How often it was delivered.
+    pub attempts: Option<u32>,
+}
+
+impl DeadLetter {
+    fn new(shard: u32, ListedDeadLetter { offset, failure }: ListedDeadLetter) -> Self {
+        Self {
+            shard,
+            offset,
+            failed_at: failure.as_ref().and_then(|failure| time(failure.failed_at_ms.saturating_mul(1_000))),
+            attempts: failure.as_ref().map(|failure| failure.attempts),
+            reason: failure.map(|failure| failure.reason.into_string()).filter(|reason| !reason.is_empty()),
+        }
+    }
+}
+
+impl Group {
+    /// Whether the record becomes a dead letter if this attempt fails. It goes by the group's settings at this handle's
+    /// first poll.
+    pub fn is_last_attempt(&self, claim: Claim) -> bool {
+        self.pinned().iter().any(|pinned| claim.attempts >= pinned.attempts_max)
+    }
+
+    /// Like [`Group::nack`]. If this was the record's last attempt, its dead letter keeps the first 512 bytes of `reason`.
+    ///
+    /// # Errors
+    /// As [`Group::nack`].
+    pub async fn nack_with_reason(
+        &self,
+        claim: Claim,
+        delay: impl Into<Option<Duration>>,
+        reason: &str,
+    ) -> Result<(), RequestError> {
+        let delay = self.nack_delay(claim, delay.into());
+        self.settled(claim, self.give_back(claim, delay, Some(reason))).await
+    }
+
+    /// Dead-letters a claimed record without further attempts, and stores the first 512 bytes of `reason`.
+    ///
+    /// # Errors
+    /// As [`Group::ack`].
+    pub async fn reject(&self, claim: Claim, reason: &str) -> Result<(), RequestError> {
+        let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
+        let rejected = async {
+            let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
+            let call = self.call("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
+            let message = |id| {
+                let reason = (!reason.is_empty()).then(|| cut_reason(reason).into());
+                Message::GroupDeadLetter(GroupOffset { reason, ..self.claimed(&stream, claim, token, id) })
+            };
+            self.place.answer(call, message, done).await
+        };
+        self.settled(claim, rejected).await
+    }
+
+    /// Lists up to `limit` of a shard's dead letters from the offset `from` on, with why and when they failed.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn dead_letter_details(
+        &self,
+        shard: u32,
+        mut from: Offset,
+        limit: usize,
+    ) -> Result<Vec<DeadLetter>, RequestError> {
+        let mut found = Vec::new();
+        while found.len() < limit {
+            let left = limit - found.len();
+            let request = JobsRequest::DeadLetters { from, limit: left.min(DEAD_LETTERS_PAGE_MAX) };
+            let Some(JobsResponse::DeadLetters(page)) = self.jobs(shard, request, Repeat::Read).await? else {
+                let offsets = self.dead_letters(shard).await?.into_iter().filter(|offset| *offset >= from);
+                let bare = |offset| DeadLetter::new(shard, ListedDeadLetter { offset, failure: None });
+                found.extend(offsets.take(left).map(bare));
+                break;
+            };
+            let next =
+                page.get(DEAD_LETTERS_PAGE_MAX - 1).map(|last| Offset(last.offset.0.saturating_add(1)));
+            found.extend(page.into_iter().map(|listed| DeadLetter::new(shard, listed)));
+            let Some(next) = next else { break };
+            from = next;
+        }
+        Ok(found)
+    }
+
+    /// Settles a record without delivering it, for example a delayed job that is no longer wanted. Other groups and
+    /// subscribers still get the record. Like a poll, this creates the group if it does not exist.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The code is `invalid_request` for an offset past the end. Older brokers cause
+    /// [`Error::NotServed`].
+    pub async fn cancel(&self, shard: u32, offset: Offset) -> Result<CancelOutcome, RequestError> {
+        // A repeat would report that the record was already finished.
+        match self.jobs(shard, JobsRequest::Cancel { offset }, Repeat::Twice).await? {
+            Some(JobsResponse::Cancel(outcome)) => Ok(outcome),
+            _ => Err(RequestError::Unavailable(Error::NotServed { what: "cancelling a record" })),
+        }
+    }
+
+    /// Returns `None` if the broker is too old for the request.
+    async fn jobs(
+        &self,
+        shard: u32,
+        request: JobsRequest,
+        repeat: Repeat,
+    ) -> Result<Option<JobsResponse>, RequestError> {
+        self.place.checked_shard(shard).await?;
+        let request = DetailsRequest { jobs: Some(request), ..self.details_request(shard) };
+        match self.send_details(&request, repeat).await {
+            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(None),
+            details => Ok(details?.jobs),
+        }
+    }
+}

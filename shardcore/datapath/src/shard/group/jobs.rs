@@ -1,0 +1,95 @@
+//! Fenced settlements, handovers, and requests about single records. Scope: part of [`GroupShard`].
+//! Invariants: during a handover no request takes effect, so the saved claims are the ones that consumers hold.
+
+use felix_runtime::clock::Tick;
+use felix_wire::client::group::details::Details;
+use felix_wire::client::group::jobs::{JobsRequest, JobsResponse};
+use felix_wire::control::GroupSample;
+
+use super::GroupShard;
+use crate::projection::group::{GroupRefused, Handed, Nack};
+use crate::shard::ShardCx;
+use crate::shard::request::{GroupRequest, GroupWhat, Reply};
+
+impl GroupShard {
+    /// Whether its claims are saved for the next leader.
+    pub fn is_handing_over(&self) -> bool {
+        self.handing_over
+    }
+
+    /// Saves the claims when the leader pauses for a handover, and takes that back if it resumes.
+    pub fn set_handing_over(&mut self, handing_over: bool, cx: &mut ShardCx<'_>) {
+        self.handing_over = handing_over;
+        if self.is_replaying() || self.broken().is_some() {
+            return;
+        }
+        if !handing_over {
+            self.groups.forget_saved_claims(cx.now, &mut self.outputs);
+        } else {
+            self.cancel_all(cx);
+            if !self.has_no_space(cx) && self.unsaved.is_empty() {
+                self.groups.save_claims(cx.now, &mut self.outputs);
+            }
+        }
+        self.flush(cx);
+    }
+
+    /// The figures of the first groups by name, for the control plane.
+    pub fn samples(&self, most: usize) -> Vec<GroupSample> {
+        let samples = self.list(most).groups.into_iter().map(|(name, info)| GroupSample {
+            counts: Some(self.groups.counts(&name)),
+            group: name.into(),
+            lag: info.lag,
+            in_flight: info.in_flight,
+            dead_letters: info.dead_letters,
+        });
+        samples.collect()
+    }
+
+    /// Checks that neither the request's lease nor its claim has been superseded.
+    pub(super) fn check_fences(&self, request: &GroupRequest) -> Result<(), GroupRefused> {
+        let GroupRequest { group, lease, fence, what } = request;
+        self.groups.check_lease(group, *lease)?;
+        let (offset, count) = match *what {
+            GroupWhat::Ack { offset, count } => (offset, count),
+            GroupWhat::Nack(ref nack) => (nack.offset, 1),
+            GroupWhat::Extend { offset, .. } => (offset, 1),
+            // It may be repeated.
+            GroupWhat::DeadLetter { offset, .. } if !self.groups.is_dead(group, offset) => (offset, 1),
+            _ => return Ok(()),
+        };
+        self.groups.check_fence(group, offset, count, *fence)
+    }
+
+    /// Returns records that never reached their consumer.
+    pub(super) fn release(&mut self, group: &str, records: &[Handed], now: Tick) -> Reply {
+        for record in records {
+            // A claim that has already ended needs no release.
+            let _ = self.groups.nack(
+                group,
+                &Nack::release(record.offset, record.attempts),
+                now,
+                &mut self.outputs,
+            );
+        }
+        Reply::Written
+    }
+
+    pub(super) fn jobs(
+        &mut self,
+        group: &str,
+        request: JobsRequest,
+        cx: &ShardCx<'_>,
+    ) -> Result<Reply, GroupRefused> {
+        let details = |response| Box::new(Details { jobs: Some(response), ..Details::default() });
+        Ok(match request {
+            JobsRequest::DeadLetters { from, limit } => Reply::GroupDetails(details(
+                JobsResponse::DeadLetters(self.groups.failures(group, from, limit)?),
+            )),
+            JobsRequest::Cancel { offset } => {
+                let outcome = self.groups.cancel_record(group, offset, cx.now, &mut self.outputs)?;
+                Reply::Configured(details(JobsResponse::Cancel(outcome)))
+            }
+        })
+    }
+}
