@@ -43,3 +43,10 @@ def test_a_late_drive_is_awaited_and_an_absent_one_costs_only_its_volume():
         until("it is still reported", lambda: codes() == ["disk_absent"], 90)
         fleet.run(3, f"install -d -o nobody /var/lib/b/log; systemctl restart felix-broker; {HEALTHY}")
         assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "60\n"
+
+        # Unreplicated shards on both drives. Those on the remaining one have no log for groups yet, which is no damage.
+        fleet.run(1, "felix stream create solo --durable --replication-factor 1 --shards 6")
+        fleet.run(1, "seq 60 | felix pub solo --key-column 1")
+        fleet.run(3, f"{UNMOUNT}; systemctl start felix-broker")
+        until("the lost shard is reported", lambda: "log_missing" in codes(), 90)
+        assert "log_damaged" not in codes()

@@ -27,6 +27,9 @@ use crate::snapshot::{
 };
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
+/// Why a log that no volume has is not created.
+pub(crate) const VOLUME_MISSING: &str = "it may be on a volume that is missing; see `felix cluster health`";
+
 /// Delivers log orders to the cores: for each core in the order given, and before routes that are sent later.
 pub trait CarriesOrders {
     /// Sends `order` to `core`.
@@ -137,8 +140,7 @@ impl LogBook {
         let missing = key.incarnation.0 < self.missing_below
             && !self.places.contains_key(&key)
             && !self.is_replica(&key);
-        let missing =
-            missing.then_some("it was on a volume that is missing; see `felix cluster health`".into());
+        let missing = missing.then_some(VOLUME_MISSING.into());
         self.refused.get(&key).map(|why| why.clone().into()).or(missing)
     }
 

@@ -12,6 +12,7 @@ use felix_wire::id::Offset;
 use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::{Host, Hosts, Machine, Shared};
+use crate::admin::logs::VOLUME_MISSING;
 use crate::shard::mail::PageLoss;
 use crate::store::{LogAt, NotWritten, Store};
 
@@ -113,7 +114,9 @@ impl<'a> Faults<'a> {
     /// The worst fault of a shard that this core leads.
     pub fn of_host(&self, host: &Host) -> Option<ShardFault> {
         // A stream whose other log was refused has no host, so this can only be the log of its groups.
-        let refused = |key| self.shared.store.as_ref().is_some_and(|store| store.refused.contains_key(key));
+        // A missing volume is reported for the whole broker, and most streams never had such a log on it.
+        let refusal = |key| self.shared.store.as_ref()?.refused.get(key);
+        let refused = |key| refusal(key).is_some_and(|why| **why != *VOLUME_MISSING);
         let broken = match &host.machine {
             _ if host.replicated => None,
             Machine::Cache(cache) => cache.broken().map(|_| StorageFault::Refused),
