@@ -54,7 +54,14 @@ def test_a_discovered_address_follows_its_machine_and_a_stale_one_is_reported_an
         assert addresses(fleet, "broker-4") == ("10.0.0.14:5000", "10.0.0.14:5001")
         assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"
 
+        def doctor():
+            (row,) = [row for row in fleet.json(4, "felix doctor")["checks"] if row["check"] == "address"]
+            return row["status"], row["message"]
+
+        assert doctor()[0] == "ok"
         fleet.run(4, """echo 'client_advertise_addr = "10.0.0.4:5000"' >> /etc/felix/broker.toml""")
+        stale = "client_advertise_addr 10.0.0.4:5000 is not an address of this machine, which has 10.0.0.14"
+        assert doctor() == ("warning", stale)
         fleet.run(4, "systemctl restart felix-broker")
         until("it is reported", lambda: codes() == ["client_address_unreachable"] and not leads(), 90)
         assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"

@@ -25,6 +25,10 @@ def test_a_new_cluster_passes_before_and_after_its_first_start(tmp_path):
         assert {after[name] for name in ["config", "tls_cert", "tls_name", "tls_chain", "peer_cert", "ca"]} == {"ok"}
         assert "error" not in [*after.values(), *(row["status"] for row in before.values())]
         assert statuses(config, "--keepalive-ms=1h")["config"] == "error"
+        assert after["address"] == "ok"
+        # These addresses are reserved for documentation, and the doctor sends nothing.
+        assert statuses(config, "--node-advertise-addr=203.0.113.9:5001")["address"] == "warning"
+        assert statuses(config, "--metrics-bind=203.0.113.9:5002")["address"] == "error"
         assert statuses(config, "--disk-low=1000TiB")["storage"] == "error"
         assert statuses(config, f"--data-dir={tmp_path}/new", "--join-token-file=/missing")["identity"] == "error"
 

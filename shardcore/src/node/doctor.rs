@@ -2,6 +2,7 @@
 //! Invariants: it binds no port, takes no lock and leaves no file behind, so it is safe next to a running broker.
 //! Not here: the host checks that startup and the benchmark's preflight also run (`felix_runtime::probe`).
 
+mod addresses;
 mod certificates;
 mod drives;
 mod host;
@@ -125,6 +126,7 @@ impl Doctor {
         let settings = &self.config.settings;
         let mut rows = self.configuration();
         rows.extend(host::check(settings, self.file.is_some()));
+        rows.extend(addresses::check(settings));
         rows.extend(stores::check(settings));
         rows.extend(certificates::check(settings, self.ca_file.as_deref()));
         let worst = rows.iter().map(|row| row.status).filter(|status| *status >= Status::Warning).max();
