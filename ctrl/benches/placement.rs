@@ -91,6 +91,7 @@ fn shard(stream: u64, index: u32) -> ShardFacts {
         routing: None,
         has_log: true,
         wants_quorum: true,
+        storeless: Vec::new(),
         seat: None,
     }
 }

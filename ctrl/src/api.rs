@@ -37,6 +37,7 @@ pub(crate) mod request;
 mod resources;
 mod retention;
 mod served;
+pub(crate) mod settings;
 mod snapshots;
 mod stream_backups;
 mod streams;
@@ -86,6 +87,7 @@ fn routes() -> Routes {
         quotas::routes,
         rbac::routes,
         recovery::routes,
+        settings::routes,
         snapshots::routes,
         stream_backups::routes,
         tiers::routes,

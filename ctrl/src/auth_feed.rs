@@ -28,7 +28,7 @@ pub fn snapshot(ledger: &Ledger) -> Result<AuthSnapshot, StoreError> {
             tenants.insert(tenant.clone(), of_tenant(tx, &tenant, keys)?);
         }
         let ca_version = tx.get::<Authority>(&row::authority())?.map_or(0, |authority| authority.version);
-        Ok(AuthSnapshot { version, tenants, ca_version, instances: join::instances(tx)? })
+        Ok(AuthSnapshot { version, tenants, ca_version, instances: join::instances(tx)?, stores: None })
     })
 }
 

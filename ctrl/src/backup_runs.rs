@@ -39,6 +39,10 @@ impl BackupRuns {
         Some(BackupRunStatus::default())
     }
 
+    pub fn is_running(&self, now: u64) -> bool {
+        (now + 1..=now + 2 * LEASE_S).contains(&self.lease_until)
+    }
+
     pub fn is_held_by(&self, run: RandomId) -> bool {
         self.run == Some(run)
     }
@@ -56,7 +60,7 @@ impl BackupRuns {
         // Times in the future mean that the clock was set back, and must not postpone backups.
         let age = now.checked_sub(self.saved_at).unwrap_or(u64::MAX);
         let due_in_seconds = every_seconds.filter(|every| age < *every).map(|every| every - age);
-        let busy = !self.is_held_by(run) && (now + 1..=now + 2 * LEASE_S).contains(&self.lease_until);
+        let busy = !self.is_held_by(run) && self.is_running(now);
         if due_in_seconds.is_none() && !busy {
             (self.run, self.lease_until) = (Some(run), now + LEASE_S);
         }

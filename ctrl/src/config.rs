@@ -1,4 +1,4 @@
-//! The process's settings and their origins. Precedence: flag, environment, file, default.
+//! The process's settings and their origins. Precedence: flag, environment, file, the cluster's value, default.
 //! Owns: names, defaults, validation. Invariants: an unknown key in the file is an error that names the nearest one; an
 //! unknown `FELIX_*` variable is a warning, since brokers read theirs from the same environment.
 //! Not here: what the settings do.
@@ -7,10 +7,11 @@ mod flags;
 mod production;
 mod validate;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use felix_wire::input::cluster::INSTANCE_KEYS;
 use felix_wire::input::settings::{Kind, Parser, from_toml, nearest};
 use felix_wire::input::{excerpt, read_text};
 use figment::Figment;
@@ -107,6 +108,9 @@ pub struct Config {
     pub kubernetes_release: Option<String>,
     pub kubernetes_url: String,
     pub kubernetes_account_dir: PathBuf,
+    /// The cluster-wide settings that a flag, a variable or the file sets, even if to the default.
+    #[serde(skip)]
+    pub overrides: BTreeSet<String>,
 }
 
 /// Names the configuration file when `--config` is absent.
@@ -228,6 +232,7 @@ impl Default for Config {
             kubernetes_release: None,
             kubernetes_url: "https://kubernetes.default.svc".to_owned(),
             kubernetes_account_dir: "/var/run/secrets/kubernetes.io/serviceaccount".into(),
+            overrides: BTreeSet::new(),
         }
     }
 }
@@ -281,7 +286,10 @@ pub fn load(
         figment = figment.merge((key, value));
         origins.insert(key, origin);
     }
-    let config: Config = figment.extract().map_err(|e| ConfigError::Value(Box::new(e)))?;
+    let mut config: Config = figment.extract().map_err(|e| ConfigError::Value(Box::new(e)))?;
+    config
+        .overrides
+        .extend(INSTANCE_KEYS.into_iter().filter(|key| origins[key] != "default").map(str::to_owned));
     validate::check(&config)?;
     Ok(Loaded { config, warnings: parser.warnings, origins })
 }

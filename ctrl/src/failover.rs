@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
+use felix_wire::control::{Assignment, AssignmentChange, Cache, DEFAULT_STORE, ShardRef, Stream};
 
 use crate::assignment::{self, ApplyError, PLACEMENTS_PER_WRITE_MAX, PlacementToken};
+use crate::cluster_settings::Resolved;
 use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
@@ -28,8 +29,8 @@ const PLAN_PAUSE_MIN: Duration = Duration::from_millis(100);
 pub(crate) struct Tracker {
     supervisor: Supervisor,
     nodes_version: Option<u64>,
-    /// The positions of the stream and cache feeds.
-    specs_version: Option<[u64; 2]>,
+    /// The positions of the stream and cache feeds, and the revision of the cluster's stores.
+    specs_version: Option<[u64; 3]>,
     next_seq: Option<u64>,
 }
 
@@ -40,7 +41,12 @@ impl Tracker {
         Tracker { supervisor, nodes_version: None, specs_version: None, next_seq: None }
     }
 
-    pub(crate) fn catch_up(&mut self, ledger: &Ledger, now: Duration) -> Result<&mut Supervisor, StoreError> {
+    pub(crate) fn catch_up(
+        &mut self,
+        ledger: &Ledger,
+        cluster: &Resolved,
+        now: Duration,
+    ) -> Result<&mut Supervisor, StoreError> {
         let nodes_version = Some(*ledger.watch_nodes().borrow());
         if self.nodes_version != nodes_version {
             self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
@@ -50,11 +56,14 @@ impl Tracker {
         }
         let policy = &mut self.supervisor.policy;
         policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
+        if policy.bridges != cluster.bridges {
+            policy.bridges = cluster.bridges.clone();
+        }
         policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
         policy.limits = ledger.get(row::copy_limits())?.unwrap_or_default();
         policy.unconfirmed = ledger.view(Hold::read)?.is_some_and(|hold| !hold.is_drill());
         policy.balanced_by_load = ledger.get(row::balanced_by_load())?.unwrap_or(false);
-        self.load_specs(ledger, now)?;
+        self.load_specs(ledger, cluster, now)?;
         if !self.apply_changes(ledger, now)? {
             let snapshot = feed::snapshot::<Assignment>(ledger, Feed::Assignments)?;
             let mut deleted: BTreeSet<ShardRef> = self.supervisor.rows().map(Assignment::shard_ref).collect();
@@ -68,8 +77,9 @@ impl Tracker {
         Ok(&mut self.supervisor)
     }
 
-    fn load_specs(&mut self, ledger: &Ledger, now: Duration) -> Result<(), StoreError> {
-        let version = Some([Feed::Streams, Feed::Caches].map(|feed| *ledger.watch(feed).borrow()));
+    fn load_specs(&mut self, ledger: &Ledger, cluster: &Resolved, now: Duration) -> Result<(), StoreError> {
+        let [streams, caches] = [Feed::Streams, Feed::Caches].map(|feed| *ledger.watch(feed).borrow());
+        let version = Some([streams, caches, cluster.values.stores_revision]);
         if self.specs_version == version {
             return Ok(());
         }
@@ -77,7 +87,12 @@ impl Tracker {
         let mut specs: BTreeMap<_, _> =
             caches.iter().map(|cache| (cache.incarnation, Redundancy::from(cache).spec())).collect();
         let before = std::mem::take(&mut self.supervisor.growing);
+        let (mut tiered, has_default) = (BTreeMap::new(), cluster.stores.contains_key(DEFAULT_STORE));
         for stream in ledger.list::<Stream>(&row::streams())? {
+            let chosen = stream.tier.as_ref().filter(|tier| !tier.stopped).map(|tier| tier.store.as_str());
+            let store = chosen
+                .or((has_default && crate::tiers::takes_default_tier(&stream)).then_some(DEFAULT_STORE));
+            tiered.extend(store.map(|store| (stream.incarnation, store.to_owned())));
             let mut spec = Redundancy::from(&stream).spec();
             spec.has_log =
                 spec.has_log || ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
@@ -88,6 +103,7 @@ impl Tracker {
                 self.supervisor.growing.insert(stream.incarnation, Growing { stream, since });
             }
         }
+        self.supervisor.set_tiered(tiered);
         (self.supervisor.specs, self.specs_version) = (specs, version);
         Ok(())
     }

@@ -6,6 +6,7 @@ mod pools;
 mod readiness;
 mod recovery;
 mod risks;
+mod settings;
 mod shards;
 mod storage;
 mod tiers;
@@ -13,6 +14,7 @@ mod tiers;
 pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
 pub(crate) use risks::{check_backups, check_restore, check_risks};
+pub(crate) use settings::check_instances;
 pub(crate) use tiers::check_tiers;
 
 use std::collections::BTreeSet;
@@ -65,7 +67,8 @@ struct Kind {
 const VOLUME_MISSING: Kind = Kind {
     severity: WARNING,
     code: "volume_missing",
-    problem: "the broker runs without volume {nodes}, so unreplicated shards that were on it are unavailable",
+    problem: "the broker runs without volume {nodes}, so unreplicated shards that were on it are unavailable, and its \
+              other unreplicated streams cannot start their first consumer group",
     action: "restart it with that volume, or with `--accept-lost-volume {nodes}` to restart those shards empty",
 };
 const DRAIN_STALLED: Kind = Kind {

@@ -37,6 +37,8 @@ pub struct IdpSettings {
     pub algorithms: Vec<Algorithm>,
     pub allow_private_addresses: bool,
     pub ca_file: Option<PathBuf>,
+    /// The cluster's `oidc_ca`, as PEM.
+    pub ca: Option<String>,
     pub proxy: Option<String>,
 }
 
@@ -46,6 +48,7 @@ impl Default for IdpSettings {
             algorithms: vec![Algorithm::ES256, Algorithm::RS256],
             allow_private_addresses: false,
             ca_file: None,
+            ca: None,
             proxy: None,
         }
     }
@@ -261,8 +264,9 @@ async fn fetch(settings: &IdpSettings, url: &str) -> Result<Value, String> {
         // The client must use the addresses that were checked, not resolve the name again.
         None => client.resolve_to_addrs(&host, &addresses),
     };
-    if let Some(path) = &settings.ca_file {
-        let pem = felix_wire::input::read_pem(path).map_err(|error| format!("oidc_ca: {error}"))?;
+    let from_file = settings.ca_file.as_ref().map(felix_wire::input::read_pem).transpose();
+    let from_file = from_file.map_err(|error| format!("oidc_ca: {error}"))?;
+    if let Some(pem) = from_file.or_else(|| settings.ca.clone().map(String::into_bytes)) {
         client = client.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&pem).map_err(failed)?);
     } else if url.scheme() == "http" {
         client = client.tls_certs_only([]);

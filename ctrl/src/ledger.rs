@@ -60,7 +60,7 @@ pub struct Ledger {
     turn: Arc<Mutex<()>>,
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
-    /// Changes with every write of a node or fleet feature.
+    /// Changes with every write of a node, a fleet feature or the cluster's settings.
     nodes_version: watch::Sender<u64>,
     /// Changes with every write that the auth feed depends on.
     auth_version: watch::Sender<u64>,
@@ -179,16 +179,17 @@ impl Ledger {
             }
             match self.store.commit(&batch) {
                 Ok(()) => {
-                    let (nodes, features) = (row::nodes(), row::features());
+                    // First, because a request that the nodes wake reads the settings as of this version.
+                    if batch.writes.iter().any(|(key, _)| row::is_auth(key)) {
+                        self.auth_version.send_modify(|version| *version += 1);
+                    }
+                    let watched = [row::nodes(), row::features(), row::settings()];
                     if batch
                         .writes
                         .iter()
-                        .any(|(key, _)| key.starts_with(&nodes) || key.starts_with(&features))
+                        .any(|(key, _)| watched.iter().any(|prefix| key.starts_with(prefix)))
                     {
                         self.nodes_version.send_modify(|version| *version += 1);
-                    }
-                    if batch.writes.iter().any(|(key, _)| row::is_auth(key)) {
-                        self.auth_version.send_modify(|version| *version += 1);
                     }
                     for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
                         if let Some(next) = next {
@@ -209,12 +210,12 @@ impl Ledger {
         read(&mut Tx::new(&*self.store, self.retention_rows))
     }
 
-    /// A number that changes whenever a node or a fleet feature does, and at every start.
+    /// A number that changes whenever a node, a fleet feature or a cluster-wide setting does, and at every start.
     pub fn watch_nodes(&self) -> watch::Receiver<u64> {
         self.nodes_version.subscribe()
     }
 
-    /// The same for keys, revocations, quotas, the CAs and the list of instances.
+    /// The same for keys, revocations, quotas, the CAs, the list of instances and the cluster-wide settings.
     pub fn watch_auth(&self) -> watch::Receiver<u64> {
         self.auth_version.subscribe()
     }

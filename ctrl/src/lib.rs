@@ -18,6 +18,7 @@ pub mod ca;
 pub mod catalog;
 mod client_probes;
 pub mod clock;
+pub mod cluster_settings;
 pub mod config;
 mod credentials;
 mod events;

@@ -23,10 +23,19 @@ pub async fn init(
     tenant: String,
     node_id: String,
     fsync: Option<String>,
+    cluster_settings: Option<&Path>,
 ) -> Outcome<String> {
     let instance = config.instance(config.bind, Some(config.peer_bind.ok_or("init needs peer_bind")?));
     let settings = config.settings_with_key()?;
-    let (rows, initialized) = setup::initialize(&settings, &First { tenant, node_id, instance, fsync })?;
+    let text = cluster_settings.map(felix_wire::input::read_text).transpose()?;
+    let first = First {
+        tenant,
+        node_id,
+        instance,
+        fsync,
+        settings: serde_json::from_str(text.as_deref().unwrap_or("{}"))?,
+    };
+    let (rows, initialized) = setup::initialize(&settings, &first)?;
     create(config, &rows).await?;
     Ok(serde_json::to_string(&initialized)?)
 }

@@ -81,6 +81,8 @@ pub struct ShardFacts {
     pub has_log: bool,
     /// Whether its settings ask for replication.
     pub wants_quorum: bool,
+    /// The nodes that cannot use the store of its history, and so are the last choice for its leader.
+    pub storeless: Vec<String>,
     pub seat: Option<Placement>,
 }
 
@@ -290,6 +292,7 @@ impl<'a> Planner<'a> {
         let leader = allowed.iter().copied().min_by_key(|&i| {
             let node = &self.nodes[i];
             (
+                shard.storeless.contains(&node.facts.node_id),
                 node.is_last_resort(shard),
                 node.replicas.is_crowded(),
                 spread.leaders[i].price(node.leaders),

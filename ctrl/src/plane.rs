@@ -15,6 +15,7 @@ use governor::{DefaultKeyedRateLimiter, RateLimiter};
 use tokio::sync::{Notify, watch};
 
 use crate::auth_feed::Confirmed;
+use crate::cluster_settings::{InstanceSettings, Resolved, Values};
 use crate::failover::Tracker;
 use crate::idp::{IdpSettings, Providers};
 use crate::kubernetes::Kubernetes;
@@ -48,6 +49,7 @@ pub struct Settings {
     pub change_retention_rows: u64,
     /// The default token lifetime.
     pub token_ttl: Duration,
+    /// Its bridges, like `idp`, are the instance's own. [`Plane::cluster_settings`] has those that apply.
     pub moves: Policy,
     pub bootstrap: Option<BootstrapSettings>,
     pub vault: Vault,
@@ -67,6 +69,7 @@ pub struct Settings {
     pub takes_members: bool,
     /// What a new instance must be configured with.
     pub shared: BTreeMap<String, serde_json::Value>,
+    pub instance: InstanceSettings,
     pub kubernetes: Option<Kubernetes>,
 }
 
@@ -114,6 +117,7 @@ impl Default for Settings {
             dev: false,
             takes_members: false,
             shared: BTreeMap::new(),
+            instance: InstanceSettings::default(),
             kubernetes: None,
         }
     }
@@ -134,6 +138,10 @@ pub struct Plane {
     pub(crate) group: OnceLock<Group>,
     /// Where this instance listens.
     pub(crate) address: OnceLock<Instance>,
+    /// The client for requests to the other instances.
+    pub(crate) peers: OnceLock<watch::Receiver<Option<reqwest::Client>>>,
+    /// With the version of the auth feed at which they were read.
+    cluster_settings: Mutex<Option<(u64, Arc<Resolved>)>>,
     pub(crate) providers: Providers,
     pub(crate) auth_confirmed: Confirmed,
     pub(crate) token_requests: DefaultKeyedRateLimiter<IpAddr>,
@@ -172,6 +180,8 @@ impl Plane {
             wants_raft: Notify::new(),
             group: OnceLock::new(),
             address: OnceLock::new(),
+            peers: OnceLock::new(),
+            cluster_settings: Mutex::default(),
             providers: Providers::default(),
             auth_confirmed: Confirmed::default(),
             token_requests: RateLimiter::keyed(governor::Quota::per_second(rate).allow_burst(burst)),
@@ -187,6 +197,17 @@ impl Plane {
             drain: watch::Sender::new(false),
             store_failed: AtomicBool::new(false),
         }))
+    }
+
+    /// The cluster-wide settings, with this instance's overrides.
+    pub fn cluster_settings(&self) -> Result<Arc<Resolved>, StoreError> {
+        let mut cached = self.cluster_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = *self.ledger.watch_auth().borrow();
+        if let Some((_, resolved)) = cached.as_ref().filter(|(at, _)| *at == version) {
+            return Ok(Arc::clone(resolved));
+        }
+        let values = self.ledger.view(|tx| Values::read(tx, &self.settings))?;
+        Ok(Arc::clone(&cached.insert((version, Arc::new(Resolved::new(values, &self.settings)))).1))
     }
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {
@@ -205,7 +226,9 @@ impl Plane {
     pub fn supervise<T>(&self, act: impl FnOnce(&mut Supervisor, Duration) -> T) -> Result<T, StoreError> {
         let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
         let now = clock::since_boot();
-        Ok(act(tracker.catch_up(&self.ledger, now)?, now))
+        let supervisor = tracker.catch_up(&self.ledger, &*self.cluster_settings()?, now)?;
+        self.tiers().find_storeless(supervisor, now, clock::wall_millis());
+        Ok(act(supervisor, now))
     }
 
     /// Like [`Plane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another thread.

@@ -128,6 +128,13 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         let once_durable = plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
         shards.extend(shards_of_stream(&stream, once_durable));
     }
+    plane.supervise(|supervisor, _| {
+        for shard in &mut shards {
+            shard
+                .storeless
+                .extend(supervisor.without_store(shard.incarnation).into_iter().flatten().cloned());
+        }
+    })?;
     shards.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     shards.iter_mut().for_each(|shard| shard.wants_quorum &= replication);
     let may_still_lead = |node: &&Node| plane.leases().may_still_lead(node, now);
@@ -204,6 +211,7 @@ fn shards_of_stream(stream: &Stream, once_durable: bool) -> impl Iterator<Item =
         routing: stream.routing,
         has_log: stream.durable || once_durable,
         wants_quorum: Redundancy::from(stream).wants_quorum(),
+        storeless: Vec::new(),
         seat: None,
     };
     (0..stream.shards).map(fact).collect::<Vec<_>>().into_iter()
@@ -225,6 +233,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
         // Whether a cache has a log is the broker's setting. Assuming that it does is safe either way.
         has_log: true,
         wants_quorum: Redundancy::from(cache).wants_quorum(),
+        storeless: Vec::new(),
         seat: None,
     };
     (0..cache.shards).map(fact).collect::<Vec<_>>().into_iter()

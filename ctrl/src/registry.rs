@@ -5,7 +5,7 @@
 
 mod admission;
 
-pub use admission::{admit, registered_volumes, store_counter};
+pub use admission::{admit, registered_drives, registered_volumes, store_counter};
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -270,6 +270,11 @@ pub fn fsync() -> Key {
     key(&["cluster", "fsync"])
 }
 
+/// The cluster-wide settings.
+pub fn settings() -> Key {
+    key(&["cluster", "settings"])
+}
+
 pub fn instances() -> Key {
     key(&["cluster", "instances"])
 }
@@ -324,6 +329,7 @@ pub fn is_auth(key: &[u8]) -> bool {
         b"quota\0",
         b"cluster\0ca",
         b"cluster\0instances",
+        b"cluster\0settings",
     ];
     families.iter().any(|family| key.starts_with(family))
 }

@@ -179,6 +179,7 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
             .await?
             .map_or_else(OnceLock::new, OnceLock::from),
         tls,
+        settings: settings.instance.clone(),
         main: Handle::current(),
         large_bodies: Semaphore::new(LARGE_BODIES_MAX),
     });

@@ -1,5 +1,6 @@
 //! Prepares a catalog: the first tenant of a new cluster, and what every start brings up to date.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use felix_wire::control::{
@@ -9,6 +10,7 @@ use felix_wire::control::{
 
 use crate::ca::Authority;
 use crate::catalog::{self, CatalogError};
+use crate::cluster_settings::Values;
 use crate::credentials::{Credential, Source};
 use crate::join::Invitation;
 use crate::ledger::{Ledger, Tx, WriteError};
@@ -24,6 +26,8 @@ pub struct First {
     pub instance: Instance,
     /// The default `fsync` mode of brokers that join.
     pub fsync: Option<String>,
+    /// The cluster-wide settings, as in a request to change them.
+    pub settings: BTreeMap<String, serde_json::Value>,
 }
 
 /// Imports the rules of tenants that an older release bootstrapped, encrypts private keys, and creates the CAs if needed.
@@ -62,6 +66,7 @@ pub fn initialize(
     let (authority, keys) =
         (Authority::generate(&settings.vault, now)?, SigningKeys::sealed(&settings.vault)?);
     let tenant = first.tenant.as_str();
+    let values = Values::default().changed(&first.settings, settings, clock::wall_millis())?;
     let initialized = ledger.write_now(|tx| {
         catalog::create_tenant(
             tx,
@@ -73,6 +78,9 @@ pub fn initialize(
         tx.put(row::authority(), &authority);
         tx.put(row::instances(), &[&first.instance]);
         first.fsync.iter().for_each(|mode| tx.put(row::fsync(), mode));
+        if !first.settings.is_empty() {
+            values.write(tx, settings)?;
+        }
         let source = Source::Key { permissions: admin_permissions(tenant) };
         Ok::<_, CatalogError>(Initialized {
             cluster_id: ledger.cluster_id().to_owned(),

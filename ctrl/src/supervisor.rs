@@ -64,6 +64,10 @@ pub struct Supervisor {
     pub busy: BTreeSet<ShardRef>,
     /// It cannot have heard from any broker before this.
     pub started_at: Duration,
+    /// For each store that streams use, the brokers that cannot use it although another running one can.
+    pub storeless: BTreeMap<String, BTreeSet<String>>,
+    /// The store of each tiered stream, by incarnation.
+    tiered: BTreeMap<u64, String>,
     brokers: BTreeMap<String, Broker>,
     shards: BTreeMap<ShardRef, Shard>,
     client_addresses: ClientAddresses,
@@ -211,6 +215,21 @@ impl Supervisor {
             };
             self.brokers.insert(broker.node.node_id.clone(), broker);
         }
+    }
+
+    /// Replaces the stores of the tiered streams, which are by incarnation.
+    pub fn set_tiered(&mut self, tiered: BTreeMap<u64, String>) {
+        self.storeless = tiered.values().map(|store| (store.clone(), BTreeSet::new())).collect();
+        self.tiered = tiered;
+    }
+
+    /// The brokers that should not lead a stream, because they could neither read nor extend its history.
+    pub fn without_store(&self, incarnation: u64) -> Option<&BTreeSet<String>> {
+        self.storeless.get(self.tiered.get(&incarnation)?)
+    }
+
+    fn lacks_store(&self, shard: &Shard, node_id: &str) -> bool {
+        self.without_store(shard.row.incarnation).is_some_and(|brokers| brokers.contains(node_id))
     }
 
     /// Adds or updates an assignment row.

@@ -17,6 +17,7 @@ use felix_wire::control::{
 use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::store::StoreError;
+use crate::supervisor::Supervisor;
 
 /// Brokers report every two seconds.
 const REPORT_TTL: Duration = Duration::from_secs(6);
@@ -37,6 +38,23 @@ pub struct Reported {
     pub report: TierReport,
     /// The streams that cannot use the default store, and why.
     pub refused: Vec<(StreamKey, String)>,
+}
+
+/// A running broker's definition of a store.
+#[derive(Debug)]
+pub struct Holder {
+    pub node_id: String,
+    pub store: StoreInfo,
+    /// The definition is the cluster's.
+    pub inherited: bool,
+}
+
+/// Why brokers cannot use one of the cluster's stores.
+#[derive(Debug, Default)]
+pub struct StoreProblem {
+    pub brokers: Vec<String>,
+    /// That of the last broker.
+    pub message: String,
 }
 
 impl Tiers {
@@ -70,6 +88,64 @@ impl Tiers {
     pub fn holders(&self, store: &str) -> BTreeSet<&String> {
         let has = |reported: &Reported| reported.report.stores.iter().any(|own| own.name == store);
         self.brokers.iter().filter(|(_, reported)| has(reported)).map(|(node_id, _)| node_id).collect()
+    }
+
+    /// Every store of every running broker.
+    pub fn running_holders(&self, now: Duration) -> Vec<Holder> {
+        let mut holders = Vec::new();
+        for (node_id, Reported { report, .. }) in self.current(now) {
+            holders.extend(report.stores.iter().map(|store| Holder {
+                node_id: node_id.clone(),
+                store: store.clone(),
+                inherited: report.checks.get(&store.name).is_some_and(|check| check.inherited),
+            }));
+        }
+        holders
+    }
+
+    /// Updates [`Supervisor::storeless`]. If no running broker can use a store, moving its streams' leaders gains nothing.
+    pub fn find_storeless(&self, supervisor: &mut Supervisor, now: Duration, now_millis: u64) {
+        let mut storeless = std::mem::take(&mut supervisor.storeless);
+        for (store, brokers) in &mut storeless {
+            let can_use = |node: &Node| {
+                self.brokers.get(&node.node_id).is_some_and(|Reported { report, .. }| {
+                    report.stores.iter().any(|info| info.name == *store)
+                        && report.checks.get(store).is_none_or(|check| check.problem.is_none())
+                })
+            };
+            brokers.clear();
+            if supervisor.nodes().any(|node| can_use(node) && supervisor.is_up(&node.node_id, now)) {
+                let lacking =
+                    supervisor.nodes().filter(|node| !can_use(node) && !self.awaits(node, now_millis));
+                brokers.extend(lacking.map(|node| node.node_id.clone()));
+            }
+        }
+        supervisor.storeless = storeless;
+    }
+
+    /// Whether a broker has applied this revision of the cluster's stores, and has a result for each.
+    pub fn has_checked(&self, node_id: &str, revision: u64) -> bool {
+        self.brokers.get(node_id).is_some_and(|Reported { report, .. }| {
+            report.stores_revision >= revision
+                && report
+                    .checks
+                    .values()
+                    .all(|check| !check.inherited || check.passed || check.problem.is_some())
+        })
+    }
+
+    /// The cluster's stores that running brokers cannot use, by name.
+    pub fn cluster_store_problems(&self, now: Duration) -> BTreeMap<String, StoreProblem> {
+        let mut problems = BTreeMap::<String, StoreProblem>::new();
+        for (node_id, Reported { report, .. }) in self.current(now) {
+            for (name, check) in report.checks.iter().filter(|(_, check)| check.inherited) {
+                let Some(message) = &check.problem else { continue };
+                let problem = problems.entry(name.clone()).or_default();
+                problem.brokers.push(node_id.clone());
+                problem.message.clone_from(message);
+            }
+        }
+        problems
     }
 
     /// The running brokers that have stores, but are of an older release.
@@ -133,6 +209,11 @@ impl Tiers {
             }
         })
     }
+}
+
+/// Whether a default store would tier the stream. The catalog shows that tier only once a broker has prepared it.
+pub fn takes_default_tier(stream: &Stream) -> bool {
+    stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts()
 }
 
 /// Explains why a stream's records may not be in a store, if its region rules that out.

@@ -33,6 +33,7 @@ mod recovery;
 mod region;
 mod replication;
 mod retention;
+mod settings;
 mod snapshot;
 mod tier;
 mod token;
@@ -62,7 +63,9 @@ pub use health::{
     PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView, ShardStatus,
     ShardView,
 };
-pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
+pub use identity::{
+    CLUSTER_HEADER, Drive, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME,
+};
 pub use join::{
     Authorities, ClientCertificate, ClientCertificateRequest, Enrollment, Initialized, Instance, Invite,
     InviteRequest, JoinRequest, JoinToken, MemberRemoval, MemberView, PRINCIPAL_URI, TENANT_URI,
@@ -80,7 +83,7 @@ pub use load::{
 };
 pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,
-    MachineCheck, MachineRequest, VERSION_PROBE_BYTES, version_probe,
+    MachineCheck, MachineLayout, MachineRequest, VERSION_PROBE_BYTES, version_probe,
 };
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{
@@ -109,6 +112,10 @@ pub use replication::{
     ReportAck, RoutesReport, Salvage, ShardRef, Suspect,
 };
 pub use retention::StreamView;
+pub use settings::{
+    BACKUP_STORE, CLUSTER_STORES_FEATURE, ClusterSetting, ClusterSettings, ClusterStores, STORES_MAX,
+    SettingsChange, StoreCredentials, StoreDefinition,
+};
 pub use snapshot::{
     BackupRunRequest, BackupRunStatus, BackupRunStep, ClusterRestore, Definitions, SNAPSHOT_OBJECT_BYTES_MAX,
     SnapshotAction, StoredObject, TenantDefinition,
@@ -116,9 +123,9 @@ pub use snapshot::{
 pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
     CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreHistory,
-    RestoreProgress, RestoreSource, StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome,
-    StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove,
-    TierOrders, TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
+    RestoreProgress, RestoreSource, StoreAction, StoreCheck, StoreFailure, StoreFailureKind, StoreInfo,
+    StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE,
+    Tier, TierMove, TierOrders, TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -7,6 +7,8 @@
 
 mod address;
 #[cfg(feature = "input")]
+pub mod cluster;
+#[cfg(feature = "input")]
 pub mod command;
 mod file;
 #[cfg(feature = "input")]
@@ -22,6 +24,8 @@ mod text;
 mod value;
 
 pub use address::{host_port, socket_addr};
+#[cfg(unix)]
+pub use file::mount_point;
 pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token, sync_parent, write_private};
 pub use text::{escape, excerpt, scaled, shell_quote, show_bytes};
 #[cfg(feature = "input")]

@@ -163,6 +163,7 @@ class LimitedS3(http.server.ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _LimitedS3Handler)
         self.stored: dict[str, bytes] = {}
         self.fences = False
+        self.key_id = KEY
         self.definition = {"url": "s3://felix", "endpoint": f"http://127.0.0.1:{self.server_port}"}
         self.definition |= {"access_key_id": KEY, "secret_access_key": SECRET}
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -178,7 +179,9 @@ class _LimitedS3Handler(http.server.BaseHTTPRequestHandler):
         url, stored = urllib.parse.urlsplit(self.path), self.server.stored
         path, query = url.path.removeprefix("/felix").lstrip("/"), dict(urllib.parse.parse_qsl(url.query))
         sent, status, body = self.rfile.read(int(self.headers.get("content-length", 0))), 200, b""
-        if self.command == "POST":
+        if f"Credential={self.server.key_id}/" not in self.headers.get("authorization", ""):
+            status = 403
+        elif self.command == "POST":
             status = 400
         elif self.command == "DELETE":
             stored.pop(path, None)

@@ -120,6 +120,7 @@ def test_a_join_checks_that_the_offload_directory_is_shared():
         mistyped = fleet.attempt(2, f"{JOIN} --set offload_dir=/mnt/stroe")
         assert mistyped.returncode == 2 and "/mnt/stroe does not exist" in mistyped.stderr, mistyped.stderr
         assert "offload_dir" not in fleet.run(2, f"{JOIN} --set offload_dir=/mnt/store 2>&1")
+        assert "offload_dir" not in fleet.run(2, "cat /etc/felix/broker.toml"), "it would override later changes"
         fleet.run(1, "felix invite broker-3 > /mnt/token; mkdir /mnt/empty")
         assert "/mnt/empty has no felix-store-id" in fleet.run(3, f"{JOIN} --set offload_dir=/mnt/empty 2>&1")
 
@@ -191,6 +192,7 @@ def test_one_command_restores_a_cluster_whose_machines_are_all_lost():
     store = "--set offload_dir=/mnt/felix --set offload_after_ms=100"
     with Fleet(3) as fleet:
         set_up(fleet, store)
+        fleet.run(1, "felix cluster set 'region_bridges=local>us' oidc_proxy=http://127.0.0.1:1")
         fleet.run(1, f"{FILL} cp /mnt/boss.key .; {ACME} namespace create default")
         fleet.run(1, f"{ACME} stream create ledger --durable; echo paid | {ACME} pub ledger")
         fleet.run(1, "\n".join(commands("backups", "Back up the cluster")))
@@ -211,6 +213,7 @@ def test_one_command_restores_a_cluster_whose_machines_are_all_lost():
         (restore,) = commands("backups", "Restore a lost cluster")
         report = fleet.run(2, f"{restore} 2>&1")
         assert "volatile: it is empty" in report and "its own CAs" in report
+        assert "oidc_proxy, which is not restored" in report and "local>us" in fleet.run(3, "felix cluster settings")
         assert fleet.run(3, STATE) == before
         assert [own["copies"] for own in fleet.json(1, "felix stream ls") if own["durable"]] == [3, 3, 3]
         fleet.run(1, f"{HEALTHY}; felix cluster backup")

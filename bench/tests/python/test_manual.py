@@ -292,7 +292,8 @@ def test_every_page_with_commands_is_run():
     others += ["gateway", "http", "javascript", "addresses"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
-    assert commands("cluster") == commands("cluster", "Three machines", *PRODUCTION, "Try a failover on one machine")
+    on_machines = ["Three machines", "With drives, zones and a store"]
+    assert commands("cluster") == commands("cluster", *on_machines, *PRODUCTION, "Try a failover on one machine")
     assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
     assert commands("benchmarking") == commands("benchmarking", "Run a load")
 

@@ -243,7 +243,8 @@ def test_an_id_token_serves_as_a_credential_file(d, idp):
     assert file.read_text() == token
 
 
-def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp):
+@pytest.mark.parametrize("is_cluster_wide", [False, True])
+def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp, is_cluster_wide):
     agents = []
 
     class Proxy(http.server.BaseHTTPRequestHandler):
@@ -256,7 +257,12 @@ def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp)
 
     with http.server.HTTPServer(("127.0.0.1", 0), Proxy) as proxy, Secured(tmp_path) as own:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        own.ctrl("--oidc-allow-private-addresses", f"--oidc-proxy=http://127.0.0.1:{proxy.server_port}")
+        url = f"http://127.0.0.1:{proxy.server_port}"
+        if is_cluster_wide:
+            own.ctrl()
+            own.run("cluster", "set", "oidc_allow_private_addresses=true", f"oidc_proxy={url}")
+        else:
+            own.ctrl("--oidc-allow-private-addresses", f"--oidc-proxy={url}")
         own.run("rbac", "policy", "add", "role:reader", "stream:main/default/*", "stream.subscribe")
         trust(own, idp)
         own.run(*EXCHANGE, stdin=idp.sign_in("ann+readers"))

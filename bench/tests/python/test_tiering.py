@@ -453,14 +453,22 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
     Broker.start(stray)
     assert node in until_problem(stream, "store_unavailable")
 
-    def leads():
-        cluster.run(f"shard move unshared 0 --to {node}", check=False)
-        return Broker.metric(stray, "tier_local_bytes")
+    def move():
+        return cluster.run(f"shard move unshared 0 --to {node}", check=False).stderr
 
-    until(f"{node} leads", leads, RECOVERY_S)
+    def restart_the_others():
+        for member in [member for member in cluster.members if member is not stray]:
+            Broker.kill(member)
+            Broker.start(member)
+
+    until(f"{node} may not lead", lambda: "cannot use the store" in move(), RECOVERY_S)
+    # It leads only once no other broker has the store either.
+    restart_the_others()
+    until(f"{node} leads", lambda: "already leads" in move(), RECOVERY_S)
     follower = follow(stream)
     assert "(store_unavailable)" in first_warning(follower)
-    Broker.kill(stray)
+    define(cluster.folder, cluster.store.definition)
+    restart_the_others()
     check_follower(stream, follower)
 
 

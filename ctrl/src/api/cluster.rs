@@ -95,6 +95,9 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     let reading = Arc::clone(&plane);
     let members = super::members::all(&plane).await?;
     let voters = members.iter().filter(|member| member.role != "learner").count();
+    let cluster = plane.cluster_settings()?;
+    let mismatches =
+        health::check_instances(&super::settings::of_instances(&plane, &members).await, &cluster.values);
     let (mut health, risks) = plane
         .with_loads(move |loads, supervisor, now| {
             let mut health = health::check(supervisor, &facts, now);
@@ -104,6 +107,7 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
                 supervisor,
                 &facts,
                 &reading.tiers(),
+                &cluster,
                 (now, clock::wall_millis()),
                 &mut health,
             );
@@ -116,6 +120,8 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     warnings.extend(plane.ledger.view(|tx| health::check_backups(tx, clock::wall().as_secs()))?);
     warnings.extend(health::check_restore(plane.ledger.get(row::cluster_restore())?));
     health.healthy &= warnings.is_empty();
+    // Otherwise a rolling restart that changes a setting would wait forever for health.
+    warnings.extend(mismatches);
     warnings.extend(risks.into_iter().filter(|_| !plane.settings.dev));
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");
     health.findings.splice(after_critical..after_critical, warnings);

@@ -54,7 +54,8 @@ async fn export(
             let (streams, caches) =
                 (values::<Stream>(tx, &row::streams())?, values::<Cache>(tx, &row::caches())?);
             let tenants = values(tx, &row::tenants())?.into_iter().map(|tenant| export_tenant(tx, tenant));
-            let bridges = &plane.settings.moves.bridges;
+            let cluster = plane.cluster_settings()?;
+            let bridges = &cluster.bridges;
             let is_barred =
                 |home: &String| stores.iter().any(|store| !bridges.allows(Some(home), &store.region));
             Ok::<_, StoreError>(Definitions {
@@ -67,6 +68,7 @@ async fn export(
                     .filter_map(|cache| cache.region.clone())
                     .filter(is_barred)
                     .collect(),
+                settings: cluster.values.for_backup(),
                 streams,
                 caches,
             })

@@ -199,7 +199,13 @@ async fn snapshot(
         }
         feed::wait_for_change(versions, since, wait, plane.drain_signal()).await;
     }
-    Ok(Json(auth_feed::snapshot(&plane.ledger)?))
+    let mut snapshot = auth_feed::snapshot(&plane.ledger)?;
+    if let Some(node_id) = params.get("node_id").filter(|node_id| caller.manages_node(node_id)) {
+        // A broker may have been evicted while its request waited.
+        plane.ledger.view(|tx| join::check_not_evicted(tx, node_id, clock::wall().as_secs()))?;
+        snapshot.stores = Some(plane.cluster_settings()?.values.for_brokers());
+    }
+    Ok(Json(snapshot))
 }
 
 async fn authorities(State(plane): State<Arc<Plane>>, _: Caller) -> Result<Json<Authorities>, ApiError> {

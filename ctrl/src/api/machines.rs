@@ -9,7 +9,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use felix_wire::control::{
-    InstanceAdmission, MachineAdmission, MachineCheck, MachineRequest, MemberView, Node, check_node_id,
+    InstanceAdmission, MachineAdmission, MachineCheck, MachineLayout, MachineRequest, MemberView, Node,
+    check_node_id,
 };
 use felix_wire::input::show_seconds;
 use tokio::net::{TcpStream, UdpSocket};
@@ -23,7 +24,7 @@ use crate::join::{self, Invitation};
 use crate::kubernetes::Role;
 use crate::ledger::Tx;
 use crate::plane::Plane;
-use crate::{clock, row, setup};
+use crate::{clock, registry, row, setup};
 
 /// Machines get an instance until the group has this many.
 const SEATS: usize = 3;
@@ -122,13 +123,18 @@ impl Applicant {
     }
 }
 
-/// Leaves out everything but certificates, because a bundle may also hold a private key.
 fn read_oidc_ca(path: &Path) -> Result<String, ApiError> {
-    let pem = felix_wire::input::read_pem(path)
-        .map_err(|error| ApiError::conflict(format!("the control plane cannot read its oidc_ca: {error}")))?;
-    let text = String::from_utf8_lossy(&pem);
-    let blocks = text.split_inclusive("-----END CERTIFICATE-----\n");
-    Ok(blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..)).collect())
+    felix_wire::input::cluster::read_certificates(path)
+        .map_err(|why| ApiError::conflict(format!("the control plane cannot read its oidc_ca: {why}")))
+}
+
+/// The layout of the earlier broker of this name, or else of the one that registered last.
+fn layout(tx: &mut Tx<'_>, name: &str) -> Result<Option<MachineLayout>, ApiError> {
+    let nodes = tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node);
+    let closest = nodes.max_by_key(|node| (node.node_id == name, node.status.registered_at_millis));
+    let Some(Node { node_id, spec, .. }) = closest else { return Ok(None) };
+    let drives = registry::registered_drives(tx, &node_id)?;
+    Ok(Some(MachineLayout { node_id, region: spec.region, zone: spec.zone, drives }))
 }
 
 fn usable_invitation(tx: &mut Tx<'_>, request: &MachineRequest) -> Result<Invitation, ApiError> {
@@ -171,7 +177,14 @@ async fn check(
     }
     let nodes = plane.ledger.list::<Node>(&row::nodes())?.into_iter();
     let peers = nodes.filter(|node| node.is_serving() && node.replicates());
+    // A pod gets its volumes and settings from its chart.
+    let (is_machine, cluster) = (applicant.pod.is_none(), plane.cluster_settings()?);
+    let directories = cluster.stores.iter().filter(|(_, store)| is_machine && store.directory.is_some());
+    let running = plane.tiers().stores(clock::since_boot()).into_iter().map(|store| store.name);
     Ok(Json(MachineCheck {
+        unshared_stores: running.filter(|name| is_machine && !cluster.stores.contains_key(name)).collect(),
+        layout: plane.ledger.view(|tx| layout(tx, &applicant.name))?.filter(|_| is_machine),
+        store_dirs: directories.map(|(name, store)| (name.clone(), store.location())).collect(),
         name: applicant.name,
         runs_broker,
         runs_instance,

@@ -56,7 +56,7 @@ async fn list(
     }
     // Before the rows, so that a concurrent change ends the caller's next wait.
     let version = since.map(|_| *plane.ledger.watch_nodes().borrow());
-    let region_bridges = plane.settings.moves.bridges.clone();
+    let region_bridges = plane.cluster_settings()?.bridges.clone();
     let mut page = params.page()?.read(&plane.ledger, &row::nodes(), wanted)?;
     // Only brokers pass `since`.
     for Node { spec, .. } in

@@ -58,7 +58,7 @@ struct Target {
 }
 
 impl Target {
-    /// Without `store`, it is the stream's tier or else the default store.
+    /// Without `store`, it is the cluster's backup store, the stream's tier or else the default store.
     async fn read(
         plane: &Plane,
         caller: &Caller,
@@ -68,7 +68,8 @@ impl Target {
         let stream: Option<Stream> =
             plane.ledger.get(row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
         let own = stream.as_ref().and_then(|stream| stream.stores().next());
-        let store = store.or(own).unwrap_or(DEFAULT_STORE).to_owned();
+        let store =
+            store.or(plane.cluster_settings()?.backup_store()).or(own).unwrap_or(DEFAULT_STORE).to_owned();
         let stores = Stores::read(plane, &[&store]).await?;
         stores.require(&store)?;
         require_confirmed(plane, caller)?;

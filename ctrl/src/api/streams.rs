@@ -22,7 +22,8 @@ use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::recovery::Hold;
-use crate::row;
+use crate::tiers::takes_default_tier;
+use crate::{clock, row};
 
 type StreamPath = Path<(String, String, String)>;
 
@@ -59,13 +60,14 @@ pub async fn create(
         caller.author.write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
-    match creation {
+    let (status, stream) = match creation {
         Creation::Created(stream) => {
             plane.wake_placement();
-            Ok((StatusCode::CREATED, view_when_served(&plane, stream, wait).await?))
+            (StatusCode::CREATED, stream)
         }
-        Creation::Unchanged(stream) => Ok((StatusCode::OK, view_when_served(&plane, stream, wait).await?)),
-    }
+        Creation::Unchanged(stream) => (StatusCode::OK, stream),
+    };
+    Ok((status, view_when_served(&plane, with_default_tier(&plane, stream)?, wait).await?))
 }
 
 /// Creates a stream if it may use the stores that it names.
@@ -109,7 +111,7 @@ pub async fn layout(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<Json<Stream>, ApiError> {
-    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name).await?;
+    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name)?;
     if let Some(tier) = stream.tier.take().filter(|tier| !tier.stopped) {
         let limits = tier.retention.effective(Retention::default());
         stream.retention = Retention {
@@ -126,7 +128,7 @@ pub async fn settings(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<Json<StreamView>, ApiError> {
-    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name).await?;
+    let mut stream = readable(&plane, &caller, &tenant, &namespace, &name)?;
     stream.revision.unconfirmed = plane.ledger.view(Hold::read)?.is_some_and(|hold| hold.covers(&stream));
     stream.tier = stream.tier.map(|Tier { store, retention, stopped, .. }| Tier {
         store,
@@ -140,7 +142,7 @@ pub async fn settings(
 }
 
 /// Finds a stream that the caller may manage or subscribe to.
-async fn readable(
+fn readable(
     plane: &Plane,
     caller: &Caller,
     tenant: &str,
@@ -151,10 +153,14 @@ async fn readable(
     may_manage(caller, tenant, namespace, name)
         .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
     let found: Option<Stream> = plane.ledger.get(row::stream(tenant, namespace, name))?;
-    let mut stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
-    // The catalog shows the default tier only once a broker has prepared the stream's directory.
-    if stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts() {
-        let has_store = Stores::read(plane, &[]).await?.require(DEFAULT_STORE).is_ok();
+    with_default_tier(plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
+}
+
+/// Adds the tier that the stream is about to get, without which its retention would seem to apply to the whole log.
+fn with_default_tier(plane: &Plane, mut stream: Stream) -> Result<Stream, ApiError> {
+    if takes_default_tier(&stream) {
+        let has_store = plane.cluster_settings()?.stores.contains_key(DEFAULT_STORE)
+            || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE);
         stream.tier = has_store.then(|| Tier { store: DEFAULT_STORE.to_owned(), ..Tier::default() });
     }
     Ok(stream)

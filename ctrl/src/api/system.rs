@@ -23,13 +23,15 @@ pub async fn info(State(plane): State<Arc<Plane>>) -> Result<Json<SystemInfo>, A
     let regions = |supervisor: &mut Supervisor, _| {
         BTreeSet::from_iter(supervisor.nodes().map(|node| node.spec.region.clone()))
     };
+    let cluster = plane.cluster_settings()?;
     Ok(Json(SystemInfo {
         broker_regions: plane.supervise(regions)?.into_iter().collect(),
         suggested_replication_factor: plane.supervise(replicates)?.then_some(3),
         region_id: plane.settings.region_id.clone(),
         // Every copied record carries it, so it is short.
         origin_id: Some(plane.ledger.cluster_id().chars().take(12).collect()),
-        region_bridges: Some(plane.settings.moves.bridges.clone()),
+        region_bridges: Some(cluster.bridges.clone()),
+        backup_store: cluster.backup_store().map(str::to_owned),
         api_version: "v1".to_owned(),
         features: SystemFeatures {
             durable_storage: plane.settings.durable_storage,

@@ -17,7 +17,9 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
+use super::settings::CHECK_WAIT;
 use crate::catalog::{self, CatalogError};
+use crate::cluster_settings::Values;
 use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
@@ -62,12 +64,13 @@ impl Stores {
                     continue;
                 }
                 let streams = plane.ledger.list::<Stream>(&row::streams())?;
-                let tiers = plane.tiers();
+                let (cluster, tiers) = (plane.cluster_settings()?, plane.tiers());
                 let is_used = |name| streams.iter().any(|stream| stream.stores().next() == Some(name));
-                missing.retain(|name| !tiers.holders(name).is_empty() || is_used(*name));
+                let is_defined = |name| !tiers.holders(name).is_empty() || cluster.stores.contains_key(name);
+                missing.retain(|name| is_defined(*name) || is_used(*name));
             }
             let offline = missing.into_iter().map(str::to_owned).collect();
-            return Ok(Stores { known, offline, bridges: plane.settings.moves.bridges.clone() });
+            return Ok(Stores { known, offline, bridges: plane.cluster_settings()?.bridges.clone() });
         }
     }
 
@@ -106,7 +109,9 @@ impl Stores {
         }
         names.dedup();
         let advice = match names.is_empty() {
-            true => "start the brokers with offload_dir or offload_stores".to_owned(),
+            true => {
+                "define one with `felix cluster set`, as backup_dir, offload_dir or offload_stores".to_owned()
+            }
             false => format!("the stores are: {}", names.join(", ")),
         };
         Err(ApiError::against_policy(
@@ -151,6 +156,14 @@ pub fn require_current_brokers(plane: &Plane) -> Result<(), ApiError> {
     }
 }
 
+/// Waits briefly for the brokers that have just started, or for all if this instance has.
+pub async fn wait_for_reports(plane: &Plane) -> Result<(), StoreError> {
+    while awaits_reports(plane)? {
+        tokio::time::sleep(REPORT_POLL).await;
+    }
+    Ok(())
+}
+
 fn awaits_reports(plane: &Plane) -> Result<bool, StoreError> {
     let nodes = plane.ledger.list::<Node>(&row::nodes())?;
     Ok(nodes.iter().any(|node| plane.tiers().awaits(node, clock::wall_millis())))
@@ -162,9 +175,7 @@ async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Pa
     if !sees_brokers {
         caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
     }
-    while awaits_reports(&plane)? {
-        tokio::time::sleep(REPORT_POLL).await;
-    }
+    wait_for_reports(&plane).await?;
     let mut items = plane.tiers().stores(clock::since_boot());
     if !sees_brokers {
         items.iter_mut().for_each(|store| (store.location, store.brokers) = (None, Vec::new()));
@@ -188,51 +199,60 @@ async fn report(
         return Err(ApiError::conflict(format!("the broker did not register with `{TIERING_FEATURE}`")));
     }
     let (applied, refused) = apply(&plane, &report).await?;
-    let (store_ids, recorded) = store_ids(&plane, &report).await?;
+    let recorded = record_store_ids(&plane, &report).await?;
     let (stores, now) = (report.stores.clone(), clock::since_boot());
     // A broker that has just started needs the ids before it can use a store.
     let urgent = applied || recorded || plane.tiers().current(now).all(|(other, _)| *other != node_id);
     plane.tiers().insert(&node_id, Reported { at: now, report, refused });
+    let mut versions = plane.ledger.watch_auth();
+    let revision = plane.cluster_settings()?.values.stores_revision;
+    // The request that changed the cluster's stores waits for the broker's next reports.
+    let is_awaited = u128::from(clock::wall_millis().abs_diff(revision)) < CHECK_WAIT.as_millis();
+    let urgent = urgent || is_awaited && !plane.tiers().has_checked(&node_id, revision);
     let mut drain = plane.drain_signal();
     let tasks = tokio::select! {
         biased;
         tasks = plane.relay.take(&node_id, &stores) => tasks,
         () = std::future::ready(()), if urgent => Vec::new(),
         () = tokio::time::sleep(POLL_WAIT) => Vec::new(),
+        _ = versions.changed() => Vec::new(),
         _ = drain.wait_for(|draining| *draining) => Vec::new(),
     };
+    let (cluster, mut store_ids) = (plane.cluster_settings()?, BTreeMap::new());
+    for name in stores.iter().map(|store| &store.name).chain(cluster.stores.keys()) {
+        store_ids.extend(plane.ledger.get(row::store_id(name))?.map(|id| (name.clone(), id)));
+    }
     Ok(Json(TierOrders { store_ids, delete: deletions(&plane, &node_id)?, tasks }))
 }
 
-/// The ids of the broker's stores, and whether this report was the first to have one.
-async fn store_ids(
-    plane: &Plane,
-    report: &TierReport,
-) -> Result<(BTreeMap<String, String>, bool), CatalogError> {
-    let (mut ids, mut recorded) = (BTreeMap::new(), false);
+/// Returns whether this report was the first to have the id of a store.
+async fn record_store_ids(plane: &Plane, report: &TierReport) -> Result<bool, CatalogError> {
+    let mut recorded = false;
     for name in report.stores.iter().map(|store| &store.name) {
         if let Some(id) = report.store_ids.get(name).cloned()
             && plane.ledger.get::<String>(row::store_id(name))?.is_none()
         {
             check_name(NameKind::Store, &id)?;
-            let key = row::store_id(name);
+            let is_inherited = report.checks.get(name).is_some_and(|check| check.inherited);
+            let (key, revision) = (row::store_id(name), report.stores_revision);
             let write = plane.ledger.write(move |tx| {
-                if !tx.exists(&key)? {
+                // The id may be from a place that the cluster has just left.
+                let current = tx.get::<Values>(&row::settings())?.unwrap_or_default().stores_revision;
+                let is_new = !tx.exists(&key)? && (!is_inherited || revision == current);
+                if is_new {
                     tx.put(key.clone(), &id);
                 }
-                Ok::<_, CatalogError>(())
+                Ok::<_, CatalogError>(is_new)
             });
-            write.await?;
-            recorded = true;
+            recorded |= write.await?;
         }
-        ids.extend(plane.ledger.get(row::store_id(name))?.map(|id| (name.clone(), id)));
     }
-    Ok((ids, recorded))
+    Ok(recorded)
 }
 
 fn check(report: &TierReport) -> Result<(), ApiError> {
-    let TierReport { stores, prepared, deleted, restores, problems, .. } = report;
-    let counts = [stores.len(), prepared.len(), deleted.len(), restores.len(), problems.len()];
+    let TierReport { stores, prepared, deleted, restores, problems, checks, .. } = report;
+    let counts = [stores.len(), checks.len(), prepared.len(), deleted.len(), restores.len(), problems.len()];
     if counts.iter().any(|count| *count > TIER_ITEMS_MAX) {
         return Err(ApiError::invalid(format!("a list has more than {TIER_ITEMS_MAX} items")));
     }
@@ -252,7 +272,7 @@ async fn apply(plane: &Plane, report: &TierReport) -> Result<(bool, Vec<(StreamK
         return Ok((false, Vec::new()));
     }
     let stores: Vec<StoreView> = stores.into_iter().map(StoreView::from).collect();
-    let bridges = plane.settings.moves.bridges.clone();
+    let bridges = plane.cluster_settings()?.bridges.clone();
     let written = plane.ledger.write(move |tx| {
         let (mut applied, mut refused) = (false, Vec::new());
         for directory in &prepared {

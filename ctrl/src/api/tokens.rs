@@ -86,7 +86,8 @@ async fn identify(plane: &Plane, tenant: &str, token: &str) -> Result<(String, I
     let issuer = tokens::unverified_claim(token, "iss").map_err(|_| ApiError::unauthorized())?;
     let trusted = |issuer: &str| plane.ledger.get::<IdpIssuer>(row::issuer(tenant, issuer));
     if let Some(idp) = trusted(&issuer)?.filter(|_| issuer != KUBERNETES_ISSUER) {
-        return Ok((issuer, plane.providers.verify(&plane.settings.idp, &idp, token).await?));
+        let cluster = plane.cluster_settings()?;
+        return Ok((issuer, plane.providers.verify(&cluster.idp, &idp, token).await?));
     }
     match plane.settings.kubernetes.as_ref().zip(trusted(KUBERNETES_ISSUER)?) {
         Some((kubernetes, idp)) => Ok((idp.issuer, kubernetes.identify(token, &idp.audiences).await?)),

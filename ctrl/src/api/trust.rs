@@ -100,7 +100,7 @@ fn check_issuer(plane: &Plane, idp: &IdpIssuer) -> Result<(), ApiError> {
     ] {
         let Some(url) = url else { continue };
         check_name(field, url)?;
-        idp::check_url(&plane.settings.idp, url)
+        idp::check_url(&plane.cluster_settings()?.idp, url)
             .map_err(|why| ApiError::invalid(format!("{field}: {why}")))?;
     }
     Ok(())

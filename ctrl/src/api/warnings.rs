@@ -33,11 +33,16 @@ impl Warnings {
         plane: &Plane,
         resource: impl Into<Redundancy<'a>>,
     ) -> Result<(), StoreError> {
-        let warning = plane.ledger.view(|tx| resource.into().warning(tx, &plane.settings.moves.bridges))?;
-        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        warnings.extend(warning);
-        warnings.truncate(WARNINGS_MAX);
+        let cluster = plane.cluster_settings()?;
+        let warning = plane.ledger.view(|tx| resource.into().warning(tx, &cluster.bridges))?;
+        warning.into_iter().for_each(|warning| self.add(warning));
         Ok(())
+    }
+
+    pub fn add(&self, warning: String) {
+        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        warnings.push(warning);
+        warnings.truncate(WARNINGS_MAX);
     }
 
     /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores,

@@ -60,6 +60,9 @@ enum Command {
         /// The default fsync mode of brokers that join
         #[arg(long)]
         fsync: Option<String>,
+        /// The cluster-wide settings, as a JSON object
+        #[arg(long, value_name = "FILE")]
+        settings: Option<std::path::PathBuf>,
     },
 }
 
@@ -132,8 +135,10 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Some(Command::Recover { alone }) => {
                 offline::recover(config, alone).await.map_err(anyhow::Error::from_boxed)?
             }
-            Some(Command::Init { tenant, node_id, fsync }) => {
-                offline::init(config, tenant, node_id, fsync).await.map_err(anyhow::Error::from_boxed)?
+            Some(Command::Init { tenant, node_id, fsync, settings }) => {
+                offline::init(config, tenant, node_id, fsync, settings.as_deref())
+                    .await
+                    .map_err(anyhow::Error::from_boxed)?
             }
             _ => return Ok(service::run(config).await?),
         };

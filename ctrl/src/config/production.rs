@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use felix_wire::control::Instance;
+use felix_wire::input::cluster::read_certificates;
 use felix_wire::input::excerpt;
 use jsonwebtoken::Algorithm;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 
 use super::{Config, StorageBackend};
+use crate::cluster_settings::{InstanceSettings, comparable};
 use crate::plane::Settings;
 use crate::store::PostgresSettings;
 use crate::vault::Vault;
@@ -126,9 +128,26 @@ impl Config {
         let (own, defaults) = (json!(self), json!(Config::default()));
         SHARED
             .iter()
-            .filter(|key| own[key] != defaults[key])
+            .filter(|key| own[key] != defaults[key] || self.overrides.contains(**key))
             .map(|key| ((*key).to_owned(), own[key].clone()))
             .collect()
+    }
+
+    /// What the instances compare. Their `tls_names` may differ, and so may the paths of their files.
+    pub(super) fn instance_settings(&self) -> InstanceSettings {
+        let mut values = json!(self);
+        values["oidc_ca"] =
+            json!(self.oidc_ca.as_ref().map(|path| read_certificates(path).unwrap_or_else(|why| why)));
+        let keys = SHARED.into_iter().filter(|key| *key != "tls_names").chain(["oidc_ca", "oidc_proxy"]);
+        let text = |key: &str| match &values[key] {
+            Value::Null => String::new(),
+            Value::String(text) => comparable(key, text),
+            other => other.to_string(),
+        };
+        InstanceSettings {
+            values: keys.map(|key| (key.to_owned(), text(key))).collect(),
+            overrides: self.overrides.clone(),
+        }
     }
 
     pub fn postgres(&self) -> Option<PostgresSettings> {

@@ -187,11 +187,13 @@ impl Config {
                 algorithms: self.oidc_algorithms().unwrap_or_default(),
                 allow_private_addresses: self.oidc_allow_private_addresses,
                 ca_file: self.oidc_ca.clone(),
+                ca: None,
                 proxy: self.oidc_proxy.clone(),
             },
             dev: self.dev,
             takes_members: self.takes_members(),
             shared: self.shared_settings(),
+            instance: self.instance_settings(),
             kubernetes: self.kubernetes_release.clone().map(|release| Kubernetes {
                 release,
                 url: self.kubernetes_url.trim_end_matches('/').to_owned(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, StreamKey, TierTotals};
 
 use super::{CRITICAL, Facts, Kind, WARNING};
+use crate::cluster_settings::Resolved;
 use crate::supervisor::Supervisor;
 use crate::tiers::{Reported, Tiers};
 
@@ -73,7 +74,15 @@ const STORE_MISSING: Kind = Kind {
     severity: WARNING,
     code: "store_missing",
     problem: "streams use the store, but it is not defined on {nodes}",
-    action: "restart {nodes} with the store in offload_stores, or with offload_dir for `default`",
+    action: "define the store for all brokers with `felix cluster set`, or restart {nodes} with it in offload_stores, or \
+             with offload_dir for `default`",
+};
+const STORE_UNUSABLE: Kind = Kind {
+    severity: WARNING,
+    code: "store_unusable",
+    problem: "{nodes} cannot use the cluster's store: ",
+    action: "fix access to the store on {nodes}, or correct it with `felix cluster set`. Under systemd, a directory \
+             outside /mnt and /srv must be in ReadWritePaths",
 };
 const STORE_DIFFERS: Kind = Kind {
     severity: WARNING,
@@ -87,6 +96,7 @@ pub fn check_tiers(
     supervisor: &Supervisor,
     facts: &Facts,
     tiers: &Tiers,
+    cluster: &Resolved,
     (now, now_millis): (Duration, u64),
     health: &mut ClusterHealth,
 ) {
@@ -121,6 +131,17 @@ pub fn check_tiers(
         if stores.iter().filter(|own| own.name == *store).count() > 1 {
             health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
         }
+    }
+    for name in cluster.stores.keys().filter(|name| !used.contains_key(name.as_str())) {
+        let places = stores.iter().filter(|store| store.name == *name).map(|store| &store.location);
+        if BTreeSet::from_iter(places).len() > 1 {
+            health.findings.push(STORE_DIFFERS.finding(&format!("store:{name}"), "", ""));
+        }
+    }
+    for (name, problem) in tiers.cluster_store_problems(now) {
+        let mut finding = STORE_UNUSABLE.finding(&format!("store:{name}"), "", &problem.brokers.join(", "));
+        finding.problem += &problem.message;
+        health.findings.push(finding);
     }
     let totals = check_streams(tiers, &restoring, &moving, now, health);
     health.tier = (!used.is_empty()).then_some(totals);

@@ -38,6 +38,7 @@ fn shard(stream: &str, index: u32) -> ShardFacts {
         routing: None,
         has_log: false,
         wants_quorum: false,
+        storeless: Vec::new(),
         seat: None,
     }
 }
@@ -322,4 +323,13 @@ fn brokers_with_room_under_shards_per_core_come_first() {
     assert_eq!(placed(None, 10), (2, 8));
     assert_eq!(placed(Some(8), 10), (2, 8));
     assert_eq!(placed(Some(4), 20), (10, 10), "the preference refuses nothing");
+}
+
+#[test]
+fn a_tiered_shard_starts_on_a_broker_that_has_its_store() {
+    let tiered = |shard| ShardFacts { storeless: vec!["without".to_owned()], ..shard };
+    let wanted: Vec<_> = shards("a", 6).into_iter().map(tiered).collect();
+    let seats = plan(&[node("with"), node("without")], &wanted).seats;
+    assert!(seats.len() == 6 && seats.iter().all(|seat| seat.leader == "with"));
+    assert_eq!(plan(&[node("without")], &wanted).seats.len(), 6);
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use felix_wire::control::{
-    Assignment, Cache, Lifecycle, Node, NodeIdentity, NodeStorage, NodeVolume, RandomId, RegisterNode,
+    Assignment, Cache, Drive, Lifecycle, Node, NodeIdentity, NodeStorage, NodeVolume, RandomId, RegisterNode,
     Registration, Rejection, ResourceKind, Stream, UNKNOWN_VOLUME,
 };
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,8 @@ struct Known {
     storage: NodeStorage,
     #[serde(default)]
     locks: Vec<String>,
+    #[serde(default)]
+    drives: Vec<Drive>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -111,8 +113,9 @@ pub fn admit(
         // A run without storage must not clear the way for an empty directory.
         volumes.extend(known.volumes.into_iter().filter(|v| !identity.lost_volumes.contains(&v.id)));
     }
-    let locks = identity.locks.clone();
-    let known = Known { process: Some(identity.process), volumes, locks, was_draining: false, ..known };
+    let (locks, drives) = (identity.locks.clone(), identity.drives.clone());
+    let known =
+        Known { process: Some(identity.process), volumes, locks, drives, was_draining: false, ..known };
     tx.put(row::node_identity(node_id), &known);
     Ok(node)
 }
@@ -236,6 +239,17 @@ pub fn registered_volumes(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<NodeVolu
     Ok(tx.get::<Known>(&row::node_identity(node_id))?.unwrap_or_default().volumes)
 }
 
+/// The directories in which the node was last configured to keep logs. An older broker has reported only its volumes.
+pub fn registered_drives(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Drive>, StoreError> {
+    let Known { drives, volumes, .. } = tx.get(&row::node_identity(node_id))?.unwrap_or_default();
+    let guess = |NodeVolume { path, .. }| Drive {
+        is_default: path.ends_with("/broker/log"),
+        mount_point: None,
+        path,
+    };
+    Ok(if drives.is_empty() { volumes.into_iter().map(guess).collect() } else { drives })
+}
+
 /// Stores the counter that the node's current registration has written to all its volumes.
 pub fn store_counter(
     tx: &mut Tx<'_>,
@@ -276,6 +290,11 @@ fn check_bounds(identity: &NodeIdentity) -> Result<(), RegistryError> {
     let too_long = |volume: &NodeVolume| volume.id.len().max(volume.path.len()) > PATH_BYTES_MAX;
     if identity.volumes.len() > NODE_VOLUMES_MAX || identity.volumes.iter().any(too_long) {
         return Err(RegistryError::Invalid("too many volumes, or a volume's id or path is too long"));
+    }
+    let is_long =
+        |drive: &Drive| drive.mount_point.iter().chain([&drive.path]).any(|path| path.len() > PATH_BYTES_MAX);
+    if identity.drives.len() > NODE_VOLUMES_MAX || identity.drives.iter().any(is_long) {
+        return Err(RegistryError::Invalid("too many drives, or a drive's path is too long"));
     }
     if identity.locks.len() > NODE_VOLUMES_MAX + 1
         || identity.locks.iter().any(|lock| lock.len() > PATH_BYTES_MAX)

@@ -129,6 +129,7 @@ async fn activate(
 /// Returns once the instance cannot confirm its role. Its loops then stop, so it cannot blame brokers for its own outage.
 async fn stay_active(front: &Front, group: &Group, active: Arc<Active>) {
     let plane = &active.plane;
+    _ = plane.peers.set(front.tls.http.clone());
     start_loops(plane);
     let mut upkeep = JoinSet::new();
     upkeep.spawn(tend_group(Arc::clone(plane), group.clone()));

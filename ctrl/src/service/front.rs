@@ -22,6 +22,7 @@ use super::tls::Tls;
 use crate::api::author::{Origin, Peer};
 use crate::api::error::ApiError;
 use crate::api::{self, request};
+use crate::cluster_settings::InstanceSettings;
 use crate::limits::{BODY_BYTES_MAX, REPLICA_REPORT_BYTES_MAX, REQUEST_TIMEOUT};
 use crate::metrics::{self, Metrics};
 use crate::plane::Plane;
@@ -88,6 +89,7 @@ pub struct Front {
     /// A standalone instance gets one when a second instance joins it.
     pub group: OnceLock<Group>,
     pub tls: Tls,
+    pub settings: InstanceSettings,
     /// The runtime of the routes. The peer listener has its own, so that a slow request cannot cause an election.
     pub main: Handle,
     pub large_bodies: Semaphore,
@@ -126,6 +128,12 @@ impl Front {
                     .await
                     .map(IntoResponse::into_response)
                     .ok_or_else(|| ApiError::not_found("no such member"));
+            }
+            // An older instance forwards this request, which must not make it look like the active one.
+            (Peer::Instance, _)
+                if path == api::settings::INSTANCE_PATH && !parts.headers.contains_key(ORIGIN_HEADER) =>
+            {
+                return Ok(axum::Json(&self.settings).into_response());
             }
             _ if is_probe && !matches!(serving, Serving::Here(_)) => {
                 return self.standby_probe(path, &serving);

@@ -22,6 +22,7 @@ pub enum Obstacle {
     NotLive,
     CannotReplicate,
     Region,
+    NoStore,
     AtCapacity,
     DiskFull,
     StillDeleting,
@@ -35,6 +36,7 @@ impl Obstacle {
             Obstacle::NotLive => "is down, draining or shutting down",
             Obstacle::CannotReplicate => "has no storage or no peer certificate",
             Obstacle::Region => "is outside the shard's region and its bridges",
+            Obstacle::NoStore => "cannot use the store that has the stream's history",
             Obstacle::AtCapacity => "has reached its max_shards",
             Obstacle::DiskFull => "has too little disk space",
             Obstacle::StillDeleting => "is still deleting an earlier replica of the shard",
@@ -155,6 +157,10 @@ impl<'a> Hosts<'a> {
             () if !live => Obstacle::NotLive,
             () if spec.has_log && !node.replicates() => Obstacle::CannotReplicate,
             () if !self.is_allowed(at, spec) => Obstacle::Region,
+            // A follower needs no store.
+            () if spec.replicas == 1 && self.supervisor.lacks_store(shard, &node.node_id) => {
+                Obstacle::NoStore
+            }
             () if node.spec.capacity.max_shards.is_some_and(|max| replicas.count >= max) => {
                 Obstacle::AtCapacity
             }

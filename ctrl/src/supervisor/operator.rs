@@ -47,6 +47,7 @@ fn refusal_code(obstacle: Obstacle, joins: bool) -> Option<&'static str> {
     match obstacle {
         Obstacle::NotLive | Obstacle::CannotReplicate => Some("destination_not_live"),
         Obstacle::Region => Some("region_not_allowed"),
+        Obstacle::NoStore => Some("store_not_usable"),
         Obstacle::AtCapacity | Obstacle::DiskFull => joins.then_some("at_capacity"),
         Obstacle::StillDeleting => joins.then_some("move_limit"),
         Obstacle::FailedRecently => None,
@@ -124,8 +125,9 @@ impl Supervisor {
             return refuse("already_leader", format!("{destination} already leads the shard"));
         }
         let joins = !row.has_member(destination);
-        if let Some((obstacle, code)) =
-            hosts.obstacle(to, shard, spec).and_then(|found| Some((found, refusal_code(found, joins)?)))
+        let no_store = self.lacks_store(shard, destination).then_some(Obstacle::NoStore);
+        let mut obstacles = hosts.obstacle(to, shard, spec).into_iter().chain(no_store);
+        if let Some((obstacle, code)) = obstacles.find_map(|found| Some((found, refusal_code(found, joins)?)))
         {
             return refuse(code, format!("{destination} {}", obstacle.describe()));
         } else if let Some(why) = self.unconvertible(shard, spec, now) {

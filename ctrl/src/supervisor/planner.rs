@@ -359,6 +359,7 @@ impl<'a, 'h> Planner<'a, 'h> {
                         && rank.shares_zone <= current.shares_zone
                         && self.hosts.all[*at].shortfall_bytes == 0
                         && !members.contains(at)
+                        && !self.supervisor.lacks_store(shard, &self.hosts.all[*at].node.node_id)
                         && self.hosts.obstacle(*at, shard, self.spec).is_none()
                 });
             let (_, to) = better.min().filter(|(_, to)| self.hosts.has_slot(*to, shard))?;

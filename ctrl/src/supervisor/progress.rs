@@ -76,6 +76,7 @@ impl<'a> Serving<'a> {
             && self.is_current(node_id)
             && supervisor.may_lead(shard, node_id)
             && !supervisor.is_cut_off_from_clients(node_id)
+            && !supervisor.lacks_store(shard, node_id)
             && supervisor.write_fault(shard.row.shard_ref(), node_id).is_none()
             && supervisor.contact(node_id, now).is_some_and(|contact| !contact.leaving)
             && supervisor.replica(shard, node_id).is_some_and(|status| !status.loading)
@@ -146,14 +147,15 @@ impl<'a> Serving<'a> {
         })
     }
 
-    /// Hands over from a leader that is shutting down, cannot write or is cut off from clients, even while placement is
-    /// paused.
+    /// Hands over from a leader that is shutting down, cannot write, is cut off from clients or lacks the stream's store,
+    /// even while placement is paused.
     fn hand_over_urgently(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
         let Serving { supervisor, shard, now, .. } = self;
         let row = &shard.row;
         let reason = match supervisor.contact(&row.leader, now)?.leaving {
             true => MoveReason::Drain,
             false if supervisor.is_cut_off_from_clients(&row.leader) => MoveReason::Replace,
+            false if supervisor.lacks_store(shard, &row.leader) => MoveReason::Replace,
             false => supervisor.avoidable_write_fault(shard, now).map(|_| MoveReason::Replace)?,
         };
         if row.successor.as_ref().is_some_and(|id| self.can_succeed(id)) {

@@ -264,6 +264,7 @@ impl Supervisor {
             self.usable(shard, node_id, now).filter(|_| stays(node_id) && self.may_lead(shard, node_id))
         };
         if matches!(cause, Cause::Created | Cause::Restarted)
+            && !self.lacks_store(shard, leader)
             && candidate(leader).is_some_and(|status| status.intact && !status.damaged)
         {
             return Some(leader);
@@ -274,7 +275,9 @@ impl Supervisor {
         let rank = |node_id: &'a String| {
             let status = candidate(node_id)?;
             let cannot_write = self.write_fault(shard.row.shard_ref(), node_id).is_some();
-            let must_hand_over = self.contact(node_id, now)?.leaving || self.is_cut_off_from_clients(node_id);
+            let must_hand_over = self.contact(node_id, now)?.leaving
+                || self.is_cut_off_from_clients(node_id)
+                || self.lacks_store(shard, node_id);
             Some((
                 node_id == leader,
                 cannot_write && cause == Cause::DiskFault,

@@ -15,4 +15,5 @@ mod replication;
 mod resources;
 mod revocation;
 mod rights;
+mod settings;
 mod tiers;

@@ -210,6 +210,7 @@ fn cluster_routes() -> Vec<Route> {
         "/v1/volumes",
         "/v1/volume-moves",
         "/v1/cluster/members",
+        "/v1/cluster/settings",
         "/v1/cluster/orphans",
         "/v1/fleet/features",
         "/v1/tenants/snapshot",
@@ -306,6 +307,7 @@ fn cluster_backup_routes() -> Vec<Route> {
     vec![
         root("GET", "/v1/cluster/definitions", None),
         root("POST", "/v1/cluster/definitions", Some(tenant)),
+        root("PATCH", "/v1/cluster/settings", Some(json!({"settings": {}}))),
         root("GET", "/v1/cluster/restore", None),
         root("PUT", "/v1/cluster/restore", Some(json!({"cluster": "c", "snapshot": "1", "done": {}}))),
         root("POST", "/v1/stores/s/backup-runs", Some(run)),

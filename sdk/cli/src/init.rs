@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::context;
 use super::dev::{find_program, forget_settings};
-use super::machine::{DEFAULT_NAME, Fsync, Host, Machine, MachineArgs, config};
+use super::machine::{Config, DEFAULT_NAME, Fsync, Host, Machine, MachineArgs, config};
 
 const NODE_ID: &str = "broker-1";
 
@@ -40,21 +40,23 @@ pub struct InitArgs {
 }
 
 impl InitArgs {
-    pub fn run(self, flags: &TargetArgs) -> Outcome {
+    pub fn run(mut self, flags: &TargetArgs) -> Outcome {
         let [tenant, name] =
             [&flags.tenant, &flags.context].map(|flag| flag.as_deref().unwrap_or(DEFAULT_NAME));
         check_name(NameKind::Tenant, tenant).map_err(|error| Failure::usage(error.to_string()))?;
         let host = Host::parse(self.machine.host.as_deref().unwrap_or_default())?;
         let (program, context_file) = (find_program("felix-ctrl")?, context::path_for(name)?);
-        let machine = Machine::prepare(&self.machine, host)?;
+        let shared = self.machine.take_cluster_settings()?;
+        let mut machine = Machine::prepare(&self.machine, host)?;
         if context_file.exists() {
             return Err(context::exists(name));
         }
         if self.machine.start {
             super::join::ports::check_own_host(&machine)?;
         }
+        machine.create_stores(&shared)?;
         let fsync = self.machine.fsync.unwrap_or(Fsync::OnCommit);
-        let created = machine.or_undo(|| self.create_catalog(&program, &machine, tenant, fsync))?;
+        let created = machine.or_undo(|| self.create_catalog(&program, &machine, tenant, fsync, &shared))?;
         let saved = machine.save_client_files(&created.authorities, tenant, Some(&created.admin_key))?;
         machine.save_broker(&created.join_token, Some(fsync), None)?;
         saved.learned(&context_file).forget();
@@ -82,6 +84,7 @@ impl InitArgs {
         machine: &Machine<'_>,
         tenant: &str,
         fsync: Fsync,
+        shared: &Config,
     ) -> Outcome<Initialized> {
         let store_key: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
         let postgres_ca = self.postgres_ca.as_ref().and_then(|path| std::path::absolute(path).ok());
@@ -97,9 +100,15 @@ impl InitArgs {
             command.uid(user).gid(group);
         }
         command.arg("--config").arg(machine.save_ctrl(settings)?);
-        forget_settings(command.args(["init", tenant, NODE_ID, "--fsync", fsync.as_str()]));
+        // They may hold secrets, which other users could read in an argument.
+        let file = machine.save("settings.json", &json!(shared).to_string())?;
+        forget_settings(
+            command.args(["init", tenant, NODE_ID, "--fsync", fsync.as_str(), "--settings"]).arg(&file),
+        );
         let output =
             command.output().map_err(|error| Failure::other(format!("{}: {error}", program.display())))?;
+        std::fs::remove_file(&file)
+            .map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;
         serde_json::from_slice(&output.stdout)
             .map_err(|_| Failure::other(String::from_utf8_lossy(&output.stderr).trim()))
     }

@@ -68,7 +68,7 @@ impl JoinArgs {
                 "the cluster is on other machines, so --host must not be a loopback address",
             ));
         }
-        let machine = Machine::prepare(&self.machine, host)?;
+        let mut machine = Machine::prepare(&self.machine, host)?;
         machine.offload_dir().map_or(Ok(()), check_shared)?;
         let listeners = ports::Listeners::open(&machine);
         let mut broker_peer_addr = machine.host.bind(self.machine.broker_port + 1);
@@ -85,6 +85,7 @@ impl JoinArgs {
         let check: MachineCheck = send(&cluster, "/v1/join/check", &request)?;
         check_clock(Duration::from_millis(check.now_millis), sent_at)?;
         listeners.verify(&check, &request)?;
+        machine.inherit(&check)?.iter().for_each(|dir| warn_if_absent(dir));
         let admission: MachineAdmission = send(&cluster, "/v1/join/machine", &request)?;
         let written = machine.or_undo(|| {
             let saved = self.write(&machine, &admission)?;
@@ -253,6 +254,16 @@ fn check_shared(offload_dir: &Path) -> Outcome {
         ));
     }
     Ok(())
+}
+
+/// The machine may join without a store of the cluster, because its broker then leads none of the streams that need it.
+fn warn_if_absent(dir: &str) {
+    if Path::new(dir).try_exists().is_ok_and(|exists| !exists) {
+        remark(&format!(
+            "warning: the cluster's store {dir} does not exist on this machine; until you mount it, this broker makes no \
+             backups there, and leads no stream that is tiered there"
+        ));
+    }
 }
 
 /// The control plane read its clock at some time after `sent_at`.

@@ -1,7 +1,8 @@
 //! What `felix init` and `felix join` share: their flags, and the files of one machine.
 //! Invariants: they write only into a new or empty directory; a failure leaves that directory empty.
-//! Not here: starting the servers (`machine::start`).
+//! Not here: replacing a machine (`machine::inherit`), starting the servers (`machine::start`).
 
+mod inherit;
 mod start;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::saved::Saved;
 use felix_wire::control::{Authorities, Instance};
-use felix_wire::input::read_text;
+use felix_wire::input::settings::is_typo;
+use felix_wire::input::{cluster, excerpt, read_text};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 
@@ -61,7 +63,8 @@ pub struct MachineArgs {
     /// When the broker syncs writes to disk. Brokers that join later inherit the mode of `init` [default: on_commit]
     #[arg(long, value_enum, value_name = "MODE")]
     pub fsync: Option<Fsync>,
-    /// Directories for the logs, one on each drive [default: under the data directory]
+    /// Directories for the logs, one on each drive [default: those of the machine that this one replaces, else under the
+    /// data directory]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     storage_dir: Vec<PathBuf>,
     /// Failure domain of this machine; the replicas of a shard spread over zones
@@ -73,12 +76,31 @@ pub struct MachineArgs {
     /// TCP port for Kafka clients
     #[arg(long, default_value_t = 9092, value_name = "PORT", requires = "kafka", value_parser = clap::value_parser!(u16).range(1..))]
     pub kafka_port: u16,
-    /// Any other setting for broker.toml, such as offload_dir=/mnt/nas/felix; repeatable
+    /// Any other setting for broker.toml; repeatable. `init` makes those of `felix cluster set` cluster-wide, such as
+    /// backup_dir=/mnt/nas/felix
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     settings: Vec<(String, String)>,
     /// Start the servers and wait until they are ready: under systemd for /etc/felix, else in the background
     #[arg(long)]
     pub start: bool,
+}
+
+impl MachineArgs {
+    /// Removes the cluster-wide settings from `--set`, and returns them as the control plane takes them.
+    pub fn take_cluster_settings(&mut self) -> Outcome<Config> {
+        let taken = self.settings.extract_if(.., |(key, _)| cluster::keys().any(|known| known == key));
+        let parse = |(key, text): (String, String)| {
+            let text = if key.ends_with("_dir") && !text.contains("://") {
+                absolute(Path::new(&text))?
+            } else {
+                text
+            };
+            let value =
+                cluster::from_argument(&key, &text).map_err(|why| Failure::usage(format!("--set: {why}")))?;
+            Ok((key, value))
+        };
+        taken.map(parse).collect()
+    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -178,6 +200,13 @@ impl<'a> Machine<'a> {
     /// Checks the flags, and creates the directories.
     pub fn prepare(args: &'a MachineArgs, host: Host) -> Outcome<Machine<'a>> {
         let mut settings = BTreeMap::from_iter(args.settings.iter().cloned());
+        if let Some(key) =
+            cluster::keys().find(|key| !key.starts_with("offload_") && settings.contains_key(*key))
+        {
+            return Err(Failure::usage(format!(
+                "--set: this machine gets `{key}` from the cluster; change it there with `felix cluster set`"
+            )));
+        }
         settings.extend(args.zone.clone().map(|zone| ("node_zone".to_owned(), zone)));
         for (_, path) in
             settings.iter_mut().filter(|(key, _)| ["offload_dir", "offload_stores"].contains(&key.as_str()))
@@ -191,7 +220,16 @@ impl<'a> Machine<'a> {
             let mut checked = settings.clone();
             checked.insert("data_dir".to_owned(), dir.join("broker").to_string_lossy().into_owned());
             checked.extend((!storage.is_empty()).then(|| ("storage_dir".to_owned(), storage.join(","))));
-            check_broker_settings(&checked)?;
+            let near = |key: &String| cluster::keys().find(|known| known != key && is_typo(key, [*known]));
+            check_broker_settings(&checked).map_err(|failure| {
+                match settings.keys().find_map(|key| Some((key, near(key)?))) {
+                    Some((key, near)) => Failure::usage(format!(
+                        "--set: unknown setting `{}`; did you mean `{near}`?",
+                        excerpt(key)
+                    )),
+                    None => failure,
+                }
+            })?;
         }
         let invalid = |why: String| Failure::usage(format!("{}: {why}", args.dir.display()));
         private_file::create_private_dir(&dir).map_err(|error| invalid(error.to_string()))?;
@@ -256,6 +294,22 @@ impl<'a> Machine<'a> {
             _ => self.give(dir)?,
         }
         rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Creates the directories of a new cluster's stores, which brokers never do.
+    pub fn create_stores(&mut self, settings: &Config) -> Outcome {
+        let named = settings.get("offload_stores").and_then(Value::as_object).into_iter().flatten();
+        let plain = ["backup_dir", "offload_dir"].into_iter().filter_map(|key| settings.get(key));
+        for dir in plain.chain(named.map(|(_, store)| &store["directory"])).filter_map(Value::as_str) {
+            let missing = Vec::from_iter(Path::new(dir).ancestors().take_while(|path| !path.exists()));
+            for path in missing.into_iter().rev() {
+                private_file::create_private_dir(path)
+                    .map_err(|error| Failure::usage(format!("{dir}: {error}")))?;
+                self.give(path)?;
+            }
+            self.writable.push(dir.to_owned());
+        }
+        Ok(())
     }
 
     pub fn offload_dir(&self) -> Option<&Path> {

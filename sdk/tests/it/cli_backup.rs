@@ -71,15 +71,23 @@ fn a_backup_keeps_its_end_through_an_outage_and_finishes_with_what_the_store_hol
     let held = |end: u64| (200, json!({"held": {"start": 0, "end": end, "bytes": end * 10}, "until": 9}));
     let source = (200, stream(&json!({"store": "far"})));
     let outage = error(503, "store_unavailable");
-    let responses =
-        vec![source.clone(), source.clone(), held(4), outage.clone(), held(9), (200, backup("latest"))];
+    let system = json!({"region_id": "local", "api_version": "v1", "features": felix_wire::control::SystemFeatures::default()});
+    let responses = vec![
+        (200, system),
+        source.clone(),
+        source.clone(),
+        held(4),
+        outage.clone(),
+        held(9),
+        (200, backup("latest")),
+    ];
     let (done, requests) = scripted("backup s --no-groups -o json", responses);
     assert_eq!(done.json()["bytes"], 90);
     let step = "POST streams/s/backups/latest/shards/0?store=far";
-    let lines: Vec<&str> = requests[2..].iter().map(|(line, _)| line.as_str()).collect();
+    let lines: Vec<&str> = requests[3..].iter().map(|(line, _)| line.as_str()).collect();
     let later = format!("{step}&until=9");
     assert_eq!(lines, [step, &later, &later, "PUT streams/s/backups/latest?store=far"]);
-    assert_eq!(requests[5].1["shards"], backup("latest")["shards"]);
+    assert_eq!(requests[6].1["shards"], backup("latest")["shards"]);
     for (failure, status) in [(outage, 3), (error(409, "conflict"), 4)] {
         let (done, requests) =
             scripted("backup s --no-groups --store x --retry-for 0", vec![source.clone(), failure]);

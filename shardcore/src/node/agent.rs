@@ -37,8 +37,9 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
-    Allowance, AuthSnapshot, Heartbeat, Jwks, LoadAck, NodeProcess, NodeStorage, OrphanOrders, PerCore,
-    RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention, RoutesReport,
+    Allowance, AuthSnapshot, ClusterStores, DEFAULT_STORE, Heartbeat, Jwks, LoadAck, NodeProcess,
+    NodeStorage, OrphanOrders, PerCore, RandomId, RegisterNode, Registration, Rejection, ReportAck,
+    Retention, RoutesReport,
 };
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
@@ -93,6 +94,7 @@ pub struct AgentSettings {
     pub registration: RegisterNode,
     pub default_retention: Retention,
     pub record_publishers: bool,
+    /// The broker's own settings define the default store.
     pub default_store: bool,
 }
 
@@ -138,6 +140,9 @@ pub struct Agent {
     keys: KeyCache,
     pub auth: AuthFeed,
     auth_trouble: Trouble,
+    /// What the auth feed last said.
+    pub stores: ClusterStores,
+    has_own_default_store: bool,
     routes: RouteMaker,
     calls: JoinSet<Done>,
     /// Key requests from before the first catalog read, when the tenants are not known yet.
@@ -199,6 +204,8 @@ impl Agent {
             keys: KeyCache::default(),
             auth: AuthFeed::new(settings.cores),
             auth_trouble: Trouble::new("reading revocations"),
+            stores: ClusterStores::default(),
+            has_own_default_store: settings.default_store,
             routes,
             calls: JoinSet::new(),
             early: BTreeSet::new(),
@@ -405,16 +412,7 @@ impl Agent {
                 // Not earlier, so that the control plane can list the orphans of every ready broker.
                 self.status.set_synced();
             }
-            Done::Auth(Ok(snapshot)) => {
-                self.auth_trouble.over();
-                if let Some(new) = self.auth.polled(snapshot, now) {
-                    // A new tenant's tokens are rejected until the catalog has it.
-                    if new.tenants.keys().any(|tenant| !self.catalog.has_tenant(tenant)) {
-                        self.catalog.hurry_catalog(now);
-                    }
-                    self.keys.set_auth(new);
-                }
-            }
+            Done::Auth(Ok(snapshot)) => self.take_auth(snapshot, now),
             Done::Auth(Err(ApiError::Rejected(Rejection::Evicted, why))) => {
                 return Err(NodeError::Rejected(why));
             }
@@ -433,6 +431,25 @@ impl Agent {
             }
         }
         Ok(())
+    }
+
+    fn take_auth(&mut self, mut snapshot: Option<AuthSnapshot>, now: Tick) {
+        self.auth_trouble.over();
+        // The cores get the snapshot, but have no use for credentials.
+        let stores = snapshot.as_mut().and_then(|snapshot| snapshot.stores.take());
+        if let Some(stores) = stores.filter(|stores| *stores != self.stores) {
+            self.routes.default_store =
+                self.has_own_default_store || stores.definitions.contains_key(DEFAULT_STORE);
+            self.stores = stores;
+            self.catalog.touch();
+        }
+        if let Some(new) = self.auth.polled(snapshot, now) {
+            // A new tenant's tokens are rejected until the catalog has it.
+            if new.tenants.keys().any(|tenant| !self.catalog.has_tenant(tenant)) {
+                self.catalog.hurry_catalog(now);
+            }
+            self.keys.set_auth(new);
+        }
     }
 
     fn take_catalog(&mut self, answer: Answer, now: Tick) {
@@ -621,7 +638,9 @@ impl Agent {
         {
             self.catalog.touch();
         }
-        if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
+        // Without the cluster's stores, retention could remove records that belong in the default one.
+        let has_feeds = self.catalog.is_synced() && self.auth.is_loaded();
+        if has_feeds && logs.is_up() && self.catalog.take_changed() {
             let newer = self.catalog.prefer_newer(self.definitions.iter());
             self.routes.memberships.unconfirmed = self.catalog.unconfirmed();
             self.orphans.set_newer(newer, !self.routes.memberships.unconfirmed.is_empty());
@@ -659,7 +678,7 @@ impl Agent {
             let reports = self.routes.memberships.obey(&self.node, self.catalog.assignments(), logs, links);
             self.reporter.set_memberships(reports);
         }
-        if let Some(next_seq) = self.catalog.routed_seq() {
+        if let Some(next_seq) = self.catalog.routed_seq().filter(|_| has_feeds) {
             self.routed.sent(self.routes.last.version, next_seq);
         }
         self.names.write();

@@ -3,12 +3,12 @@
 //! Invariants: nothing is created in a mount point that has lost its drive.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use felix_logstore::names::LABEL;
-use felix_wire::input::{read_text, systemd, write_private};
+use felix_wire::control::Drive;
+use felix_wire::input::{mount_point, read_text, systemd, write_private};
 
 use super::config::Settings;
 
@@ -54,6 +54,21 @@ impl Mounts {
             mount_points: settings.storage_dirs().into_iter().filter_map(entry).collect(),
             file: Some(file),
         })
+    }
+
+    /// The configured directories. An absent drive keeps the mount point that it had.
+    pub fn drives(&self, settings: &Settings) -> Vec<Drive> {
+        let drive = |dir: PathBuf| Drive {
+            path: std::path::absolute(&dir).as_ref().unwrap_or(&dir).display().to_string(),
+            mount_point: self
+                .mount_points
+                .get(&dir)
+                .cloned()
+                .or_else(|| mount_point(&dir))
+                .map(|point| point.display().to_string()),
+            is_default: settings.storage_dir.is_none(),
+        };
+        settings.storage_dirs().into_iter().map(drive).collect()
     }
 
     /// Whether an earlier start has used `dir` or its drive.
@@ -103,17 +118,6 @@ impl Mounts {
             tracing::warn!(%error, "cannot write {}; the next start may not notice a missing drive", file.display());
         }
     }
-}
-
-/// The highest directory on the device that holds `path`, or would hold it. A service's bind mounts do not count.
-fn mount_point(path: &Path) -> Option<PathBuf> {
-    let path = std::path::absolute(path).ok()?;
-    let existing = path.ancestors().find(|path| !path.try_exists().is_ok_and(|exists| !exists))?;
-    let existing = existing.canonicalize().ok()?;
-    let device = existing.metadata().ok()?.dev();
-    let same_device =
-        existing.ancestors().take_while(|path| path.metadata().is_ok_and(|stat| stat.dev() == device));
-    same_device.last().map(Path::to_owned)
 }
 
 #[cfg(test)]

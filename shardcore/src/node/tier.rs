@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use felix_runtime::mailbox::{lane_from_core, lane_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{StoreOutcome, StoreTaskResult, TierReport};
+use felix_wire::control::{ClusterStores, StoreOutcome, StoreTaskResult, TierReport};
 use felix_wire::id::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -28,6 +28,7 @@ const REPORT_GAP: Duration = Duration::from_millis(100);
 /// The admin thread's end of the tier thread.
 pub struct TierLink {
     routes: watch::Sender<Arc<Routes>>,
+    cluster_stores: watch::Sender<ClusterStores>,
     api: watch::Sender<Option<Arc<ControlPlane>>>,
     pub overview: watch::Receiver<Overview>,
     /// The control plane may have given a stream its tier id.
@@ -54,6 +55,7 @@ impl TierLink {
         let (overview, seen) = watch::channel(Overview::default());
         let link = TierLink {
             routes: watch::Sender::default(),
+            cluster_stores: watch::Sender::default(),
             api: watch::Sender::new(None),
             overview: seen,
             catalog_changed: Arc::default(),
@@ -65,6 +67,8 @@ impl TierLink {
         };
         tier::spawn(TierArgs {
             stores,
+            cluster_stores: link.cluster_stores.subscribe(),
+            region: settings.region_id.clone(),
             cache_bytes,
             uploads,
             to_cores,
@@ -85,9 +89,12 @@ impl TierLink {
         Ok((link, lanes))
     }
 
-    /// Passes on new routes.
+    /// Passes on new routes. A change of the cluster's stores always comes with some.
     pub fn follow(&self, agent: &Agent) {
         if self.routes.borrow().version != agent.routes().version {
+            if *self.cluster_stores.borrow() != agent.stores {
+                self.cluster_stores.send_replace(agent.stores.clone());
+            }
             self.routes.send_replace(Arc::clone(agent.routes()));
             self.api.send_replace(Some(agent.api()));
         }

@@ -42,6 +42,7 @@ pub struct Volumes {
     data_dir: Option<PathBuf>,
     adopt_cluster: Option<String>,
     pub lost: Vec<String>,
+    drives: Vec<felix_wire::control::Drive>,
     /// What each volume had stored at the start.
     counters: BTreeMap<PathBuf, Stored>,
     /// Has no volumes unless the broker replicates.
@@ -74,6 +75,7 @@ impl Volumes {
             roots: roots.to_vec(),
             data_dir: settings.data_dir.as_ref().map(canonical),
             adopt_cluster: settings.adopt_cluster.as_ref().map(|id| id.trim().to_owned()),
+            drives: super::mounts::Mounts::read(settings)?.drives(settings),
             lost: lost.map(|id| id.trim().to_owned()).collect(),
         };
         for root in roots {
@@ -113,6 +115,7 @@ impl Volumes {
             incarnations: incarnations.into_iter().rev().take(INCARNATIONS_MAX).collect(),
             adopt_cluster: self.adopt_cluster.clone(),
             lost_volumes: self.lost.clone(),
+            drives: self.drives.clone(),
             ..NodeIdentity::default()
         }
     }

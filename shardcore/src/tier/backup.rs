@@ -91,7 +91,7 @@ async fn delete(
     if !names.iter().any(|other| other == name) {
         return Err(Error::NotFound(format!(
             "store `{}` has no backup `{name}` of this stream; complete or not, it has [{}]",
-            bucket.info.name,
+            bucket.name,
             names.join(", ")
         )));
     }

@@ -2,7 +2,7 @@
 //! Invariants: every operation has a deadline; a write is durable when it returns; an error names the store.
 //! Not here: what the objects mean (`archive`).
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
-use super::config::{Backend, StoreConfig};
+use super::config::StoreConfig;
 use super::error::{Error, Result};
 use super::uploads::{Slot, UploadSettings, Uploads};
 
@@ -43,9 +43,16 @@ const ERROR_CHARS_MAX: usize = 500;
 
 /// One object store, with its concurrency limits and health.
 pub struct Bucket {
-    pub info: StoreInfo,
+    pub name: String,
+    location: String,
+    region: RefCell<String>,
     directory: Option<PathBuf>,
-    client: OnceCell<Arc<dyn ObjectStore>>,
+    /// A directory has none until its first use.
+    client: RefCell<Option<Arc<dyn ObjectStore>>>,
+    /// The id in the store, if the control plane knew none.
+    pub found_id: RefCell<Option<String>>,
+    /// A missing directory is an error, rather than being created.
+    pub must_exist: bool,
     pub uploads: Uploads,
     pub downloads: Semaphore,
     operations: Semaphore,
@@ -63,15 +70,15 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    pub fn new(StoreConfig { info, backend }: StoreConfig, uploads: UploadSettings) -> Bucket {
-        let (directory, client) = match backend {
-            Backend::Directory(directory) => (Some(directory), None),
-            Backend::Client(client) => (None, Some(client)),
-        };
+    pub fn new(StoreConfig { info, definition, client }: StoreConfig, uploads: UploadSettings) -> Bucket {
         Bucket {
-            info,
-            directory,
-            client: OnceCell::new_with(client),
+            name: info.name,
+            location: info.location,
+            region: RefCell::new(info.region),
+            directory: definition.directory,
+            client: RefCell::new(client),
+            found_id: RefCell::default(),
+            must_exist: false,
             uploads: Uploads::new(uploads),
             downloads: Semaphore::new(DOWNLOADS_MAX),
             operations: Semaphore::new(OPERATIONS_MAX),
@@ -85,9 +92,24 @@ impl Bucket {
         }
     }
 
+    /// The store, as the control plane lists it.
+    pub fn info(&self) -> StoreInfo {
+        StoreInfo {
+            name: self.name.clone(),
+            region: self.region.borrow().clone(),
+            location: self.location.clone(),
+        }
+    }
+
+    /// Takes another definition of the same place, such as one with new credentials. Operations in flight keep the old one.
+    pub fn redefine(&self, config: StoreConfig) {
+        self.region.replace(config.info.region);
+        self.client.replace(config.client);
+    }
+
     /// Names an object for an operator.
     pub fn describe(&self, path: &Path) -> String {
-        format!("{}/{path}", self.info.location)
+        format!("{}/{path}", self.location)
     }
 
     /// An error while operations are in flight and none of them completes.
@@ -305,8 +327,12 @@ impl Bucket {
         }
         let _in_flight = Rc::clone(&self.in_flight);
         let work = async {
-            let client = self.client.get_or_try_init(|| self.open_directory()).await?;
-            let result = call(&**client).await;
+            let known = self.client.borrow().clone();
+            let client = match known {
+                Some(client) => client,
+                None => self.open_directory().await?,
+            };
+            let result = call(&*client).await;
             self.silent_since.set(Instant::now());
             result.map_err(|error| self.unavailable(explain(&error)))
         };
@@ -315,8 +341,13 @@ impl Bucket {
 
     /// Runs at first use, so that a hung network file system does not delay the broker's start.
     async fn open_directory(&self) -> Result<Arc<dyn ObjectStore>> {
-        let root = self.directory.clone().unwrap_or_default();
+        let (root, must_exist) = (self.directory.clone().unwrap_or_default(), self.must_exist);
         let open = move || {
+            if must_exist && root.try_exists().is_ok_and(|exists| !exists) {
+                return Err(
+                    "the directory does not exist; mount it, or create it for the broker's user".to_owned()
+                );
+            }
             std::fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
@@ -325,7 +356,10 @@ impl Bucket {
             LocalFileSystem::new_with_prefix(root).map_err(|error| error.to_string())
         };
         let opened = tokio::task::spawn_blocking(open).await.map_err(|error| self.unavailable(error))?;
-        Ok(Arc::new(opened.map_err(|why| self.unavailable(why))?.with_fsync(true)))
+        let client: Arc<dyn ObjectStore> =
+            Arc::new(opened.map_err(|why| self.unavailable(why))?.with_fsync(true));
+        self.client.replace(Some(Arc::clone(&client)));
+        Ok(client)
     }
 
     pub fn unavailable(&self, why: impl Display) -> Error {
@@ -340,7 +374,7 @@ impl Bucket {
             .map(|c| if c.is_control() { ' ' } else { c })
             .take(ERROR_CHARS_MAX)
             .collect();
-        Error::Unavailable(format!("store `{}` at {}: {why}", self.info.name, self.info.location))
+        Error::Unavailable(format!("store `{}` at {}: {why}", self.name, self.location))
     }
 }
 

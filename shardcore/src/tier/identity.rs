@@ -43,7 +43,7 @@ impl Tier {
             let id =
                 found.clone().filter(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
             let id = id.ok_or_else(|| bucket.unavailable(format!("{ID_FILE} is corrupt; delete it")))?;
-            self.found_ids.borrow_mut().insert(name.to_owned(), id);
+            bucket.found_id.replace(Some(id));
             self.changed.notify_one();
             expected = recorded(true).await;
         }

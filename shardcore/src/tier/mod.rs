@@ -17,6 +17,7 @@ mod identity;
 mod layout;
 mod manifest;
 mod offload;
+mod stores;
 mod streams;
 mod supervisor;
 mod uploads;
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use felix_logstore::record::Batch;
 use felix_runtime::mailbox::{AsyncReceiver, LaneError, LaneSender};
-use felix_wire::control::{StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
+use felix_wire::control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
 use felix_wire::id::{CoreId, Offset};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -55,7 +56,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// What the thread is started with. It ends when the cores have dropped their lanes.
 pub struct TierArgs {
+    /// The broker's own, which override the cluster's of the same name.
     pub stores: Vec<StoreConfig>,
+    /// It changes before the routes that depend on it.
+    pub cluster_stores: watch::Receiver<ClusterStores>,
+    pub region: String,
     pub cache_bytes: u64,
     pub uploads: UploadSettings,
     pub to_cores: Vec<LaneSender<FromTier>>,
@@ -108,13 +113,12 @@ pub fn spawn(args: TierArgs) -> std::io::Result<()> {
 
 /// What the tasks of the thread share.
 struct Tier {
-    buckets: BTreeMap<String, Rc<Bucket>>,
+    buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
     cache: Rc<Cache>,
     cores: Vec<LaneSender<FromTier>>,
     routes: watch::Receiver<Arc<Routes>>,
-    /// What the control plane has recorded, once it has responded, and what this broker offers it.
+    /// What the control plane has recorded, once it has responded.
     store_ids: watch::Sender<Option<StoreIds>>,
-    found_ids: RefCell<StoreIds>,
     /// Reads of shards in flight.
     pages: RefCell<HashMap<u64, oneshot::Sender<Option<ShardPage>>>>,
     next_token: Cell<u64>,
@@ -129,7 +133,11 @@ impl Tier {
                 "the broker has no store `{name}`; set offload_dir or offload_stores as on the others"
             ))
         };
-        self.buckets.get(name).cloned().ok_or_else(unknown)
+        self.find(name).ok_or_else(unknown)
+    }
+
+    fn find(&self, name: &str) -> Option<Rc<Bucket>> {
+        self.buckets.borrow().get(name).cloned()
     }
 
     async fn send(&self, core: CoreId, mut message: FromTier) {

@@ -423,7 +423,7 @@ fn moved_away() -> Error {
 
 /// The control plane checks the regions when a stream gets its tier, but the store's region and the bridges can change later.
 fn region_refusal(route: &TierRoute, tier: &Tier) -> Option<Error> {
-    let (home, store) = (route.stream.region.as_deref()?, &tier.buckets.get(&route.tier.store)?.info);
+    let (home, store) = (route.stream.region.as_deref()?, tier.find(&route.tier.store)?.info());
     (!tier.routes.borrow().cluster.bridges.allows(Some(home), &store.region)).then(|| {
         Error::Unavailable(format!(
             "store `{}` is in region `{}`, but the stream must stay in `{home}`; correct the store's region, or bridge the regions",

@@ -248,7 +248,7 @@ pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Arch
 
 /// Distinguishes a lost history from a broker that looks in the wrong place.
 pub async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
-    match tier.checked_bucket(&bucket.info.name).await {
+    match tier.checked_bucket(&bucket.name).await {
         Ok(_) => Error::Lost(format!("the current manifest is missing from {}", bucket.describe(dir))),
         Err(_) => missing_manifest(bucket, dir),
     }

@@ -16,10 +16,10 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::bucket::Bucket;
 use super::cache::Cache;
 use super::error::Error;
 use super::offload::Offload;
+use super::stores::Stores;
 use super::streams::{self, Setup, reference};
 use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
 use crate::cluster::TierRoute;
@@ -37,13 +37,13 @@ const AUDITS_AT_ONCE: usize = 4;
 const TASK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A task that ends when this is dropped, and its state.
-struct Running<T> {
-    state: Rc<T>,
+pub(super) struct Running<T> {
+    pub state: Rc<T>,
     task: JoinHandle<()>,
 }
 
 impl<T> Running<T> {
-    fn start<F: Future<Output = ()> + 'static>(state: T, run: impl FnOnce(Rc<T>) -> F) -> Running<T> {
+    pub fn start<F: Future<Output = ()> + 'static>(state: T, run: impl FnOnce(Rc<T>) -> F) -> Running<T> {
         let state = Rc::new(state);
         Running { task: spawn_local(run(Rc::clone(&state))), state }
     }
@@ -57,6 +57,7 @@ impl<T> Drop for Running<T> {
 
 struct Supervisor {
     tier: Rc<Tier>,
+    stores: Stores,
     shards: BTreeMap<(CoreId, u64), Running<Offload>>,
     streams: BTreeMap<StreamUid, Running<Setup>>,
     deletions: BTreeMap<TierRef, Running<RefCell<Option<Error>>>>,
@@ -64,24 +65,20 @@ struct Supervisor {
 }
 
 pub async fn run(args: TierArgs) {
-    let TierArgs { stores, cache_bytes, uploads, to_cores, mut from_cores, mut routes, mut orders, overview } =
-        args;
+    let TierArgs { cache_bytes, uploads, mut from_cores, mut routes, mut orders, overview, .. } = args;
     let tier = Rc::new(Tier {
-        buckets: stores
-            .into_iter()
-            .map(|store| (store.info.name.clone(), Rc::new(Bucket::new(store, uploads))))
-            .collect(),
+        buckets: RefCell::default(),
         cache: Rc::new(Cache::new(cache_bytes).for_objects_of(uploads.object_bytes)),
-        cores: to_cores,
+        cores: args.to_cores,
         routes: routes.clone(),
         store_ids: watch::Sender::new(None),
-        found_ids: RefCell::default(),
         pages: RefCell::default(),
         next_token: Cell::new(0),
         changed: Notify::new(),
     });
     let mut own = Supervisor {
         tier: Rc::clone(&tier),
+        stores: Stores::new(&tier, args.stores, args.cluster_stores, args.region, uploads),
         shards: BTreeMap::new(),
         streams: BTreeMap::new(),
         deletions: BTreeMap::new(),
@@ -91,9 +88,8 @@ pub async fn run(args: TierArgs) {
     report.set_missed_tick_behavior(MissedTickBehavior::Delay);
     recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
     overview.send_replace(own.overview());
-    tier.buckets.keys().for_each(|name| _ = spawn_local(check_store(Rc::clone(&tier), name.clone())));
     loop {
-        let in_use = !tier.buckets.is_empty()
+        let in_use = !tier.buckets.borrow().is_empty()
             || !own.shards.is_empty()
             || !overview.borrow().report.problems.is_empty();
         tokio::select! {
@@ -146,14 +142,16 @@ impl Supervisor {
     /// directory that is not shared shows before a failover needs it.
     fn follow_routes(&mut self) {
         let (routes, mut checked) = (Arc::clone(&self.tier.routes.borrow()), BTreeSet::new());
+        let replaced = self.stores.follow(&routes);
         let mut before = std::mem::take(&mut self.streams);
+        before.retain(|_, setup| !replaced.contains(&setup.state.route.tier.store));
         for (uid, route) in &routes.cluster.tiers {
             let leads = routes
                 .route(*uid)
                 .is_some_and(|route| matches!(route.owners.first(), Some(Owner::Here { .. })));
             let (store, has_history) = (&route.tier.store, route.is_ready() || route.stream.is_restoring());
             let leads = leads && (has_history || !route.tier.read_only);
-            if route.is_ready() && self.tier.buckets.contains_key(store) && checked.insert(store) || leads {
+            if route.is_ready() && self.tier.find(store).is_some() && checked.insert(store) || leads {
                 let kept =
                     before.remove(uid).filter(|own| own.state.route == *route && own.state.leads == leads);
                 let start = || {
@@ -172,7 +170,7 @@ impl Supervisor {
         // A manifest that loads would hide that other requests hang.
         let responds = |shard: &&Running<Offload>| {
             let route = routes.cluster.tiers.get(&shard.state.shard.stream);
-            let bucket = route.and_then(|route| self.tier.buckets.get(&route.tier.store));
+            let bucket = route.and_then(|route| self.tier.find(&route.tier.store));
             bucket.is_some_and(|bucket| !bucket.is_silent_for(RECHECK_EVERY / 2))
         };
         let turn = self.shards.values().cycle().skip(self.audited % self.shards.len().max(1));
@@ -206,7 +204,8 @@ impl Supervisor {
     }
 
     fn overview(&self) -> Overview {
-        let buckets = || self.tier.buckets.values();
+        let all = self.tier.buckets.borrow();
+        let buckets = || all.values();
         let unready =
             || self.streams.values().map(|setup| &setup.state).filter(|setup| setup.target().is_some());
         let restores = unready()
@@ -220,9 +219,13 @@ impl Supervisor {
             self.deletions.iter().filter(|(_, own)| own.task.is_finished()).map(|(order, _)| order.clone());
         let report = TierReport {
             // An empty report is not sent.
-            revision: if self.tier.buckets.is_empty() { 0 } else { TIER_REVISION },
-            stores: buckets().map(|bucket| bucket.info.clone()).collect(),
-            store_ids: self.tier.found_ids.borrow().clone(),
+            revision: if all.is_empty() { 0 } else { TIER_REVISION },
+            stores: buckets().map(|bucket| bucket.info()).collect(),
+            store_ids: buckets()
+                .filter_map(|bucket| Some((bucket.name.clone(), bucket.found_id.borrow().clone()?)))
+                .collect(),
+            stores_revision: self.stores.revision,
+            checks: self.stores.checks(),
             prepared: unready()
                 .filter(|setup| setup.done.get())
                 .filter_map(|setup| setup.target())
@@ -248,12 +251,11 @@ impl Supervisor {
         let routes = self.tier.routes.borrow();
         let stall = |route: &TierRoute| {
             let moving = route.tier.moving.as_ref().map(|to| to.store.as_str());
-            route.tier.stores().chain(moving).find_map(|store| self.tier.buckets.get(store)?.stall())
+            route.tier.stores().chain(moving).find_map(|store| self.tier.find(store)?.stall())
         };
         let of_shards = self.shards.values().filter_map(|shard| {
             let (id, route) = (shard.state.shard, routes.cluster.tiers.get(&shard.state.shard.stream)?);
-            let error =
-                shard.state.problem().or_else(|| self.tier.buckets.get(&route.tier.store)?.stall())?;
+            let error = shard.state.problem().or_else(|| self.tier.find(&route.tier.store)?.stall())?;
             Some((reference(route), error, format!("shard {}: ", id.shard.0)))
         });
         let setups = self.streams.values().map(|setup| &setup.state).filter(|setup| !setup.done.get());
@@ -292,15 +294,6 @@ impl Supervisor {
         }
         totals
     }
-}
-
-/// Logs a wrong store when the broker starts, rather than at its first use.
-async fn check_store(tier: Rc<Tier>, name: String) {
-    let (mut backoff, failure) = (Backoff::default(), RefCell::default());
-    while let Err(error) = tier.checked_bucket(&name).await {
-        backoff.failed(&failure, &name, error).await;
-    }
-    backoff.succeeded(&failure, &name);
 }
 
 async fn delete(tier: Rc<Tier>, order: TierRef, failure: Rc<RefCell<Option<Error>>>) {

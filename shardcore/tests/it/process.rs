@@ -26,6 +26,8 @@ async fn control_plane() -> SocketAddr {
     }
     let nothing = || async { Json(json!({"items": [], "next_seq": 1})) };
     let app = Router::new()
+        // Like the first release, it has no auth feed. A broker is not ready while that feed is unreadable.
+        .route("/v1/auth/snapshot", get(|| async { axum::http::StatusCode::NOT_FOUND }))
         .route("/v1/{kind}/snapshot", get(nothing))
         .route("/v1/{kind}/changes", get(nothing))
         .route("/v1/nodes", get(nothing).post(register))

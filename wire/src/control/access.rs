@@ -192,6 +192,9 @@ pub struct AuthSnapshot {
     /// Changes with each step of a CA rotation.
     pub ca_version: u64,
     pub instances: Vec<Instance>,
+    /// Present if the caller manages the broker that the request names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stores: Option<super::ClusterStores>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

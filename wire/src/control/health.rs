@@ -44,7 +44,7 @@ pub struct ReplicaView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
-    /// No finding is critical, or a warning other than `single_control_plane` and `single_copy`.
+    /// No finding is critical, or a warning other than `single_control_plane`, `single_copy` and `setting_mismatch`.
     pub healthy: bool,
     pub brokers: usize,
     pub shards: usize,

@@ -46,6 +46,19 @@ pub struct NodeIdentity {
     pub stopped_process: Option<u64>,
     /// The time since the control plane first responded with `node_in_use`.
     pub waited_ms: u64,
+    /// Every configured log directory, including any whose drive is absent.
+    pub drives: Vec<Drive>,
+}
+
+/// Where a broker keeps logs, which a machine that replaces it should do too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Drive {
+    pub path: String,
+    /// Unknown for brokers before version 0.1.2.
+    pub mount_point: Option<String>,
+    /// The broker has no `storage_dir`, so this directory is in its `data_dir`.
+    pub is_default: bool,
 }
 
 impl NodeIdentity {

@@ -1,11 +1,11 @@
 //! `felix join`: adding a machine with a broker and a control-plane instance, and the addresses that clients learn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Authorities, Instance, RandomId};
+use super::{Authorities, Drive, Instance, RandomId};
 
 /// A request with this header gets [`Addresses`] in the same header of its response, if it is authenticated and succeeds.
 pub const ADDRESSES_HEADER: &str = "x-felix-addresses";
@@ -49,6 +49,25 @@ pub struct MachineCheck {
     /// The peer address of each live broker, by its id.
     pub broker_peers: BTreeMap<String, String>,
     pub now_millis: u64,
+    /// The earlier broker of this name, or else the one that registered last. Absent for pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<MachineLayout>,
+    /// The directories of the cluster's stores, by the name of the store. Empty for pods.
+    #[serde(default)]
+    pub store_dirs: BTreeMap<String, String>,
+    /// The stores that running brokers define themselves, so that a new one does not get them. Empty for pods.
+    #[serde(default)]
+    pub unshared_stores: BTreeSet<String>,
+}
+
+/// The settings of a broker that belong to its machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MachineLayout {
+    pub node_id: String,
+    pub region: String,
+    pub zone: Option<String>,
+    pub drives: Vec<Drive>,
 }
 
 /// What a machine needs to start its servers.

@@ -61,6 +61,9 @@ pub struct SystemInfo {
     /// The regions that may have another region's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region_bridges: Option<super::RegionBridges>,
+    /// The store that backups use by default, if the cluster has one for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_store: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

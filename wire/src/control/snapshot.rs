@@ -22,6 +22,9 @@ pub struct Definitions {
     pub caches: Vec<Cache>,
     /// The regions whose data may not be in the store that the request names.
     pub barred_regions: BTreeSet<String>,
+    /// The cluster-wide settings. Those that define a store or may hold a secret have no value.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, Option<String>>,
 }
 
 /// A tenant, and who may do what in it.

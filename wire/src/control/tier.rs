@@ -1,4 +1,4 @@
-//! Tiered storage and backups. Only brokers have credentials for object stores, so the control plane passes them tasks.
+//! Tiered storage and backups. Only brokers contact object stores, so the control plane passes them tasks.
 
 use std::collections::BTreeMap;
 
@@ -250,6 +250,23 @@ pub struct TierReport {
     pub problems: Vec<TierProblem>,
     /// Of the tiered shards that the broker leads.
     pub totals: TierTotals,
+    /// The revision of the cluster's stores that the broker has applied in full, or 0.
+    pub stores_revision: u64,
+    /// By the name of the store. It includes those whose definition the broker cannot use.
+    pub checks: BTreeMap<String, StoreCheck>,
+}
+
+/// Whether a broker can use a store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct StoreCheck {
+    /// The definition is the cluster's, rather than the broker's own.
+    pub inherited: bool,
+    /// The broker has found the store's id there, with its current definition.
+    pub passed: bool,
+    /// Why the check keeps failing.
+    pub problem: Option<String>,
 }
 
 /// Sizes of tiered shards.

@@ -63,6 +63,19 @@ pub fn read_token(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(token.to_owned())
 }
 
+/// The highest directory on the device that holds `path`, or would hold it. A service's bind mounts do not count.
+#[cfg(unix)]
+pub fn mount_point(path: &Path) -> Option<std::path::PathBuf> {
+    use std::os::unix::fs::MetadataExt;
+    let path = std::path::absolute(path).ok()?;
+    let existing = path.ancestors().find(|path| !path.try_exists().is_ok_and(|exists| !exists))?;
+    let existing = existing.canonicalize().ok()?;
+    let device = existing.metadata().ok()?.dev();
+    let same_device =
+        existing.ancestors().take_while(|path| path.metadata().is_ok_and(|stat| stat.dev() == device));
+    same_device.last().map(Path::to_owned)
+}
+
 /// Atomically and durably replaces a file. Only its owner can read it.
 ///
 /// # Errors

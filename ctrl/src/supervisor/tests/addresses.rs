@@ -1,4 +1,4 @@
-//! Brokers that clients cannot reach, and an instance that has not heard from the brokers yet.
+//! Brokers that clients cannot reach or that lack a store, and an instance that has not heard from the brokers yet.
 
 use super::*;
 
@@ -28,6 +28,28 @@ fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_res
     assert_eq!(world.leaders(), [0, 3, 3]);
     assert!(world.probe(10, &[]).is_empty());
     assert_eq!(world.leaders(), [2, 2, 2]);
+}
+
+#[test]
+fn a_broker_without_the_store_leads_no_tiered_shard_until_it_has_the_store() {
+    let mut world = World::serving(3, 6);
+    world.plans = true;
+    world.supervisor.set_tiered([(0, "far".to_owned())].into());
+    let lacking = |world: &mut World, brokers: &[&str]| {
+        world
+            .supervisor
+            .storeless
+            .insert("far".to_owned(), brokers.iter().map(|id| (*id).to_owned()).collect());
+        world.run(20);
+    };
+    lacking(&mut world, &["0"]);
+    assert_eq!(world.leaders(), [0, 3, 3]);
+    let shard = world.supervisor.rows().next().unwrap().shard_ref();
+    assert_eq!(world.supervisor.start_move(shard, "0", world.now).unwrap_err().code, "store_not_usable");
+    lacking(&mut world, &[]);
+    assert_eq!(world.leaders(), [2, 2, 2]);
+    lacking(&mut world, &["0", "1"]);
+    assert_eq!(world.leaders(), [0, 0, 6]);
 }
 
 #[test]

@@ -37,6 +37,7 @@ impl World {
                 routing: None,
                 has_log: true,
                 wants_quorum: true,
+                storeless: Vec::new(),
                 seat: None,
             }));
         }

@@ -4,6 +4,7 @@ mod backup;
 pub mod members;
 pub mod orphans;
 mod recovery;
+mod settings;
 mod status;
 
 use clap::{Subcommand, ValueEnum};
@@ -24,6 +25,18 @@ pub enum Verb {
     },
     /// List who changed what, oldest first
     Audit(#[command(flatten)] OutputArgs),
+    /// List the settings that reach every machine, and the machines that override them
+    Settings(#[command(flatten)] OutputArgs),
+    /// Change the stores, the access to identity providers or the region bridges of every machine, without a restart
+    Set(settings::SetArgs),
+    /// Remove cluster-wide settings
+    Unset {
+        /// Names from `felix cluster settings`
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// List the control plane's instances
     Members(#[command(flatten)] OutputArgs),
     /// Print a token with which a new instance joins the control plane's Raft group
@@ -91,12 +104,15 @@ impl Verb {
             | Verb::Health(output)
             | Verb::Audit(output)
             | Verb::Members(output)
+            | Verb::Settings(output)
+            | Verb::Unset { output, .. }
             | Verb::Events { output, .. }
             | Verb::Upgrade { output, .. }
             | Verb::Adopt { output, .. }
             | Verb::Discard { output, .. } => *output,
             Verb::Backup(args) => args.output,
             Verb::Backups(args) => args.output,
+            Verb::Set(args) => args.output,
             Verb::Restore(args) => args.output,
             Verb::Invite(args) => args.output,
             Verb::Ca(verb) => verb.output(),
@@ -113,6 +129,9 @@ impl Verb {
             Verb::Health(_) => status::health(context.format, &api),
             Verb::Events { follow, .. } => status::events(context.format, &api, follow),
             Verb::Audit(_) => status::audit(context.format, &api),
+            Verb::Settings(_) => settings::list(context.format, &api),
+            Verb::Set(args) => args.run(context.format, &api),
+            Verb::Unset { keys, .. } => settings::unset(context.format, &api, &keys),
             Verb::Members(_) => members::list(context.format, &api),
             Verb::Invite(args) => args.run(&api, None),
             Verb::Member(verb) => verb.run(&api),

@@ -23,7 +23,7 @@ impl Verb {
         let stores: Vec<StoreView> = Api::of(&context.settings)?.list(&["v1", "stores"], "")?;
         if stores.is_empty() && context.format == Format::Table {
             remark(
-                "no running broker has a store; define one with the broker's offload_dir or offload_stores",
+                "no running broker has a store; define one with `felix cluster set`, as backup_dir or offload_stores",
             );
         }
         context.format.rows(&stores, &["STORE", "REGION", "LOCATION", "BROKERS"], |store| {

@@ -38,7 +38,7 @@ use crate::named::{Named, absent, absent_in};
 /// The most streams that a listing gets sizes for.
 const LISTED_MAX: u32 = 100_000;
 /// What `stream create` prints for people; `stream info` has the rest.
-const CREATED_FIELDS: [&str; 10] = [
+const CREATED_FIELDS: [&str; 11] = [
     "stream",
     "shards",
     "durable",
@@ -47,6 +47,7 @@ const CREATED_FIELDS: [&str; 10] = [
     "cleanup",
     "compression",
     "effective_retention",
+    "local_retention",
     "region",
     "tier",
 ];
@@ -304,6 +305,25 @@ impl MutableArgs {
         })
     }
 
+    /// A default store tiers a stream although no flag asks for that.
+    fn warn_if_only_local(&self, stream: &Stream) {
+        let is_limited = |limits: Retention| limits.effective(Retention::default()) != Retention::default();
+        let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped && !is_limited(tier.retention))
+        else {
+            return;
+        };
+        if is_limited(self.retention(Retention::default()))
+            && self.tier(None).is_none()
+            && !stream.cleanup.policy.compacts()
+        {
+            remark(&format!(
+                "warning: no record of `{}` expires, because the store `{}` keeps its history, and the retention limits only \
+                 the brokers' disks; set --tier-retention-age or --tier-retention-bytes",
+                stream.stream, tier.store
+            ));
+        }
+    }
+
     /// Scripts rely on bare numbers, but `7` is often meant as days.
     fn warn_of_bare_ages(&self) {
         let names_unit =
@@ -407,6 +427,7 @@ impl Verb {
                 let response = requested.create(&api, &path, create).map_err(no_namespace)?;
                 compaction::check_applied(&response.document.stream, cleanup)?;
                 args.mutable.check_compression(&response.document.stream)?;
+                args.mutable.warn_if_only_local(&response.document.stream);
                 warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
@@ -448,6 +469,7 @@ impl SetArgs {
         let mut view: StreamView = api.patch(path, &patch)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
         self.mutable.check_compression(&view.stream)?;
+        self.mutable.warn_if_only_local(&view.stream);
         if let Some(shards) = self.shards {
             view = grow::follow(api, path, view, shards, self.no_wait)?;
             grow::extend_groups(&context.settings, &held.stream, &view.stream);
@@ -598,6 +620,11 @@ fn details(format: Format, view: &StreamView) -> Value {
         }
         if let Some(tier) = &view.stream.tier {
             document["tier"]["retention"] = tier_retention(tier).into();
+            if !tier.stopped && !view.stream.cleanup.policy.compacts() {
+                let local = shown(view.stream.retention, view.effective_retention);
+                document["effective_retention"] = tier_retention(tier).into();
+                document["local_retention"] = local.into();
+            }
         }
         for name in ["max_age_seconds", "max_size_bytes"] {
             if document["retention"][name] == Retention::UNLIMITED {

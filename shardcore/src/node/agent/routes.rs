@@ -128,7 +128,7 @@ pub struct RouteMaker {
     pub serves_kafka: bool,
     /// The broker's own setting.
     pub record_publishers: bool,
-    /// The broker has an `offload_dir`.
+    /// The broker or the cluster has an `offload_dir`.
     pub default_store: bool,
     pub moves: CoreMoves,
     pub tenure: Tenure,

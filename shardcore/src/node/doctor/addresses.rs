@@ -13,11 +13,12 @@ pub fn check(settings: &Settings) -> Vec<Row> {
     let Ok(interfaces) = if_addrs::get_if_addrs() else {
         return vec![Row::new(CHECK, Status::Skipped, "cannot list this machine's addresses")];
     };
-    let own = Vec::from_iter(interfaces.iter().map(if_addrs::Interface::ip));
+    let assigned = Vec::from_iter(interfaces.iter().map(if_addrs::Interface::ip));
     // The list lacks some addresses that work, such as those of a local route. Port 0 takes no port from a broker.
-    let is_own = |ip: IpAddr| own.contains(&ip.to_canonical()) || UdpSocket::bind((ip, 0)).is_ok();
-    let external = interfaces.iter().filter(|own| !own.is_loopback() && !own.is_link_local());
-    let listed = match Vec::from_iter(external.map(|own| own.ip().to_string())).join(", ") {
+    let is_own = |ip: IpAddr| assigned.contains(&ip.to_canonical()) || UdpSocket::bind((ip, 0)).is_ok();
+    let external =
+        interfaces.iter().filter(|interface| !interface.is_loopback() && !interface.is_link_local());
+    let listed = match Vec::from_iter(external.map(|interface| interface.ip().to_string())).join(", ") {
         none if none.is_empty() => "only loopback".to_owned(),
         listed => listed,
     };

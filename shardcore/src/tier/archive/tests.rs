@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
-use felix_wire::control::{Backup, Retention, StoreInfo};
+use felix_wire::control::{Backup, Retention, StoreDefinition, StoreInfo};
 use felix_wire::id::Offset;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
@@ -16,7 +16,7 @@ use crate::projection::commit::record::{CommitRecord, StateChange};
 use crate::projection::commit::{Found, StateCore};
 use crate::projection::test_log::TestLog;
 use crate::store::history::Filter;
-use crate::tier::config::{Backend, StoreConfig};
+use crate::tier::config::StoreConfig;
 use crate::tier::uploads::OBJECT_BYTES;
 
 /// Each operation of the test store takes at least this long, so a timeout interrupts a writer between any two.
@@ -37,7 +37,10 @@ impl World {
             wait_delete_per_call: OP,
             ..ThrottleConfig::default()
         };
-        let mut world = World::over(Backend::Client(Arc::new(ThrottledStore::new(InMemory::new(), config))));
+        let mut world = World::over(
+            StoreDefinition::default(),
+            Some(Arc::new(ThrottledStore::new(InMemory::new(), config))),
+        );
         for n in 0..batches {
             world.log.append(&[0, 1, 2].map(|i| format!("{:0400}", 3 * n + i).into_bytes()), time(n));
         }
@@ -46,10 +49,10 @@ impl World {
         world
     }
 
-    fn over(backend: Backend) -> World {
+    fn over(definition: StoreDefinition, client: Option<Arc<dyn object_store::ObjectStore>>) -> World {
         let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
         World {
-            bucket: Rc::new(Bucket::new(StoreConfig { info, backend }, UploadSettings::default())),
+            bucket: Rc::new(Bucket::new(StoreConfig { info, definition, client }, UploadSettings::default())),
             log: TestLog::default(),
         }
     }
@@ -364,7 +367,7 @@ fn commit_state_comes_from_its_snapshot_or_else_from_a_replay() {
 #[test]
 fn the_golden_archive_is_read_whole() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/archive");
-    let mut world = World::over(Backend::Directory(root));
+    let mut world = World::over(StoreDefinition::in_directory(root), None);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let key = commit(&mut world.log, b"felix");

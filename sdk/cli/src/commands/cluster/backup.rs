@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::status::too_old;
 use crate::commands::Context;
-use crate::commands::stream::backup::Patience;
+use crate::commands::stream::backup::{Patience, cluster_backup_store};
 use format::Snapshot;
 use repository::Repository;
 
@@ -41,9 +41,9 @@ pub struct BackupArgs {
     /// Save only the catalog and its keys to this file, for `felix-ctrl restore`
     #[arg(conflicts_with_all = ["store", "every", "unschedule", "keep", "full", "verify"])]
     file: Option<PathBuf>,
-    /// Store to write to; see `felix store ls`
-    #[arg(long, default_value = DEFAULT_STORE)]
-    store: String,
+    /// Store to write to; see `felix store ls` [default: default], or `backup` if the cluster has that store
+    #[arg(long)]
+    store: Option<String>,
     /// Keep running, and back up at this interval, such as 1h. Several machines may run it; they take turns
     #[arg(long, value_name = "TIME", value_parser = interval)]
     every: Option<Duration>,
@@ -67,9 +67,9 @@ pub struct BackupArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct ListArgs {
-    /// Store that holds the backups
-    #[arg(long, default_value = DEFAULT_STORE)]
-    store: String,
+    /// Store that holds the backups [default: default], or `backup` if the cluster has that store
+    #[arg(long)]
+    store: Option<String>,
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
@@ -84,12 +84,24 @@ fn interval(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// The store that `--store` names, or else the default one for backups.
+fn choose_store(api: &Api, named: Option<&String>, patience: Patience) -> Outcome<String> {
+    match named {
+        Some(store) => Ok(store.clone()),
+        None => {
+            let store = patience.retry(&indicatif::ProgressBar::hidden(), || cluster_backup_store(api))?;
+            Ok(store.unwrap_or_else(|| DEFAULT_STORE.to_owned()))
+        }
+    }
+}
+
 impl BackupArgs {
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         if let Some(file) = &self.file {
             return save_catalog(context.format, api, file);
         }
-        let repository = || Repository::own(api, &self.store, RandomId(rand::random()), self.patience);
+        let store = choose_store(api, self.store.as_ref(), self.patience)?;
+        let repository = || Repository::own(api, &store, RandomId(rand::random()), self.patience);
         if self.verify {
             return verify::run(context, &repository()?);
         }
@@ -137,7 +149,7 @@ impl BackupArgs {
         let complete = saved.as_ref().is_ok_and(|snapshot| snapshot.problems.is_empty());
         let ended = repository.report(BackupRunStep::End { saved: saved.is_ok(), complete });
         let snapshot = saved?;
-        self.print(context.format, &snapshot)?;
+        Self::print(context.format, repository.store, &snapshot)?;
         pruned
             .map_err(|failure| failure.while_doing("the backup is saved, but older ones were not deleted"))?;
         ended?;
@@ -145,14 +157,13 @@ impl BackupArgs {
         if complete { Ok(()) } else { Err(Failure::other(incomplete)) }
     }
 
-    fn print(&self, format: Format, snapshot: &Snapshot) -> Outcome {
+    fn print(format: Format, store: &str, snapshot: &Snapshot) -> Outcome {
         let Snapshot { streams, caches, bytes, .. } = snapshot;
         match format {
             Format::Json => Format::Json.one(&snapshot.summary()),
             Format::Table => print_line(&format!(
-                "saved backup {} in the store `{}`: {streams} stream(s), {caches} cache(s), {}",
+                "saved backup {} in the store `{store}`: {streams} stream(s), {caches} cache(s), {}",
                 snapshot.name(),
-                self.store,
                 show_bytes(*bytes)
             )),
         }
@@ -176,7 +187,8 @@ fn while_renewing<T>(repository: &Repository<'_>, work: impl FnOnce() -> T) -> T
 
 impl ListArgs {
     pub fn run(self, format: Format, api: &Api) -> Outcome {
-        let own = Repository::own(api, &self.store, RandomId(0), self.patience)?;
+        let store = choose_store(api, self.store.as_ref(), self.patience)?;
+        let own = Repository::own(api, &store, RandomId(0), self.patience)?;
         let mut snapshots = Vec::new();
         for cluster in own.list_clusters().map_err(too_old)? {
             let repository = own.of_cluster(&cluster);
@@ -191,7 +203,7 @@ impl ListArgs {
             return format.one(&Vec::from_iter(snapshots.iter().map(Snapshot::summary)));
         }
         if snapshots.is_empty() {
-            remark(&format!("the store `{}` has no cluster backup", self.store));
+            remark(&format!("the store `{store}` has no cluster backup"));
         }
         let headers = ["BACKUP", "CREATED", "STREAMS", "CACHES", "SIZE", "COMPLETE", "CLUSTER"];
         format.rows(&snapshots, &headers, |snapshot| {

@@ -13,7 +13,7 @@ use felix_sdk_tools::output::{print_line, show_bytes};
 use felix_sdk_tools::{date, positions};
 use felix_wire::control::{
     Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX,
-    StoreFailure, StoreFailureKind, Stream, check_name,
+    StoreFailure, StoreFailureKind, Stream, SystemInfo, check_name,
 };
 use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -40,7 +40,7 @@ pub const COPY_BAR: &str = "{prefix}{wide_bar} {percent}% {msg} {eta}";
 pub struct ListArgs {
     /// Stream name
     stream: String,
-    /// Store that holds the backups [default: the stream's tier, else `default`]
+    /// Store that holds the backups [default: `backup` if the cluster has that store, the stream's tier, else `default`]
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
@@ -117,8 +117,13 @@ impl Patience {
     }
 }
 
+/// The store that the cluster has for backups, if any.
+pub fn cluster_backup_store(api: &Api) -> Outcome<Option<String>> {
+    Ok(api.get::<SystemInfo>(&["v1", "system", "info"])?.backup_store)
+}
+
 impl<'a> Backups<'a> {
-    /// Without `store`, uses the stream's tier or else the default store.
+    /// Without `store`, uses the cluster's backup store, the stream's tier or else the default store.
     pub fn new(
         api: &'a Api,
         [tenant, namespace, stream]: [&'a str; 3],
@@ -127,9 +132,11 @@ impl<'a> Backups<'a> {
         let path = ["v1", "tenants", tenant, "namespaces", namespace, "streams", stream];
         let store = match store {
             Some(store) => store.to_owned(),
-            None => match find(api, &path)?.and_then(|stream| stream.tier) {
-                Some(tier) => tier.store,
-                None => DEFAULT_STORE.to_owned(),
+            None => match cluster_backup_store(api)? {
+                Some(store) => store,
+                None => find(api, &path)?
+                    .and_then(|stream| stream.tier)
+                    .map_or(DEFAULT_STORE.to_owned(), |tier| tier.store),
             },
         };
         Ok(Backups { api, path, store })

@@ -37,7 +37,7 @@ const STALE_PROBLEM_MAX: Duration = Duration::from_secs(12);
 pub struct RestoreArgs {
     /// Name of the stream that was backed up
     stream: String,
-    /// Store that holds the backup [default: that stream's tier, else `default`]
+    /// Store that holds the backup [default: `backup` if the cluster has that store, that stream's tier, else `default`]
     #[arg(long)]
     store: Option<String>,
     /// Backup name from `felix stream backups` [default: `latest`, the newest cluster backup, or the only one]

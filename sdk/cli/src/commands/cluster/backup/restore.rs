@@ -12,7 +12,7 @@ use felix_sdk_tools::api::Api;
 use felix_sdk_tools::date;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
-use felix_wire::control::{ClusterRestore, DEFAULT_STORE, Namespace, RandomId, Tenant, TenantDefinition};
+use felix_wire::control::{ClusterRestore, Namespace, RandomId, Tenant, TenantDefinition};
 use serde_json::json;
 use ureq::http::Method;
 
@@ -21,6 +21,7 @@ use super::histories;
 use super::repository::{Repository, is_damage};
 use super::workers::{Tenants, in_parallel};
 use crate::commands::Context;
+use crate::commands::cluster::settings;
 use crate::commands::cluster::status::too_old;
 use crate::commands::stream::restore::RestoreOptions;
 use parts::{Part, Restorer};
@@ -33,9 +34,9 @@ const NEW_KEYS: &str = "this cluster has its own CAs and signing keys: give clie
 
 #[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
-    /// Store that holds the backup
-    #[arg(long, default_value = DEFAULT_STORE)]
-    store: String,
+    /// Store that holds the backup [default: default], or `backup` if the cluster has that store
+    #[arg(long)]
+    store: Option<String>,
     /// Id of the cluster that made it, from `felix cluster backups` [default: the only other one]
     #[arg(long, value_name = "CLUSTER")]
     from: Option<String>,
@@ -62,6 +63,13 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
+    fn warnings(&self) -> impl Iterator<Item = String> {
+        self.state
+            .done
+            .iter()
+            .flat_map(|(part, texts)| texts.iter().map(move |text| format!("{part}: {text}")))
+    }
+
     fn record(&mut self) -> Outcome {
         self.recorded_at = Instant::now();
         self.repository.retry(|| self.repository.api.change(&Method::PUT, &PROGRESS, &self.state))
@@ -70,7 +78,8 @@ impl Progress<'_> {
 
 impl RestoreArgs {
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
-        let own = Repository::own(api, &self.store, RandomId(0), self.options.patience)?;
+        let store = super::choose_store(api, self.store.as_ref(), self.options.patience)?;
+        let own = Repository::own(api, &store, RandomId(0), self.options.patience)?;
         let begun: ClusterRestore = own.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
         let repository = &own.of_cluster(&self.choose_cluster(&own, &begun)?);
         let snapshot = self.choose_backup(repository, &begun)?;
@@ -106,7 +115,10 @@ impl RestoreArgs {
         let import = |tenant: &TenantDefinition| {
             repository.retry(|| api.change(&Method::POST, &["v1", "cluster", "definitions"], tenant))
         };
+        let mut unset = Vec::new();
         if !progress.state.is_finished() {
+            // First, because a stream may need a bridge to its store's region.
+            unset = repository.retry(|| settings::restore(api, &contents.definitions.settings))?;
             tenants
                 .iter()
                 .try_for_each(|tenant| import(&TenantDefinition { quota: None, ..tenant.clone() }))?;
@@ -123,25 +135,14 @@ impl RestoreArgs {
             tenants.iter().filter(|tenant| tenant.quota.is_some()).try_for_each(import)?;
         }
         progress.record()?;
-        let by_part = progress
-            .state
-            .done
-            .iter()
-            .flat_map(|(part, own)| own.iter().map(move |text| format!("{part}: {text}")));
-        let warnings = Vec::from_iter(
-            contents
-                .problems
-                .iter()
-                .cloned()
-                .chain(restorer.left_out())
-                .chain(by_part)
-                .chain([NEW_KEYS.to_owned()]),
-        );
+        let mut warnings = contents.problems.clone();
+        warnings.extend(restorer.left_out().chain(progress.warnings()).chain(unset));
+        warnings.push(NEW_KEYS.to_owned());
         report(context.format, &snapshot, &parts, &warnings, &failures, progress.state.is_finished())
     }
 
     fn choose_cluster(&self, own: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {
-        let (all, store) = (own.list_clusters()?, &self.store);
+        let (all, store) = (own.list_clusters()?, own.store);
         let others = Vec::from_iter(all.iter().filter(|id| **id != own.cluster).map(String::as_str));
         let wanted = self.from.as_deref().or(others.iter().copied().find(|id| *id == begun.cluster));
         let matching =

@@ -1,0 +1,184 @@
+//! Cluster-wide settings, with the test acting as the brokers.
+
+use std::sync::Arc;
+
+use felix_ctrl::plane::Settings;
+use felix_ctrl::row;
+use felix_ctrl::store::MemoryStore;
+use felix_ctrl::vault::Vault;
+use serde_json::{Value, json};
+
+use crate::harness::{Answer, World, stream};
+
+const PATH: &str = "/v1/cluster/settings";
+const SECRET: &str = "hunter2";
+
+fn bucket(endpoint: &str, secret: &str) -> Value {
+    let store =
+        json!({"url": "s3://b", "endpoint": endpoint, "access_key_id": "id", "secret_access_key": secret});
+    json!({"offload_stores": {"far": store}})
+}
+
+fn assert_refused(answer: &Answer, status: u16, cause: &str) {
+    let message = answer.json()["message"].to_string();
+    assert!(
+        answer.status == status && message.contains(cause) && !message.contains(SECRET),
+        "{}",
+        answer.json()
+    );
+}
+
+impl World {
+    async fn with_store_key() -> World {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "k".repeat(32)).unwrap();
+        let settings = Settings { vault: Vault::read(Some(file.path())).unwrap(), ..Settings::default() };
+        World::over(Arc::new(MemoryStore::default()), settings).await
+    }
+
+    async fn set(&self, settings: Value) -> Answer {
+        self.patch(PATH, json!({"settings": settings})).await
+    }
+
+    async fn register_with(&self, features: &[&str]) {
+        let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features});
+        assert_eq!(self.post("/v1/nodes", body).await.status, 200);
+    }
+
+    /// Reports that broker `a` has found `id` in the cluster's store `far`. Returns the id that the cluster expects.
+    async fn report_id(&self, revision: &Value, id: &str) -> Value {
+        let report = json!({"revision": 1, "stores": [{"name": "far", "region": "local", "location": "s3://b"}],
+            "store_ids": {"far": id}, "stores_revision": revision, "checks": {"far": {"inherited": true, "passed": true}}});
+        self.post("/v1/nodes/a/tiers", report).await.json()["store_ids"]["far"].clone()
+    }
+
+    async fn stores_for_broker(&self) -> Value {
+        self.get("/v1/auth/snapshot?node_id=a").await.json()["stores"].clone()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mistyped_change_is_refused_whole_and_shows_no_secret() {
+    let world = World::new().await;
+    for (mut settings, cause) in [
+        (json!({"region_bridge": "a>b"}), "did you mean `region_bridges`"),
+        (json!({"fsync": null}), "these are: backup_dir"),
+        (json!({"region_bridges": "eu-us"}), "SOURCE>DESTINATION"),
+        (json!({"backup_dir": "backups"}), "absolute path"),
+        (json!({"backup_dir": ""}), "felix cluster unset"),
+        (json!({"offload_dir": "s3://b"}), "expected a directory"),
+        (json!({"offload_dir": 7}), "expected a string"),
+        (json!({"oidc_allowed_algorithms": "ES256,HS256"}), "`HS256` is not one of"),
+        (json!({"oidc_ca": "/etc/ca.pem"}), "no PEM certificate"),
+        (json!({"oidc_proxy": format!("me:{SECRET}@proxy")}), "expected an http://"),
+        (json!({"offload_stores": {"a": SECRET}}), "expected an object"),
+        (json!({"offload_stores": {"a": {"bucket": "b"}}}), "unknown field `bucket`"),
+        (json!({"backup_dir": "/a", "offload_stores": {"backup": {"directory": "/b"}}}), "both define"),
+        (bucket("host:9000", SECRET), "must look like https://host"),
+        (bucket("http://127.0.0.1:1", SECRET), "without store_key_file"),
+    ] {
+        settings["oidc_allow_private_addresses"] = json!(true);
+        assert_refused(&world.set(settings).await, 400, cause);
+    }
+    let items = world.get(PATH).await.json()["items"].clone();
+    assert!(items.as_array().unwrap().iter().all(|item| item["value"].is_null()), "{items}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_brokers_get_a_stores_secret() {
+    let world = World::with_store_key().await;
+    let mut settings = bucket("http://127.0.0.1:1", SECRET);
+    settings["oidc_proxy"] = json!(format!("http://me:{SECRET}@127.0.0.1:1"));
+    assert_eq!(world.set(settings).await.status, 200);
+    assert_eq!(world.stores_for_broker().await["definitions"]["far"]["secret_access_key"], SECRET);
+    let viewer = world.token("t", &["node.view:cluster:*"]).await;
+    let mut shown = vec![world.plane.ledger.get::<Value>(row::settings()).unwrap().unwrap()];
+    shown.push(world.send("GET", "/v1/auth/snapshot?node_id=a", Some(&viewer), None).await.json());
+    for path in [PATH, "/v1/audit", "/v1/cluster/definitions", "/v1/cluster/health"] {
+        shown.push(world.get(path).await.json());
+    }
+    assert_eq!(shown[2]["items"][2]["value"], "far=s3://b");
+    assert!(!json!(shown).to_string().contains(SECRET), "{shown:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it() {
+    let world = World::with_store_key().await;
+    world.register_with(&["tiering"]).await;
+    let (first, second, third) = ("http://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3");
+    assert_refused(&world.set(bucket(first, SECRET)).await, 409, "upgrade these servers first: a");
+    world.register_with(&["tiering", "cluster_stores"]).await;
+    assert_eq!(world.set(bucket(first, SECRET)).await.status, 200);
+    let old = world.stores_for_broker().await["revision"].clone();
+    assert_eq!(world.report_id(&old, "one").await, "one");
+
+    // Without a history it starts over, and a late report of the old place does not count.
+    assert!(world.set(bucket(second, SECRET)).await.json()["warnings"].to_string().contains("stay there"));
+    assert_eq!(world.report_id(&old, "one").await, Value::Null);
+    let new = world.stores_for_broker().await["revision"].clone();
+    assert_eq!(world.report_id(&new, "two").await, "two");
+
+    let mut tiered = stream("s");
+    tiered["tier"] = json!({"store": "far"});
+    assert_eq!(world.create_stream(tiered).await.status, 201);
+    assert_refused(&world.set(bucket(third, SECRET)).await, 409, "move-history");
+    assert_refused(&world.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
+    assert_eq!(world.set(bucket(second, "rotated")).await.status, 200);
+
+    // No running broker has the store any more.
+    assert_eq!(world.post("/v1/nodes/a/tiers", json!({})).await.status, 200);
+    assert_refused(&world.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
+    assert_eq!(world.set(bucket(third, "rotated")).await.status, 200);
+    let moved = world.stores_for_broker().await["revision"].clone();
+    assert_eq!(world.report_id(&moved, "three").await, "two", "the new place must be a copy");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_default_store_lifts_retention_only_by_force_and_a_new_stream_shows_its_tier() {
+    let world = World::new().await;
+    let limited = |name| {
+        let mut body = stream(name);
+        body["retention"] = json!({"max_age_seconds": 10});
+        body
+    };
+    assert_eq!(world.set(json!({"backup_dir": "/b"})).await.status, 200);
+    assert_eq!(world.create_stream(limited("pii")).await.json()["tier"], Value::Null);
+    assert_refused(&world.set(json!({"offload_dir": "/d"})).await, 409, "`t/n/pii`, would no longer expire");
+    assert_eq!(
+        world.patch(PATH, json!({"settings": {"offload_dir": "/d"}, "force": true})).await.status,
+        200
+    );
+    assert_eq!(world.create_stream(limited("later")).await.json()["tier"]["store"], "default");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bridges_and_provider_settings_apply_at_once_unless_the_instance_has_its_own() {
+    for overrides in [false, true] {
+        let mut settings = Settings::default();
+        settings
+            .instance
+            .overrides
+            .extend(["region_bridges", "oidc_allow_private_addresses"].map(str::to_owned));
+        settings.instance.overrides.retain(|_| overrides);
+        let world = World::over(Arc::new(MemoryStore::default()), settings).await;
+        let version = world.get("/v1/nodes?since=0").await.json()["version"].clone();
+        let set = world
+            .set(json!({"region_bridges": "eu > us", "oidc_allow_private_addresses": true}))
+            .await
+            .json();
+        assert_eq!(set["items"][7]["value"], "eu>us");
+        assert_eq!(set["items"][7]["overridden_by"].as_array().unwrap().len(), usize::from(overrides));
+        let nodes = world.get("/v1/nodes?since=0").await.json();
+        assert_ne!(nodes["version"], version, "brokers are woken");
+        assert_eq!(nodes["region_bridges"] == json!([["eu", "us"]]), !overrides);
+        assert_eq!(
+            world
+                .plane
+                .supervise(|supervisor, _| supervisor.policy.bridges.allows(Some("eu"), "us"))
+                .unwrap(),
+            !overrides
+        );
+        let issuer = json!({"issuer": "https://127.0.0.1:1", "audiences": ["felix"]});
+        assert_eq!(world.post("/v1/tenants/t/idp-issuers", issuer).await.status.is_success(), !overrides);
+    }
+}
