@@ -61,11 +61,12 @@ pub use group::deliveries::{Deliveries, DeliveriesBuilder, DeliveryRecords, Poll
 pub use group::jobs::DeadLetter;
 pub use group::lease::{GroupMember, MemberLease};
 pub use group::listing::{GroupListing, GroupSummary};
+pub use group::position::{GroupInfo, GroupPosition, SeekTo};
 pub use group::settings::{GroupBacklog, GroupSettings};
 pub use group::status::GroupStatus;
 pub use group::worker::job::{Job, WorkerEvent};
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
-pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
+pub use group::{Claim, Delivery, Group, Poll};
 pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};
 pub use name::StreamName;
 pub use publish::{

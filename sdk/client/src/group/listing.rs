@@ -10,7 +10,7 @@ use felix_wire::client::{GroupList, GroupView, Message, ShardKind};
 use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 
-use super::GroupInfo;
+use super::position::GroupInfo;
 use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
