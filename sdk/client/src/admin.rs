@@ -198,6 +198,17 @@ impl NewCache {
 }
 
 /// A client for the streams and caches of one namespace. Its methods need a tokio runtime.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Credential;
+/// use felix_sdk::admin::Admin;
+///
+/// let key = Credential::new("https://felix.example.com:8443", "main", "admin.key").ca_file("controlplane-ca.pem");
+/// let admin = Admin::new(key)?.namespace("billing");
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Admin {
     http: Http,
@@ -256,6 +267,17 @@ impl Admin {
 
     /// Creates a stream, or returns the one that exists with the same settings.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(admin: felix_sdk::admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::admin::NewStream;
+    ///
+    /// let week = Duration::from_secs(7 * 24 * 3_600);
+    /// admin.create_stream(NewStream::new("orders").durable(true).shards(4).max_age(week)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`AdminError::Refused`] with `conflict` if it exists with other settings.
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
@@ -288,6 +310,16 @@ impl Admin {
 
     /// Creates a cache, or returns the one that exists with the same settings.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(admin: felix_sdk::admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::admin::NewCache;
+    ///
+    /// admin.create_cache(NewCache::new("totals").dedup_window(Duration::from_secs(3_600))).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Admin::create_stream`].
     pub async fn create_cache(&self, cache: NewCache) -> Result<Resource, AdminError> {
@@ -306,6 +338,14 @@ impl Admin {
     }
 
     /// The streams that the caller may manage, by name.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: felix_sdk_client::admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// for stream in admin.streams().await? {
+    ///     println!("{} has {} shards", stream.name, stream.shards);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`AdminError`].

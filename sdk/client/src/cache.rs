@@ -58,6 +58,14 @@ pub struct Conditional {
 ///
 /// If the response to a write is lost, the write is retried for up to a minute. It is applied once and returns its first
 /// result. In a cluster that has not finished its upgrade, the outcome is unknown instead.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let sessions = client.cache("sessions")?;
+/// sessions.put("user/7", "alice", None).await?;
+/// assert!(sessions.get("user/7").await?.is_some());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Cache {
     place: Arc<Place>,
@@ -80,6 +88,14 @@ impl Client {
 impl Cache {
     /// Returns a key's value, or `None` if it is absent or expired. A put that is still in flight may or may not be
     /// visible.
+    ///
+    /// ```no_run
+    /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(entry) = cache.get("user/7").await? {
+    ///     println!("{:?} at version {:?}", entry.value, entry.version);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
@@ -105,6 +121,13 @@ impl Cache {
 
     /// Sets a key. The `ttl` starts when the broker receives the put and is rounded up to milliseconds. `None` never
     /// expires, and zero expires at once.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// cache.put("user/7", "alice", Duration::from_secs(900)).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes, or a TTL that overflows 64 bits of milliseconds, is `Invalid`.
@@ -132,6 +155,18 @@ impl Cache {
     }
 
     /// Sets a key if `condition` holds.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(cache: felix_sdk::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Condition;
+    ///
+    /// if cache.put_if("lock/report", "worker-1", Duration::from_secs(30), Condition::Absent).await?.applied {
+    ///     println!("this worker has the lock for 30 s");
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Cache::put`]. A failed condition is not an error; check [`Conditional::applied`].
@@ -170,6 +205,12 @@ impl Cache {
 
     /// Removes a key and returns its previous value.
     ///
+    /// ```no_run
+    /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// let removed = cache.delete("user/7").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Cache::get`].
     ///
@@ -190,6 +231,20 @@ impl Cache {
 
     /// Removes a key whose value has this version.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(cache: felix_sdk::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Condition;
+    ///
+    /// let lock = cache.put_if("lock/report", "worker-1", Duration::from_secs(30), Condition::Absent).await?;
+    /// if let (true, Some(version)) = (lock.applied, lock.version) {
+    ///     // If the lock has expired and another worker has taken it, this changes nothing.
+    ///     cache.delete_if("lock/report", version).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Cache::put_if`].
     ///
@@ -205,11 +260,26 @@ impl Cache {
     }
 
     /// Builds a watch on one key.
+    ///
+    /// ```no_run
+    /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut changes = cache.watch("config/theme").open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn watch(&self, key: impl Into<String>) -> WatchBuilder {
         WatchBuilder::new(self.place.clone(), Watched::Key(key.into()))
     }
 
     /// Builds a watch on every key that starts with `prefix`, which may be empty.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(cache: felix_sdk::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::WatchStart;
+    ///
+    /// let mut changes = cache.watch_prefix("config/").from(WatchStart::Current).open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn watch_prefix(&self, prefix: impl Into<String>) -> WatchBuilder {
         WatchBuilder::new(self.place.clone(), Watched::Prefix(prefix.into()))
     }

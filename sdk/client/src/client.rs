@@ -44,6 +44,18 @@ const RENEWAL_PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// A connected client. Clones share their state; connections close when the last clone and everything made from
 /// it are gone.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Client;
+///
+/// let client = Client::from_env().await?;
+/// let publisher = client.publisher("orders").open().await?;
+/// publisher.send("paid", None).await?;
+/// client.drain().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -71,11 +83,26 @@ impl Client {
     }
 
     /// Builds a publisher for `stream`.
+    ///
+    /// ```no_run
+    /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = client.publisher("orders").open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn publisher(&self, stream: impl Into<StreamName>) -> PublisherBuilder {
         PublisherBuilder::new(self.shared.clone(), stream.into())
     }
 
     /// Builds a subscription to `stream`.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Start;
+    ///
+    /// let mut events = client.subscribe("orders").from(Start::Earliest).open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn subscribe(&self, stream: impl Into<StreamName>) -> SubscribeBuilder {
         SubscribeBuilder::new(self.shared.clone(), stream.into())
     }

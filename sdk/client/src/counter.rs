@@ -18,6 +18,13 @@ use crate::record::check_id;
 use crate::request::{Call, Numbers, Once, Place, Repeat, RequestError, Written};
 
 /// A handle to a cache's counters. Clones share their state.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let totals = client.counters("totals")?;
+/// totals.add("visits", 1).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Counters {
     pub(crate) place: Arc<Place>,
@@ -52,6 +59,12 @@ impl Counters {
     /// Adds to a counter, which starts at 0, and returns the new sum. If the response is lost, the add is retried and
     /// counts once; with a broker that lacks idempotent adds, its outcome is unknown.
     ///
+    /// ```no_run
+    /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+    /// let in_stock = counters.add("stock/42", -3).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. An add that would overflow 64 bits is refused and changes nothing.
     ///
@@ -63,6 +76,14 @@ impl Counters {
 
     /// Like [`Counters::add`], unless an add to this counter had the same `id` within the cache's deduplication window,
     /// which is 10 minutes by default. The id has 1 to 128 bytes.
+    ///
+    /// ```no_run
+    /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = counters.add_once("paid", 30, "payment-1").await?;
+    /// let repeat = counters.add_once("paid", 30, "payment-1").await?;
+    /// assert!(repeat.duplicate && repeat.sum == first.sum);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Counters::add`]. It fails if the cluster does not support ids.
@@ -107,6 +128,12 @@ impl Counters {
 
     /// Returns the sum, or `None` if the counter was never written.
     ///
+    /// ```no_run
+    /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+    /// let visits = counters.get("visits").await?.unwrap_or(0);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`].
     pub async fn get(&self, key: &str) -> Result<Option<i64>, RequestError> {
@@ -121,6 +148,12 @@ impl Counters {
     }
 
     /// Deletes a counter, and returns its last sum, or `None` if it did not exist. The next add starts from 0.
+    ///
+    /// ```no_run
+    /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+    /// let last_sum = counters.delete("visits").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. If the response is lost, the outcome is unknown.

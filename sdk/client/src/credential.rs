@@ -33,6 +33,17 @@ pub const UNREACHABLE: &str = "cannot renew the token";
 ///
 /// A refresh token is replaced at each use, so its directory must be writable. A service key may be read-only and shared.
 /// The file may also hold a token of an identity provider that something else renews, such as a Kubernetes service account's.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::{Client, Credential};
+///
+/// let key = Credential::new("https://felix.example.com:8443", "main", "app.key").ca_file("controlplane-ca.pem");
+/// let builder = Client::builder().broker("felix.example.com:5000").ca_file("ca.pem").tenant("main");
+/// let client = builder.credential(key).connect().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     #[doc(hidden)]

@@ -150,6 +150,17 @@ impl Default for Poll {
 /// A handle to a consumer group. Clones share their state. The group is created by [`Group::create`], or at the
 /// oldest record by its first poll.
 ///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let group = client.group("emails", "senders")?;
+/// let mut deliveries = group.deliveries().open().await?;
+/// while let Some(delivery) = deliveries.next().await.transpose()? {
+///     println!("{:?}", delivery.payload);
+///     delivery.ack(&group).await?;
+/// }
+/// # Ok(()) }
+/// ```
+///
 /// # Cancellation
 /// A cancelled write may or may not have been applied. Acks, dead-lettering, `create` and `configure` are safe to repeat.
 /// A repeated nack, release, discard or redrive fails if the first was applied, and a repeated seek or delete acts again.
@@ -238,6 +249,19 @@ impl Group {
     }
 
     /// Claims records from one shard. Returns an empty list if none arrives within [`Poll::wait`].
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Poll;
+    ///
+    /// let poll = Poll { max_records: 10, wait: Duration::from_secs(5), ..Poll::default() };
+    /// for delivery in group.poll(0, poll).await? {
+    ///     group.ack(delivery.claim).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. If the outcome is unknown or the call is cancelled, records may stay claimed until the
@@ -334,6 +358,13 @@ impl Group {
 
     /// Acknowledges a record. Acknowledging twice is harmless.
     ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// group.ack(delivery.claim).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
@@ -350,6 +381,14 @@ impl Group {
     /// Reports a failed attempt. The record is redelivered after `delay`, or else after the
     /// [handle's backoff](Group::nack_backoff), or else the group's, or else one second that doubles up to five minutes.
     ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// group.nack(delivery.claim, Duration::from_secs(30)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
@@ -362,6 +401,13 @@ impl Group {
 
     /// Returns an unprocessed record for immediate redelivery without using an attempt. Other broker implementations
     /// may count the attempt.
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// group.release(delivery.claim).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Group::nack`].
@@ -429,6 +475,14 @@ impl Group {
 
     /// Extends a claim to `by` from now. Returns the granted duration, which the broker may cap.
     ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let granted = group.extend(delivery.claim, Duration::from_secs(300)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Group::nack`].
     pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
@@ -488,6 +542,15 @@ impl Group {
 
     /// Permanently removes a record from the dead-letter list.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Offset;
+    ///
+    /// group.discard(0, Offset(42)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
     pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
@@ -496,6 +559,14 @@ impl Group {
     }
 
     /// Redelivers a dead letter with a fresh attempt count.
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// for offset in group.dead_letters(0).await? {
+    ///     group.redrive(0, offset).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Group::discard`].

@@ -34,6 +34,15 @@ pub use extent::ShardStats;
 
 /// A handle for statistics and trims of a stream, and for paged reads and conditional publishes if it is durable. Clones
 /// share their state.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let log = client.log("orders")?;
+/// for shard in 0..log.shard_count().await? {
+///     println!("shard {shard} has {} records", log.stats(shard).await?.records);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Log {
     place: Arc<Place>,
@@ -116,6 +125,21 @@ impl Log {
 
     /// Reads a page of one shard, starting at an offset. The page is empty at the end of the shard.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(log: felix_sdk::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::PageLimits;
+    ///
+    /// let stats = log.stats(0).await?;
+    /// let mut next = stats.start;
+    /// while next < stats.tail {
+    ///     let page = log.read(0, next, PageLimits::default()).await?;
+    ///     page.records.iter().for_each(|record| println!("{:?}", record.payload));
+    ///     next = page.next;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`ReadError::Cursor`] for an offset out of range; otherwise see [`RequestError`].
     pub async fn read(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Page, ReadError> {
@@ -124,6 +148,18 @@ impl Log {
     }
 
     /// Like [`Log::read`], but also returns each record's key, headers and other metadata.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(log: felix_sdk::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::PageLimits;
+    ///
+    /// let from = log.offset_of_last(0, 10).await?;
+    /// for (stored, record) in log.read_records(0, from, PageLimits::default()).await?.records {
+    ///     println!("{} has the key {:?}", stored.offset, record.key);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Log::read`].
@@ -169,6 +205,13 @@ impl Log {
 
     /// Finds the shard's first record appended at or after a time, or `None` if there is none yet.
     ///
+    /// ```no_run
+    /// # use std::time::{Duration, SystemTime};
+    /// # async fn example(log: felix_sdk_client::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = log.offset_for_time(0, SystemTime::now() - Duration::from_secs(600)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`].
     pub async fn offset_for_time(&self, shard: u32, at: SystemTime) -> Result<Option<Offset>, RequestError> {
@@ -196,6 +239,19 @@ impl Log {
     }
 
     /// Publishes 1 to 65,536 records as one batch, if the shard's next offset is `expected`.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(log: felix_sdk::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::{ConditionError, Target};
+    ///
+    /// let expected = log.stats(0).await?.tail;
+    /// match log.publish_if(Target::Shard(0), &["opened".into()], expected).await {
+    ///     Err(ConditionError::OffsetMismatch { tail }) => println!("another writer has reached {tail}"),
+    ///     published => println!("stored at {:?}", published?.offset),
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// [`ConditionError::OffsetMismatch`] if the offset differs; otherwise see [`RequestError`].

@@ -7,6 +7,13 @@ use std::sync::Arc;
 
 /// A stream of the client's tenant: `"stream"` in the client's default namespace, `"namespace/stream"`, or the
 /// pair `(namespace, stream)`.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let in_default_namespace = client.log("orders")?;
+/// let in_billing = client.log(("billing", "orders"))?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct StreamName {
     namespace: Option<Arc<str>>,

@@ -128,6 +128,17 @@ impl Options {
 }
 
 /// Options for a publisher.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # use std::time::Duration;
+/// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::{BatchLimits, Unkeyed};
+///
+/// let batch = BatchLimits { linger: Duration::from_millis(5), ..BatchLimits::default() };
+/// let publisher = client.publisher("clicks").batch(batch).unkeyed(Unkeyed::Spread).open().await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a builder does nothing until `open`"]
 pub struct PublisherBuilder {
     shared: Arc<Shared>,
@@ -251,6 +262,17 @@ impl PublisherBuilder {
 
 /// Publishes to one stream. Clones share their state. After the last clone is dropped, queued records are still sent
 /// while the runtime lives; call `close` to wait for them.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let publisher = client.publisher("orders").open().await?;
+/// for number in 0..1_000 {
+///     // Not waiting for each receipt lets the publisher batch the records.
+///     publisher.send(format!("order {number}"), None).await?;
+/// }
+/// publisher.close().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Publisher {
     core: Arc<Core>,
@@ -263,6 +285,13 @@ debug_fields!(Publisher { core });
 impl Publisher {
     /// Queues one record for the shard of `key`, or as [`PublisherBuilder::unkeyed`] says without a key. It waits for room
     /// in the byte budget. Await the receipt for the result.
+    ///
+    /// ```no_run
+    /// # async fn example(publisher: felix_sdk_client::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let receipt = publisher.send("paid", Some("order-7".into())).await?;
+    /// println!("stored at {:?}", receipt.await?.offset);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Fails if the record or key is too large, or with [`PublishError::Closed`]. The receipt reports all other
@@ -280,6 +309,13 @@ impl Publisher {
 
     /// Queues 1 to 65,536 records as one atomic batch for the shard of `key`.
     ///
+    /// ```no_run
+    /// # async fn example(publisher: felix_sdk_client::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let events = vec!["created".into(), "paid".into()];
+    /// publisher.send_batch(events, Some("order-7".into())).await?.await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Publisher::send`].
     ///
@@ -294,6 +330,16 @@ impl Publisher {
     }
 
     /// Like [`Publisher::send`], for a record with metadata. Its key selects the shard and is stored with it.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(publisher: felix_sdk::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// let record = Record::new("paid").key("order-7").header("trace-id", "4bf9");
+    /// publisher.send_record(&record).await?.await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Publisher::send`]. The receipt fails with [`Error::NotServed`] if the broker is too old for metadata, and
@@ -313,6 +359,16 @@ impl Publisher {
 
     /// Queues 1 to 65,536 records with the same key as one atomic batch. Use [`Publisher::send_record`] for different
     /// keys; the publisher still merges them into frames. Records that repeat an id are left out of the batch.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(publisher: felix_sdk::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// let records = ["created", "paid"].map(|state| Record::new(state).key("order-7"));
+    /// publisher.send_records(&records).await?.await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Config`] if the keys differ, or unkeyed records have different ids; otherwise
@@ -347,6 +403,18 @@ impl Publisher {
 
     /// Queues one record without waiting.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(publisher: felix_sdk::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::TryPublishError;
+    ///
+    /// match publisher.try_publish("cpu=0.7", None) {
+    ///     Err(TryPublishError::Full) => eprintln!("dropped a sample"),
+    ///     queued => drop(queued?),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`TryPublishError::Full`] if the byte budget is used up; otherwise as [`Publisher::send`].
     pub fn try_publish(
@@ -370,6 +438,14 @@ impl Publisher {
     }
 
     /// Waits until every queued send has a result or, with [`AckMode::None`], has reached the broker.
+    ///
+    /// ```no_run
+    /// # async fn example(publisher: felix_sdk_client::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("created", None).await?;
+    /// publisher.send("paid", None).await?;
+    /// publisher.flush().await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// The error of a send, from any clone, that has failed since the last flush and whose receipt was dropped or has not
@@ -516,6 +592,16 @@ pub struct Stored {
 /// A future for the result of one send. Dropping it does not cancel the send, and leaves a failure to
 /// [`Publisher::flush`]. With [`AckMode::None`] it is ready at once, with shard 0 and no offset, and means only
 /// that the send was queued.
+///
+/// ```no_run
+/// # async fn example(publisher: felix_sdk_client::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+/// match publisher.send("paid", None).await?.await {
+///     Ok(published) => println!("stored in shard {}", published.shard),
+///     Err(error) if error.is_outcome_unknown() => eprintln!("it may be stored: {error}"),
+///     Err(error) => eprintln!("it is not stored: {error}"),
+/// }
+/// # Ok(()) }
+/// ```
 #[must_use = "the outcome of the send is here"]
 #[derive(Debug)]
 pub struct Receipt {
@@ -524,6 +610,18 @@ pub struct Receipt {
 
 impl Receipt {
     /// Like awaiting the receipt, and also reports duplicates.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(publisher: felix_sdk::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// let record = Record::new("paid").key("order-7").id("order-7:paid");
+    /// if publisher.send_record(&record).await?.stored().await?.duplicates > 0 {
+    ///     println!("it was already stored");
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// The send failed.

@@ -103,6 +103,17 @@ impl Record {
 
     /// Hides the record from consumer groups for this long after the broker appends it. Subscribers see it at once.
     /// Brokers refuse a delay of over 30 years, or beyond the stream's retention age.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(publisher: felix_sdk::Publisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// let reminder = Record::new("remind").key("order-7").delay(Duration::from_secs(600));
+    /// publisher.send_record(&reminder).await?.await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
         self.replace_header(DELAY_HEADER, decimal_millis(delay))
@@ -122,6 +133,16 @@ impl Record {
     /// original publish: the id could make the copy a duplicate, and the delay would start again.
     ///
     /// [`Job::forward`](crate::Job::forward) also sets a new id.
+    ///
+    /// ```no_run
+    /// # async fn example(mut events: felix_sdk_client::Subscription, publisher: felix_sdk_client::Publisher)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(next) = events.next_record().await {
+    ///     let (_, record) = next?;
+    ///     publisher.send_record(&record.forwarded()).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn forwarded(mut self) -> Self {
         self.headers.retain(|(name, _)| !name.starts_with(HEADER_PREFIX));

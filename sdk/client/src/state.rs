@@ -19,6 +19,13 @@ use crate::record::check_id;
 use crate::request::{Call, ConditionError, Numbers, Once, Place, Repeat, RequestError, Written};
 
 /// A handle to a stream's keyed state. Clones share their state.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let accounts = client.state("accounts")?;
+/// accounts.commit("account-1", "opened").put("account-1/balance", "0").send().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct State {
     place: Arc<Place>,
@@ -80,6 +87,12 @@ impl Client {
 impl State {
     /// Builds an atomic commit of one event and its state changes. `entity_key` only selects the shard: all entities
     /// on a shard share one key space. A value disappears when retention removes the commit that wrote it.
+    ///
+    /// ```no_run
+    /// # async fn example(state: felix_sdk_client::State) -> Result<(), Box<dyn std::error::Error>> {
+    /// state.commit("order-7", "shipped").put("order-7/state", "shipped").delete("order-7/hold").send().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn commit(&self, entity_key: impl Into<Bytes>, event: impl Into<Bytes>) -> CommitBuilder {
         CommitBuilder {
             state: self.clone(),
@@ -92,6 +105,13 @@ impl State {
     }
 
     /// Reads a value from the shard of `entity_key`.
+    ///
+    /// ```no_run
+    /// # async fn example(state: felix_sdk_client::State) -> Result<(), Box<dyn std::error::Error>> {
+    /// let entry = state.get("order-7", "order-7/state").await?;
+    /// println!("{:?}, written at {:?}", entry.value, entry.version);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
@@ -190,6 +210,13 @@ impl CommitBuilder {
     /// Like [`CommitBuilder::send`], unless a commit or record on the entity's shard had the same `id` within the stream's
     /// deduplication window, which is 10 minutes by default. The id has 1 to 128 bytes. A duplicate succeeds whatever offset
     /// it expects.
+    ///
+    /// ```no_run
+    /// # async fn example(state: felix_sdk_client::State) -> Result<(), Box<dyn std::error::Error>> {
+    /// let commit = state.commit("order-7", "paid").put("order-7/state", "paid");
+    /// let is_repeat = commit.send_once("order-7:paid").await?.duplicate;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`CommitBuilder::send`]. It fails if the cluster does not support ids.

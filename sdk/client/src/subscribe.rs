@@ -126,6 +126,15 @@ impl Lookup {
 }
 
 /// Options for a subscription.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Shards;
+///
+/// let events = client.subscribe("orders").shards(Shards::One(0)).last(100).open().await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a builder does nothing until `open`"]
 pub struct SubscribeBuilder {
     shared: Arc<Shared>,
@@ -159,6 +168,14 @@ impl SubscribeBuilder {
     }
 
     /// Begins each shard at its first record appended at or after a time. Needs a durable stream.
+    ///
+    /// ```no_run
+    /// # use std::time::{Duration, SystemTime};
+    /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let an_hour_ago = SystemTime::now() - Duration::from_secs(3_600);
+    /// let events = client.subscribe("orders").since(an_hour_ago).open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn since(mut self, at: SystemTime) -> Self {
         self.lookup = Some(Lookup::Since(at));
         self
@@ -300,6 +317,19 @@ struct Current {
 
 /// A stream of events, which ends when every shard has ended. Use [`SubscribeError::ends_shard`] to tell whether an
 /// error is final. Dropping it unsubscribes.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut events = client.subscribe("orders").open().await?;
+/// while let Some(next) = events.next().await {
+///     match next {
+///         Ok(event) => println!("{:?}", event.payload),
+///         Err(error) if error.ends_shard() => return Err(error.into()),
+///         Err(gap) => eprintln!("{gap}"),
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 pub struct Subscription {
     rx: mpsc::Receiver<Parcel>,
     /// Aborted when the subscription is dropped.
@@ -343,11 +373,35 @@ impl Subscription {
     }
 
     /// Like [`Subscription::next`], but also returns notices, such as a lost connection.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(mut events: felix_sdk::Subscription) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Item;
+    ///
+    /// while let Some(item) = events.next_item().await {
+    ///     match item {
+    ///         Item::Event(event) => println!("{:?}", event.payload),
+    ///         Item::Notice(notice) => eprintln!("{notice:?}"),
+    ///         Item::Error(error) => return Err(error.into()),
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn next_item(&mut self) -> Option<Item> {
         poll_fn(|cx| self.poll_item(cx)).await
     }
 
     /// Like [`Subscription::next`], but also returns the event's key, headers and other metadata.
+    ///
+    /// ```no_run
+    /// # async fn example(mut events: felix_sdk_client::Subscription) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(next) = events.next_record().await {
+    ///     let (event, record) = next?;
+    ///     println!("{:?} has the key {:?}", event.offset, record.key);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn next_record(&mut self) -> Option<Result<(Event, Record), SubscribeError>> {
         poll_fn(|cx| self.poll_record(cx)).await
     }
@@ -370,6 +424,19 @@ impl Subscription {
     }
 
     /// The positions to resume from after the events returned so far.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(client: felix_sdk::Client, events: felix_sdk::Subscription)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Start;
+    ///
+    /// let (saved, incarnation) = (events.positions().to_string(), events.incarnation());
+    /// // After a restart:
+    /// let start = Start::Positions(saved.parse()?);
+    /// let events = client.subscribe("orders").from(start).incarnation(incarnation).open().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn positions(&self) -> Positions {
         let known = self.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.next?)));
         Positions(known.collect())

@@ -125,6 +125,14 @@ impl Client {
 
     /// Returns the owner of each shard, in shard order, or an empty list for an unknown stream.
     ///
+    /// ```no_run
+    /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// for owner in client.shard_owners("orders").await? {
+    ///     println!("shard {} is on {:?}", owner.shard, owner.node_id);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`Error::NotServed`] if the broker does not support this request, or any connection or request error.
     pub async fn shard_owners(&self, stream: impl Into<StreamName>) -> Result<Vec<ShardOwner>, Error> {

@@ -43,6 +43,15 @@ debug_fields!(KeyListing<T> {  });
 
 impl Cache {
     /// Lists the keys that start with `prefix`, which may be empty. No request is sent until the listing is read.
+    ///
+    /// ```no_run
+    /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut keys = cache.keys("user/");
+    /// while let Some(found) = keys.next().await? {
+    ///     println!("{}", found.key);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn keys(&self, prefix: &str) -> KeyListing<CacheKey> {
         let convert = |listed: Listed| CacheKey { key: listed.key, version: listed.version };
         KeyListing { pages: Pages::new(&self.place, false, prefix), convert }
@@ -52,6 +61,15 @@ impl Cache {
 impl Counters {
     /// Lists the counters whose keys start with `prefix`, which may be empty. No request is sent until the listing is
     /// read.
+    ///
+    /// ```no_run
+    /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut stock = counters.list("stock/");
+    /// while let Some(counter) = stock.next().await? {
+    ///     println!("{} is {}", counter.key, counter.sum);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn list(&self, prefix: &str) -> KeyListing<CounterSum> {
         let convert = |listed: Listed| CounterSum { key: listed.key, sum: listed.sum };
         KeyListing { pages: Pages::new(&self.place, true, prefix), convert }

@@ -276,6 +276,21 @@ struct Parcel {
 
 /// A stream of cache changes, which ends when every shard has ended. Use [`WatchError::ends_shard`] to tell whether
 /// an error is final. Dropping it cancels the watch.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example(cache: felix_sdk::Cache) -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::WatchStart;
+///
+/// let mut changes = cache.watch_prefix("config/").from(WatchStart::Current).open().await?;
+/// while let Some(change) = changes.next().await.transpose()? {
+///     match change.value {
+///         Some(value) => println!("{} is {value:?}", change.key),
+///         None => println!("{} was deleted", change.key),
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 pub struct Watch {
     rx: mpsc::Receiver<Parcel>,
     /// Aborted when the watch is dropped.

@@ -28,6 +28,22 @@ use crate::token::{TokenResult, TokenSource, Tokens};
 pub use shared::SharedClient;
 
 /// Settings of a client. At least a broker, a tenant and a token are needed.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Client;
+///
+/// let client = Client::builder()
+///     .broker("felix-1.example.com:5000")
+///     .broker("felix-2.example.com:5000")
+///     .ca_file("ca.pem")
+///     .tenant("main")
+///     .token_file("app.token")
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a builder does nothing until `connect`"]
 #[derive(Default)]
 pub struct ClientBuilder {
@@ -111,6 +127,17 @@ impl ClientBuilder {
     }
 
     /// Gets tokens from `provider` on the same schedule as a token file. Calls never overlap and time out after 30 s.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::ClientBuilder;
+    ///
+    /// let builder = ClientBuilder::from_env()?.token_provider(|| async {
+    ///     Ok(std::fs::read_to_string("/run/secrets/felix")?.trim().to_owned())
+    /// });
+    /// # Ok(()) }
+    /// ```
     pub fn token_provider<P, F>(mut self, provider: P) -> Self
     where
         P: Fn() -> F + Send + Sync + 'static,
@@ -121,6 +148,17 @@ impl ClientBuilder {
     }
 
     /// Sets the client's timeouts.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::{ClientBuilder, Deadlines};
+    ///
+    /// let deadlines = Deadlines { request: Duration::from_secs(2), ..Deadlines::default() };
+    /// let client = ClientBuilder::from_env()?.deadlines(deadlines).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn deadlines(mut self, deadlines: Deadlines) -> Self {
         self.deadlines = deadlines;
         self
@@ -142,6 +180,15 @@ impl ClientBuilder {
 
     /// Calls `callback` when the client connects, loses its last connection, or is closed. The client then reconnects
     /// even while it is idle. The callback must not block.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::ClientBuilder;
+    ///
+    /// let builder = ClientBuilder::from_env()?.on_connection_event(|event| eprintln!("felix: {event:?}"));
+    /// # Ok(()) }
+    /// ```
     pub fn on_connection_event(
         mut self,
         callback: impl Fn(&ConnectionEvent) + Send + Sync + 'static,

@@ -24,6 +24,14 @@ impl Client {
     /// During an outage, it lasts until the retries end. To limit that, wrap it in a timeout and then call
     /// [`Client::close`]. A cancelled drain can also be called again.
     ///
+    /// ```no_run
+    /// # async fn example(client: felix_sdk_client::Client, publisher: felix_sdk_client::Publisher)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("shutting down", None).await?;
+    /// client.drain().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Publisher::flush`](crate::Publisher::flush), over all publishers. The client is closed even then. Requests
     /// return their errors to their own callers.

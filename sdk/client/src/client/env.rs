@@ -18,6 +18,16 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 impl Client {
     /// Connects with the settings of [`ClientBuilder::from_env`].
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Client;
+    ///
+    /// let client = Client::from_env().await?;
+    /// println!("connected as a client of {}", client.tenant());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`ClientBuilder::from_env`] and [`ClientBuilder::connect`].
     pub async fn from_env() -> Result<Self, Error> {
@@ -43,6 +53,17 @@ impl ClientBuilder {
     ///
     /// If no brokers, ready file or context are named, the one from `felix context use` applies, or else that of a
     /// running `felix dev`.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::ClientBuilder;
+    ///
+    /// // Waits for a cluster that is still starting.
+    /// let client = ClientBuilder::from_env()?.retry_connect(Duration::from_secs(60)).connect().await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Config`] if the ready file or context cannot be read.

@@ -45,6 +45,15 @@ pub(super) type OnEvent = Box<dyn Fn(&ConnectionEvent) + Send + Sync>;
 impl Client {
     /// The current state, for example for a readiness probe. A silent broker counts as connected until its connection
     /// [times out](crate::limits::IDLE_TIMEOUT). After the first call, the client reconnects even while it is idle.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::ConnectionState;
+    ///
+    /// let is_ready = client.connection_state() == ConnectionState::Connected;
+    /// # Ok(()) }
+    /// ```
     pub fn connection_state(&self) -> ConnectionState {
         self.shared.status.observed.notify_one();
         if self.shared.closed.load(Ordering::Acquire) {

@@ -62,6 +62,18 @@ fn runs(claims: &[Claim], most: usize, token: impl Fn(Claim) -> Option<ClaimToke
 impl Group {
     /// Acknowledges many records, with one request for up to 1,000 records of a shard if the broker supports it.
     /// Returns a result for each claim, in order, as [`Group::ack`] would. A stale claim does not affect the others.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Poll;
+    ///
+    /// let claims = Vec::from_iter(group.poll(0, Poll::default()).await?.iter().map(|delivery| delivery.claim));
+    /// for result in group.ack_all(&claims).await {
+    ///     result?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn ack_all(&self, claims: &[Claim]) -> Vec<Result<(), RequestError>> {
         let mut results: Vec<Option<Result<(), RequestError>>> = vec![None; claims.len()];
         let features = match self.place.features().await {

@@ -275,6 +275,19 @@ impl Unleased {
 /// [recreated](RequestError::is_stream_recreated).
 ///
 /// [`Deliveries::stop`] releases the prefetched records. Dropping does so in the background, while the runtime lives.
+///
+/// ```no_run
+/// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut deliveries = group.deliveries().prefetch(100).open().await?;
+/// if let Some(next) = deliveries.next_record().await {
+///     let (delivery, record) = next?;
+///     println!("{:?} is {:?}", record.key, record.value);
+///     delivery.ack(&group).await?;
+/// }
+/// // Returns the prefetched records to the group.
+/// deliveries.stop().await;
+/// # Ok(()) }
+/// ```
 pub struct Deliveries {
     buffer: Arc<Buffer>,
     /// Closes when the last poller has ended.

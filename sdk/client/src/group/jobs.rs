@@ -54,6 +54,13 @@ impl Group {
 
     /// Like [`Group::nack`]. If this was the record's last attempt, its dead letter keeps the first 512 bytes of `reason`.
     ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// group.nack_with_reason(delivery.claim, None, "the mail server is down").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Group::nack`].
     pub async fn nack_with_reason(
@@ -67,6 +74,13 @@ impl Group {
     }
 
     /// Dead-letters a claimed record without further attempts, and stores the first 512 bytes of `reason`.
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// group.reject(delivery.claim, "the address is invalid").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Group::ack`].
@@ -85,6 +99,17 @@ impl Group {
     }
 
     /// Lists up to `limit` of a shard's dead letters from the offset `from` on, with why and when they failed.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Offset;
+    ///
+    /// for dead in group.dead_letter_details(0, Offset(0), 100).await? {
+    ///     println!("{} failed: {:?}", dead.offset, dead.reason);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -115,6 +140,19 @@ impl Group {
 
     /// Settles a record without delivering it, for example a delayed job that is no longer wanted. Other groups and
     /// subscribers still get the record. Like a poll, this creates the group if it does not exist.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk::Group, publisher: felix_sdk::Publisher)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// let reminder = Record::new("remind").delay(Duration::from_secs(3_600));
+    /// let stored = publisher.send_record(&reminder).await?.await?;
+    /// let outcome = group.cancel(stored.shard, stored.offset.ok_or("the stream is not durable")?).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`]. The code is `invalid_request` for an offset past the end. Older brokers cause

@@ -55,6 +55,14 @@ pub(crate) struct Stay<'a> {
 impl Group {
     /// Lists the group's leased members, sorted by name. Consumers without leases are not included.
     ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// for member in group.members().await? {
+    ///     println!("{} has {} shards", member.name, member.leases.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`].
     pub async fn members(&self) -> Result<Vec<GroupMember>, RequestError> {

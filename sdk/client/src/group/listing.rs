@@ -59,6 +59,15 @@ type RowPage = (Vec<Row>, bool);
 impl Client {
     /// Lists a stream's consumer groups. No request is sent until the listing is read.
     ///
+    /// ```no_run
+    /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut groups = client.groups("emails")?;
+    /// while let Some(group) = groups.next().await? {
+    ///     println!("{} is {} records behind", group.name, group.lag);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`Error::Config`] if neither the stream nor the client names a namespace.
     pub fn groups(&self, stream: impl Into<StreamName>) -> Result<GroupListing, Error> {

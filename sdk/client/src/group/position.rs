@@ -54,6 +54,16 @@ pub struct GroupInfo {
 impl Group {
     /// Sets the group's starting position on every shard. Existing positions are unchanged.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::SeekTo;
+    ///
+    /// // The group skips the records that the stream already has.
+    /// client.group("emails", "auditors")?.create(SeekTo::Latest).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. Shards before the failed one have been updated.
     pub async fn create(&self, at: SeekTo) -> Result<Vec<GroupPosition>, RequestError> {
@@ -89,6 +99,17 @@ impl Group {
     }
 
     /// Moves the group's position on one shard and cancels its current claims.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::SeekTo;
+    ///
+    /// for shard in 0..group.shard_count().await? {
+    ///     group.seek(shard, SeekTo::Earliest).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`].

@@ -79,6 +79,17 @@ impl Group {
     /// Replaces the group's settings on every shard. A new group starts at the oldest record, unless
     /// [`Group::create`] gives it another position. Needs permission to manage the group.
     ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::GroupSettings;
+    ///
+    /// let settings = GroupSettings::default().ordered(true).max_attempts(20);
+    /// group.configure(settings.backoff(Duration::from_secs(1), Duration::from_secs(300))).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. After an error or a cancellation some shards may have the new settings; repeat the call.
     pub async fn configure(&self, settings: GroupSettings) -> Result<(), RequestError> {
@@ -110,6 +121,13 @@ impl Group {
     }
 
     /// Reports the delayed and blocked records of one shard. Older brokers report none.
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// let backlog = group.backlog(0).await?;
+    /// println!("{} delayed, {} blocked by their keys", backlog.delayed, backlog.blocked);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`RequestError`].

@@ -70,6 +70,13 @@ impl RequestError {
 impl Group {
     /// Reports the group's backlog and losses on one shard. Needs permission to consume or to manage the group.
     ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// let status = group.status(0).await?;
+    /// println!("lag {:?}, {} records lost", status.lag, status.lost_records);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`RequestError`]. Older brokers cause [`Error::NotServed`].
     pub async fn status(&self, shard: u32) -> Result<GroupStatus, RequestError> {

@@ -93,6 +93,15 @@ impl Group {
     }
 
     /// Returns a handle that settles and extends only the claims with this token; see [`Group::take_token`].
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let token = group.take_token(delivery.claim);
+    /// // In the process that has been given the claim and the token:
+    /// group.with_token(token).ack(delivery.claim).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_token(&self, token: Option<ClaimToken>) -> Group {
         Group { tokens: Arc::new(Tokens { given: token, ..Tokens::default() }), ..self.clone() }

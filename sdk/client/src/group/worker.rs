@@ -71,6 +71,21 @@ pub struct WorkerReport {
 }
 
 /// Options for a worker.
+///
+/// ```no_run
+/// # use felix_sdk_client as felix_sdk;
+/// # use std::time::Duration;
+/// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Job;
+///
+/// async fn send_email(job: Job) -> Result<(), std::io::Error> {
+///     println!("{:?}", job.record.value);
+///     Ok(())
+/// }
+/// let worker = group.worker().concurrency(8).handler_timeout(Duration::from_secs(60));
+/// worker.on_event(|event| eprintln!("{event:?}")).run_jobs(send_email, std::future::pending()).await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a builder does nothing until `run`"]
 pub struct WorkerBuilder {
     group: Group,
@@ -164,6 +179,19 @@ impl WorkerBuilder {
     ///
     /// Claims last while their handlers run, even across a change of leader. A record that may have crashed a worker runs
     /// alone on its last attempt. Dropping the future cancels the handlers and releases their records in the background.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # use std::time::Duration;
+    /// # async fn example(group: felix_sdk::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::{Delivery, Settle};
+    ///
+    /// async fn handle(delivery: Delivery) -> Settle {
+    ///     if delivery.payload.is_empty() { Settle::DeadLetter } else { Settle::Ack }
+    /// }
+    /// let report = group.worker().run(handle, tokio::time::sleep(Duration::from_secs(60))).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Fails if the stream is unknown or unreachable at the start, or with the error of the last shard to fail.

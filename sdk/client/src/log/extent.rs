@@ -66,6 +66,15 @@ impl Log {
 
     /// Counts the available records in a range of offsets. The broker reads that part of its log, but sends no records.
     ///
+    /// ```no_run
+    /// # use std::time::{Duration, SystemTime};
+    /// # async fn example(log: felix_sdk_client::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// let stats = log.stats(0).await?;
+    /// let since = log.offset_since(0, SystemTime::now() - Duration::from_secs(3_600)).await?;
+    /// let in_the_last_hour = log.count(0, since..stats.tail).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Log::stats`].
     pub async fn count(&self, shard: u32, offsets: Range<Offset>) -> Result<u64, RequestError> {
@@ -111,6 +120,13 @@ impl Log {
     /// Permanently removes a shard's records below `before`, and returns its new start: one past the last removed record,
     /// which is lower than `before` if unused offsets follow. Offsets do not change. On a durable stream it returns once a
     /// majority of the replicas has synced the new start. Needs permission to manage the stream.
+    ///
+    /// ```no_run
+    /// # async fn example(log: felix_sdk_client::Log) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Keeps the last 1,000 records of shard 0.
+    /// log.trim(0, log.offset_of_last(0, 1_000).await?).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Log::stats`]. The code is `invalid_request` if `before` is past the end. Repeating a trim is safe.

@@ -6,6 +6,16 @@ use felix_wire::id::Offset;
 use crate::error::{CursorReason, Error, Refusal};
 
 /// An error from a cache, counter, group or log request.
+///
+/// ```no_run
+/// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
+/// match counters.add("visits", 1).await {
+///     Ok(sum) => println!("{sum}"),
+///     Err(error) if error.is_outcome_unknown() => eprintln!("it may have been added: {error}"),
+///     Err(error) => eprintln!("it was not added: {error}"),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {

@@ -31,6 +31,17 @@ impl Job {
     ///
     /// Give each write its own name, such as `"email"` or `"line-3"`, and use the same name on every attempt. The id is
     /// [`Job::id`], a colon and the name. A name of more than 64 bytes is hashed, so the id always has a valid length.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(job: felix_sdk::Job, counters: felix_sdk::Counters, publisher: felix_sdk::Publisher)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Record;
+    ///
+    /// counters.add_once("emails", 1, job.id_for("count")).await?;
+    /// publisher.send_record(&Record::new("sent").id(job.id_for("notice"))).await?.await?;
+    /// # Ok(()) }
+    /// ```
     pub fn id_for(&self, effect: &str) -> String {
         effect_id(self.id, effect)
     }
@@ -60,6 +71,16 @@ impl Job {
     }
 
     /// Completes once [`Job::is_lost`] is true. Cancel-safe.
+    ///
+    /// ```no_run
+    /// # async fn example(job: felix_sdk_client::Job) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn render(_: &felix_sdk_client::Job) {}
+    /// tokio::select! {
+    ///     () = render(&job) => {}
+    ///     () = job.lost() => eprintln!("another worker may have the job"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn lost(&self) {
         if self.lost.clone().wait_for(|lost| *lost).await.is_err() {
             std::future::pending::<()>().await;
