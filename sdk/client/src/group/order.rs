@@ -6,6 +6,7 @@
 //! Brokers without the fleet feature `key_handover` do neither. The consumer then copies the settings, and in an ordered group
 //! waits until every older record is settled.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,12 +87,26 @@ impl Order {
                     if polls == QUIET_POLLS {
                         group.emit(|| WorkerEvent::AddedShardsWait { older_shard: shard });
                     }
+                    // The cluster's upgrade may have been finished meanwhile.
+                    if ordered && polls.is_multiple_of(QUIET_POLLS) && follows_keys(group, open..to).await {
+                        break;
+                    }
                     tokio::time::sleep(POSITION_POLL).await;
                 }
             }
             self.open.send_replace(to);
         }
     }
+}
+
+/// Whether the brokers of all these shards keep each key in order by themselves.
+async fn follows_keys(group: &Group, shards: Range<u32>) -> bool {
+    for shard in shards {
+        if !group.details(shard).await.is_ok_and(|details| details.follows_keys) {
+            return false;
+        }
+    }
+    true
 }
 
 /// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
