@@ -22,6 +22,7 @@ mod publish;
 mod queue;
 mod routes;
 mod streams;
+mod turns;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

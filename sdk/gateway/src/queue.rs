@@ -3,8 +3,7 @@
 //! attempt; however many requests wait, each shard has one waiting poll.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use felix_sdk_client::internal::{Order, Polled, jitter_seed, original_shard_count};
@@ -14,6 +13,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::turns::Turns;
 
 /// How long one shard may keep a request from trying the next.
 const SHARD_PATIENCE: Duration = Duration::from_millis(250);
@@ -29,7 +30,7 @@ pub struct Queue {
     order: Arc<Order>,
     /// The shards that `order` has allowed.
     opened: Mutex<HashSet<u32>>,
-    next_shard: AtomicU32,
+    turns: Mutex<Turns>,
     /// The request that has waited longest holds the lock.
     watch: tokio::sync::Mutex<Watch>,
 }
@@ -57,8 +58,8 @@ impl Offer {
 impl Queue {
     pub async fn open(group: Group) -> Result<Arc<Queue>, RequestError> {
         let order = Order::new(original_shard_count(&group).await?, false);
-        let next_shard = AtomicU32::new(jitter_seed() as u32);
-        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), next_shard, watch: Default::default() }))
+        let turns = Mutex::new(Turns::new(jitter_seed() as u16));
+        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), turns, watch: Default::default() }))
     }
 
     /// Claims up to `max` records of one shard. If all are empty, waits for one record until `deadline` or `stop`.
@@ -69,13 +70,16 @@ impl Queue {
         stop: impl Future<Output = ()>,
     ) -> Claimed {
         let shards = self.group.shard_count().await?;
-        let mut slow = FuturesUnordered::new();
-        let first = self.next_shard.fetch_add(1, Ordering::Relaxed) % shards;
-        for shard in (first..shards).chain(0..first) {
+        let (mut slow, now) = (FuturesUnordered::new(), Instant::now());
+        // After a shorter wait, a record that was just published might not have been reported yet.
+        let order = self.turns().order(shards, deadline > now + SHARD_PATIENCE, now);
+        for shard in order {
             slow.push(self.claim(shard, max, Duration::ZERO));
-            if let Some(claimed) =
-                timeout(SHARD_PATIENCE, slow.next()).await.ok().flatten().and_then(|own| own.take())
-            {
+            let Ok(offer) = timeout(SHARD_PATIENCE, slow.next()).await else {
+                self.turns().found(shard, false);
+                continue;
+            };
+            if let Some(claimed) = offer.and_then(|own| own.take()) {
                 return claimed;
             }
         }
@@ -92,12 +96,17 @@ impl Queue {
         slow.next().await.unwrap_or(Ok(Vec::new()))
     }
 
+    fn turns(&self) -> MutexGuard<'_, Turns> {
+        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn watch(self: &Arc<Self>, deadline: Instant) -> Option<Claimed> {
         let mut watch = self.watch.lock().await;
         loop {
             let shards = self.group.shard_count().await.ok().filter(|_| Instant::now() < deadline);
             for shard in 0..shards.unwrap_or(0) {
                 if watch.shards.insert(shard) {
+                    self.turns().watched(shard, Instant::now() + BROKER_WAIT + SHARD_PATIENCE);
                     watch.polls.push(self.claim(shard, 1, BROKER_WAIT));
                 }
             }
@@ -121,6 +130,7 @@ impl Queue {
         tokio::spawn(async move {
             let next_poll = Instant::now() + wait.min(SHARD_PATIENCE);
             let claimed = this.poll_shard(shard, Poll { max_records, wait, reclaim: false }).await;
+            this.turns().found(shard, claimed.as_ref().is_ok_and(|records| !records.is_empty()));
             if claimed.as_ref().is_ok_and(Vec::is_empty) {
                 // A broker may end a wait at once, which must not cause a busy loop.
                 if Instant::now() < next_poll {
@@ -138,6 +148,9 @@ impl Queue {
                 unwanted.iter().map(|(delivery, _)| this.group.release(delivery.claim)),
             )
             .await;
+            if !unwanted.is_empty() {
+                this.turns().found(shard, true);
+            }
         });
         finished.map(|_| offer).boxed()
     }
