@@ -128,6 +128,9 @@ def differences(released, current, path=""):
     elif path.endswith("/findings") and (added := (codes(current) - codes(released)) & set(RISKS)):
         # A new kind of finding adds a row.
         yield from differences(released, [found for found in current if found["code"] not in added], path)
+    elif path.endswith("/claim") and re.fullmatch(rf"{re.escape(released)}/[0-9a-f]{{16}}", current):
+        # A claim is opaque. It now ends with a random token.
+        return
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
             yield from differences(old, new, f"{path}/{index}")

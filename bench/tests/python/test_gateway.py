@@ -15,6 +15,7 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from gateways import WAIT_S, Gateway, broker_connections, finish
+from measure_polls import POLL, Poller
 from monitoring import FILES, prometheus_program
 from processes import ROOT, program
 from releases import RELEASED
@@ -33,6 +34,10 @@ MATRIX = {
     "ack": ({}, CONSUME),
     "nack": ({}, CONSUME),
     "extend": ({"visibility_ms": 1}, CONSUME),
+    "release": ({}, CONSUME),
+    "dead_letter": ({}, CONSUME),
+    "dead_letters": (None, CONSUME),
+    **dict.fromkeys(["redrive", "discard", "cancel"], ({"records": [{"shard": 0, "offset": 0}]}, CONSUME)),
     "watch": (None, [f"cache.read:{CACHE}"]),
     "get": (None, [f"cache.read:{CACHE}"]),
     "put": (b"x", [f"cache.write:{CACHE}"]),
@@ -47,7 +52,7 @@ _NAMES = (f"n{number}" for number in itertools.count())
 def cluster(tmp_path_factory):
     with Secured(tmp_path_factory.mktemp("gateway")) as cluster:
         cluster.ctrl()
-        cluster.broker("--commit-slot-bytes=4MiB")
+        cluster.node = cluster.broker("--commit-slot-bytes=4MiB")
         cluster.run("tenant", "create", "acme")
         cluster.acme = cluster.out("key", "create", "boss", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
         as_boss = ["--tenant=acme", f"--credential-file={cluster.file(cluster.acme)}"]
@@ -205,14 +210,58 @@ def test_any_gateway_settles_a_claim(cluster, one, two):
     claims = {"claims": [first["claim"]]}
     assert two.ok(f"POST {group}/extend", claims | {"visibility_ms": 90_000})["results"] == [{"visibility_ms": 90_000}]
     assert two.ok(f"POST {group}2/poll")["records"] and two.call(f"POST {group}2/ack", claims).status == 400
-    two.ok(f"POST {group}/nack", claims)
+    two.ok(f"POST {group}/nack", claims | {"delay_ms": 0})
     (second,) = two.ok(f"POST {group}/poll?wait_ms=20000")["records"]
     assert (second["payload"], second["attempt"], second["id"]) == ("job", 2, first["id"])
+    assert (first["last_attempt"], second["last_attempt"]) == (False, True)
     mixed = one.call(f"POST {group}/nack", {"claims": [first["claim"], second["claim"]]})
     assert (mixed.problem, mixed.json["results"][1]) == ((409, "stale_claim", "partial"), {})
     two.ok(f"POST streams/{name}/records?key=a&delay_ms=3600000", b"later")
     assert one.ok(f"POST {group}/poll?wait_ms=300")["records"] == []
     assert one.ok(f"GET {group}")["shards"][first["shard"]]["dead_letter_offsets"] == [first["offset"]]
+
+
+def test_a_claim_outlives_its_gateway_and_works_in_its_released_form(cluster, one):
+    name, own = new_stream(cluster, "--durable"), Gateway(cluster)
+    group = f"POST streams/{name}/groups/g"
+    one.ok(f"POST streams/{name}/records", batch("ab"))
+    current, other = (job["claim"] for job in own.ok(f"{group}/poll?max=2&visibility_ms=3600000")["records"])
+    own.kill()
+    released = other.rpartition("/")[0]
+    assert released.endswith(":0/1/1")
+    assert one.call(f"{group}/ack", {"claims": [released[:-1] + "2"]}).problem == (409, "stale_claim", "not_written")
+    own.start().ok(f"{group}/ack", {"claims": [current, released]})
+    assert own.ok(f"GET streams/{name}/groups/g")["shards"][0]["lag"] == 0
+    own.stop()
+
+
+def test_dead_letters_are_paged_across_shards(cluster, one):
+    name = new_stream(cluster, "--durable", "--shards=3")
+    group, keys = f"streams/{name}/groups/g", "abcdefgh"
+    stored = one.ok(f"POST streams/{name}/records", batch(keys))["results"]
+    while jobs := one.ok(f"POST {group}/poll?max=99")["records"]:
+        one.ok(f"POST {group}/dead-letter", {"claims": [job["claim"] for job in jobs], "reason": "invalid"})
+    pages = [one.ok(f"GET {group}/dead-letters?limit=2")]
+    while "cursor" in pages[-1]:
+        pages.append(one.ok(f"GET {group}/dead-letters?limit=2&cursor={pages[-1]['cursor']}"))
+    letters = [own for page in pages for own in page["dead_letters"]]
+    listed, published = ([(own["shard"], own["offset"]) for own in all] for all in (letters, stored))
+    assert (len(pages), listed) == (4, sorted(published)) and len({shard for shard, _ in listed}) == 3
+    one.ok(f"POST {group}/discard", {"records": letters[:1]})
+    mixed = one.call(f"POST {group}/redrive", {"records": letters})
+    assert (mixed.problem, mixed.json["results"][1:]) == ((404, "not_found", "partial"), [{}] * 7)
+
+
+def test_empty_shards_add_few_requests_to_a_poll_and_do_not_starve(cluster, one):
+    shards = 8
+    with contextlib.closing(Poller(cluster, cluster.node, one, shards)) as poller:
+        poller.empty()
+        assert poller.measure(Poller.backlog, 40).requests <= 1.5
+    stream = f"streams/{poller.stream}"
+    one.ok(f"POST {stream}/records", {"records": [{"payload": "busy"}] * 100})
+    (rare,) = one.ok(f"POST {stream}/records?key=a", b"rare")["results"]
+    assert rare["shard"] != 0
+    assert any(payloads(one.ok(f"POST {stream}/{POLL}")) == ["rare"] for _ in range(4 * shards))
 
 
 def test_a_forwarded_job_has_an_id_for_each_effect_and_loses_its_delay(cluster, one):
@@ -237,7 +286,7 @@ def test_a_forwarded_job_has_an_id_for_each_effect_and_loses_its_delay(cluster, 
     for received in job, original:
         refused = one.call(f"POST {path}", {"records": [received]})
         assert refused.status == 400 and '"forward"' in refused.json["message"]
-    one.ok(f"POST streams/{name}/groups/g/nack", {"claims": [job["claim"]]})
+    one.ok(f"POST streams/{name}/groups/g/release", {"claims": [job["claim"]]})
     assert cluster.json("group", "poll", name, "g", "--max=1")["id"] == job["id"]
 
 
@@ -380,6 +429,11 @@ def test_mistakes_are_named_and_write_nothing(cluster, one):
         (f"POST {group}/poll", {"max": 5}, 400, "query"),
         (f"POST {group}/poll?wait_ms=20001", None, 400, "20000"),
         (f"POST {group}/ack", {"claims": ["0/1"]}, 400, "not a claim"),
+        (f"POST {group}/cancel", {"records": []}, 400, "1 to 1000"),
+        (f"POST {group}/cancel", {"records": [{"shard": 1, "offset": 0}]}, 400, "shard 1"),
+        (f"POST {group}/cancel", {"records": [{"shard": 0, "offset": 2**64 - 1}]}, 400, ""),
+        (f"GET {group}/dead-letters?cursor=1/0", None, 400, "not a cursor"),
+        (f"GET {group}/dead-letters?limit=0", None, 400, "1 to 1000"),
         (f"PUT {path}", None, 405, "PUT"),
         (f"GET streams/{name}", None, 404, "openapi"),
     ]:
@@ -411,7 +465,7 @@ def test_the_authorization_matrix_covers_every_route(cluster, one):
     assert set(operations) == set(MATRIX)
     for name, (method, template) in operations.items():
         body, allowed = MATRIX[name]
-        body = body | claims if name in ("ack", "nack", "extend") else body
+        body = body | claims if name in ("ack", "nack", "extend", "release", "dead_letter") else body
         path = template.format(namespace="default", name="c" if "caches" in template else "s", group="g", key="k")
 
         route = f"{method.upper()} {path}"

@@ -1,20 +1,19 @@
-//! `streams/{name}/groups/{group}`: polling, settling and inspecting a queue. Scope: per request.
-//! Invariants: a claim's text has all that is needed to settle it, including the stream's incarnation.
+//! `streams/{name}/groups/{group}`: polling and inspecting a queue. Scope: per request.
+//! Not here: settling (`claims`), dead letters and cancelling (`unclaimed`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_sdk_client::internal::millis;
 use felix_sdk_client::{Claim, Delivery, Group, Offset, Record, RequestError};
-use felix_wire::id::Incarnation;
-use felix_wire::input::excerpt;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
-use felix_wire::routing::key_hash;
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::call::{Call, Reply};
+use super::claims::{Ticket, scope};
 use super::limits::POLL_WAIT_MAX;
 use super::problem::Problem;
 use super::queue::Queue;
@@ -23,7 +22,7 @@ use super::streams::{StoredRecord, unix_ms};
 
 /// Requests in flight to brokers for one HTTP request.
 const AT_ONCE: usize = 64;
-const DEAD_LETTERS_SHOWN: usize = 100;
+pub const DEAD_LETTERS_SHOWN: usize = 100;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -46,52 +45,16 @@ pub struct Jobs {
 
 #[derive(Serialize, JsonSchema)]
 struct Job {
-    /// Pass it to `ack`, `nack` or `extend`, at any gateway.
+    /// Pass it to `ack`, `nack`, `release`, `dead-letter` or `extend`, at any gateway.
     claim: String,
     /// Counted from 1.
     attempt: u32,
+    /// If this attempt fails, the job becomes a dead letter. Run it alone, so that another job's crash cannot cause that.
+    last_attempt: bool,
     /// The same for every attempt. Give each of the job's writes its own `Idempotency-Key`: this id, a colon and a name.
     id: String,
     #[serde(flatten)]
     stored: StoredRecord,
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Ack {
-    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
-    claims: Vec<String>,
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Nack {
-    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
-    claims: Vec<String>,
-    /// How long to wait before the next attempt, instead of the group's backoff.
-    delay_ms: Option<u64>,
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Extend {
-    #[schemars(length(min = 1, max = GROUP_POLL_RECORDS_MAX))]
-    claims: Vec<String>,
-    /// How long the claims should last from now.
-    visibility_ms: u64,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct Settled {
-    /// One for each claim, in order.
-    results: Vec<Settlement>,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-struct Settlement {
-    /// After `extend`, how long the claim lasts. Brokers cap it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    visibility_ms: Option<u64>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -104,6 +67,16 @@ struct ShardState {
     shard: u32,
     /// Records from the group's position to the end.
     lag: Option<u64>,
+    /// Records that a poll could claim now. Older brokers report neither this nor the next four figures.
+    ready: Option<u64>,
+    /// How long the oldest of them has been ready; 0 if there is none.
+    oldest_ready_age_ms: Option<u64>,
+    /// Records that are claimed.
+    in_flight: Option<u64>,
+    /// Records that are not due yet, including those that wait for a retry.
+    delayed: Option<u64>,
+    /// Records that wait for an earlier record with their key.
+    blocked: Option<u64>,
     /// Records that were removed before the group finished them.
     lost_records: u64,
     dead_letters: usize,
@@ -111,7 +84,7 @@ struct ShardState {
     dead_letter_offsets: Vec<u64>,
 }
 
-async fn queue(call: &Call, visibility_ms: Option<u64>) -> Result<Arc<Queue>, Problem> {
+pub async fn queue(call: &Call, visibility_ms: Option<u64>) -> Result<Arc<Queue>, Problem> {
     let caller = &call.seat.caller;
     let open = async || {
         let group = caller.client.group(&call.name, &call.item)?;
@@ -142,14 +115,16 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
         queue = self::queue(&call, query.visibility_ms).await?;
         claimed = queue.poll(max, deadline, interrupt.wait()).await;
     }
-    let incarnation = queue.group.pinned_incarnation().map(|own| own.0.to_string()).unwrap_or_default();
     let scope = scope(&call);
     let job = |(delivery, record): (Delivery, Record)| {
-        let Claim { shard, offset, attempts, .. } = delivery.claim;
+        let claim @ Claim { shard, offset, attempts, .. } = delivery.claim;
+        let last_attempt = queue.group.is_last_attempt(claim);
+        let (incarnation, token) = (queue.group.pinned_incarnation(), queue.take_token(claim));
         let appended_at_ms = unix_ms(delivery.appended_at);
         Job {
-            claim: format!("{scope}{incarnation}:{shard}/{offset}/{attempts}"),
+            claim: Ticket { incarnation, claim, token }.show(&scope),
             attempt: attempts,
+            last_attempt,
             id: delivery.id(&queue.group),
             stored: StoredRecord { shard, offset: Some(offset.get()), appended_at_ms, record },
         }
@@ -157,66 +132,21 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
     call.reply(&Jobs { records: claimed?.into_iter().map(job).collect() })
 }
 
-/// How the claims of a group start. Brokers know a claim only by its offset, so they cannot detect a mix-up.
-fn scope(call: &Call) -> String {
-    let names = [call.name.namespace(), call.name.stream(), &call.item].join("/");
-    format!("{:08x}:", key_hash(names.as_bytes()) as u32)
-}
-
-/// A claim, and a handle for the incarnation that it is from.
-struct Held {
-    group: Group,
-    claim: Claim,
-}
-
-async fn held(call: &Call, claims: &[String]) -> Result<Vec<Held>, Problem> {
-    if !(1..=GROUP_POLL_RECORDS_MAX as usize).contains(&claims.len()) {
-        return Err(Problem::invalid(format!("`claims` must have 1 to {GROUP_POLL_RECORDS_MAX} items")));
+/// Checks the length of a request's list.
+pub fn check_count(field: &str, count: usize) -> Result<(), Problem> {
+    if (1..=GROUP_POLL_RECORDS_MAX as usize).contains(&count) {
+        Ok(())
+    } else {
+        Err(Problem::invalid(format!("`{field}` must have 1 to {GROUP_POLL_RECORDS_MAX} items")))
     }
-    let (queue, scope) = (queue(call, None).await?, scope(call));
-    let parse = |text: &str| {
-        let (incarnation, claim) = text.strip_prefix(&scope)?.split_once(':')?;
-        let [shard, offset, attempts] = claim.split('/').collect::<Vec<_>>()[..] else { return None };
-        let incarnation =
-            if incarnation.is_empty() { None } else { Some(Incarnation(incarnation.parse().ok()?)) };
-        let (shard, offset, attempts) = (shard.parse().ok()?, offset.parse().ok()?, attempts.parse().ok()?);
-        let claim = Claim { shard, offset: Offset(offset), attempts, lease: None };
-        Some(Held { group: queue.group.pinned_to(incarnation), claim })
-    };
-    let invalid = |text: &str| Problem::invalid(format!("`{}` is not a claim of this group", excerpt(text)));
-    claims.iter().map(|text| parse(text).ok_or_else(|| invalid(text))).collect()
 }
 
-async fn settle<F: Future<Output = Result<Settlement, RequestError>>>(
-    call: &Call,
-    claims: &[String],
-    act: impl FnMut(Held) -> F,
-) -> Reply {
-    let results = futures::stream::iter(held(call, claims).await?).map(act).buffered(AT_ONCE);
-    call.reply(&Settled { results: Problem::collect(results.err_into().collect().await)? })
-}
-
-pub async fn ack(call: Call, _: NoQuery) -> Reply {
-    let Ack { claims } = call.json()?;
-    settle(&call, &claims, async |own: Held| own.group.ack(own.claim).await.map(|()| Settlement::default()))
-        .await
-}
-
-pub async fn nack(call: Call, _: NoQuery) -> Reply {
-    let Nack { claims, delay_ms } = call.json()?;
-    let delay = delay_ms.map(Duration::from_millis);
-    let act =
-        |own: Held| async move { own.group.nack(own.claim, delay).await.map(|()| Settlement::default()) };
-    settle(&call, &claims, act).await
-}
-
-pub async fn extend(call: Call, _: NoQuery) -> Reply {
-    let Extend { claims, visibility_ms } = call.json()?;
-    let act = |own: Held| async move {
-        let granted = own.group.extend(own.claim, Duration::from_millis(visibility_ms)).await?;
-        Ok(Settlement { visibility_ms: granted.as_millis().try_into().ok() })
-    };
-    settle(&call, &claims, act).await
+/// Acts on every item, even if some fail. The problem then lists the result of each.
+pub async fn each<I, T: Serialize, F: Future<Output = Result<T, Problem>>>(
+    items: Vec<I>,
+    act: impl FnMut(I) -> F,
+) -> Result<Vec<T>, Problem> {
+    Problem::collect(futures::stream::iter(items).map(act).buffered(AT_ONCE).collect().await)
 }
 
 pub async fn describe(call: Call, _: NoQuery) -> Reply {
@@ -226,6 +156,11 @@ pub async fn describe(call: Call, _: NoQuery) -> Reply {
         Ok::<_, RequestError>(ShardState {
             shard,
             lag: status.lag,
+            ready: status.ready,
+            oldest_ready_age_ms: status.oldest_ready_age.map(millis),
+            in_flight: status.in_flight,
+            delayed: status.delayed,
+            blocked: status.blocked,
             lost_records: status.lost_records,
             dead_letters: dead.len(),
             dead_letter_offsets: dead.into_iter().take(DEAD_LETTERS_SHOWN).map(Offset::get).collect(),

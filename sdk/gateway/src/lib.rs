@@ -8,6 +8,7 @@ mod caches;
 mod call;
 mod callers;
 mod certificate;
+mod claims;
 mod cors;
 mod events;
 mod groups;
@@ -23,6 +24,7 @@ mod queue;
 mod routes;
 mod streams;
 mod turns;
+mod unclaimed;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use felix_sdk_client::internal::{Order, Polled, jitter_seed, original_shard_count};
-use felix_sdk_client::{Delivery, Group, Poll, Record, RequestError};
+use felix_sdk_client::{Claim, ClaimToken, Delivery, Group, Poll, Record, RequestError};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -22,6 +22,8 @@ const SHARD_PATIENCE: Duration = Duration::from_millis(250);
 const BROKER_WAIT: Duration = Duration::from_secs(2);
 /// How long claimed records wait for a request.
 const HOLD: Duration = Duration::from_millis(250);
+/// How soon a change of the group's settings is noticed.
+const STATUS_LIFE: Duration = Duration::from_secs(10);
 
 pub type Claimed = Result<Vec<(Delivery, Record)>, RequestError>;
 
@@ -31,8 +33,17 @@ pub struct Queue {
     /// The shards that `order` has allowed.
     opened: Mutex<HashSet<u32>>,
     turns: Mutex<Turns>,
+    broker: Mutex<Option<BrokerState>>,
     /// The request that has waited longest holds the lock.
     watch: tokio::sync::Mutex<Watch>,
+}
+
+/// What the last status response showed.
+#[derive(Clone, Copy)]
+struct BrokerState {
+    read_at: Instant,
+    /// Until then claims have no token, so that gateways can be upgraded one at a time ahead of the brokers.
+    checks_tokens: bool,
 }
 
 #[derive(Default)]
@@ -59,7 +70,8 @@ impl Queue {
     pub async fn open(group: Group) -> Result<Arc<Queue>, RequestError> {
         let order = Order::new(original_shard_count(&group).await?, false);
         let turns = Mutex::new(Turns::new(jitter_seed() as u16));
-        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), turns, watch: Default::default() }))
+        let (broker, watch) = Default::default();
+        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), turns, broker, watch }))
     }
 
     /// Claims up to `max` records of one shard. If all are empty, waits for one record until `deadline` or `stop`.
@@ -79,7 +91,7 @@ impl Queue {
                 self.turns().found(shard, false);
                 continue;
             };
-            if let Some(claimed) = offer.and_then(|own| own.take()) {
+            if let Some(claimed) = offer.and_then(|offer| offer.take()) {
                 return claimed;
             }
         }
@@ -94,6 +106,25 @@ impl Queue {
         }
         // A shard that has not responded must not pass for an empty one.
         slow.next().await.unwrap_or(Ok(Vec::new()))
+    }
+
+    /// The token for a claim's text. Call it for every claim that leaves the gateway.
+    pub fn take_token(&self, claim: Claim) -> Option<ClaimToken> {
+        self.group.take_token(claim).filter(|_| self.broker().is_some_and(|broker| broker.checks_tokens))
+    }
+
+    /// Notices upgraded brokers, and updates the attempt limit that [`Group::is_last_attempt`] uses.
+    async fn refresh(&self, shard: u32) {
+        let is_due = self.broker().is_none_or(|broker| broker.read_at.elapsed() >= STATUS_LIFE);
+        if is_due && let Ok(Ok(status)) = timeout(BROKER_WAIT, self.group.status(shard)).await {
+            // The release that added tokens also counts ready records.
+            *self.broker() =
+                Some(BrokerState { read_at: Instant::now(), checks_tokens: status.ready.is_some() });
+        }
+    }
+
+    fn broker(&self) -> MutexGuard<'_, Option<BrokerState>> {
+        self.broker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn turns(&self) -> MutexGuard<'_, Turns> {
@@ -137,6 +168,9 @@ impl Queue {
                     sleep_until(next_poll).await;
                 }
                 return;
+            }
+            if claimed.is_ok() {
+                this.refresh(shard).await;
             }
             *own.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Some(claimed);
             if done.send(()).is_ok() {

@@ -20,7 +20,7 @@ use super::call::{Call, JSON, Reply, encode};
 use super::limits::REQUEST_TIMEOUT;
 use super::openapi::{self, EVENTS, Media, Operation, RAW, json};
 use super::problem::Problem;
-use super::{Gateway, caches, groups, publish, streams};
+use super::{Gateway, caches, claims, groups, publish, streams, unclaimed};
 
 pub const PREFIX: &str = "/v1/namespaces/{namespace}/";
 
@@ -41,23 +41,36 @@ pub struct Route {
 
 #[rustfmt::skip]
 fn table() -> Vec<Route> {
-    let settled = [json::<groups::Settled>()];
+    let settled = [json::<claims::Settled>()];
+    let chosen = [json::<unclaimed::Chosen>()];
     vec![
         route("publish", "POST streams/{name}/records", "Publish a raw body or a JSON batch", publish::publish)
             .headers(&["Idempotency-Key", "Felix-Id", "Felix-Delay", "Felix-Deliver-At"])
             .takes(&[json::<publish::Batch>(), RAW]).returns(&[json::<publish::Published>()]),
         route("read", "GET streams/{name}/records", "Read a page of records, or follow the stream", streams::read)
             .headers(&["Last-Event-ID"]).returns(&[json::<streams::Page>(), EVENTS]),
-        route("group", "GET streams/{name}/groups/{group}", "Show a group's lag and dead letters", groups::describe)
+        route("group", "GET streams/{name}/groups/{group}", "Count a group's records by state", groups::describe)
             .returns(&[json::<groups::GroupState>()]),
         route("poll", "POST streams/{name}/groups/{group}/poll", "Claim records", groups::poll)
             .returns(&[json::<groups::Jobs>()]),
-        route("ack", "POST streams/{name}/groups/{group}/ack", "Finish claimed records", groups::ack)
-            .takes(&[json::<groups::Ack>()]).returns(&settled),
-        route("nack", "POST streams/{name}/groups/{group}/nack", "Report failed attempts", groups::nack)
-            .takes(&[json::<groups::Nack>()]).returns(&settled),
-        route("extend", "POST streams/{name}/groups/{group}/extend", "Keep claims for longer", groups::extend)
-            .takes(&[json::<groups::Extend>()]).returns(&settled),
+        route("ack", "POST streams/{name}/groups/{group}/ack", "Finish claimed records", claims::ack)
+            .takes(&[json::<claims::Ack>()]).returns(&settled),
+        route("nack", "POST streams/{name}/groups/{group}/nack", "Report failed attempts", claims::nack)
+            .takes(&[json::<claims::Nack>()]).returns(&settled),
+        route("extend", "POST streams/{name}/groups/{group}/extend", "Keep claims for longer", claims::extend)
+            .takes(&[json::<claims::Extend>()]).returns(&settled),
+        route("release", "POST streams/{name}/groups/{group}/release", "Return records without using an attempt", claims::release)
+            .takes(&[json::<claims::Ack>()]).returns(&settled),
+        route("dead_letter", "POST streams/{name}/groups/{group}/dead-letter", "Give up on claimed records", claims::reject)
+            .takes(&[json::<claims::Reject>()]).returns(&settled),
+        route("dead_letters", "GET streams/{name}/groups/{group}/dead-letters", "List dead letters", unclaimed::dead_letters)
+            .returns(&[json::<unclaimed::DeadLetters>()]),
+        route("redrive", "POST streams/{name}/groups/{group}/redrive", "Deliver dead letters again", unclaimed::redrive)
+            .takes(&chosen).returns(&settled),
+        route("discard", "POST streams/{name}/groups/{group}/discard", "Remove dead letters from the list", unclaimed::discard)
+            .takes(&chosen).returns(&settled),
+        route("cancel", "POST streams/{name}/groups/{group}/cancel", "Skip records that are not claimed", unclaimed::cancel)
+            .takes(&chosen).returns(&[json::<unclaimed::Cancellations>()]),
         route("watch", "GET caches/{name}/keys", "Follow the keys with a prefix", caches::watch)
             .returns(&[EVENTS]),
         route("get", "GET caches/{name}/keys/{*key}", "Get a value and its ETag, or follow the key", caches::get)

@@ -51,18 +51,18 @@ impl Turns {
 
     /// Notes whether a shard had records.
     pub fn found(&mut self, shard: u32, has_records: bool) {
-        let Some(own) = self.shards.get_mut(shard as usize) else { return };
-        if own.is_quiet && has_records {
+        let Some(state) = self.shards.get_mut(shard as usize) else { return };
+        if state.is_quiet && has_records {
             // A burst often reaches many shards.
             self.polls_until_check = 0;
         }
-        own.is_quiet = !has_records;
+        state.is_quiet = !has_records;
     }
 
     /// Notes that a poll waits at the shard's broker.
     pub fn watched(&mut self, shard: u32, until: Instant) {
-        if let Some(own) = self.shards.get_mut(shard as usize) {
-            own.watched_until = Some(until);
+        if let Some(state) = self.shards.get_mut(shard as usize) {
+            state.watched_until = Some(until);
         }
     }
 }

@@ -47,7 +47,7 @@ impl DeadLetter {
 
 impl Group {
     /// Whether the record becomes a dead letter if this attempt fails. It goes by the group's settings at this handle's
-    /// first poll.
+    /// first poll or latest [`Group::status`].
     pub fn is_last_attempt(&self, claim: Claim) -> bool {
         self.pinned().iter().any(|pinned| claim.attempts >= pinned.attempts_max)
     }

@@ -81,6 +81,9 @@ impl Group {
     /// See [`RequestError`]. Older brokers cause [`Error::NotServed`].
     pub async fn status(&self, shard: u32) -> Result<GroupStatus, RequestError> {
         let status = self.request_status(shard).await?.shard;
+        if let Some(pinned) = self.pinned().as_mut() {
+            pinned.attempts_max = status.attempts_max;
+        }
         Ok(GroupStatus {
             shard,
             start: status.start,
