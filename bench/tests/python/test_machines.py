@@ -182,7 +182,8 @@ for n in $(seq 20); do felix cache put sessions key$n value$n --ttl 1h; felix co
 ACME = "felix --tenant acme --credential-file boss.key"
 STATE = f"""
 for stream in orders jobs later; do felix sub $stream --from earliest --until-end --show-offsets | sort; done
-felix group dead ls jobs workers; felix group ls; felix counter ls sessions | sort
+felix group dead ls jobs workers | tr -s ' ' | cut -d ' ' -f -2; felix group ls | tr -s ' ' | cut -d ' ' -f -8
+felix counter ls sessions | sort
 for n in $(seq 20); do felix cache get sessions key$n; done
 cp /mnt/boss.key .; {ACME} sub ledger --from earliest --until-end
 """

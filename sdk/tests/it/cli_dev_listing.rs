@@ -32,21 +32,34 @@ fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
     place.run(&["group", "create", "orders", "all"]).ok();
     place.run(&["group", "poll", "orders", "one", "--shard", "0", "--max", "3", "--wait", "10ms"]).ok();
     place.run(&["group", "ack", "orders", "one", "0/0"]).ok();
-    place.run(&["group", "nack", "orders", "one", "0/1"]).ok();
+    place.run(&["group", "nack", "orders", "one", "0/1", "--delay", "1h"]).ok();
     place.run(&["group", "dead", "add", "orders", "one", "0/2"]).ok();
     let all = json!({ "group": "all", "kind": "native", "shards": [0, 1, 2, 3],
-        "lag": 4, "in_flight": 0, "owed": 0, "dead_letters": 0 });
+        "lag": 4, "in_flight": 0, "owed": 0, "dead_letters": 0, "ready": 4, "delayed": 0, "blocked": 0 });
     let one = json!({ "group": "one", "kind": "native", "shards": [0],
-        "lag": 3, "in_flight": 0, "owed": 1, "dead_letters": 1 });
-    assert_eq!(place.run(&ls).json(), json!([all, one]));
+        "lag": 3, "in_flight": 0, "owed": 1, "dead_letters": 1, "ready": 1, "delayed": 1, "blocked": 0 });
+    let without_ages = |mut groups: serde_json::Value| {
+        for group in groups.as_array_mut().unwrap() {
+            group.as_object_mut().unwrap().remove("oldest_ready_age_ms").unwrap();
+        }
+        groups
+    };
+    assert_eq!(without_ages(place.run(&ls).json()), json!([all, one]));
     let table = place.run(&["group", "ls", "orders"]).ok();
     let rows: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(rows[0], ["GROUP", "SHARDS", "LAG", "IN", "FLIGHT", "OWED", "DEAD"]);
-    assert_eq!(rows[1..], [["all", "0-3", "4", "0", "0", "0"], ["one", "0", "3", "0", "1", "1"]]);
+    assert_eq!(
+        rows[0],
+        [
+            "GROUP", "SHARDS", "LAG", "IN", "FLIGHT", "OWED", "DEAD", "READY", "OLDEST", "READY", "DELAYED",
+            "BLOCKED"
+        ]
+    );
+    let rows = Vec::from_iter(rows[1..].iter().map(|row| [&row[..7], &row[8..]].concat().join(" ")));
+    assert_eq!(rows, ["all 0-3 4 0 0 0 4 0 0", "one 0 3 0 1 1 1 1 0"]);
     place.run(&["group", "ls", "nowhere"]).fails(5, "there is no stream `nowhere`");
     place.run(&["group", "ls", "events"]).fails(4, "durable");
     let of_one = ["group.manage:group:demo/default/orders/one", "stream.manage:stream:demo/default/*"];
-    assert_eq!(run_as(&place, &dev, &of_one, &ls).json(), json!([one]));
+    assert_eq!(without_ages(run_as(&place, &dev, &of_one, &ls).json()), json!([one]));
     let reads = ["stream.subscribe:stream:demo/default/orders"];
     let lacks = "permission denied: the token lacks group.manage on stream:demo/default/orders";
     run_as(&place, &dev, &reads, &ls).fails(4, lacks);

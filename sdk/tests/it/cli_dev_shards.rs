@@ -134,10 +134,18 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
     kill_broker(&dev);
     let json = |arguments: &[&str]| place.run(&[arguments, &["--output", "json"]].concat());
     let listed = json(&["group", "dead", "ls", "orders", "g"]).json();
-    assert_eq!(listed, json!([{ "shard": 0, "offset": 2 }]));
+    assert_eq!(
+        listed,
+        json!([{ "shard": 0, "offset": 2, "attempts": 1, "failed_at_ms": listed[0]["failed_at_ms"] }])
+    );
     assert_eq!(place.run(&["group", "dead", "ls", "orders", "g", "--values"]).ok(), "0/2\tc\n");
     let got = objects(&json(&poll).ok());
-    assert_eq!(got, [json!({ "shard": 0, "offset": 1, "attempts": 2, "id": got[0]["id"], "payload": "b" })]);
+    assert_eq!(
+        got,
+        [
+            json!({ "shard": 0, "offset": 1, "attempts": 2, "id": got[0]["id"], "claim": got[0]["claim"], "payload": "b" })
+        ]
+    );
     place.run(&["group", "nack", "orders", "g", "0/1/1"]).fails(4, "0/1: refused");
     let held = place.run(&["group", "extend", "orders", "g", "0/1/2", "--by", "5m"]);
     assert!(held.status == 0 && held.stderr.contains("held for 300000 ms"), "{held:?}");
@@ -148,7 +156,7 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
     assert_eq!(place.run(&all).ok(), "c\n");
     let info = json(&["group", "describe", "orders", "g"]).json();
     let finished = json!({ "shard": 0, "committed": 4, "tail": 4, "lag": 0, "in_flight": 0, "owed": 0,
-                           "dead_letters": 0 });
+                           "dead_letters": 0, "ready": 0, "oldest_ready_age_ms": 0 });
     assert_eq!(info[0], finished);
     json(&["group", "seek", "orders", "g", "--to", "3", "--shard", "0"]).ok();
     assert_eq!(place.run(&poll).ok(), "0/3/1\td\n");

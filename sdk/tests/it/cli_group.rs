@@ -32,7 +32,8 @@ async fn records_are_polled_acked_given_back_and_extended_by_what_poll_shows() {
         json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(
         records[0],
-        serde_json::json!({ "shard": 0, "offset": 2, "attempts": 2, "id": records[0]["id"], "payload": "2" })
+        serde_json::json!({ "shard": 0, "offset": 2, "attempts": 2, "id": records[0]["id"], "claim": records[0]["claim"],
+            "payload": "2" })
     );
     let held = rig.run(&["group", "extend", "s", "g", "0/2/2", "--by", "5m"]).await;
     assert!(held.stderr.contains("held for 300000 ms") && held.status == 0, "{held:?}");

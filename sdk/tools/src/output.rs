@@ -252,6 +252,11 @@ pub fn cell(value: &Value) -> String {
     }
 }
 
+/// How long something has waited, rounded down to seconds, minutes, hours or days.
+pub fn show_age(ms: u64) -> String {
+    if ms < 120_000 { format!("{}s", ms / 1_000) } else { show_roughly(ms / 1_000) }
+}
+
 /// A duration, rounded down to minutes, hours or days.
 pub fn show_roughly(seconds: u64) -> String {
     match seconds {

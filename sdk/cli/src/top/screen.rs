@@ -22,7 +22,7 @@ use super::tables::{self, Level, Table};
 const TICK: Duration = Duration::from_millis(100);
 const STALE_AFTER: Duration = Duration::from_secs(3);
 const COLUMN_GAP: u16 = 2;
-/// Columns are dropped before names are cut below this width.
+/// Columns are dropped before names are cut below this width, or below half of the line.
 const NAME_WIDTH_MIN: u16 = 24;
 
 struct Screen {
@@ -158,7 +158,7 @@ fn draw_table(frame: &mut Frame<'_>, area: Rect, table: &Table, scroll: usize) {
     };
     // The name takes whatever the figures leave.
     let mut widths = vec![Constraint::Fill(1)];
-    let mut used = width(0).min(NAME_WIDTH_MIN);
+    let mut used = width(0).min(NAME_WIDTH_MIN.max(area.width / 2));
     for width in (1..headers.len()).map(width) {
         used = used.saturating_add(width).saturating_add(COLUMN_GAP);
         widths.extend((used <= area.width).then_some(Constraint::Length(width)));

@@ -2,7 +2,7 @@
 //! Invariants: an unknown figure is a dash, never zero. Columns are in order of importance, because a narrow terminal
 //! drops the last ones. Cells are not escaped yet.
 
-use felix_sdk_tools::output::{scaled, show_bytes as bytes, show_roughly};
+use felix_sdk_tools::output::{scaled, show_age, show_bytes as bytes, show_roughly};
 use felix_wire::control::{
     BrokerLoad, CoreLoad, Finding, GroupLoad, ResourceKind, ShardLoad, StreamLoad, Traffic,
 };
@@ -177,7 +177,8 @@ fn stream(stream: &StreamLoad) -> Row {
     Row { cells, level: critical_if(stream.unreachable_shards > 0) }
 }
 
-const GROUP: &[&str] = &["GROUP", "LAG", "IN_FLIGHT", "DEAD_LETTERS"];
+const GROUP: &[&str] =
+    &["GROUP", "LAG", "IN_FLIGHT", "DEAD_LETTERS", "READY", "OLDEST_READY", "DELAYED", "BLOCKED"];
 
 fn group(group: &GroupLoad) -> Row {
     let cells = vec![
@@ -185,6 +186,10 @@ fn group(group: &GroupLoad) -> Row {
         group.lag.map_or(UNREACHABLE.to_owned(), count),
         known(group.in_flight, count),
         known(group.dead_letters, count),
+        known(group.ready, count),
+        known(group.oldest_ready_age_ms, show_age),
+        known(group.delayed, count),
+        known(group.blocked, count),
     ];
     Row { cells, level: critical_if(group.lag.is_none()) }
 }

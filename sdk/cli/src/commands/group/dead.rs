@@ -1,16 +1,23 @@
 //! `felix group dead`: the dead letters of a group.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use clap::{Args, Subcommand};
-use felix_sdk_client::Group;
+use felix_sdk_client::internal::millis;
+use felix_sdk_client::{Claim, DeadLetter, Group, Offset, RequestError};
 use felix_sdk_tools::failure::Outcome;
+use felix_sdk_tools::moment;
 use serde::Serialize;
 
-use super::{ClaimArg, GroupArgs, values};
-use crate::commands::{Context, Failure, OutputArgs, remark};
+use super::{ClaimArg, GroupArgs, each, or_dash, values};
+use crate::commands::{Context, OutputArgs, remark};
+
+/// The most dead letters that are listed for one shard.
+const LISTED_MAX: usize = 65_536;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// List dead letters
+    /// List dead letters, with why and when each failed
     Ls {
         #[command(flatten)]
         group: GroupArgs,
@@ -24,9 +31,12 @@ pub enum Verb {
     Add {
         #[command(flatten)]
         group: GroupArgs,
-        /// Records, each as shard/offset
+        /// Claims as `felix group poll` prints them, or shard/offset
         #[arg(required = true)]
         records: Vec<ClaimArg>,
+        /// Why they failed, for `felix group dead ls`
+        #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+        reason: Option<String>,
     },
     /// Remove dead letters permanently
     Discard(Chosen),
@@ -46,10 +56,29 @@ pub struct Chosen {
     all: bool,
 }
 
-#[derive(Clone, Copy, Serialize)]
-struct DeadLetter {
+/// A dead letter as JSON.
+#[derive(Serialize)]
+pub struct Letter<'a> {
     shard: u32,
     offset: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempts: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
+}
+
+impl<'a> From<&'a DeadLetter> for Letter<'a> {
+    fn from(letter: &'a DeadLetter) -> Self {
+        Letter {
+            shard: letter.shard,
+            offset: letter.offset.get(),
+            attempts: letter.attempts,
+            failed_at_ms: letter.failed_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(millis),
+            reason: letter.reason.as_deref(),
+        }
+    }
 }
 
 impl Verb {
@@ -67,22 +96,40 @@ impl Verb {
                 group.with(context, async |group| values::print(group, context.format).await)
             }
             Verb::Ls { group, .. } => {
-                let listed = group.with(context, async |group| all(group).await)?;
-                context.format.rows(&listed, &["SHARD", "OFFSET"], |letter| {
-                    vec![letter.shard.to_string(), letter.offset.to_string()]
-                })
+                let listed = group.with(context, async |group| {
+                    let mut listed = Vec::new();
+                    for shard in 0..group.shard_count().await? {
+                        listed.extend(of_shard(group, shard).await?);
+                    }
+                    Ok(listed)
+                })?;
+                let letters = Vec::from_iter(listed.iter().map(Letter::from));
+                context.format.rows(
+                    &letters,
+                    &["SHARD", "OFFSET", "ATTEMPTS", "FAILED", "REASON"],
+                    Letter::cells,
+                )
             }
-            Verb::Add { group, records } => group.with(context, async |group| {
-                super::each(&records, async |claim| Ok(group.dead_letter(claim.shard, claim.offset).await?))
-                    .await
-            }),
-            Verb::Discard(chosen) => chosen.each(context, "discarded", async |group, letter| {
-                Ok(group.discard(letter.shard, letter.offset.into()).await?)
-            }),
-            Verb::Redrive(chosen) => chosen.each(context, "queued for redelivery", async |group, letter| {
-                Ok(group.redrive(letter.shard, letter.offset.into()).await?)
-            }),
+            Verb::Add { group, records, reason } => {
+                let reason = reason.unwrap_or_default();
+                group.settle(context, &records, async |group, claim| group.reject(claim, &reason).await)
+            }
+            Verb::Discard(chosen) => chosen.each(context, "discarded", Group::discard),
+            Verb::Redrive(chosen) => chosen.each(context, "queued for redelivery", Group::redrive),
         }
+    }
+}
+
+impl Letter<'_> {
+    fn cells(&self) -> Vec<String> {
+        let failed_at = self.failed_at_ms.map(|ms| moment::show(UNIX_EPOCH + Duration::from_millis(ms)));
+        vec![
+            self.shard.to_string(),
+            self.offset.to_string(),
+            or_dash(self.attempts.map(u64::from)),
+            failed_at.unwrap_or_else(|| "-".to_owned()),
+            self.reason.unwrap_or("-").to_owned(),
+        ]
     }
 }
 
@@ -91,32 +138,29 @@ impl Chosen {
         self,
         context: &Context,
         done: &str,
-        request: impl AsyncFn(&Group, DeadLetter) -> Outcome,
+        request: impl AsyncFn(&Group, u32, Offset) -> Result<(), RequestError>,
     ) -> Outcome {
-        let named =
-            |ClaimArg(claim): &ClaimArg| DeadLetter { shard: claim.shard, offset: claim.offset.get() };
-        let count = self.group.with(context, async |group| {
-            let letters = match self.all {
-                true => all(group).await?,
-                false => self.records.iter().map(named).collect(),
-            };
-            for letter in &letters {
-                let at =
-                    |failure: Failure| failure.while_doing(&format!("{}/{}", letter.shard, letter.offset));
-                request(group, *letter).await.map_err(at)?;
+        let Chosen { group, mut records, all } = self;
+        group.with(context, async |group| {
+            let shards = if all { group.shard_count().await? } else { 0 };
+            for shard in 0..shards {
+                let named = |offset| ClaimArg {
+                    claim: Claim { shard, offset, attempts: 0, lease: None },
+                    token: None,
+                };
+                records.extend(group.dead_letters(shard).await?.into_iter().map(named));
             }
-            Ok(letters.len())
+            each(group, &records, async |group, claim| Ok(request(group, claim.shard, claim.offset).await?))
+                .await
         })?;
-        remark(&format!("{count} {done}"));
+        remark(&format!("{} {done}", records.len()));
         Ok(())
     }
 }
 
-async fn all(group: &Group) -> Outcome<Vec<DeadLetter>> {
-    let mut listed = Vec::new();
-    for shard in 0..group.shard_count().await? {
-        let offsets = group.dead_letters(shard).await?;
-        listed.extend(offsets.into_iter().map(|offset| DeadLetter { shard, offset: offset.get() }));
-    }
-    Ok(listed)
+/// One shard's dead letters, lowest first.
+///
+/// # Errors The broker's error.
+pub async fn of_shard(group: &Group, shard: u32) -> Outcome<Vec<DeadLetter>> {
+    Ok(group.dead_letter_details(shard, Offset(0), LISTED_MAX).await?)
 }

@@ -10,7 +10,9 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use serde::Serialize;
 
+use super::counts::{Ready, sum};
 use super::losses::{self, Lost};
+use super::or_dash;
 use crate::commands::Context;
 use crate::named::Named;
 
@@ -32,6 +34,10 @@ struct Row {
     owed: u64,
     dead_letters: u64,
     #[serde(flatten)]
+    ready: Ready,
+    delayed: Option<u64>,
+    blocked: Option<u64>,
+    #[serde(flatten)]
     lost: Option<Lost>,
 }
 
@@ -39,15 +45,14 @@ impl From<GroupSummary> for Row {
     fn from(GroupSummary { name, lag, shards }: GroupSummary) -> Row {
         let sum = |of: fn(&GroupInfo) -> u64| shards.iter().map(of).sum();
         Row {
-            stream: None,
             group: name,
             kind: "native",
             lag,
             in_flight: sum(|info| info.in_flight),
             owed: sum(|info| info.owed),
             dead_letters: sum(|info| info.dead_letters),
-            lost: None,
             shards: shards.iter().map(|info| info.shard).collect(),
+            ..Row::default()
         }
     }
 }
@@ -75,6 +80,8 @@ pub fn run(context: &Context, stream: Option<String>) -> Outcome {
     })?;
     let mut headers = Vec::from_iter(stream.is_none().then_some("STREAM"));
     headers.extend(["GROUP", "SHARDS", "LAG", "IN FLIGHT", "OWED", "DEAD"]);
+    headers.extend(Ready::HEADERS);
+    headers.extend(["DELAYED", "BLOCKED"]);
     let any_lost = rows.iter().any(|row| row.lost.is_some());
     if any_lost {
         headers.extend(Lost::HEADERS);
@@ -86,6 +93,8 @@ pub fn run(context: &Context, stream: Option<String>) -> Outcome {
         let mut cells = Vec::from_iter(row.stream.clone());
         cells.extend([row.group.clone(), ranges(&row.shards)]);
         cells.extend(numbers.map(|number| number.to_string()));
+        cells.extend(row.ready.cells());
+        cells.extend([row.delayed, row.blocked].map(or_dash));
         if any_lost {
             cells.extend(row.lost.unwrap_or_default().cells());
         }
@@ -99,10 +108,16 @@ async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
     let mut listing = client.groups(stream)?;
     let mut rows = Vec::new();
     while let Some(group) = listing.next().await? {
-        let mut row = Row::from(group);
-        row.lost =
-            Lost::of(losses::statuses(&client.group(stream, &row.group)?, &row.shards).await?.values());
-        rows.push(row);
+        let row = Row::from(group);
+        let statuses = losses::statuses(&client.group(stream, &row.group)?, &row.shards).await?;
+        let statuses = Vec::from_iter(statuses.into_values());
+        rows.push(Row {
+            ready: Ready::of(&statuses),
+            delayed: sum(&statuses, |status| status.delayed),
+            blocked: sum(&statuses, |status| status.blocked),
+            lost: Lost::of(&statuses),
+            ..row
+        });
     }
     match kafka_groups(client, stream).await {
         Ok(kafka) => rows.extend(kafka),

@@ -42,7 +42,8 @@ enum Rendering {
     /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
     #[default]
     Text,
-    /// One JSON object per line: shard, offset, attempts, the job's id, payload or payload_base64, and any metadata
+    /// One JSON object per line: shard, offset, attempts, the job's id, payload or payload_base64, any metadata, and
+    /// without --ack the claim to settle it by
     Json,
 }
 
@@ -89,6 +90,8 @@ struct Document<'a> {
     offset: u64,
     attempts: u32,
     id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claim: Option<String>,
     #[serde(flatten)]
     record: Fields<'a>,
 }
@@ -106,15 +109,23 @@ impl Rendering {
         match self {
             Rendering::Text => {
                 if claims {
-                    write!(out, "{}\t", ClaimArg(claim))?;
+                    write!(out, "{}\t", ClaimArg { claim, token: None })?;
                 }
                 out.write_all(payload)?;
             }
             Rendering::Json => {
                 let (shard, offset, attempts) = (claim.shard, claim.offset.get(), claim.attempts);
+                let claim = claims.then(|| ClaimArg { claim, token: group.take_token(claim) }.to_string());
                 serde_json::to_writer(
                     &mut *out,
-                    &Document { shard, offset, attempts, id: delivery.id(group), record: Fields(record) },
+                    &Document {
+                        shard,
+                        offset,
+                        attempts,
+                        id: delivery.id(group),
+                        claim,
+                        record: Fields(record),
+                    },
                 )?;
             }
         }

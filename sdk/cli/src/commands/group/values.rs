@@ -4,7 +4,7 @@
 
 use std::io::{self, BufWriter, Write};
 
-use felix_sdk_client::{CursorReason, Group, Log, PageLimits, ReadError, Record, RequestError};
+use felix_sdk_client::{CursorReason, DeadLetter, Group, Log, PageLimits, ReadError, Record, RequestError};
 use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
 use felix_sdk_tools::output::{Format, remark};
 use felix_sdk_tools::record::Fields;
@@ -12,12 +12,14 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use serde::Serialize;
 
+use super::dead::{Letter, of_shard};
+
 const REMOVED: &str = "compaction or retention has removed the record";
 
 #[derive(Serialize)]
 struct Document<'a> {
-    shard: u32,
-    offset: u64,
+    #[serde(flatten)]
+    letter: Letter<'a>,
     #[serde(flatten)]
     record: Option<Fields<'a>>,
     /// Why there is no payload.
@@ -32,11 +34,10 @@ pub async fn print(group: &Group, format: Format) -> Outcome {
     let mut letters = Letters { out: BufWriter::new(io::stdout()), format, count: 0 };
     let log = group.log();
     for shard in 0..group.shard_count().await? {
-        let offsets = group.dead_letters(shard).await?;
-        for run in offsets.chunk_by(|one, next| one.get() + 1 == next.get()) {
-            if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                letters.run(&log, shard, (*first, *last)).await?;
-            }
+        for run in
+            of_shard(group, shard).await?.chunk_by(|one, next| one.offset.get() + 1 == next.offset.get())
+        {
+            letters.run(&log, run).await?;
         }
     }
     letters.end().map_err(|error| output_failed(&error))
@@ -49,10 +50,10 @@ struct Letters {
 }
 
 impl Letters {
-    /// Prints the consecutive dead letters from `first` to `last`, inclusive.
-    async fn run(&mut self, log: &Log, shard: u32, (first, last): (Offset, Offset)) -> Outcome {
-        let end = Offset(last.get() + 1);
-        let mut next = first;
+    /// Prints dead letters with consecutive offsets.
+    async fn run(&mut self, log: &Log, run: &[DeadLetter]) -> Outcome {
+        let Some(&DeadLetter { shard, offset: mut next, .. }) = run.first() else { return Ok(()) };
+        let (end, mut letters) = (Offset(next.get() + run.len() as u64), run.iter());
         while next < end {
             let limits = PageLimits { end: Some(end), ..PageLimits::default() };
             let (records, read_to, missing) = match log.read_records(shard, next, limits).await {
@@ -70,17 +71,18 @@ impl Letters {
             };
             let read_to = read_to.clamp(Offset(next.get() + 1), end);
             let mut records = records.into_iter().peekable();
-            for offset in next.get()..read_to.get() {
+            for (offset, letter) in (next.get()..read_to.get()).zip(&mut letters) {
                 let record = records.next_if(|(stored, _)| stored.offset.get() == offset);
                 let record = record.as_ref().map(|(_, record)| record).ok_or(missing.as_str());
-                self.write(shard, offset, record).map_err(|error| output_failed(&error))?;
+                self.write(letter, record).map_err(|error| output_failed(&error))?;
             }
             next = read_to;
         }
         Ok(())
     }
 
-    fn write(&mut self, shard: u32, offset: u64, record: Result<&Record, &str>) -> io::Result<()> {
+    fn write(&mut self, letter: &DeadLetter, record: Result<&Record, &str>) -> io::Result<()> {
+        let DeadLetter { shard, offset, .. } = letter;
         self.count += 1;
         match (self.format, record) {
             (Format::Table, Ok(record)) => {
@@ -96,8 +98,11 @@ impl Letters {
             }
             (Format::Json, record) => {
                 self.out.write_all(if self.count == 1 { b"[" } else { b",\n" })?;
-                let document =
-                    Document { shard, offset, record: record.ok().map(Fields), missing: record.err() };
+                let document = Document {
+                    letter: letter.into(),
+                    record: record.ok().map(Fields),
+                    missing: record.err(),
+                };
                 Ok(serde_json::to_writer(&mut self.out, &document)?)
             }
         }
