@@ -3,7 +3,7 @@
 
 use std::sync::atomic::AtomicI64;
 
-use felix_wire::control::{ClusterHealth, ClusterLoad};
+use felix_wire::control::{ClusterHealth, ClusterLoad, GroupLoad};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -68,8 +68,8 @@ pub struct Metrics {
     pub placement_writes_fenced: Counter,
     pub ready_state: Gauge,
     pub certificate_unusable: Gauge,
-    group_lag: Family<GroupLabels, Gauge>,
-    group_dead_letters: Family<GroupLabels, Gauge>,
+    /// One for each of [`GROUP_GAUGES`].
+    groups: [Family<GroupLabels, Gauge>; GROUP_GAUGES.len()],
     groups_unlisted: Gauge,
     brokers_unreachable: Gauge,
 }
@@ -97,8 +97,7 @@ impl Metrics {
             placement_writes_fenced: Counter::default(),
             ready_state: Gauge::default(),
             certificate_unusable: Gauge::default(),
-            group_lag: Family::default(),
-            group_dead_letters: Family::default(),
+            groups: Default::default(),
             groups_unlisted: Gauge::default(),
             brokers_unreachable: Gauge::default(),
             registry: Registry::default(),
@@ -154,13 +153,9 @@ impl Metrics {
     }
 
     fn register_load(&self, registry: &mut Registry) {
-        let help = "Records that a consumer group has not finished; absent while a shard is unreachable";
-        registry.register("group_lag", help, self.group_lag.clone());
-        registry.register(
-            "group_dead_letters",
-            "Dead letters of a consumer group",
-            self.group_dead_letters.clone(),
-        );
+        for (gauge, family) in GROUP_GAUGES.iter().zip(&self.groups) {
+            registry.register(gauge.name, gauge.help, family.clone());
+        }
         let help = "Consumer groups without a felix_group_lag series, because they are unreachable or beyond the limit";
         registry.register("groups_unlisted", help, self.groups_unlisted.clone());
         let help = "Registered brokers that are not reporting their load";
@@ -172,20 +167,23 @@ impl Metrics {
         let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.brokers_unreachable
             .set(load.brokers.iter().flatten().filter(|broker| !broker.reachable).count() as i64);
-        self.group_lag.clear();
-        self.group_dead_letters.clear();
+        self.groups.iter().for_each(Family::clear);
         let listed: Vec<_> =
             load.groups.into_iter().filter(|own| own.lag.is_some()).take(GROUP_SERIES_MAX).collect();
         self.groups_unlisted.set((load.group_count - listed.len()) as i64);
-        for own in listed {
+        for group in listed {
+            let values = GROUP_GAUGES.map(|gauge| (gauge.value)(&group));
             let labels = GroupLabels {
-                tenant: own.tenant_id,
-                namespace: own.namespace,
-                stream: own.stream,
-                group: own.group,
+                tenant: group.tenant_id,
+                namespace: group.namespace,
+                stream: group.stream,
+                group: group.group,
             };
-            self.group_lag.get_or_create(&labels).set(signed(own.lag.unwrap_or(0)));
-            self.group_dead_letters.get_or_create(&labels).set(signed(own.dead_letters.unwrap_or(0)));
+            for (family, value) in self.groups.iter().zip(values) {
+                if let Some(value) = value {
+                    family.get_or_create(&labels).set(signed(value));
+                }
+            }
         }
     }
 
@@ -211,3 +209,43 @@ impl Default for Metrics {
         Metrics::new()
     }
 }
+
+/// A figure of each consumer group. A group has no series while the figure is unknown.
+struct GroupGauge {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&GroupLoad) -> Option<u64>,
+}
+
+const GROUP_GAUGES: [GroupGauge; 6] = [
+    GroupGauge {
+        name: "group_lag",
+        help: "Records that a consumer group has not finished; absent while a shard is unreachable",
+        value: |group| group.lag,
+    },
+    GroupGauge {
+        name: "group_dead_letters",
+        help: "Dead letters of a consumer group",
+        value: |group| group.dead_letters,
+    },
+    GroupGauge {
+        name: "group_ready",
+        help: "Records that a consumer group could claim now",
+        value: |group| group.ready,
+    },
+    GroupGauge {
+        name: "group_oldest_ready_age_seconds",
+        help: "How long the oldest ready record of a consumer group has been ready",
+        value: |group| group.oldest_ready_age_ms.map(|ms| ms / 1_000),
+    },
+    GroupGauge {
+        name: "group_delayed",
+        help: "Records of a consumer group that are not due yet, including retries",
+        value: |group| group.delayed,
+    },
+    GroupGauge {
+        name: "group_blocked",
+        help: "Records of an ordered group that wait for an earlier record with their key",
+        value: |group| group.blocked,
+    },
+];

@@ -101,8 +101,11 @@ def broker_metrics() -> Iterator[Metric]:
 def control_plane_metrics() -> Iterator[Metric]:
     text = source("ctrl/src/metrics.rs")
     for name, help_text in descriptors(text).items():
-        (field,) = re.findall(rf'"{name}",[^;]*?(\w+)\.clone\(\)', text)
-        ((label_set, kind),) = re.findall(rf"\b{field}: (?:Family<(\w+), )?(Counter|Gauge)>?,", text)
+        if re.search(rf'GroupGauge {{\s*name: "{name}"', text):
+            label_set, kind = "GroupLabels", "Gauge"
+        else:
+            (field,) = re.findall(rf'"{name}",[^;]*?(\w+)\.clone\(\)', text)
+            ((label_set, kind),) = re.findall(rf"\b{field}: (?:Family<(\w+), )?(Counter|Gauge)>?,", text)
         fields = "".join(re.findall(rf"struct {label_set} {{(.*?)}}", text, re.S))
         yield Metric(name, kind.lower(), re.findall(r"(\w+): ", fields), help_text)
 

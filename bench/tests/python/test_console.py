@@ -42,7 +42,7 @@ def dev(tmp_path_factory):
         run("pub", "jobs", stdin="".join(f"job {number}\n" for number in range(1, 50)))
         run("group", "create", "jobs", GROUP, "--max-attempts=1")
         run("group", "poll", "jobs", GROUP, "--max=1")
-        run("group", "nack", "jobs", GROUP, "0/0")
+        run("group", "nack", "jobs", GROUP, "0/0", f"--reason={MARKUP}")
         run("group", "poll", "jobs", GROUP, "--max=1", "--ack", "--count=1")
         token, broker = (
             pathlib.Path(ready[name]).read_text().strip() for name in ["controlplane_token_file", "token_file"]
@@ -103,8 +103,9 @@ def test_a_stream_its_records_and_its_groups_open_and_survive_a_reload(dev, brow
         console.shows("main", "`soon` is not a time")
         page.get_by_role("link", name=GROUP).click()
         page.reload()
-        expect(page.locator("#group-shards td")).to_have_text(["48", "1", "0"])
-        expect(console.row("records", MARKUP)).to_have_text(cells)
+        age = re.compile(r"\d+ (s|min)")
+        expect(page.locator("#group-shards td")).to_have_text(["48", "48", age, "0", "0", "1", "0"])
+        expect(console.row("records", MARKUP)).to_have_text([*cells, "1", re.compile(r"20\d\d-"), MARKUP])
         capture(console, "group")
 
 

@@ -90,6 +90,27 @@ def test_promtool_accepts_the_configuration_and_the_rules():
     subprocess.run([prometheus_program("promtool"), "check", "config", FILES / "prometheus.yml"], check=True)
 
 
+def test_only_ready_records_fire_the_alerts_of_a_group(tmp_path):
+    groups = {
+        "scheduled": {"lag": 12_000, "ready": 0, "oldest_ready_age_seconds": 0},
+        "abandoned": {"lag": 1, "ready": 1, "oldest_ready_age_seconds": 900},
+        "flooded": {"lag": 12_000, "ready": 12_000, "oldest_ready_age_seconds": 5},
+        "on-older-brokers": {"lag": 12_000},
+    }
+    series = [
+        {"series": f'felix_group_{name}{{group="{group}"}}', "values": f"{value}x20"}
+        for group, figures in groups.items()
+        for name, value in figures.items()
+    ]
+    fired = {"abandoned": "FelixJobsWaiting", "flooded": "FelixGroupLagging", "on-older-brokers": "FelixGroupLagging"}
+    samples = [{"labels": f'{{alertname="{alert}",group="{group}"}}', "value": 1} for group, alert in fired.items()]
+    expression = 'count by (alertname, group) (ALERTS{alertstate="firing",group!=""})'
+    check = {"expr": expression, "eval_time": "15m", "exp_samples": samples}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
+    subprocess.run([prometheus_program("promtool"), "test", "rules", tmp_path / "test.yml"], check=True)
+
+
 def test_every_dashboard_query_returns_a_number(cluster, query):
     dashboard = json.loads((FILES / "dashboard.json").read_text())
     variables = [re.fullmatch(r"label_values\((.*), \w+\)", own["query"]) for own in dashboard["templating"]["list"]]
@@ -227,7 +248,7 @@ def test_a_killed_broker_shows_as_unreachable_and_fires_alerts(cluster, browser,
         expect(console.row("brokers", "broker-3")).to_have_text([re.compile("unreachable"), *"––––"])
         expect(console.row("streams", "local").first).to_have_text("1 of 3 unreachable")
         expect(console.row("streams", "local").nth(1)).to_contain_text("≥")
-        expect(console.row("groups", "idle")).to_have_text(["unreachable", "–", "–"])
+        expect(console.row("groups", "idle")).to_have_text(["unreachable", *"––––––"])
         console.shows("#findings", "broker-3")
         console.shows("#volumes", "unknown")
         until("top shows no figures", lambda: re.search(r"^broker-3 +unreachable( +-){7}$", top.screen(), re.M))

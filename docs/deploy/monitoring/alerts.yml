@@ -106,12 +106,20 @@ groups:
   - name: felix-load
     rules:
       - alert: FelixGroupLagging
-        expr: felix_group_lag > 10000
+        # Older brokers report only the lag, which includes delayed and blocked records.
+        expr: (felix_group_ready or felix_group_lag) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} of stream {{ $labels.stream }} is {{ $value }} records behind"
           description: Check its consumers, or add more.
+      - alert: FelixJobsWaiting
+        expr: felix_group_oldest_ready_age_seconds > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A record has been ready for group {{ $labels.group }} of stream {{ $labels.stream }} for {{ $value | humanizeDuration }}"
+          description: Check that its consumers run, or add more. Delete the group if it is no longer used.
       - alert: FelixDeadLetters
         expr: felix_group_dead_letters > 0
         for: 10m

@@ -16,7 +16,8 @@
  *   size_bytes: Figure, replica_lag: Figure}} Shard
  * @typedef {Named & {shards: number, unreachable_shards: number, per_second: Traffic | null,
  *   size_bytes: Figure, stored_bytes?: number, uncompressed_bytes?: number}} Stream
- * @typedef {Named & {group: string, lag: Figure, in_flight: Figure, dead_letters: Figure}} Group
+ * @typedef {Named & {group: string, lag: Figure, in_flight: Figure, dead_letters: Figure, ready: Figure,
+ *   oldest_ready_age_ms: Figure, delayed: Figure, blocked: Figure}} Group
  * @typedef {{brokers: Broker[] | null, shards: Shard[], shard_count: number, streams: Stream[], stream_count: number,
  *   groups: Group[], group_count: number}} Load
  * @typedef {{severity: string, subject: string, problem: string, action: string}} Finding

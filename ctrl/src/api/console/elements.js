@@ -122,6 +122,13 @@ export function time(ms) {
   return isNaN(date.getTime()) ? UNKNOWN : date.toISOString().replace("T", " ").replace("Z", "");
 }
 
+/** How long something has waited, rounded down. @param {Figure | undefined} ms */
+export function age(ms) {
+  if (ms == null) return UNKNOWN;
+  const size = [86400, 3600, 60].find((seconds) => ms >= 2000 * seconds) ?? 1;
+  return duration(size * Math.floor(ms / 1000 / size));
+}
+
 /** @param {number} seconds */
 export function duration(seconds) {
   const units = Object.entries({ d: 86400, h: 3600, min: 60 });

@@ -2,14 +2,15 @@
 // Invariants: a failure of the gateway affects only these sections.
 
 import { NeedsToken, Rejected, path } from "./api.js";
-import { count, counted, element, link, section, table, time, withAttributes, withCode } from "./elements.js";
+import { age, count, counted, element, link, section, table, time, withAttributes, withCode } from "./elements.js";
 
 /**
  * @typedef {import("./api.js").Session} Session
  * @typedef {import("./api.js").Named} Named
  * @typedef {Record<string, any>} Fields
- * @typedef {{shard: number, lag: number | null, lost_records: number, dead_letters: number,
- *   dead_letter_offsets: number[]}} GroupShard
+ * @typedef {import("./api.js").Figure} Figure
+ * @typedef {{shard: number, lag: Figure, ready?: Figure, oldest_ready_age_ms?: Figure, delayed?: Figure, blocked?: Figure,
+ *   lost_records: number, dead_letters: number, dead_letter_offsets: number[]}} GroupShard
  */
 
 const PAGE_RECORDS = 20;
@@ -17,6 +18,8 @@ const TEXT_MAX = 2000;
 /** How long the rest of a view waits for the gateway. */
 const PATIENCE_MS = 800;
 const COLUMNS = ["Shard/offset", "<Time (UTC)", "<Key", "<Headers", "<Value"];
+const DEAD_COLUMNS = [...COLUMNS, "Attempts", "<Failed (UTC)", "<Reason"];
+const SHARD_COLUMNS = ["Shard", "Lag", "Ready", "Oldest ready", "Delayed", "Blocked", "Dead letters", "Lost records"];
 
 /** @param {string} title @param {Record<string, string | number>} attributes */
 function field(title, attributes) {
@@ -88,25 +91,38 @@ export async function records(session, named, route, shards, query) {
 
 /** @param {Session} session @param {Named} named @param {string} route @param {string} group */
 export async function groupShards(session, named, route, group) {
-  /** A record that is gone has only its offset. @param {{shard: number, offset: number}} place */
-  async function deadRow({ shard, offset }) {
+  /** A record that is gone has only its offset and its failure. @param {Fields} letter */
+  async function deadRow(letter) {
+    const { shard, offset } = letter;
     const page = await session.getFromGateway(named, `records?shard=${shard}&from=${offset}&limit=1`, 60000).catch(String);
     const record = page.records?.find((/** @type {Fields} */ own) => own.offset === offset);
     const why = typeof page === "string" ? page : "The record has been removed.";
     const [, ...cells] = record ? recordRow(record) : ["", "", "", "", element("small", "", why)];
-    return [link(`${route}?shard=${shard}&from=${offset}`, `${shard}/${offset}`), ...cells];
+    const failure = [count(letter.attempts), time(letter.failed_at_ms), text(letter, "reason")];
+    return [link(`${route}?shard=${shard}&from=${offset}`, `${shard}/${offset}`), ...cells, ...failure];
+  }
+
+  /** An older gateway lists only their offsets. @param {GroupShard[]} shards @returns {Promise<Fields[]>} */
+  async function deadLetters(shards) {
+    const dead = shards.flatMap(({ shard, dead_letter_offsets }) => dead_letter_offsets.map((offset) => ({ shard, offset })));
+    const target = path`groups/${group}/dead-letters?limit=${PAGE_RECORDS}`;
+    const page = dead.length ? await session.getFromGateway(named, target, 3000).catch(() => null) : null;
+    return page?.dead_letters ?? dead.slice(0, PAGE_RECORDS);
   }
 
   const request = session.getFromGateway(named, path`groups/${group}`, 3000);
   const content = await explained(named, request, async (/** @type {{shards: GroupShard[]}} */ { shards }) => {
-    const rows = shards.map((own) => [own.shard, own.lag, own.dead_letters, own.lost_records].map(count));
-    const dead = shards.flatMap(({ shard, dead_letter_offsets }) => dead_letter_offsets.map((offset) => ({ shard, offset })));
-    const deadRows = await Promise.all(dead.slice(0, PAGE_RECORDS).map(deadRow));
+    const rows = shards.map((state) => [
+      ...[state.shard, state.lag, state.ready].map(count),
+      age(state.oldest_ready_age_ms),
+      ...[state.delayed, state.blocked, state.dead_letters, state.lost_records].map(count),
+    ]);
+    const deadRows = await Promise.all((await deadLetters(shards)).map(deadRow));
     const total = shards.reduce((sum, own) => sum + own.dead_letters, 0);
     return [
-      table("group-shards", ["Shard", "Lag", "Dead letters", "Lost records"], rows),
+      table("group-shards", SHARD_COLUMNS, rows),
       element("h2", "", counted("Dead letters", deadRows.length, total)),
-      ...(total ? [table("records", COLUMNS, deadRows)] : []),
+      ...(total ? [table("records", DEAD_COLUMNS, deadRows)] : []),
     ];
   });
   return [section("Shards", ...content)];

@@ -3,8 +3,8 @@
 import { Rejected, path } from "./api.js";
 import { charts } from "./charts.js";
 import {
-  ROWS_MAX, UNKNOWN, atLeast, bytes, count, counted, critical, duration, element, label, link, percent, section, table,
-  tiles,
+  ROWS_MAX, UNKNOWN, age, atLeast, bytes, count, counted, critical, duration, element, label, link, percent, section,
+  table, tiles,
 } from "./elements.js";
 import { groupShards, records } from "./records.js";
 
@@ -68,7 +68,11 @@ async function groupView(session, named, name, load) {
   if (!group) return [section(title, element("p", "", "No broker reports this group, or you may not see it."))];
   const figures = tiles("figures", [
     ["Lag", count(group.lag)],
+    ["Ready", count(group.ready)],
+    ["Oldest ready", age(group.oldest_ready_age_ms)],
     ["In flight", count(group.in_flight)],
+    ["Delayed", count(group.delayed)],
+    ["Blocked", count(group.blocked)],
     ["Dead letters", count(group.dead_letters), group.dead_letters ? "warning" : ""],
   ]);
   return [
@@ -130,7 +134,7 @@ export function streamsSection({ streams, stream_count }) {
 /** @param {Load} load */
 export function groupsSection({ groups, group_count }) {
   const rows = groups.slice(0, ROWS_MAX).map(groupRow);
-  const columns = ["Group", "Lag", "In flight", "Dead letters"];
+  const columns = ["Group", "Lag", "Ready", "Oldest ready", "In flight", "Delayed", "Blocked", "Dead letters"];
   return section(counted("Consumer groups", rows.length, group_count), table("groups", columns, rows));
 }
 
@@ -156,8 +160,9 @@ function groupRow(group) {
   return [
     label(group.group, `${scope(group)}/${group.stream}`, routeOf(group) + path`/groups/${group.group}`),
     group.lag === null ? critical() : count(group.lag),
-    count(group.in_flight),
-    count(group.dead_letters),
+    count(group.ready),
+    age(group.oldest_ready_age_ms),
+    ...[group.in_flight, group.delayed, group.blocked, group.dead_letters].map(count),
   ];
 }
 
