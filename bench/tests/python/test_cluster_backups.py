@@ -230,7 +230,7 @@ def test_the_sample_of_format_1_is_restored(site, tmp_path):
     new.felix("cluster restore")
     assert new.replay("jobs") == list("12345") and new.out("cache get kv key") == "value"
     assert new.out("counter get kv sum") == "-5\n"
-    assert [(own["shard"], own["offset"]) for own in new.json("group", "dead", "ls", "jobs", "workers")] == [(0, 1)]
+    assert [(row["shard"], row["offset"]) for row in new.json("group", "dead", "ls", "jobs", "workers")] == [(0, 1)]
     assert new.out("group poll jobs workers --ack --until-empty").split() == list("345")
 
 

@@ -222,17 +222,17 @@ def test_any_gateway_settles_a_claim(cluster, one, two):
 
 
 def test_a_claim_outlives_its_gateway_and_works_in_its_released_form(cluster, one):
-    name, own = new_stream(cluster, "--durable"), Gateway(cluster)
+    name, gateway = new_stream(cluster, "--durable"), Gateway(cluster)
     group = f"POST streams/{name}/groups/g"
     one.ok(f"POST streams/{name}/records", batch("ab"))
-    current, other = (job["claim"] for job in own.ok(f"{group}/poll?max=2&visibility_ms=3600000")["records"])
-    own.kill()
+    current, other = (job["claim"] for job in gateway.ok(f"{group}/poll?max=2&visibility_ms=3600000")["records"])
+    gateway.kill()
     released = other.rpartition("/")[0]
     assert released.endswith(":0/1/1")
     assert one.call(f"{group}/ack", {"claims": [released[:-1] + "2"]}).problem == (409, "stale_claim", "not_written")
-    own.start().ok(f"{group}/ack", {"claims": [current, released]})
-    assert own.ok(f"GET streams/{name}/groups/g")["shards"][0]["lag"] == 0
-    own.stop()
+    gateway.start().ok(f"{group}/ack", {"claims": [current, released]})
+    assert gateway.ok(f"GET streams/{name}/groups/g")["shards"][0]["lag"] == 0
+    gateway.stop()
 
 
 def test_dead_letters_are_paged_across_shards(cluster, one):
@@ -244,8 +244,8 @@ def test_dead_letters_are_paged_across_shards(cluster, one):
     pages = [one.ok(f"GET {group}/dead-letters?limit=2")]
     while "cursor" in pages[-1]:
         pages.append(one.ok(f"GET {group}/dead-letters?limit=2&cursor={pages[-1]['cursor']}"))
-    letters = [own for page in pages for own in page["dead_letters"]]
-    listed, published = ([(own["shard"], own["offset"]) for own in all] for all in (letters, stored))
+    letters = [letter for page in pages for letter in page["dead_letters"]]
+    listed, published = ([(row["shard"], row["offset"]) for row in rows] for rows in (letters, stored))
     assert (len(pages), listed) == (4, sorted(published)) and len({shard for shard, _ in listed}) == 3
     one.ok(f"POST {group}/discard", {"records": letters[:1]})
     mixed = one.call(f"POST {group}/redrive", {"records": letters})
