@@ -105,7 +105,7 @@ long-cloud: long-tools
 	  --config 'target."cfg(all())".runner = "$(CURDIR)/bench/tests/cloud"'
 
 long-clients: long-tools
-	$(PYTEST) -m '(slow or long) and not (exclusive or stores or install or upgrade)'
+	$(PYTEST) -m '(slow or long) and not (exclusive or stores or install or upgrade or guest)'
 	$(PYTEST) -n 0 -m exclusive
 	$(PYTEST) --cluster
 
@@ -118,8 +118,12 @@ long-compat: long-tools test-upgrade
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
 	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
 
-long-platforms:
+long-platforms: long-tools
 	.ci/cross-check
+	.ci/aarch64
+	.ci/guest-files amd64 linux-image-cloud-amd64
+	.ci/guest-files arm64 linux-image-6.12-arm64-16k
+	$(PYTEST) -n 0 -m guest
 
 long-install:
 	.ci/install-test
