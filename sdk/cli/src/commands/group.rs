@@ -344,6 +344,13 @@ impl GroupArgs {
 async fn cancel(group: &Group, records: &[ClaimArg]) -> Outcome {
     each(group, records, async |group, claim| {
         let at = format!("{}/{}", claim.shard, claim.offset);
+        let before = group.describe(claim.shard).await;
+        if before.is_ok_and(|info| info.committed.is_none() && info.in_flight + info.owed == 0) {
+            remark(&format!(
+                "warning: this group has not been used on shard {}; check its name",
+                claim.shard
+            ));
+        }
         match group.cancel(claim.shard, claim.offset).await? {
             CancelOutcome::Cancelled => remark(&format!("{at}: cancelled")),
             CancelOutcome::Claimed => {

@@ -96,6 +96,11 @@ impl Durable {
         self.done.len()
     }
 
+    /// The part of `done_ahead` that lies in `start..end`.
+    pub fn done_within(&self, start: u64, end: u64) -> u64 {
+        self.done.within(start, end).map(|(start, end)| end - start).sum()
+    }
+
     /// The number of records that await another attempt.
     pub fn retries(&self) -> usize {
         self.attempts.len()

@@ -95,8 +95,11 @@ impl Group {
         let unreached = self.first_unreached(extent).min(extent.end);
         let dead_ahead: u64 =
             self.durable.dead().within(position, u64::MAX).map(|(start, end)| end - start).sum();
-        let offsets =
-            unreached.saturating_sub(position) + holes.count_records(Offset(unreached)..Offset(extent.end));
+        let ahead = Offset(unreached)..Offset(extent.end);
+        // An earlier leader has marked the holes that it passed as done, and they must not be subtracted twice.
+        let passed_holes: u64 =
+            holes.within(ahead.clone()).map(|hole| self.durable.done_within(hole.start.0, hole.end.0)).sum();
+        let offsets = unreached.saturating_sub(position) + holes.count_records(ahead) + passed_holes;
         let unfinished = offsets.saturating_sub(self.durable.done_ahead() + dead_ahead)
             + self.durable.redriven().len() as u64;
         let nacked =

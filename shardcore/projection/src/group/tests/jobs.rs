@@ -258,6 +258,15 @@ fn cancelling_works_before_and_after_a_poll_and_frees_the_key() {
 }
 
 #[test]
+fn a_new_leader_subtracts_a_passed_hole_only_once() {
+    let mut shard = Shard::new(7, GroupSettings::default());
+    assert_eq!(shard.cancel(3), Ok(Cancelled));
+    let mut shard = shard.restarted();
+    shard.core.set_holes(&std::iter::once(Offset(3)..Offset(4)).collect());
+    assert_eq!(shard.core.counts("g").ready, 6);
+}
+
+#[test]
 fn a_new_leader_cancels_nothing_that_a_worker_may_be_running() {
     let mut shard = Shard::new(1, GroupSettings::default());
     shard.work(1, 1);
