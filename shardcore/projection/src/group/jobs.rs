@@ -5,7 +5,7 @@ use felix_runtime::clock::Tick;
 use felix_wire::client::group::jobs::{CancelOutcome, DEAD_LETTERS_PAGE_MAX, ListedDeadLetter};
 use felix_wire::id::Offset;
 
-use super::{Fence, GroupOutput, GroupRefused, GroupsCore, check_group_name};
+use super::{Draft, Fence, GroupOutput, GroupRefused, GroupsCore, check_group_name};
 
 /// The most bytes of claims that a shard saves at a handover. They share one batch.
 const SAVED_CLAIMS_BYTES_MAX: usize = 4 << 20;
@@ -37,6 +37,11 @@ impl GroupsCore {
     /// Whether the record is a dead letter of the group.
     pub fn is_dead(&self, group: &str, offset: Offset) -> bool {
         self.durable(group).is_some_and(|durable| durable.dead().contains(offset.0))
+    }
+
+    /// A record that changes nothing, or `None` if the cluster does not save claims.
+    pub fn empty_draft(&self, group: &str) -> Option<Draft> {
+        self.job_state.then(|| Draft::new(group, Vec::new(), self.enabled))
     }
 
     /// Logs the claims for the next leader. No poll may be served from now until [`Self::forget_saved_claims`].

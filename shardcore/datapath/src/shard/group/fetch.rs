@@ -411,6 +411,9 @@ impl GroupShard {
         let gone = fetching.which(&Found::Gone);
         let handed = self.groups.fetched(poll, (&taken, &gone), cx.now, &mut self.outputs);
         let Some(handed) = handed else { return };
+        if let Some(group) = group.as_deref().filter(|_| !handed.is_empty()) {
+            self.prepare_for_claims(group, cx);
+        }
         let mut found = fetching.wanted.into_iter().zip(fetching.found);
         let records = handed.into_iter().filter_map(|handed| {
             // Records are delivered in the order of `wanted`.

@@ -85,6 +85,16 @@ impl GroupShard {
         engine.is_some_and(|engine| !engine.has_space())
     }
 
+    /// Makes an unreplicated log open a segment, by writing to it. A shard that starts to move closes at once, so it could
+    /// not wait for a segment to save its claims.
+    pub(super) fn prepare_for_claims(&mut self, group: &str, cx: &mut ShardCx<'_>) {
+        let log = cx.store.as_deref().and_then(|store| store.log(self.log.at()));
+        let lacks_segment = log.is_some_and(|log| !log.is_replicated() && log.open().next().is_none());
+        if lacks_segment && self.unsaved.is_empty() && !self.has_no_space(cx) {
+            self.unsaved.drafts.extend(self.groups.empty_draft(group));
+        }
+    }
+
     /// Writes the pending changes, if the log accepts them.
     pub(super) fn save(&mut self, cx: &mut ShardCx<'_>) -> Saved {
         self.unsaved.drafts.extend(self.groups.take_drafts());

@@ -239,13 +239,16 @@ fn a_waiting_poll_is_woken_by_a_record_or_answered_empty_at_its_time_or_when_nob
 #[test]
 fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     let mut world = world(Fsync::OnCommit, 2);
-    for attempt in 1..=5 {
+    for attempt in 1..=4 {
         assert_eq!(polled(&mut world, 9), [(0, 0, attempt), (1, 1, attempt)]);
-        if attempt == 5 {
-            ack(&mut world, 1);
-        }
         world.run(MS * 31_000);
     }
+    // After an expired claim, each record has its last attempt to itself.
+    assert_eq!(polled(&mut world, 9), [(0, 0, 5)]);
+    assert_eq!(polled(&mut world, 9), []);
+    world.run(MS * 31_000);
+    assert_eq!(polled(&mut world, 9), [(1, 1, 5)]);
+    ack(&mut world, 1);
     assert_eq!(polled(&mut world, 9), []);
     let mut world = restart(world, Fsync::OnCommit);
     assert_eq!(ask(&mut world, GroupWhat::DeadLetters), Reply::DeadLetters(vec![Offset(0)]));
