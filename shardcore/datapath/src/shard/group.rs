@@ -77,6 +77,8 @@ pub struct GroupShard {
     blocked: Blocked,
     unsaved: Unsaved,
     handing_over: bool,
+    /// Set when the leader resumes after saving its claims.
+    forget_claims_at: Option<Tick>,
     /// Replies not yet handed to the log.
     answers: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
@@ -104,6 +106,7 @@ impl GroupShard {
             blocked: Blocked::default(),
             unsaved: Unsaved::default(),
             handing_over: false,
+            forget_claims_at: None,
             answers: Vec::new(),
             outputs: Vec::new(),
         }
@@ -471,6 +474,7 @@ impl GroupShard {
             }
             if !self.unsaved.holds_up() {
                 self.groups.expire(cx.now);
+                self.forget_stale_claims(cx);
             }
             self.shard_ends(end, cx);
             self.groups.scout(cx.now, &mut self.outputs);

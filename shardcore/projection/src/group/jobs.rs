@@ -44,7 +44,7 @@ impl GroupsCore {
         self.job_state.then(|| Draft::new(group, Vec::new(), self.enabled))
     }
 
-    /// Logs the claims for the next leader. No poll may be served from now until [`Self::forget_saved_claims`].
+    /// Logs the claims for the next leader. It will not know of later claims, extensions or releases.
     pub fn save_claims(&mut self, now: Tick, out: &mut Vec<GroupOutput>) {
         let mut bytes_left = if self.job_state { SAVED_CLAIMS_BYTES_MAX } else { 0 };
         for at in Vec::from_iter(self.names.values().copied()) {

@@ -1,6 +1,8 @@
 //! Fenced settlements, handovers, and requests about single records. Scope: part of [`GroupShard`].
 //! Invariants: during a handover no request takes effect, so the saved claims are the ones that consumers hold.
 
+use std::time::Duration;
+
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::details::Details;
 use felix_wire::client::group::jobs::{JobsRequest, JobsResponse};
@@ -11,27 +13,36 @@ use crate::projection::group::{GroupRefused, Handed, Nack};
 use crate::shard::ShardCx;
 use crate::shard::request::{GroupRequest, GroupWhat, Reply};
 
+/// The control plane can complete a handover just after the leader has resumed, so its saved claims stay for this long.
+const LATE_HANDOVER: Duration = Duration::from_secs(3);
+
 impl GroupShard {
     /// Whether its claims are saved for the next leader.
     pub fn is_handing_over(&self) -> bool {
         self.handing_over
     }
 
-    /// Saves the claims when the leader pauses for a handover, and takes that back if it resumes.
+    /// Saves the claims when the leader pauses for a handover, and takes that back some time after it resumes.
     pub fn set_handing_over(&mut self, handing_over: bool, cx: &mut ShardCx<'_>) {
         self.handing_over = handing_over;
-        if self.is_replaying() || self.broken().is_some() {
+        self.forget_claims_at = (!handing_over).then(|| cx.now + LATE_HANDOVER);
+        if !handing_over || self.is_replaying() || self.broken().is_some() {
             return;
         }
-        if !handing_over {
+        self.cancel_all(cx);
+        if !self.has_no_space(cx) && self.unsaved.is_empty() {
             self.groups.forget_saved_claims(cx.now, &mut self.outputs);
-        } else {
-            self.cancel_all(cx);
-            if !self.has_no_space(cx) && self.unsaved.is_empty() {
-                self.groups.save_claims(cx.now, &mut self.outputs);
-            }
+            self.groups.save_claims(cx.now, &mut self.outputs);
+            self.flush(cx);
         }
-        self.flush(cx);
+    }
+
+    /// Takes back the claims that were saved for a handover which did not happen. Call it periodically.
+    pub(super) fn forget_stale_claims(&mut self, cx: &mut ShardCx<'_>) {
+        if self.forget_claims_at.take_if(|due| *due <= cx.now).is_some() {
+            self.groups.forget_saved_claims(cx.now, &mut self.outputs);
+            self.flush(cx);
+        }
     }
 
     /// The figures of the first groups by name, for the control plane.
