@@ -42,7 +42,9 @@ impl Hosts {
             self.all.values().filter(|host| !stays(host)).map(|host| host.id).collect();
         for id in leaving {
             let why = if env.routes.route(id.stream).is_some() { Ending::Moved } else { Ending::Deleted };
-            self.save_claims_if_converting(id, env);
+            if env.routes.cluster.replicas.contains_key(&id) {
+                self.save_unreplicated_claims(id, env);
+            }
             self.close(id, why, env);
             self.all.remove(&id);
         }
@@ -63,9 +65,8 @@ impl Hosts {
     }
 
     /// An unreplicated shard reopens as a replicated one before it moves, and its groups keep their claims through that.
-    fn save_claims_if_converting(&mut self, id: ShardId, env: &Env) {
-        let converts = env.routes.cluster.replicas.contains_key(&id);
-        let host = self.all.get_mut(&id).filter(|host| converts && !host.replicated);
+    fn save_unreplicated_claims(&mut self, id: ShardId, env: &Env) {
+        let host = self.all.get_mut(&id).filter(|host| !host.replicated);
         if let Some(groups) = host.and_then(Host::groups) {
             self.shared.groups(groups, env, |groups, cx| groups.set_handing_over(true, cx));
         }
@@ -122,6 +123,10 @@ impl Hosts {
                 }
             }
             LogOrder::Release { key } => {
+                // If the replica will be on another core, this order arrives before the routes.
+                if let Some((id, _)) = self.store().and_then(|store| store.served_by(store.find(key)?)) {
+                    self.save_unreplicated_claims(id, env);
+                }
                 let grant = self.shared.granted.remove(&key);
                 if let Some(at) = self.withdraw(key, Ending::Moved, env)
                     && let Some(engine) = self.store_mut().and_then(|store| store.engine(at))
