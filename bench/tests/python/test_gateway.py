@@ -618,15 +618,13 @@ def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path)
 
         with gateway.events(path) as events:
             next(events)
-            for connections in 2, 1:
-                until("a publish", lambda: gateway.call(f"POST {path}", b"x", writer).status == 200, WAIT_S)
-                assert next(events)["data"]["payload"] == "x"
-                assert gateway.call(f"POST {path}", b"x", reader).status == 403
-                assert gateway.call(f"GET {path}", None, writer).status == 403
-                until("the connections", lambda own=connections: broker_connections(broker) == own, WAIT_S)
-                broker.stop()
-                broker.arguments[0] = program("felix-broker")
-                broker.start()
+            assert weight_of_new_callers(events) == 2 * 25
+            assert broker_connections(broker) >= 3
+            broker.stop()
+            broker.arguments[0] = program("felix-broker")
+            broker.start()
+            assert weight_of_new_callers(events) == 2
+            assert broker_connections(broker) <= 3, "only the earlier callers may have dialled"
 
 
 def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):

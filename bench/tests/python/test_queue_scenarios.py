@@ -228,11 +228,13 @@ def ready_delayed_and_blocked_records_are_counted_separately(queue, client):
     assert age_ms <= (time.monotonic() - began + 1) * 1000
 
 
+def cases():
+    for name, (_, _, needs) in SCENARIOS.items():
+        yield from ((name, client) for client, kind in CLIENTS.items() if needs not in kind.lacks)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "client"),
-    [(name, client) for name, (*_, needs) in SCENARIOS.items() for client in CLIENTS if needs not in CLIENTS[client].lacks],
-)
+@pytest.mark.parametrize(("name", "client"), list(cases()))
 def test_scenario(cluster, name, client):
     run, flags, _ = SCENARIOS[name]
     queue = Queue(cluster, client, *flags)

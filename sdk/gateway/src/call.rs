@@ -253,7 +253,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a s
 /// Whether a header names a media type.
 fn has_type(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
     let types = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    types.split([',', ';']).any(|own| own.trim().eq_ignore_ascii_case(wanted))
+    types.split([',', ';']).any(|listed| listed.trim().eq_ignore_ascii_case(wanted))
 }
 
 /// Whether the request is an event stream or a poll, which can stay in flight without doing anything.

@@ -114,7 +114,8 @@ mod tests {
             let (readers, tenants) =
                 (all.for_readers("readers", "--test"), ["a", "b", "c", "d"].map(Arc::from));
             let read = |tenant| Some((readers.take(tenant, 1).ok()?, all.take(tenant, 1).ok()?));
-            let _held = Vec::from_iter(tenants.iter().flat_map(|own| std::iter::from_fn(move || read(own))));
+            let _held =
+                Vec::from_iter(tenants.iter().flat_map(|tenant| std::iter::from_fn(move || read(tenant))));
             assert!(tenants.iter().all(|tenant| all.take(tenant, 1).is_ok()), "{size}");
         }
     }

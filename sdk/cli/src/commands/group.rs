@@ -273,15 +273,7 @@ impl Verb {
                     .await
                 })
             }
-            Verb::Extend { group, claim: ClaimArg { claim, token }, by } => {
-                if claim.attempts == 0 {
-                    return Err(Failure::usage("the claim needs its attempts: shard/offset/attempts"));
-                }
-                let held = group
-                    .with(context, async |group| Ok(group.with_token(token).extend(claim, by).await?))?;
-                remark(&format!("held for {} ms", held.as_millis()));
-                Ok(())
-            }
+            Verb::Extend { group, claim, by } => group.extend(context, claim, by),
             Verb::Seek { group, to, shard, .. } => {
                 let positions = group.with(context, async |group| seek(group, to, shard).await)?;
                 list::point_out_kafka_group(context, &group.stream, &group.group);
