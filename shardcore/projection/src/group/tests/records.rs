@@ -43,6 +43,10 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
     assert_eq!(record::decode(&[1, 1, 1, 0xff]), Err(RecordFault::Malformed("the name of a group")));
     let empty_range = [&[1_u8, 1, 0, 3][..], &[0; 16]].concat();
     assert_eq!(record::decode(&empty_range), Err(RecordFault::Malformed("a range of offsets")));
+}
+
+#[test]
+fn random_records_have_one_encoding_and_replay_into_usable_groups() {
     let mut rng = SimRng::new(7);
     for _ in 0..100_000 {
         let count = rng.below(4) as usize;
