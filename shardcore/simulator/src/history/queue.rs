@@ -1,7 +1,7 @@
 //! The history of deliveries, acks, nacks and seeks in one group on one shard. Scope: one per group. Checked on each
 //! poll: the record was published, and is the same for every consumer; an acked record is not redelivered unless the
 //! group seeks back; a held record goes to no other consumer until its claim expires, it is nacked, its member reclaims
-//! it, or the group seeks; attempts only rise, and never exceed the limit. Checked at the end: every record was
+//! it, or the group seeks; attempts rise up to the limit, which an expiry may repeat once. Checked at the end: every record was
 //! delivered, and again after a seek to before it, or is a dead letter that used all its attempts; no record is both
 //! acked and a dead letter. Claims exist only in the broker's memory, so a restart or a shard move voids them and their
 //! attempt counts.
@@ -156,13 +156,17 @@ impl Item {
             return Some("there are not so many attempts");
         }
         let certain = |before: &&Handed| !rules.unsteady && before.call.min(now.call) > rules.void_until;
-        for before in self.handed.iter().filter(certain).filter(|before| !moves.may_void(before, now)) {
+        let earlier = || self.handed.iter().filter(certain).filter(|before| !moves.may_void(before, now));
+        // A last attempt that expired together with other records is repeated once, alone.
+        let may_repeat = now.attempts == rules.attempts_max
+            && earlier().filter(|before| before.attempts == now.attempts).count() == 1;
+        for before in earlier() {
             let given_back = self.nacked.is_some_and(|at| at < now.ret.max(before.ret));
             let apart = now.ret >= before.call + before.holds || before.ret >= now.call + now.holds;
             if !apart && !given_back {
                 return Some("two hold it at once");
             }
-            if before.ret < now.call && before.attempts >= now.attempts {
+            if before.ret < now.call && before.attempts >= now.attempts && !(may_repeat && apart) {
                 return Some("attempts do not rise");
             }
         }
