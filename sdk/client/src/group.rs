@@ -512,7 +512,7 @@ impl Group {
         self.place.answer(call, message, read).await.map(Duration::from_millis)
     }
 
-    /// Settles a record as a dead letter, whoever holds it. A consumer should use [`Group::reject`].
+    /// Settles a record as a dead letter, even if it is claimed. A consumer should use [`Group::reject`].
     ///
     /// # Errors
     /// See [`RequestError`].

@@ -73,7 +73,7 @@ pub enum Verb {
     /// Acknowledge records
     ///
     /// A claim as `felix group poll` prints it is refused once it has expired or the record was redelivered. A bare
-    /// shard/offset settles the record, whoever holds it.
+    /// shard/offset settles the record even if another consumer holds it.
     Ack {
         #[command(flatten)]
         group: GroupArgs,

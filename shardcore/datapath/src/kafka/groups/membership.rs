@@ -32,7 +32,7 @@ const SESSION_MS: RangeInclusive<i32> = 6_000..=1_800_000;
 const MEMBERS_MAX: usize = 1_024;
 /// The metadata of all members, and their assignments.
 const BYTES_MAX: usize = 2 << 20;
-/// The version of JoinGroup from which a leader can be told to keep the assignments.
+/// The version of JoinGroup from which a response can make the leader skip the assignment.
 const FIRST_WITH_SKIP_ASSIGNMENT: i16 = 9;
 
 pub(super) type Responses = Vec<(Waiter, Result<Response, ResponseError>)>;
