@@ -1,4 +1,4 @@
-"""The pages of the manual, and their shell commands."""
+"""The pages of the manual, their shell commands and their links."""
 
 import re
 import shlex
@@ -6,7 +6,26 @@ import sys
 
 from processes import ROOT
 
-PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
+# A guide is named by its stem. Its reference page has the same stem, so reference pages are named `reference/STEM`.
+PAGES = {
+    f"reference/{path.stem}" if path.parent.name == "reference" else path.stem: path
+    for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+}
+BLOCK = re.compile(r"^```(sh|python)\n(.*?)\n```(?:\n\n```text\n(.*?)\n```)?", re.M | re.S)
+COLUMN_OR_FIELD = re.compile(r"\b(?:[A-Z][A-Z0-9_/]{2,}|[a-z]+(?:_[a-z0-9]+)+)\b")
+
+
+def checked(code, sample):
+    """`code` with its `# prints:` comments as assertions. Its last line must print the columns and fields of `sample`."""
+
+    def comparison(line):
+        return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'
+
+    if names := sorted(set(COLUMN_OR_FIELD.findall(sample))):
+        *earlier, last = code.split("\n")
+        check = f'for name in {shlex.join(names)}; do [[ $printed = *"$name"* ]]; done'
+        code = "\n".join([*earlier, f"printed=$({{ {re.sub(r' +# .*', '', last)}; }} 2>&1); {check}"])
+    return re.sub(r"^(.*?) +# prints: (.*)$", comparison, code, flags=re.M)
 
 
 def commands(page, *headings):
@@ -15,13 +34,20 @@ def commands(page, *headings):
     if headings:
         sections = {section.partition("\n")[0]: section for section in text.split("\n## ")}
         text = "\n".join(sections[heading] for heading in headings)
-
-    def checked(line):
-        return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'
-
     return [
-        re.sub(r"^(.*?) +# prints: (.*)$", checked, code, flags=re.M)
-        if language == "sh"
-        else shlex.join([sys.executable, "-c", code])
-        for language, code in re.findall(r"^```(sh|python)\n(.*?)\n```", text, re.M | re.S)
+        checked(code, sample) if language == "sh" else shlex.join([sys.executable, "-c", code])
+        for language, code, sample in BLOCK.findall(text)
     ]
+
+
+def dead_links(pages):
+    """The relative links of these Markdown files whose file or heading does not exist."""
+    dead = []
+    for page in pages:
+        for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
+            target = page.parent / name if name else page
+            headings = re.findall(r"^#+ (.*)", target.read_text().lower(), re.M) if anchor and target.exists() else []
+            anchors = [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
+            if not target.exists() or (anchor and anchor not in anchors):
+                dead.append(f"{page.parent.name}/{page.name} links to {name}#{anchor}")
+    return dead

@@ -1,6 +1,7 @@
 """Runs the commands of the README and the guides as a reader would, in page order, and checks the manual's links.
 
 Blocks marked `sh` or `python` run; `sh no-run` blocks do not. A line that ends in `# prints: X` must print X.
+A `text` block directly after an `sh` block shows the output of its last line, which must print the same columns and fields.
 The only changes are free ports instead of the documented ones, and that `felix dev` runs in the background.
 """
 
@@ -14,7 +15,7 @@ import subprocess
 
 import pytest
 
-from manual import PAGES, commands
+from manual import PAGES, checked, commands, dead_links
 from needs import need, need_namespaces
 from ports import free_block
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
@@ -255,7 +256,7 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
         *commands("manual-setup", *ONE_BROKER),
         *commands("monitoring", "Check health"),
         *commands("backups", "Back up the catalog alone"),
-        *commands("benchmarking", "Run a load"),
+        *commands("reference/benchmarking", "Run a load"),
         *commands("manual-setup", "Stop"),
         *commands("troubleshooting"),
     ]
@@ -288,14 +289,14 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
-    others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting", "campaign", "bridge"]
+    others += ["monitoring", "tuning", "tiering", "reference/benchmarking", "troubleshooting", "campaign", "bridge"]
     others += ["gateway", "http", "javascript", "addresses"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     on_machines = ["Three machines", "With drives, zones and a store"]
     assert commands("cluster") == commands("cluster", *on_machines, *PRODUCTION, "Try a failover on one machine")
     assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
-    assert commands("benchmarking") == commands("benchmarking", "Run a load")
+    assert commands("reference/benchmarking") == commands("reference/benchmarking", "Run a load")
 
 
 def test_every_rust_block_is_a_compiled_example():
@@ -305,12 +306,15 @@ def test_every_rust_block_is_a_compiled_example():
     assert blocks and [block for block in blocks if block not in examples] == []
 
 
+def test_a_sample_of_output_must_have_the_columns_and_fields_that_its_command_prints():
+    def passes(sample):
+        script = checked("true\necho 'NODE  STATE  max_age'    # a comment", sample)
+        return subprocess.run(["bash", "-euc", script]).returncode == 0
+
+    assert passes("NODE   STATE\ndev-0  live\nmax_age  5")
+    assert not passes("NODE  STATUS")
+    assert not passes("max_size  5")
+
+
 def test_every_link_has_a_target():
-    for page in PAGES.values():
-        for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
-            target = page.parent / name if name else page
-            assert target.exists(), f"{page.name} links to {name}"
-            if anchor:
-                headings = re.findall(r"^#+ (.*)", target.read_text().lower(), re.M)
-                anchors = [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
-                assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
+    assert dead_links(PAGES.values()) == []
