@@ -123,6 +123,7 @@ impl Counters {
             Written::OffsetMismatch(_) => {
                 Err(unknown("the response to counter_add has an unexpected offset"))
             }
+            Written::Outdated(refusal) => Err(RequestError::Refused(refusal)),
         }
     }
 

@@ -10,10 +10,14 @@ use felix_wire::client::{Change as WireChange, Commit as WireCommit, Message, Sh
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, RequestId, ShardIndex};
 use felix_wire::limits::KEY_LEN_MAX;
+use felix_wire::routing::shard_for;
+use tokio::time::{Instant, timeout_at};
 
+use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Client;
 use crate::debug::debug_fields;
 use crate::error::Error;
+use crate::limits::RETRY_IDEMPOTENT;
 use crate::name::StreamName;
 use crate::record::check_id;
 use crate::request::{Call, ConditionError, Numbers, Once, Place, Repeat, RequestError, Written};
@@ -236,10 +240,39 @@ impl CommitBuilder {
             check(key.len())?;
         }
         let place = &self.state.place;
-        let shard = match self.shard {
-            None => place.shard_of(&self.entity_key).await?,
-            Some(shard) => place.checked_shard(shard).await?,
-        };
+        let (deadline, mut backoff) = (Instant::now() + RETRY_IDEMPOTENT, Backoff::default());
+        loop {
+            let (shard, routed_shards) = match self.shard {
+                Some(shard) => (place.checked_shard(shard).await?, None),
+                None => {
+                    let layout = place.leaders.route().await.map_err(RequestError::from)?.shards;
+                    let shard = shard_for(Some(&self.entity_key), layout.shards, layout.mapping);
+                    (shard.get(), Some(layout.shards))
+                }
+            };
+            match self.send_to(shard, routed_shards, id.as_ref()).await? {
+                Written::Answer(Once { result: Placed { shard: earlier, offset }, duplicate }) => {
+                    return Ok(CommittedOnce { shard: earlier.unwrap_or(shard), offset, duplicate });
+                }
+                Written::OffsetMismatch(tail) => return Err(ConditionError::OffsetMismatch { tail }),
+                Written::Outdated(refusal) if Instant::now() >= deadline => {
+                    return Err(RequestError::Refused(refusal).into());
+                }
+                Written::Outdated(_) => {
+                    place.leaders.back_off(backoff.next_delay(jitter_seed())).await;
+                    drop(timeout_at(deadline, place.look_again(Instant::now())).await);
+                }
+            }
+        }
+    }
+
+    /// `routed_shards` is the shard count that chose `shard`, unless the caller named it.
+    async fn send_to(
+        &self,
+        shard: u32,
+        routed_shards: Option<u32>,
+        id: Option<&Bytes>,
+    ) -> Result<Written<Once<Placed>>, RequestError> {
         let mut needs = Features::ATOMIC_COMMIT;
         if self.expected.is_some() {
             needs = needs.union(Features::PUBLISH_CONDITIONAL);
@@ -251,6 +284,7 @@ impl CommitBuilder {
             Some(_) => Call::new("commit with an id", needs.union(Features::QUEUES), shard, Repeat::Twice),
             None => Call::new("commit", needs, shard, Repeat::Twice),
         };
+        let call = Call { declares_shards: routed_shards.is_some(), ..call };
         let message = |request_id, number: Option<_>| {
             let (tenant_id, namespace, stream) = self.state.names();
             let (producer_id, sequence) = number.unzip();
@@ -266,15 +300,11 @@ impl CommitBuilder {
                 shard: self.shard.map(ShardIndex),
                 producer_id,
                 sequence,
-                id: id.clone(),
+                id: id.cloned(),
+                routed_shards,
             })
         };
-        match self.state.numbers.write(place, call, message, committed).await? {
-            Written::Answer(Once { result: Placed { shard: earlier, offset }, duplicate }) => {
-                Ok(CommittedOnce { shard: earlier.unwrap_or(shard), offset, duplicate })
-            }
-            Written::OffsetMismatch(tail) => Err(ConditionError::OffsetMismatch { tail }),
-        }
+        self.state.numbers.write(&self.state.place, call, message, committed).await
     }
 }
 

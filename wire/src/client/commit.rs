@@ -46,6 +46,10 @@ pub struct Commit<'a> {
     /// Private, `QUEUES`: the deduplication id.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
     pub id: Option<Bytes>,
+    /// Private: the shard count by which the client chose the entity's shard, and so the sequence number. The commit goes
+    /// to that shard, which recognizes a retry and otherwise responds with `stale_width` if the stream has grown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_shards: Option<u32>,
 }
 
 /// One change of keyed state.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
 use crate::connection::Deadlines;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::limits::{NEW_PRODUCERS_MAX, NUMBERED_WRITES_MAX, RETRY_IDEMPOTENT};
 use crate::request::error::RequestError;
 use crate::request::exchange::{Read, Said};
@@ -43,6 +43,8 @@ pub(crate) enum Written<T> {
     Answer(T),
     /// Nothing was written: the shard's next offset is not the expected one.
     OffsetMismatch(felix_wire::id::Offset),
+    /// Nothing was written: the shard count that the write declared is outdated.
+    Outdated(Refusal),
 }
 
 /// The result of a write, or of an earlier write with the same deduplication id.
@@ -100,7 +102,8 @@ impl Numbers {
             };
             match &outcome.said {
                 Said::Answer(Once { duplicate: true, .. })
-                | Said::Number(RefusalReason::OffsetMismatch { .. }) => self.put_back(producer),
+                | Said::Number(RefusalReason::OffsetMismatch { .. })
+                | Said::Refused(_) => self.put_back(producer),
                 Said::Answer(_) => {
                     producer.next.insert(call.shard, number.1.get() + 1);
                     self.put_back(producer);
@@ -160,7 +163,8 @@ fn settled<T>(outcome: Outcome<T>, what: &str) -> Result<Written<T>, RequestErro
             cause: format!("an earlier {what} got no response, and its retry was refused: {reason:?}"),
             refusal: None,
         }),
-        Said::Elsewhere(_) | Said::Refused(_) => {
+        Said::Refused(refusal) => Ok(Written::Outdated(refusal)),
+        Said::Elsewhere(_) => {
             Err(RequestError::OutcomeUnknown { cause: format!("{what} was interrupted"), refusal: None })
         }
     }

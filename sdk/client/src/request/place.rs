@@ -38,11 +38,13 @@ pub(crate) struct Call {
     pub(crate) repeat: Repeat,
     /// For a long poll, how long the broker may wait before it responds.
     pub(crate) waits: Option<Duration>,
+    /// The request names the shard count that chose `shard`, so only the caller can reroute it.
+    pub(crate) declares_shards: bool,
 }
 
 impl Call {
     pub(crate) fn new(what: &'static str, needs: Features, shard: u32, repeat: Repeat) -> Self {
-        Self { what, needs, shard, repeat, waits: None }
+        Self { what, needs, shard, repeat, waits: None, declares_shards: false }
     }
 }
 
@@ -118,7 +120,8 @@ impl Place {
     /// Sends a request to the shard's owner, following redirects and retrying where allowed. `message` builds it for a
     /// request id.
     ///
-    /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Said::Number`].
+    /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Said::Number`]. So is an
+    /// outdated shard count, as [`Said::Refused`], once it is certain that no attempt was applied.
     pub(crate) async fn call<'m, T: Send + 'static>(
         &self,
         call: Call,
@@ -150,6 +153,9 @@ impl Place {
                     Some(refusal) => plan.refused(refusal, now, random),
                     None => plan.elsewhere(owner, now, random),
                 },
+                Ok(Said::Refused(refusal)) if call.declares_shards && plan.may_reroute(&refusal) => {
+                    return Ok(Outcome { said: Said::Refused(refusal), maybe_applied: false });
+                }
                 Ok(Said::Refused(refusal)) => plan.refused(refusal, now, random),
                 Ok(said) => return Ok(Outcome { said, maybe_applied: plan.maybe_applied() }),
                 Err(Failed::NoAnswer(none)) => plan.unanswered(none, now, random),

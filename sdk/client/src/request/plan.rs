@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use felix_wire::client::WriteTag;
+use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use tokio::time::Instant;
 
@@ -84,6 +85,13 @@ impl Plan {
     /// Whether an earlier attempt may have been applied.
     pub(crate) fn maybe_applied(&self) -> bool {
         self.maybe_applied
+    }
+
+    /// Whether `refusal` shows that the shard count is outdated, and that no attempt was applied. Only the old shard knows
+    /// that of an earlier attempt, and reports it with a reason.
+    pub(crate) fn may_reroute(&self, refusal: &Refusal) -> bool {
+        refusal.is(&ErrorCode::StaleWidth)
+            && (!self.maybe_applied || refusal.reason.as_deref() == Some(SHARDS_ADDED))
     }
 
     /// How the next attempt may be repeated.

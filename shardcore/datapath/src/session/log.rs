@@ -146,14 +146,14 @@ fn hand_on(
     if !route.is_durable() && !matches!(of, Answered::Stats | Answered::Trim) {
         return Err(Refusal::invalid("this request needs a durable stream"));
     }
-    // A declared width applies to every publish that is routed by key.
+    // A declared width applies to every publish that is routed by key. A commit declares its own.
     let declared = stream.declared.as_ref().filter(|d| *d.namespace == *name.1 && *d.stream == *name.2);
-    let by = match by {
-        Placing::Key { key, .. } if of == Answered::Publish => {
-            Placing::Key { key, declared: declared.map(|declared| declared.width) }
-        }
-        by => by,
+    let declared = match message {
+        Message::PublishIf(_) => declared.map(|declared| declared.width),
+        Message::Commit(m) => m.routed_shards.map(|shards| (shards, route.mapping)),
+        _ => None,
     };
+    let by = if let Placing::Key { key, .. } = by { Placing::Key { key, declared } } else { by };
     let placed = match place(route, by) {
         Ok(placed) => placed,
         Err(RouteError::OtherNode { node, addr, generation })

@@ -121,6 +121,7 @@ impl CommitWorkload {
             producer_id: None,
             sequence: None,
             id: None,
+            routed_shards: None,
         };
         Message::Commit(commit).encode_frame(out);
         around.histories.commits.commit(shard, commit_id, changes);

@@ -142,3 +142,13 @@ fn connecting_gets_the_rest_of_the_retry_time_and_at_least_one_handshake() {
     assert_eq!([wait(Repeat::Read, 6), wait(Repeat::Read, 11)], [4, 1]);
     assert_eq!([wait(Repeat::Same, 6), wait(Repeat::Twice, 0)], [54, 10]);
 }
+
+#[test]
+fn a_write_that_may_have_been_applied_is_rerouted_only_if_its_old_shard_lacks_it() {
+    let outdated = refusal(ErrorCode::StaleWidth);
+    let lacking = Refusal { reason: Some(SHARDS_ADDED.to_owned()), ..outdated.clone() };
+    let (mut plan, now) = plan(Repeat::Same);
+    assert!(plan.may_reroute(&outdated) && !plan.may_reroute(&refusal(ErrorCode::Overloaded)));
+    assert!(again(&plan.unanswered(none(Error::lost("cut"), true), now, 0)));
+    assert!(plan.may_reroute(&lacking) && !plan.may_reroute(&outdated));
+}

@@ -27,6 +27,7 @@ fn requests(stream: &str) -> [Message<'static>; 5] {
             producer_id: None,
             sequence: None,
             id: None,
+            routed_shards: None,
         }),
         Message::StateGet(StateGet {
             tenant_id: TENANT.into(),
