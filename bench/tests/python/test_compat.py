@@ -42,6 +42,16 @@ def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finish
         assert request(dev, register)[0] == 409
 
 
+def test_finishing_an_upgrade_enables_nothing_while_a_broker_lacks_any_feature(tmp_path):
+    with cluster(tmp_path, stored="clean") as dev:
+        before = request(dev, "GET /v1/fleet/features")[1]
+        features = [row["feature"] for row in before["features"] if row["feature"] != "job_state"]
+        node = {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": features}
+        assert request(dev, f"POST /v1/nodes {json.dumps(node)}")[0] == 200
+        assert command(dev, "cluster upgrade finish")[0] == 4
+        assert request(dev, "GET /v1/fleet/features")[1]["enabled"] == before["enabled"]
+
+
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tmp_path):
     with cluster(tmp_path, f"--nodes={nodes}", stored="replicated") as dev:

@@ -88,8 +88,12 @@ pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
     let read =
         || api.get::<FleetFeatures>(&["v1", "fleet", "features"]).map(|all| all.features).map_err(too_old);
     if finish {
-        for pending in read()?.iter().filter(|row| !matches!(&*row.state, "enabled" | "optional")) {
-            api.post_empty::<Value>(&["v1", "fleet", "features", &pending.feature, "finalize"])?;
+        let mut pending = read()?;
+        pending.retain(|row| !matches!(&*row.state, "enabled" | "optional"));
+        // Enabling a feature cannot be undone, so one that will be refused goes first.
+        pending.sort_by_key(|row| row.state != "blocked");
+        for row in &pending {
+            api.post_empty::<Value>(&["v1", "fleet", "features", &row.feature, "finalize"])?;
         }
     }
     let features = read()?;
