@@ -554,7 +554,7 @@ impl Group {
     /// # Errors
     /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
     pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
-        let call = self.call("group_discard", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        let call = self.dead_letter_call("group_discard", shard).await?;
         self.place.answer(call, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
     }
 
@@ -571,7 +571,7 @@ impl Group {
     /// # Errors
     /// As [`Group::discard`].
     pub async fn redrive(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
-        let call = self.call("group_redrive", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        let call = self.dead_letter_call("group_redrive", shard).await?;
         self.place.answer(call, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
     }
 
@@ -594,6 +594,12 @@ impl Group {
     ) -> Result<Call, RequestError> {
         self.place.checked_shard(shard).await?;
         Ok(Call::new(what, needs, shard, repeat))
+    }
+
+    /// A call about one dead letter. A stream that is too new to be found has none, so `not_found` is final.
+    async fn dead_letter_call(&self, what: &'static str, shard: u32) -> Result<Call, RequestError> {
+        let call = self.call(what, Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        Ok(Call { awaits_creation: false, ..call })
     }
 
     fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {

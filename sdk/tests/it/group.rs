@@ -105,7 +105,11 @@ async fn dead_letters_are_listed_redriven_discarded_and_added() {
     group.dead_letter(0, Offset(0)).await.unwrap();
     group.discard(0, Offset(0)).await.unwrap();
     assert_eq!(group.dead_letters(0).await, Ok(Vec::new()));
+    let requests = || broker.state.lock().requests.seen.len();
+    let before = requests();
     assert!(group.discard(0, Offset(0)).await.unwrap_err().is_not_found());
+    assert!(group.redrive(0, Offset(0)).await.unwrap_err().is_not_found());
+    assert_eq!(requests() - before, 2, "neither is retried");
 }
 
 #[tokio::test]

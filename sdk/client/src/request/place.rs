@@ -40,11 +40,13 @@ pub(crate) struct Call {
     pub(crate) waits: Option<Duration>,
     /// The request names the shard count that chose `shard`, so only the caller can reroute it.
     pub(crate) declares_shards: bool,
+    /// `not_found` is retried for a while, because a new stream may not have reached the broker yet.
+    pub(crate) awaits_creation: bool,
 }
 
 impl Call {
     pub(crate) fn new(what: &'static str, needs: Features, shard: u32, repeat: Repeat) -> Self {
-        Self { what, needs, shard, repeat, waits: None, declares_shards: false }
+        Self { what, needs, shard, repeat, waits: None, declares_shards: false, awaits_creation: true }
     }
 }
 
@@ -130,7 +132,10 @@ impl Place {
     ) -> Result<Outcome<T>, RequestError> {
         // A drain does not wait for long polls.
         let _in_flight = call.waits.is_none().then_some(self.shared.work.begin_request()?);
-        let deadlines = self.shared.identity.deadlines;
+        let mut deadlines = self.shared.identity.deadlines;
+        if !call.awaits_creation {
+            deadlines.not_found = Duration::ZERO;
+        }
         let started = Instant::now();
         let mut plan = Plan::new(call.repeat, started, &deadlines);
         let mut named: Option<ShardOwner> = None;
