@@ -1,7 +1,9 @@
-"""Checks that the reference pages list exactly the codes, metrics and settings in the sources. Runs no binary."""
+"""Checks that the reference pages list exactly the codes, metrics, settings and layouts in the sources. Runs no binary."""
 
+import json
 import re
 
+from formats import FORMAT_PAGES, generated
 from reference import METRICS_PAGE, ROOT, metrics_page, source
 
 
@@ -33,6 +35,19 @@ def arms(text, function):
 
 def test_the_metrics_page_is_current():
     assert METRICS_PAGE.read_text() == metrics_page(), "run: python3 bench/tests/python/reference.py"
+
+
+def test_the_format_pages_are_current():
+    for path in FORMAT_PAGES:
+        assert path.read_text() == generated(path), "run: python3 bench/tests/python/formats.py"
+
+
+def test_the_wire_format_lists_every_field_of_the_protocols_vectors():
+    documented = {row[0]: set(re.findall(r"\w+", row[2])) for row in rows("wire-format", "JSON messages")}
+    for vector in json.loads((ROOT / "wire/tests/vectors/json-messages.json").read_text())["vectors"]:
+        message = json.loads(vector["payload_json"])
+        fields = documented[message.pop("type")]
+        assert set(message) <= fields, vector["name"]
 
 
 def test_the_alerts_and_the_dashboard_use_documented_metrics():
