@@ -18,7 +18,7 @@ import pytest
 from certificates import write_authority_and_leaf
 from deployment import Deployment
 from machines import ENV, Machine, build_package, debian_root, network, sh
-from manual import commands
+from manual import PAGES, commands, dead_links
 from needs import need
 from processes import program
 from seccomp import compile_profile
@@ -88,6 +88,14 @@ def test_the_package_has_binaries_units_man_pages_and_completions(package, scrat
         (scratch / unit).write_text(text.replace("=/usr/bin/", f"={scratch}/usr/bin/"))
     verified = sh("sh", "-c", f"systemd-analyze verify --man=no {scratch}/*.service 2>&1")
     assert "felix" not in verified, verified
+
+
+def test_the_package_has_the_whole_manual_without_dead_links(package, scratch):
+    sh("dpkg-deb", "--extract", package, scratch)
+    manual = scratch / "usr/share/doc/felix"
+    pages = [manual / "README.md", *manual.glob("*/*.md")]
+    assert sorted(page.name for page in pages) == sorted(page.name for page in PAGES.values())
+    assert dead_links(pages) == []
 
 
 def test_the_package_passes_lintian(package):
