@@ -26,7 +26,7 @@ from waiting import until
 pytestmark = [pytest.mark.install, pytest.mark.long, pytest.mark.root]
 
 CHART = ROOT / "docs/deploy/helm"
-GUIDE = (ROOT / "docs/operate/install.md").read_text()
+GUIDE = (ROOT / "docs/operate/containers.md").read_text()
 HELM = shutil.which("helm") or ROOT / "target/helm/bin/helm"
 TOOLS = ROOT / "target/kubernetes/bin"
 # It has one instance, and brokers that join with tokens from a secret.

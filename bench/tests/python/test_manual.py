@@ -24,7 +24,7 @@ DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "dedu
 # The sections of the manual setup that come before any broker.
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
 ONE_BROKER = [*CONTROL_PLANE, "Start one broker", "Connect"]
-PRODUCTION = ["One machine", "Add a broker", "Connect an application"]
+PRODUCTION = ["One machine", "Check the cluster", "Add a broker", "Connect an application"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
 # Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
@@ -180,8 +180,8 @@ def test_the_security_guide_runs_on_that_cluster(terminal):
     run_with_init([*commands("cluster", "One machine"), *commands("security")], terminal)
 
 
-def test_the_monitoring_guide_runs_on_that_cluster(terminal):
-    run_with_init([*commands("cluster", "One machine"), *commands("monitoring")], terminal)
+def test_the_monitoring_and_storage_guides_run_on_that_cluster(terminal):
+    run_with_init([*commands("cluster", "One machine"), *commands("monitoring"), *commands("storage")], terminal)
 
 
 def test_the_gateway_guide_runs_on_that_cluster(terminal):
@@ -290,7 +290,7 @@ def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide, and `test_machines` and `test_campaign` what needs several machines.
     others = ["backups", "kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "reference/benchmarking", "troubleshooting", "campaign", "bridge"]
-    others += ["gateway", "http", "javascript", "addresses"]
+    others += ["gateway", "http", "javascript", "addresses", "storage"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
     # No test runs these pages whole, so a block in any other section would never run.
     on_machines = ["Three machines", "With drives, zones and a store"]

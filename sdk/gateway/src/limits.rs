@@ -1,4 +1,4 @@
-//! The gateway's fixed bounds and deadlines. docs/use/http.md lists those that callers can meet.
+//! The gateway's fixed bounds and deadlines. docs/reference/http.md lists those that callers can meet.
 
 use std::time::Duration;
 
