@@ -1,6 +1,6 @@
 """Measures offloading to a slow store, moves, handovers and tenant isolation: `measure_disks.py [PART...]`.
 
-It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
+FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
 import contextlib

@@ -1,6 +1,6 @@
 """Compares an HTTP poll on 32 shards with one on a single shard: `measure_polls.py`.
 
-It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries. All jobs are on shard 0.
+FELIX_BIN_DIR names the binaries. All jobs are on shard 0.
 """
 
 import dataclasses
