@@ -224,10 +224,10 @@ def test_the_tiering_guide_runs_against_felix_dev(terminal):
 
 def follow_the_tuning_guide(terminal, flags):
     """Returns the cores' loads after balancing."""
-    dev, load, balance, pins, advise = commands("tuning")
+    dev, load, plan, balance, *rest = commands("tuning")
     load = load.replace("--key $key", f"--key $key {flags}")
     save = "felix shard balance --cores --dry-run --output json > {}.json".format
-    run_against_dev([dev, load, save("before"), balance, save("after"), pins, advise], terminal)
+    run_against_dev([dev, load, plan, save("before"), balance, save("after"), *rest], terminal)
     plans = [json.loads((terminal["cwd"] / f"{name}.json").read_text()) for name in ("before", "after")]
     before, after = ([core["before_percent"] for core in plan["cores"]] for plan in plans)
     assert before[0] > 10 * before[1]
