@@ -16,7 +16,7 @@ COLUMN_OR_FIELD = re.compile(r"\b(?:[A-Z][A-Z0-9_/]{2,}|[a-z]+(?:_[a-z0-9]+)+)\b
 
 
 def checked(code, sample):
-    """`code` with its `# prints:` comments as assertions. Its last line must print the columns and fields of `sample`."""
+    """Turns `# prints:` comments into assertions. The last line must also print the columns and fields of `sample`."""
 
     def comparison(line):
         return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'

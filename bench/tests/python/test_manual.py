@@ -1,7 +1,7 @@
 """Runs the commands of the README and the guides as a reader would, in page order, and checks the manual's links.
 
 Blocks marked `sh` or `python` run; `sh no-run` blocks do not. A line that ends in `# prints: X` must print X.
-A `text` block directly after an `sh` block shows the output of its last line, which must print the same columns and fields.
+A `text` block directly after an `sh` block is a sample; that block's last line must print its columns and fields.
 The only changes are free ports instead of the documented ones, and that `felix dev` runs in the background.
 """
 

@@ -1,4 +1,4 @@
-"""Checks that the reference pages list exactly the codes, metrics, settings and layouts in the sources. Runs no binary."""
+"""Checks that the reference lists exactly the codes, metrics, settings and layouts in the sources. Runs no binary."""
 
 import json
 import re
