@@ -280,7 +280,7 @@ async fn a_blocking_dead_letter_holds_back_its_key_on_an_added_shard() {
     worker.ack_next("second").await;
 }
 
-pub fn key_of_second_shard() -> String {
+fn key_of_second_shard() -> String {
     let moves = |key: &String| {
         [KeyMapping::Modulo, KeyMapping::JumpHash]
             .iter()

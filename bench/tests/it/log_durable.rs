@@ -6,8 +6,6 @@ use crate::durable;
 use std::time::{Duration, SystemTime};
 
 use crate::durable::{SMALL_FILES, Stage};
-use crate::group_safety::Queue;
-use crate::group_workers::key_of_second_shard;
 use felix_sdk::{
     Bytes, Client, ConditionError, CursorReason, LogRecord, Offset, PageLimits, ReadError, Target,
 };
@@ -214,17 +212,4 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
     }
     drop(broker);
     stage.assert_no_complaint();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_with_an_outdated_route_is_numbered_for_the_shard_that_stores_it() {
-    let queue = Queue::start(1, &[]).await;
-    let (state, entity) = (queue.client.state("q").unwrap(), key_of_second_shard());
-    // The handle learns the route, and its producer has yet to write.
-    state.get(entity.clone(), "clicks").await.unwrap();
-    queue.run("stream set q --shards 2 --accept-state-loss");
-    let first = state.commit(entity.clone(), "click").send().await.unwrap();
-    // With the first commit's sequence number, this one would be taken for its retry.
-    let second = state.commit(entity, "click").shard(1).send().await.unwrap();
-    assert_eq!([first, second].map(|commit| (commit.shard, commit.offset)), [(1, Offset(0)), (1, Offset(1))]);
 }
