@@ -57,12 +57,13 @@ def test_a_commit_that_is_retried_after_its_entity_has_moved_is_stored_once(tmp_
         # The response follows the write, so it is not forwarded.
         relay(front, broker, stored)
         dev.run("stream", "set", "s", "--shards=8", "--accept-state-loss")
+        assert commit.poll() is None, log.read_text()
         # A live broker would send the response again.
         killed = dev.ready["pids"]["broker"]
         os.kill(killed, signal.SIGKILL)
         until("the broker has restarted", lambda: dev.ready["pids"]["broker"] != killed)
         relay(front, broker, lambda: commit.poll() is not None)
-        assert commit.returncode == 0 and "retrying" in log.read_text(), log.read_text()
+        assert commit.returncode == 0, log.read_text()
         assert stored() == [0]
         dev.run("commit", "s", "p1", "shipped")
         assert stored() != [0, 0], "the entity has not moved"

@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 
 import pytest
 
@@ -44,6 +45,8 @@ OPAQUE = re.compile(
 
 
 class Stored(Production):
+    recorded_at = None
+
     def __init__(self, directory, release):
         self.release = release
         super().__init__(directory, "raft")
@@ -55,12 +58,26 @@ class Stored(Production):
             self.url = f"https://{HOSTS[self.release]}:{PORT}"
         return super().run(*arguments, **more)
 
+    def node(self, name, *flags):
+        """Once the release is recorded, brokers run at the time of the recording, because Kafka offsets last 7 days."""
+        node = super().node(name, *flags)
+        if self.recorded_at:
+            offset = self.directory / "clock-offset"
+            offset.write_text(str(round((self.recorded_at + 60 - time.time()) * 1000)))
+            node.env["FELIX_FAILPOINT_CLOCK"] = str(offset)
+        return node
+
     def pack(self):
         with tarfile.open(COMPAT / self.release / "cluster.tar.xz", "w:xz", preset=6) as archive:
             for path in sorted(self.files.iterdir()):
                 if path.suffix != ".toml" and not path.name.startswith("admin.key."):
                     archive.add(path, path.name)
             archive.add(self.directory / "catalog.json", "catalog.json")
+
+
+def recorded_at(release):
+    with tarfile.open(COMPAT / release / "cluster.tar.xz") as archive:
+        return archive.getmember("catalog.json").mtime
 
 
 def extract(cluster, release, *parts):
@@ -190,6 +207,7 @@ def observe_cluster(release, case, directory, expected=()):
     with Stored(directory, release) if case == "read" else Production(directory, "raft") as cluster:
         if case == "read":
             unpack(cluster, release)
+            cluster.recorded_at = recorded_at(release)
         if case == "restore":
             extract(cluster, release, "history")
         found = play(start(cluster), release, case)
@@ -214,6 +232,9 @@ def recorded(pattern):
 @pytest.mark.parametrize(("release", "case"), recorded("*.json"))
 def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
     released = json.loads((COMPAT / release / f"{case}.json").read_text())
+    if case == "restore" and time.time() > recorded_at(release) + 7 * 86_400 - 3_600:
+        # A restore leaves out the Kafka offsets that have expired. The case `read` still opens them.
+        released = {line: result for line, result in released.items() if "KAFKA" not in line}
     broken = list(differences(released, observe_cluster(release, case, tmp_path, released)))
     assert not broken, "\n".join(broken)
 
