@@ -57,7 +57,7 @@ class Deployment(contextlib.AbstractContextManager):
     def run(self, *arguments, stdin="", env=(), check=True):
         process = self.spawn(*arguments, env=env)
         stdout, stderr = process.communicate(stdin, 120)
-        assert not check or process.returncode == 0, (arguments, stderr)
+        assert not check or process.returncode == 0, (arguments, stderr, stdout[-2000:])
         return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
 
     def json(self, *arguments, **more):

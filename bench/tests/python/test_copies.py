@@ -1,6 +1,8 @@
 """A bridged or restored stream keeps its source's records, settings and unfinished jobs."""
 
 import json
+import random
+import time
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -8,7 +10,7 @@ from confluent_kafka import TopicPartition
 import jobs
 from bridged import SMALL, WAIT_S, Bridge, Region, lines
 from kafka_dev import take
-from waiting import until
+from waiting import Job, until
 
 FLAGS, DAY_S = [*SMALL, "--retention-check-ms=100"], 86_400
 
@@ -192,6 +194,34 @@ def test_failing_back_restores_the_tier_and_compaction(plain, tiered):
         tiered.run("stream", "rm", stream, "--yes")
     assert [report["warnings"] for report in Bridge(plain, tiered, streams).migrate()] == [[], []]
     assert list(map(settings, streams)) == before and tiered.replay("table") == ["new"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("removal", ["set copy --compact-min-lag=0s --compact-max-lag=200ms", "purge copy --yes"])
+def test_verify_passes_while_a_promoted_copy_removes_records(tmp_path, removal):
+    expired, choose = [], random.Random(1)
+
+    def is_removed():
+        # The commands must not run in step, so that some are between two reads when the records disappear.
+        time.sleep(choose.uniform(0, 0.5))
+        (report,) = bridge("verify")
+        assert report["abandoned_transfers"] <= abandoned, report
+        expired.append(report["expired_transfers"])
+        return report["records"] <= 1
+
+    # With segments of the default size, compaction removes many transfers at once.
+    with Region(tmp_path, "eu", "--commit-slot-bytes=4MiB", "--retention-check-ms=100") as region:
+        region.run("stream", "create", "table", "--compact", "--compact-min-lag=1h")
+        region.run("pub", "table", "--key=k", stdin=lines(["x" * 100] * 60_000))
+        bridge = Bridge(region, region, [["table", "copy"]])
+        bridge.migrate()
+        abandoned = bridge("verify")[0]["abandoned_transfers"]
+        loops = [Job(lambda: until("the records are removed", is_removed, WAIT_S)) for _ in range(6)]
+        until("the commands are running", lambda: len(expired) >= len(loops), WAIT_S)
+        region.run("stream", *removal.split())
+        for loop in loops:
+            loop.result(WAIT_S)
+    assert expired[0] == 0 < expired[-1]
 
 
 def test_recover_publishes_each_missing_record_once_with_its_metadata(plain, tiered):

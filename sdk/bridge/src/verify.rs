@@ -8,13 +8,12 @@ use std::time::SystemTime;
 
 use felix_sdk_tools::output::{Format, remark};
 use felix_wire::client::RecordsBuilder;
-use felix_wire::id::Offset;
 use serde::Serialize;
 
 use super::audit::{Entry, Event, Intent, sha256};
 use super::file::Pair;
 use super::link::{End, Found, Link};
-use super::side::{DESTINATION, SOURCE};
+use super::side::SOURCE;
 use super::state::{State, Store, never_copied};
 use super::{Bridge, Failure, Kind, Outcome, each, losses, step};
 
@@ -248,28 +247,27 @@ impl Verifier {
     async fn check(&mut self, intent: &Intent) -> Outcome {
         let Intent { shard: index, from, end, .. } = *intent;
         let shard = &mut self.shards[index as usize];
-        let may_be_compacted =
-            self.state.promotion.is_some() && self.destination.stream.cleanup.policy.compacts();
-        let offsets = Offset(from.destination)..Offset(end.destination);
-        if from.destination < shard.start
-            || may_be_compacted
-                && end.destination <= shard.required_end
-                && step(DESTINATION, self.destination.log.count(index, offsets)).await?
-                    < intent.records.into()
-        {
+        let may_be_compacted = self.state.promotion.is_some()
+            && self.destination.stream.cleanup.policy.compacts()
+            && end.destination <= shard.required_end;
+        let stray = shard.uncovered(&self.destination, index, from.destination).await?;
+        // Records can be removed at any moment, so only the read itself shows whether the transfer has expired.
+        let (mut run, mut has_gap) = (RecordsBuilder::default(), false);
+        for offset in from.destination..end.destination {
+            let found = shard.first(&self.destination, index, offset).await?;
+            let Some(found) = found.filter(|found| found.stored.offset.0 == offset) else {
+                has_gap = true;
+                break;
+            };
+            if run.encoded_len() >= intent.bytes {
+                break;
+            }
+            run.push(&found.record.encode(true));
+        }
+        if from.destination < shard.start || has_gap && may_be_compacted {
             self.report.expired_transfers += 1;
             (shard.covered, shard.source_next) = (shard.covered.max(end.destination), None);
             return Ok(());
-        }
-        let stray = shard.uncovered(&self.destination, index, from.destination).await?;
-        let mut run = RecordsBuilder::default();
-        for offset in from.destination..end.destination {
-            match shard.first(&self.destination, index, offset).await? {
-                Some(found) if found.stored.offset.0 == offset && run.encoded_len() < intent.bytes => {
-                    run.push(&found.record.encode(true));
-                }
-                _ => break,
-            }
         }
         // If the previous intent was lost, this one was not sent, and a later one covers the stray records.
         if stray.is_some()
@@ -318,13 +316,31 @@ impl Shard {
 
     /// The first record at or after an offset.
     async fn first(&mut self, destination: &End, index: u32, from: u64) -> Outcome<Option<&Found>> {
+        let from = from.max(self.start);
         if from < std::mem::replace(&mut self.page_from, from) {
             self.page.clear();
         }
         while self.page.pop_front_if(|found| found.stored.offset.0 < from).is_some() {}
-        if self.page.is_empty() && from < self.end {
-            self.page = destination.read(index, from, None).await?.into();
+        if self.page.is_empty() {
+            self.page = self.read(destination, index, from).await?.into();
         }
         Ok(self.page.front())
+    }
+
+    /// Reads a page. If retention or a trim has overtaken `from`, it continues at the shard's new start.
+    async fn read(&mut self, destination: &End, index: u32, mut from: u64) -> Outcome<Vec<Found>> {
+        while from < self.end {
+            match destination.read(index, from, None).await {
+                Err(failure) if failure.kind != Kind::Unreachable => {
+                    self.start = destination.stats(index, 0).await?.start.0;
+                    if self.start <= from {
+                        return Err(failure);
+                    }
+                    from = self.start;
+                }
+                page => return page,
+            }
+        }
+        Ok(Vec::new())
     }
 }
