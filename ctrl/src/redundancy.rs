@@ -1,5 +1,7 @@
 //! Compares the replicas that a stream or cache asks for with those that it gets.
 
+use std::collections::BTreeSet;
+
 use felix_wire::control::{Assignment, Cache, Consistency, Node, RegionBridges, ResourceKind, Stream};
 
 use crate::features::Feature;
@@ -72,6 +74,9 @@ impl Redundancy<'_> {
     /// Explains why there are, or will be, fewer replicas than requested, or too few to survive a failure.
     pub fn warning(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<String>, StoreError> {
         let Redundancy { path: [.., name], factor, .. } = *self;
+        if let Some(warning) = self.region_warning(tx, bridges)? {
+            return Ok(Some(warning));
+        }
         Ok(match self.granted(tx, bridges)? {
             Some(Granted { replicas, why }) if replicas < factor => {
                 Some(format!("`{name}` gets {replicas} of {factor} replicas: {why}"))
@@ -103,6 +108,21 @@ impl Redundancy<'_> {
                 None => Ok(self.granted(tx, &RegionBridges::default())?.map(|granted| granted.replicas)),
             }
         })
+    }
+
+    /// A region without brokers is usually mistyped. It is accepted, because its brokers may join later.
+    fn region_warning(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<String>, StoreError> {
+        let Redundancy { path: [.., name], region: Some(region), .. } = *self else { return Ok(None) };
+        let nodes = tx.list::<Node>(&row::nodes())?;
+        let regions = BTreeSet::from_iter(nodes.iter().map(|(_, node)| node.spec.region.as_str()));
+        if regions.is_empty() || regions.iter().any(|other| bridges.allows(self.region, other)) {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "`{name}` is unavailable until a broker joins in the region `{region}`; the brokers are in `{}`. If the \
+             region is mistyped, delete `{name}` and create it again",
+            Vec::from_iter(regions).join("`, `")
+        )))
     }
 
     fn granted(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<Granted>, StoreError> {

@@ -166,6 +166,23 @@ async fn fewer_replicas_than_requested_give_a_warning_and_a_replicated_stream_st
 }
 
 #[tokio::test]
+async fn a_region_without_brokers_gives_a_warning_that_lists_the_regions() {
+    let world = World::new().await.with_peers().await;
+    let region = world.get("/v1/nodes").await.json()["items"][0]["node"]["spec"]["region"].take();
+    let region = region.as_str().unwrap();
+    for factor in [1, 3] {
+        let warning_in = async |region: &str| {
+            let mut body = quorum_stream(&format!("{region}-{factor}"));
+            (body["region"], body["replication_factor"]) = (json!(region), json!(factor));
+            world.create_stream(body).await.json()["warnings"][0].to_string()
+        };
+        let warning = warning_in("mistyped").await;
+        assert!(warning.contains(&format!("region `mistyped`; the brokers are in `{region}`")), "{warning}");
+        assert_eq!(warning_in(region).await, "null");
+    }
+}
+
+#[tokio::test]
 async fn an_upgraded_cluster_keeps_the_old_format_until_it_is_finalized() {
     let world = World::new().await.with_peers().await;
     let make_old = world.plane.ledger.write(|tx| {
