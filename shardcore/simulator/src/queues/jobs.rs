@@ -11,6 +11,7 @@ use felix_wire::id::Offset;
 
 use super::QueuePlan;
 use crate::check::RecordId;
+use crate::scenario::Excuses;
 use felix_datapath::projection::group::GRACE_MIN;
 
 #[derive(Clone, Copy, Debug)]
@@ -137,7 +138,7 @@ impl Jobs {
     ///
     /// # Errors
     /// The first violated guarantee.
-    pub fn check(&self, dead: &[Offset]) -> Result<(), String> {
+    pub fn check(&self, dead: &[Offset], excuses: &Excuses) -> Result<(), String> {
         for offset in dead {
             let is_to_blame =
                 |claim: &Claim| claim.isolated && claim.ack().is_none_or(|ack| ack.confirmed_at.is_none());
@@ -156,7 +157,7 @@ impl Jobs {
                 return Err(format!("a record's delay ended early: {claim:?}"));
             }
             for other in &self.claims {
-                self.check_pair(claim, other, dead)
+                self.check_pair(claim, other, dead, excuses)
                     .map_err(|why| format!("{why}: {claim:?} and {other:?}"))?;
             }
         }
@@ -164,12 +165,24 @@ impl Jobs {
     }
 
     /// Checks that `other` did not rule out the delivery of `claim`.
-    fn check_pair(&self, claim: &Claim, other: &Claim, dead: &[Offset]) -> Result<(), &'static str> {
+    fn check_pair(
+        &self,
+        claim: &Claim,
+        other: &Claim,
+        dead: &[Offset],
+        excuses: &Excuses,
+    ) -> Result<(), &'static str> {
         if claim.offset == other.offset {
             if other.ack().and_then(|ack| ack.confirmed_at).is_some_and(|at| at < claim.polled_at) {
                 return Err("an acked job was redelivered");
             }
-            let is_retry = claim.attempts > other.attempts || claim.polled_at > other.received_at;
+            let (is_earlier, is_later) =
+                (claim.received_at < other.polled_at, claim.polled_at > other.received_at);
+            // A full disk cannot store attempts, so the next leader may count them again from a lower number.
+            if is_later && claim.attempts < other.attempts && !excuses.refused {
+                return Err("a failed attempt was forgotten");
+            }
+            let is_retry = is_later || !is_earlier && claim.attempts > other.attempts;
             if is_retry && other.retry_at() > Some(claim.received_at) {
                 return Err("a nack's delay ended early");
             }

@@ -51,7 +51,7 @@ impl Producer {
         let now = around.now;
         self.link.maintain(now);
         if let Some(response) = self.link.response(Channel::Requests, now)? {
-            self.handle_response(&response.frame, jobs, now >= around.heal_at)?;
+            self.handle_response(&response.frame, jobs, around)?;
         }
         if !self.link.is_idle(Channel::Requests) || now < self.next_at {
             return Ok(());
@@ -68,16 +68,23 @@ impl Producer {
         Ok(())
     }
 
-    fn handle_response(&mut self, frame: &Frame, jobs: &mut Jobs, healed: bool) -> Result<(), String> {
+    fn handle_response(
+        &mut self,
+        frame: &Frame,
+        jobs: &mut Jobs,
+        around: &Surroundings<'_>,
+    ) -> Result<(), String> {
         self.stage = match Message::decode_frame(frame) {
             _ if self.stage == Stage::Publishing => {
                 jobs.stored.append(&mut self.batch);
-                if healed { Stage::Draining } else { Stage::Publishing }
+                if around.now >= around.heal_at { Stage::Draining } else { Stage::Publishing }
             }
             Ok(Message::Extension(_)) => Stage::Publishing,
             Ok(Message::GroupInfo(info)) if info.committed == Some(info.tail) => Stage::ListingDeadLetters,
             Ok(Message::GroupInfo(_)) => Stage::Draining,
-            Ok(Message::GroupDeadLetterList(list)) => jobs.check(&list.offsets).map(|()| Stage::Done)?,
+            Ok(Message::GroupDeadLetterList(list)) => {
+                jobs.check(&list.offsets, around.excuses).map(|()| Stage::Done)?
+            }
             other => return Err(format!("the producer got {other:?} while {:?}", self.stage)),
         };
         Ok(())

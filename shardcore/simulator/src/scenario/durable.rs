@@ -147,7 +147,7 @@ impl Scenario {
                 }
             }
             ScheduledStorageEvent::Size { bytes } => {
-                shared.trace.note(now, "volume size", [bytes, 0, 0]);
+                shared.trace.note(now, "volume size", [bytes, victim as u64, 0]);
                 shared.excuses.refused = true;
                 storage.resize(bytes);
             }
