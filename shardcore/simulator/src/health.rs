@@ -9,15 +9,16 @@ use std::time::Duration;
 use felix_replica::{Assignment, LOGS};
 use felix_runtime::clock::Tick;
 use felix_wire::control::{
-    self, BrokerReport, ClusterHealth, Definition, Finding, Node, Quorum, RandomId, Salted, ShardRef, Suspect,
+    self, BrokerReport, ClusterHealth, Definition, Finding, LoadReport, Node, Quorum, RandomId, Salted,
+    ShardRef, ShardSample, Suspect,
 };
 use felix_wire::id::{Incarnation, NodeId, Offset, ShardIndex};
-use felix_wire::storage::ShardFault;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::broker::Broker;
 use crate::control::{Control, View};
+use crate::scenario::Excuses;
 use felix_datapath::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use felix_datapath::id::ShardId;
 
@@ -35,12 +36,9 @@ static JUDGE: OnceLock<fn() -> Box<dyn Judge>> = OnceLock::new();
 /// otherwise reuse their unoptimized generics.
 pub trait Judge {
     fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<control::Assignment>, now: Duration);
-    fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<Faults>, now: Duration);
+    fn report(&mut self, node_id: &str, report: BrokerReport, load: Option<LoadReport>, now: Duration);
     fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth;
 }
-
-/// The storage faults of one broker.
-pub type Faults = BTreeMap<ShardRef, ShardFault>;
 
 /// Has every later run checked by a new judge. Runs are the same without one.
 pub fn judge_health_with(new: fn() -> Box<dyn Judge>) {
@@ -151,10 +149,13 @@ impl HealthCheck {
     }
 
     /// A finding that healing should have ended.
-    pub fn unhealed(&self) -> Option<String> {
+    pub fn unhealed(&self, excuses: &Excuses) -> Option<String> {
+        // A follower that could not read its log tries again after five minutes, which is longer than any run.
+        let is_lasting = |code| {
+            LASTING.contains(&code) || code == "replica_unloaded" && (excuses.unreadable || excuses.damage)
+        };
         let mut findings = self.verdict.iter().flat_map(|verdict| &verdict.findings);
-        let finding =
-            findings.find(|finding| finding.severity != "info" && !LASTING.contains(&&*finding.code))?;
+        let finding = findings.find(|finding| finding.severity != "info" && !is_lasting(&*finding.code))?;
         Some(format!("health still has {finding:?}"))
     }
 
@@ -181,12 +182,19 @@ impl HealthCheck {
             replicas: reports.replicas.values().map(status).collect(),
             ..BrokerReport::default()
         };
-        let faults = broker.take_samples().map(|samples| {
-            let works = samples.iter().flat_map(|sample| &sample.shards);
-            works.filter_map(|work| Some((shard_ref(work.id), work.sample.fault?))).collect()
+        let load = broker.take_samples().map(|samples| {
+            let shards = samples.iter().flat_map(|sample| &sample.shards);
+            LoadReport {
+                process,
+                cores: samples.iter().map(|sample| sample.load.clone()).collect(),
+                shards: shards
+                    .map(|work| ShardSample { shard: shard_ref(work.id), ..work.sample.clone() })
+                    .collect(),
+                ..LoadReport::default()
+            }
         });
         if let Some(judge) = &mut self.judge {
-            judge.report(id.as_str(), report, faults, now.saturating_since(Tick::ZERO));
+            judge.report(id.as_str(), report, load, now.saturating_since(Tick::ZERO));
         }
     }
 

@@ -386,7 +386,8 @@ impl Scenario {
         if !self.brokers.iter().all(Broker::is_up) {
             return Some("the broker is not up".to_owned());
         }
-        if let Some(why) = self.ungrown().or_else(|| self.unconverged()).or_else(|| self.health.unhealed()) {
+        let unhealed = || self.health.unhealed(&self.shared.excuses);
+        if let Some(why) = self.ungrown().or_else(|| self.unconverged()).or_else(unhealed) {
             return Some(why);
         }
         if let Some(why) =

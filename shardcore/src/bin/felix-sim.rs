@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use felix_ctrl::features::FeatureState;
 use felix_ctrl::health::{self, Facts};
-use felix_ctrl::supervisor::{Storage, Supervisor};
+use felix_ctrl::load::Loads;
+use felix_ctrl::supervisor::Supervisor;
 use felix_runtime::planted::{Defect, plant};
 use felix_shardcore::sim;
 use felix_shardcore::sim::mixed::{self, Feature};
-use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, Node};
+use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, LoadReport, Node};
 
 /// The health checks that have found a problem.
 static UNHEALTHY: AtomicU64 = AtomicU64::new(0);
@@ -111,12 +112,12 @@ impl sim::Judge for ControlPlane {
         rows.into_iter().for_each(|row| self.0.set_row(row, now));
     }
 
-    fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<sim::Faults>, at: Duration) {
-        let process = report.process;
+    fn report(&mut self, node_id: &str, report: BrokerReport, load: Option<LoadReport>, at: Duration) {
         self.0.report(node_id, report, at);
-        if let Some(faults) = faults {
-            self.0.report_storage(node_id, Storage { process, at, faults, ..Storage::default() });
-        }
+        // Each simulated load report is complete, so the earlier ones are not needed.
+        let mut loads = Loads::default();
+        load.and_then(|load| loads.report(&self.0, node_id, load, at));
+        loads.storage(node_id).into_iter().for_each(|storage| self.0.report_storage(node_id, storage));
     }
 
     fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth {

@@ -49,7 +49,7 @@ pub struct Excuses {
     /// Retention removes records.
     pub retention: bool,
     /// Batches are damaged at rest, so a read may have to wait for another replica.
-    damage: bool,
+    pub damage: bool,
 }
 
 /// Progress through a storage plan.
