@@ -53,7 +53,7 @@ async fn a_replica_with_damaged_headers_is_rebuilt_and_the_scrub_repairs_damaged
     let load = Load::start(&cluster).await;
     let node = cluster.leader(STREAMS[0]);
     until("sealed segments", async || !sealed_segments(&cluster.node(node).data_dir).is_empty()).await;
-    cluster.while_killed(node, |data_dir| flip(data_dir, SEGMENT_CHECKSUM_AT)).await;
+    cluster.while_killed(node, |data_dir| _ = flip(data_dir, SEGMENT_CHECKSUM_AT)).await;
     cluster.event("rebuild_started", node).await;
     cluster.heal().await;
     kill_all_but(&cluster, &load, node).await;
@@ -61,12 +61,8 @@ async fn a_replica_with_damaged_headers_is_rebuilt_and_the_scrub_repairs_damaged
 
     // Nothing reads the old segments of an idle broker but the scrub.
     let other = (node + 1) % NODES;
-    let data_dir = cluster.node(other).data_dir;
-    let inode = |path: &PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
-    let before: Vec<_> = sealed_segments(&data_dir).into_iter().map(|path| (inode(&path), path)).collect();
-    flip(&data_dir, FIRST_BATCH_CHECKSUM_AT);
-    let is_replaced = |(old, path): &(Option<u64>, PathBuf)| inode(path).is_some_and(|new| Some(new) != *old);
-    until("a repair", async || before.iter().any(is_replaced)).await;
+    let damaged = flip(&cluster.node(other).data_dir, FIRST_BATCH_CHECKSUM_AT);
+    until("a repair", async || damaged.iter().any(DamagedSegment::is_replaced)).await;
     cluster.heal().await;
 }
 
@@ -170,14 +166,28 @@ const SEGMENT_CHECKSUM_AT: u64 = 12;
 pub const FIRST_BATCH_CHECKSUM_AT: u64 = 4_096 + 20;
 
 /// Flips a bit of the byte `at` in every sealed segment that is long enough.
-pub fn flip(data_dir: &Path, at: u64) {
+pub fn flip(data_dir: &Path, at: u64) -> Vec<DamagedSegment> {
+    let mut damaged = Vec::new();
     for path in sealed_segments(data_dir) {
-        let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+        let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
         // Recovery would correct a single byte of a segment's header.
         let mut bytes = [0; 2];
         if file.read_at(&mut bytes, at).unwrap() == bytes.len() {
             file.write_all_at(&bytes.map(|byte| byte ^ 4), at).unwrap();
+            damaged.push(DamagedSegment { path, inode: file.metadata().unwrap().ino() });
         }
+    }
+    damaged
+}
+
+pub struct DamagedSegment {
+    path: PathBuf,
+    inode: u64,
+}
+
+impl DamagedSegment {
+    pub fn is_replaced(&self) -> bool {
+        self.path.metadata().is_ok_and(|metadata| metadata.ino() != self.inode)
     }
 }
 

@@ -8,7 +8,7 @@ use felix_wire::control::ClusterHealth;
 use rustix::process::Signal;
 
 use super::cluster::{CACHE, Cluster, NODES, until};
-use super::healing::{FIRST_BATCH_CHECKSUM_AT, copy, flip};
+use super::healing::{DamagedSegment, FIRST_BATCH_CHECKSUM_AT, copy, flip};
 use super::network;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,16 +17,21 @@ async fn two_damaged_replicas_are_repaired_when_the_sound_one_restarts() {
     let [sound, first, second] = around(cluster.leader("orders"));
     let records = publish(&cluster, sound, "record", 300, 4_000).await;
     let down = cluster.keep_down(sound).await;
-    [first, second].into_iter().for_each(|node| flip(&cluster.node(node).data_dir, FIRST_BATCH_CHECKSUM_AT));
+    let damaged = [first, second].map(|node| flip(&cluster.node(node).data_dir, FIRST_BATCH_CHECKSUM_AT));
     let both_damaged = async || {
         let replicas = cluster.shard("orders")["status"]["replicas"].to_string();
         replicas.matches("damaged").count() == 2
     };
-    until("both scrubs", both_damaged).await;
+    until("damage on both replicas", both_damaged).await;
     cluster.health().reports("orders", 0, "replica_damaged").await;
     // This one forgets that it is damaged.
     cluster.while_killed(first, |_| {}).await;
     drop(down);
+    cluster.heal().await;
+    assert!(damaged[1].iter().any(DamagedSegment::is_replaced), "health passed before any repair");
+    // Health covers the damage that has been found. The rest may have to wait for the scrub's next pass.
+    let is_repaired = async || damaged.iter().flatten().all(DamagedSegment::is_replaced);
+    until("the repair of every segment", is_repaired).await;
     cluster.heal().await;
     assert_eq!(
         cluster.shard("orders")["quorum"]["salts"].as_array().map_or(0, Vec::len),
