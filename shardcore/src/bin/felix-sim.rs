@@ -112,11 +112,14 @@ impl sim::Judge for ControlPlane {
         rows.into_iter().for_each(|row| self.0.set_row(row, now));
     }
 
-    fn report(&mut self, node_id: &str, report: BrokerReport, load: Option<LoadReport>, at: Duration) {
+    fn report(&mut self, node_id: &str, report: BrokerReport, _: Option<sim::Faults>, at: Duration) {
         self.0.report(node_id, report, at);
+    }
+
+    fn report_load(&mut self, node_id: &str, load: LoadReport, at: Duration) {
         // Each simulated load report is complete, so the earlier ones are not needed.
         let mut loads = Loads::default();
-        load.and_then(|load| loads.report(&self.0, node_id, load, at));
+        loads.report(&self.0, node_id, load, at);
         loads.storage(node_id).into_iter().for_each(|storage| self.0.report_storage(node_id, storage));
     }
 
