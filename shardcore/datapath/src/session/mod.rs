@@ -631,11 +631,14 @@ impl Session {
 
     /// Closes streams whose frame is arriving too slowly. Streams held by backpressure are exempt.
     fn check_trickle(&mut self, cx: &mut Cx<'_>) {
-        self.next_check = None;
+        // A very late check means that the broker was paused. It read nothing then, so that time does not count.
+        let lateness = self.next_check.take().map(|due| cx.now.saturating_since(due));
+        let pause = lateness.filter(|lateness| *lateness > TRICKLE_CHECK).unwrap_or_default();
         let mut slow = Vec::new();
-        for stream in self.streams.values() {
-            let Some(since) = stream.frame_since else { continue };
-            let age = cx.now.saturating_since(since);
+        for stream in self.streams.values_mut() {
+            let Some(since) = &mut stream.frame_since else { continue };
+            *since = (*since + pause).min(cx.now);
+            let age = cx.now.saturating_since(*since);
             let bytes = stream.frame_bytes;
             let ours = stream.held || self.partial_waiting.contains(&stream.id);
             if !ours && age > TRICKLE_GRACE && bytes < age.as_secs() * TRICKLE_BYTES_PER_S {
