@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use felix_ctrl::ledger::WriteError;
 use felix_ctrl::plane::Settings;
 use felix_ctrl::row;
 use felix_ctrl::store::MemoryStore;
@@ -99,6 +100,36 @@ async fn only_brokers_get_a_stores_secret() {
     }
     assert_eq!(shown[2]["items"][2]["value"], "far=s3://b");
     assert!(!json!(shown).to_string().contains(SECRET), "{shown:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_golden_row_opens_with_its_secrets() {
+    let proxy = format!("http://me:{SECRET}@127.0.0.1:1");
+    let mut settings = bucket("http://127.0.0.1:1", SECRET);
+    settings["oidc_proxy"] = json!(proxy);
+    settings["backup_dir"] = json!("/backups");
+    settings["offload_dir"] = json!("/tiers");
+    settings["oidc_allow_private_addresses"] = json!(true);
+    settings["oidc_allowed_algorithms"] = json!("ES256,RS256");
+    settings["region_bridges"] = json!("eu>us");
+    let current = World::with_store_key().await;
+    assert_eq!(current.set(settings).await.status, 200);
+
+    // Encryption takes a random nonce, so the test compares what the two rows mean rather than their bytes.
+    let golden: Value = serde_json::from_str(include_str!("../golden/cluster-settings.json")).unwrap();
+    let revision = golden["stores_revision"].clone();
+    let stored = World::with_store_key().await;
+    let write = stored.plane.ledger.write(move |tx| {
+        tx.put(b"cluster\0settings".to_vec(), &golden);
+        Ok::<_, WriteError>(())
+    });
+    write.await.unwrap();
+    assert_eq!(stored.get(PATH).await.json()["items"], current.get(PATH).await.json()["items"]);
+    assert_eq!(stored.plane.cluster_settings().unwrap().idp.proxy, Some(proxy));
+    let stores = stored.stores_for_broker().await;
+    assert_eq!(stores["revision"], revision);
+    assert_eq!(stores["definitions"], current.stores_for_broker().await["definitions"]);
+    assert_eq!(stores["definitions"]["far"]["secret_access_key"], SECRET);
 }
 
 #[tokio::test(start_paused = true)]
