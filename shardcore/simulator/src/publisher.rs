@@ -537,8 +537,7 @@ impl Publisher {
 /// An outage can outlast retention. The shard then forgets the producer, and would take its first batch for a new one.
 fn may_be_forgotten(batch: &Batch, around: &Surroundings<'_>) -> bool {
     let sent = around.model.sent_one(batch.shard, batch.first);
-    around.excuses.cluster
-        && around.excuses.retention
+    around.excuses.retention
         && batch.maybe
         && batch.sequence == Sequence(0)
         && sent.is_some_and(|sent| sent.at + Duration::from_secs(1) <= around.now)
