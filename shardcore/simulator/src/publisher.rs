@@ -221,6 +221,11 @@ impl Publisher {
         };
         let again = numbered.has_unsent().then(|| numbered.resend(around.model)).flatten();
         match again {
+            // The answers to earlier resends belong to this producer, so a new one must wait for them.
+            Some(batch) if may_be_forgotten(&batch, around) && !self.unanswered.is_empty() => {
+                numbered.give_up();
+                BytesMut::new()
+            }
             Some(batch) if may_be_forgotten(&batch, around) => {
                 numbered.forget();
                 self.lane = around.model.lane();
