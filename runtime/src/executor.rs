@@ -173,18 +173,14 @@ where
         let _ = started.send(());
         io::Result::Ok(task(io).await)
     };
-    let handle = if crate::probe::executor_fits(core) {
-        LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
-            .name(&name)
-            .io_memory(IO_MEMORY_BYTES)
-            .preempt_timer(PREEMPT)
-            .spawn(run)
-            .map(Handle::Executor)
-    } else {
-        let thread = std::thread::Builder::new().name(name).spawn(move || run_without_executor(cpu, run()));
-        thread.map(Handle::Thread).map_err(GlommioError::from)
+    let handle = match offer_to_executor(core, cpu, &name, run) {
+        Ok(executor) => Handle::Executor(executor),
+        Err(run) => {
+            let builder = std::thread::Builder::new().name(name);
+            let thread = builder.spawn(move || run_without_executor(cpu, run()));
+            Handle::Thread(thread.map_err(|error| describe(core, error.into()))?)
+        }
     };
-    let handle = handle.map_err(|error| describe(core, error))?;
     match starting.recv_timeout(START_DEADLINE) {
         Ok(()) => Ok(CoreJoin { core, handle }),
         Err(mpsc::RecvTimeoutError::Timeout) => {
@@ -195,6 +191,39 @@ where
             Ok(Err(error)) => ExecutorError::Start { core, reason: error.to_string() },
             Ok(Ok(_)) => ExecutorError::Start { core, reason: "the thread exited during startup".to_owned() },
         }),
+    }
+}
+
+/// Starts an executor and passes `run` to it. Returns `run` if the executor does not start, as happens when other
+/// processes of the same user have used up the memlock limit.
+fn offer_to_executor<F, Fut, T>(
+    core: u16,
+    cpu: Option<usize>,
+    name: &str,
+    run: F,
+) -> Result<ExecutorJoinHandle<io::Result<T>>, F>
+where
+    F: FnOnce() -> Fut + Send + 'static,
+    Fut: Future<Output = io::Result<T>> + 'static,
+    T: Send + 'static,
+{
+    if !crate::probe::executor_fits(core) {
+        return Err(run);
+    }
+    // The channel has no buffer, so a send succeeds only once the executor is running.
+    let (sender, receiver) = crossbeam::channel::bounded::<F>(0);
+    let spawned = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
+        .name(name)
+        .io_memory(IO_MEMORY_BYTES)
+        .preempt_timer(PREEMPT)
+        .spawn(move || async move { receiver.recv().map_err(|_| io::ErrorKind::TimedOut)?().await });
+    let Ok(executor) = spawned else { return Err(run) };
+    match sender.send_timeout(run, START_DEADLINE) {
+        Ok(()) => Ok(executor),
+        Err(unsent) => {
+            tracing::info!(core, "the executor did not start; this core runs on a plain thread");
+            Err(unsent.into_inner())
+        }
     }
 }
 

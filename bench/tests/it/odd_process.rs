@@ -233,6 +233,26 @@ fn a_broker_runs_with_little_locked_memory() {
     assert!(said.contains("recovered") && !said.contains("panicked"), "{said}");
 }
 
+/// Rings that the broker inherits leave it 40 KiB of a 1 MiB limit: enough for a probe, but not for an executor.
+/// Kernels that do not charge rings to the limit leave it everything.
+const WITH_MEMLOCK_IN_USE: &str = r#"ulimit -l 1024
+[ "$(id -u)" != 0 ] || unprivileged="setpriv --bounding-set=-ipc_lock --inh-caps=-ipc_lock"
+exec $unprivileged python3 -c '
+import ctypes, os, sys
+IO_URING_SETUP = 425
+for _ in range(123):
+    ring = ctypes.CDLL(None).syscall(IO_URING_SETUP, 4, ctypes.create_string_buffer(120))
+    if ring >= 0:
+        os.set_inheritable(ring, True)
+os.execv(sys.argv[1], sys.argv[1:])' "$@""#;
+
+#[test]
+fn a_broker_runs_when_its_user_has_used_up_the_locked_memory() {
+    let (code, log) = fails(WITH_MEMLOCK_IN_USE, &[]);
+    assert_eq!(code, None, "{log}");
+    assert!(log.contains("recovered") && !log.contains("panicked"), "{log}");
+}
+
 #[test]
 fn too_few_open_files_are_said_in_one_line_with_their_remedy() {
     let (_, said) = fails("ulimit -S -n 64 && exec \"$@\"", &[]);
