@@ -218,13 +218,14 @@ where
         .preempt_timer(PREEMPT)
         .spawn(move || async move { receiver.recv().map_err(|_| io::ErrorKind::TimedOut)?().await });
     let Ok(executor) = spawned else { return Err(run) };
-    match sender.send_timeout(run, START_DEADLINE) {
-        Ok(()) => Ok(executor),
-        Err(unsent) => {
-            tracing::info!(core, "the executor did not start; this core runs on a plain thread");
-            Err(unsent.into_inner())
-        }
-    }
+    let Err(unsent) = sender.send_timeout(run, START_DEADLINE) else { return Ok(executor) };
+    // A thread that is stuck in the kernel cannot be joined.
+    let error = match unsent.is_disconnected().then(|| executor.join()) {
+        Some(Err(error)) => describe(core, error),
+        _ => ExecutorError::StartTimeout { core, waited: START_DEADLINE },
+    };
+    tracing::info!(%error, "no executor; this core runs on a plain thread");
+    Err(unsent.into_inner())
 }
 
 /// A core's task waits in the kernel and never yields, so one poll runs it to its end.
