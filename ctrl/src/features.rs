@@ -3,9 +3,9 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures, JOB_STATE_FEATURE,
-    KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
-    RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, CACHE_VERSIONS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures,
+    JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE,
+    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -41,6 +41,8 @@ pub enum Feature {
     KeyHandover,
     /// A new cluster enables it when its first broker registers.
     JobState,
+    /// A new cluster enables it when its first broker registers.
+    CacheVersions,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -60,7 +62,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 13] = [
+    pub const ALL: [Feature; 14] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -74,6 +76,7 @@ impl Feature {
         Feature::PackedBatches,
         Feature::KeyHandover,
         Feature::JobState,
+        Feature::CacheVersions,
     ];
 
     pub fn name(self) -> &'static str {
@@ -90,6 +93,7 @@ impl Feature {
             Feature::PackedBatches => PACKED_BATCHES_FEATURE,
             Feature::KeyHandover => KEY_HANDOVER_FEATURE,
             Feature::JobState => JOB_STATE_FEATURE,
+            Feature::CacheVersions => CACHE_VERSIONS_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -147,6 +151,7 @@ impl Feature {
             Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover | Feature::JobState => {
                 row::automatic_repair_features()
             }
+            Feature::CacheVersions => row::automatic_0_1_3_features(),
             _ => row::automatic_features(),
         }
     }

@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 8] = [
+const FIRST_FEATURES: [Feature; 9] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
@@ -124,6 +124,7 @@ const FIRST_FEATURES: [Feature; 8] = [
     Feature::PackedBatches,
     Feature::KeyHandover,
     Feature::JobState,
+    Feature::CacheVersions,
 ];
 
 /// Marks a serving node as draining.

@@ -125,6 +125,16 @@ pub fn backup_runs(store: &str) -> Key {
     key(&["backup-runs", store])
 }
 
+/// Present if a cache whose name hashes to `bucket` has been deleted.
+pub fn deleted_cache_names(bucket: &str) -> Key {
+    key(&["deleted-cache-names", bucket])
+}
+
+/// Present if the catalog has ever lost changes.
+pub fn was_recovered() -> Key {
+    key(&["cluster", "was-recovered"])
+}
+
 /// The progress of `felix cluster restore`.
 pub fn cluster_restore() -> Key {
     key(&["cluster", "restore"])
@@ -386,6 +396,11 @@ pub fn automatic_storage_features() -> Key {
 /// The same for a store that 0.1.1 did not create either.
 pub fn automatic_repair_features() -> Key {
     key(&["cluster", "automatic-repair-features"])
+}
+
+/// The same for the features of 0.1.3.
+pub fn automatic_0_1_3_features() -> Key {
+    key(&["cluster", "automatic-0.1.3-features"])
 }
 
 /// Whether an operator has paused drains and balancing.

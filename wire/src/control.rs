@@ -59,9 +59,9 @@ pub use growth::{
     BOUNDARIES_MAX, Boundary, Growth, GrowthState, KEY_HANDOVER_FEATURE, SHARD_SCALING_FEATURE, UnlistedShard,
 };
 pub use health::{
-    ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, JOB_STATE_FEATURE,
-    PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView, ShardStatus,
-    ShardView,
+    CACHE_VERSIONS_FEATURE, ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures,
+    JOB_STATE_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView,
+    ShardStatus, ShardView,
 };
 pub use identity::{
     CLUSTER_HEADER, Drive, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME,
