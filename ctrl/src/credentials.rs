@@ -172,7 +172,8 @@ impl Credential {
             let message =
                 format!("a spent refresh token of {} was presented; its chain has ended", self.principal);
             events::record(tx, now * 1_000, "refresh_token_reused", tenant, message)?;
-            tx.delete(key);
+            // The thief may hold a token too, and no later revocation would find this chain.
+            self.delete(tx, tenant, now)?;
             return Ok(None);
         }
         if !has_permissions {

@@ -1,6 +1,7 @@
 //! Verifies the tokens of OpenID Connect providers. Scope: one per active instance.
 //! Owns: the providers' cached keys. Invariants: a provider is contacted over HTTPS, without redirects, and at a private
-//! address only if the operator allows it, because tenants choose the URLs.
+//! address only if the operator allows it, because tenants choose the URLs; stale keys are used only after an attempt
+//! to fetch them again has failed.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -88,7 +89,8 @@ struct Provider {
 #[derive(Default)]
 struct Keys {
     all: Vec<Jwk>,
-    fetched_at: Duration,
+    fresh_until: Duration,
+    usable_until: Duration,
     failing: bool,
 }
 
@@ -105,14 +107,10 @@ impl Providers {
             return Err(invalid("its algorithm is not allowed"));
         }
         let provider = self.provider(idp);
-        let refresh = Arc::clone(&provider).refresh(settings.clone(), idp.clone());
-        if provider.find(header.kid.as_deref()).is_none() {
+        let is_stale = clock::since_boot() > provider.keys().fresh_until;
+        if is_stale || provider.find(header.kid.as_deref()).is_none() {
             // In a task, so that a caller who gives up does not cancel it.
-            _ = tokio::spawn(refresh).await;
-        } else if clock::since_boot() > provider.keys().fetched_at + KEYS_FRESH
-            && provider.next_fetch.try_lock().is_ok()
-        {
-            tokio::spawn(refresh);
+            _ = tokio::spawn(Arc::clone(&provider).refresh(settings.clone(), idp.clone())).await;
         }
         let Some(key) = provider.find(header.kid.as_deref()) else {
             return Err(if provider.keys().failing {
@@ -151,8 +149,7 @@ impl Provider {
         let keys = self.keys();
         let is_named =
             |key: &&Jwk| kid.map_or(keys.all.len() == 1, |kid| key.common.key_id.as_deref() == Some(kid));
-        let key =
-            keys.all.iter().find(is_named).filter(|_| clock::since_boot() < keys.fetched_at + KEYS_USABLE)?;
+        let key = keys.all.iter().find(is_named).filter(|_| clock::since_boot() < keys.usable_until)?;
         DecodingKey::from_jwk(key).ok()
     }
 
@@ -165,7 +162,14 @@ impl Provider {
         let now = clock::since_boot();
         *next_fetch = now + REFETCH_GAP;
         match fetched.unwrap_or_else(|_| Err("timed out".to_owned())) {
-            Ok(all) => *self.keys() = Keys { all, fetched_at: now, failing: false },
+            Ok(all) => {
+                *self.keys() = Keys {
+                    all,
+                    fresh_until: now + KEYS_FRESH,
+                    usable_until: now + KEYS_USABLE,
+                    failing: false,
+                }
+            }
             Err(error) => {
                 tracing::warn!(issuer = idp.issuer, error, "cannot get an identity provider's keys");
                 self.keys().failing = true;
@@ -178,6 +182,7 @@ fn identity(idp: &IdpIssuer, claims: &Value) -> Result<Identity, IdpError> {
     let subject =
         claim(claims, &idp.claim_mappings.subject_claim).as_str().filter(|subject| !subject.is_empty());
     let subject = subject.ok_or_else(|| IdpError::Invalid("the subject claim is missing".to_owned()))?;
+    check_verified(claims, &idp.claim_mappings.subject_claim)?;
     let name = idp.claim_mappings.groups_claim.as_deref();
     let groups = match name.map(|name| claim(claims, name)) {
         Some(Value::Array(all)) => &all[..],
@@ -201,6 +206,18 @@ fn identity(idp: &IdpIssuer, claims: &Value) -> Result<Identity, IdpError> {
         issued_at: claims["iat"].as_u64().unwrap_or(0),
         missing_groups,
     })
+}
+
+/// Anyone can enter another user's address at many providers, which then send `email_verified: false` with it. Providers
+/// that omit that claim are trusted to issue only verified addresses.
+fn check_verified(claims: &Value, subject_claim: &str) -> Result<(), IdpError> {
+    let name = format!("{subject_claim}_verified");
+    match claim(claims, &name) {
+        Value::Null | Value::Bool(true) => Ok(()),
+        // Some providers send it as text.
+        Value::String(text) if text == "true" => Ok(()),
+        _ => Err(IdpError::Invalid(format!("its claim `{}` is not true", excerpt(&name)))),
+    }
 }
 
 /// The claim of this name, or else the one at this path, such as `realm_access.roles`. Names may contain dots too.
@@ -297,7 +314,10 @@ fn is_private(address: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::tokens::SigningKeys;
 
     #[test]
     fn groups_are_found_at_a_path_and_missing_ones_are_explained() {
@@ -321,6 +341,48 @@ mod tests {
         );
         assert!(read("groups", serde_json::json!({})).1.contains("no claim `groups`"));
         assert!(read("groups", serde_json::json!({"groups": vec!["g"; 301]})).1.contains("256 of its 301"));
+    }
+
+    #[test]
+    fn an_unverified_address_identifies_nobody() {
+        let accepts = |subject_claim: &str, verified: Value| {
+            let idp = json!({"issuer": "i", "claim_mappings": {"subject_claim": subject_claim}});
+            let claims = json!({"sub": "me", "email": "boss@example.com", "email_verified": verified});
+            identity(&serde_json::from_value(idp).unwrap(), &claims).is_ok()
+        };
+        assert_eq!([json!(false), json!("false"), json!(0)].map(|own| accepts("email", own)), [false; 3]);
+        assert_eq!([json!(true), json!("true"), Value::Null].map(|own| accepts("email", own)), [true; 3]);
+        assert!(accepts("sub", json!(false)));
+    }
+
+    #[tokio::test]
+    async fn stale_keys_are_used_only_while_the_provider_is_down() {
+        let signer = SigningKeys::generate().unwrap();
+        let served = Arc::new(Mutex::new(json!(signer.jwks()).to_string()));
+        let document = Arc::clone(&served);
+        let keys = axum::routing::get(move || std::future::ready(document.lock().unwrap().clone()));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, axum::Router::new().route("/", keys)).into_future());
+
+        let idp = json!({"issuer": "i", "audiences": ["felix"], "jwks_url": url});
+        let idp: IdpIssuer = serde_json::from_value(idp).unwrap();
+        let expires = clock::wall().as_secs() + 3_600;
+        let claims = json!({"iss": "i", "aud": "felix", "sub": "me", "tid": "", "perms": [], "iat": 0, "exp": expires});
+        let token = signer.sign(&serde_json::from_value(claims).unwrap()).unwrap();
+        let (providers, algorithms) = (Providers::default(), vec![Algorithm::EdDSA]);
+        let settings = IdpSettings { algorithms, allow_private_addresses: true, ..IdpSettings::default() };
+        let signs_in_later = async || {
+            let provider = providers.provider(&idp);
+            *provider.next_fetch.lock().await = Duration::ZERO;
+            provider.keys().fresh_until = Duration::ZERO;
+            providers.verify(&settings, &idp, &token).await.is_ok()
+        };
+        assert!(signs_in_later().await);
+        *served.lock().unwrap() = "the provider is down".to_owned();
+        assert!(signs_in_later().await);
+        *served.lock().unwrap() = json!(SigningKeys::generate().unwrap().jwks()).to_string();
+        assert!(!signs_in_later().await, "the key was withdrawn");
     }
 
     #[test]

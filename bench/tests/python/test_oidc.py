@@ -131,10 +131,13 @@ def test_a_context_signs_in_and_keeps_refreshing(d, idp):
 def test_a_replayed_refresh_token_ends_its_chain(d, idp):
     first = d.json(*EXCHANGE, stdin=idp.sign_in("gus+readers"))["refresh_token"]
     second = d.refresh(first)[1]["refresh_token"]
-    third = d.refresh(second)[1]["refresh_token"]
-    assert len({first, second, third}) == 3
+    issued = d.refresh(second)[1]
+    third, read = issued["refresh_token"], ["sub", d.stream(), "--from=earliest", "--count=1"]
+    read.append(f"--token-file={d.file(issued['felix_token'])}")
+    assert len({first, second, third}) == 3 and d.works(*read)
     assert (d.refresh(first)[0], d.refresh(third)[0]) == (403, 403)
     assert "refresh_token_reused" in d.out("cluster", "events")
+    until("the chain's last token is void", lambda: not d.works(*read))
 
 
 def test_a_gateway_takes_a_users_token_and_does_not_spend_their_refresh_token(d, idp):

@@ -70,6 +70,12 @@ impl Verb {
                 discovery_url,
                 jwks_url,
             } => {
+                if subject_claim != "sub" {
+                    remark(&format!(
+                        "warning: only `sub` is guaranteed to identify a user; anyone who can set `{subject_claim}` at \
+                         the provider can take over another user's roles"
+                    ));
+                }
                 let idp = IdpIssuer {
                     issuer,
                     audiences,
