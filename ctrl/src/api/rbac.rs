@@ -138,6 +138,9 @@ async fn add_grouping(
     Document(rule): Document<GroupingRule>,
 ) -> Result<StatusCode, ApiError> {
     check_grouping(&plane, &caller, &tenant, &rule)?;
+    if rule.user.starts_with("role:") {
+        return Err(ApiError::invalid("user: roles do not nest; assign the role to a principal or group"));
+    }
     let written = caller.author.write(&plane, move |tx| {
         check_room(tx, &tenant, &row::groupings(&tenant), "role assignments")
             .map(|()| tx.put(row::grouping(&tenant, &rule), &rule))
