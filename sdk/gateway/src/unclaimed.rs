@@ -1,8 +1,10 @@
 //! `streams/{name}/groups/{group}/...`: the routes for jobs that no worker holds, which are named by shard and offset.
 //! Scope: per request.
 
+use std::sync::OnceLock;
+
 use axum::http::StatusCode;
-use felix_sdk_client::{CancelOutcome, Group, Offset};
+use felix_sdk_client::{CancelOutcome, Group, Offset, RequestError};
 use felix_wire::input::excerpt;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use schemars::JsonSchema;
@@ -133,8 +135,17 @@ pub async fn discard(call: Call, _: NoQuery) -> Reply {
 
 pub async fn cancel(call: Call, _: NoQuery) -> Reply {
     let (ref group, records) = chosen(&call)?;
+    // Finding that a group does not exist takes a request to every shard, so it is not repeated for every record.
+    let not_found = &OnceLock::<RequestError>::new();
     let act = |Location { shard, offset }| async move {
-        match group.cancel(shard, Offset(offset)).await? {
+        let outcome = match not_found.get() {
+            Some(error) => Err(error.clone()),
+            None => group.cancel(shard, Offset(offset)).await,
+        };
+        if let Some(error) = outcome.as_ref().err().filter(|error| error.is_not_found()) {
+            not_found.get_or_init(|| error.clone());
+        }
+        match outcome? {
             CancelOutcome::Claimed => {
                 let message = format!("a worker has claimed {shard}/{offset}, so it was not cancelled");
                 Err(Problem::new(StatusCode::CONFLICT, "claimed", message))

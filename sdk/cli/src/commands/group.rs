@@ -240,8 +240,8 @@ impl Verb {
                 show_positions(context.format, &positions)
             }
             Verb::Set { group, settings, reset, .. } => {
-                let options =
-                    group.with(context, async |own| settings.change(own, &group.group, reset).await)?;
+                let options = group
+                    .create_with(context, async |own| settings.change(own, &group.group, reset).await)?;
                 match context.format {
                     Format::Json => context.format.one(&options),
                     _ => print_line(&settings::show(options)),
@@ -275,7 +275,7 @@ impl Verb {
             }
             Verb::Extend { group, claim, by } => group.extend(context, claim, by),
             Verb::Seek { group, to, shard, .. } => {
-                let positions = group.with(context, async |group| seek(group, to, shard).await)?;
+                let positions = group.create_with(context, async |group| seek(group, to, shard).await)?;
                 list::point_out_kafka_group(context, &group.stream, &group.group);
                 show_positions(context.format, &positions)
             }
@@ -320,6 +320,23 @@ impl GroupArgs {
         })
     }
 
+    /// Runs a request that creates the group if necessary. Warns if it did, because the name may be mistyped.
+    fn create_with<T>(
+        &self,
+        context: &Context,
+        request: impl AsyncFnOnce(&Group) -> Outcome<T>,
+    ) -> Outcome<T> {
+        self.with(context, async |group| {
+            let is_new = matches!(group.exists().await, Ok(false));
+            let done = request(group).await?;
+            if is_new {
+                let GroupArgs { stream, group } = self;
+                remark(&format!("warning: `{stream}` had no group `{group}`, so this applies to a new one"));
+            }
+            Ok(done)
+        })
+    }
+
     /// Runs `request` for each claim in turn.
     fn settle(
         &self,
@@ -336,13 +353,6 @@ impl GroupArgs {
 async fn cancel(group: &Group, records: &[ClaimArg]) -> Outcome {
     each(group, records, async |group, claim| {
         let at = format!("{}/{}", claim.shard, claim.offset);
-        let before = group.describe(claim.shard).await;
-        if before.is_ok_and(|info| info.committed.is_none() && info.in_flight + info.owed == 0) {
-            remark(&format!(
-                "warning: this group has not been used on shard {}; check its name",
-                claim.shard
-            ));
-        }
         match group.cancel(claim.shard, claim.offset).await? {
             CancelOutcome::Cancelled => remark(&format!("{at}: cancelled")),
             CancelOutcome::Claimed => {

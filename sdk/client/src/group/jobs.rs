@@ -2,16 +2,17 @@
 
 use std::time::{Duration, SystemTime};
 
-use felix_wire::client::group::details::DetailsRequest;
+use felix_wire::client::group::details::{Details, DetailsRequest};
 use felix_wire::client::group::jobs::{
     CancelOutcome, DEAD_LETTERS_PAGE_MAX, JobsRequest, JobsResponse, ListedDeadLetter, cut_reason,
 };
 use felix_wire::client::{GroupOffset, Message};
+use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::id::Offset;
 
 use super::{Claim, Group, done, time};
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::request::{Repeat, RequestError};
 
 /// A record that a group has given up on.
@@ -123,7 +124,8 @@ impl Group {
         while found.len() < limit {
             let left = limit - found.len();
             let request = JobsRequest::DeadLetters { from, limit: left.min(DEAD_LETTERS_PAGE_MAX) };
-            let Some(JobsResponse::DeadLetters(page)) = self.jobs(shard, request, Repeat::Read).await? else {
+            let Some(JobsResponse::DeadLetters(page)) = self.jobs(shard, request, Repeat::Read).await?.jobs
+            else {
                 let offsets = self.dead_letters(shard).await?.into_iter().filter(|offset| *offset >= from);
                 let bare = |offset| DeadLetter::new(shard, ListedDeadLetter { offset, failure: None });
                 found.extend(offsets.take(left).map(bare));
@@ -139,7 +141,7 @@ impl Group {
     }
 
     /// Settles a record without delivering it, for example a delayed job that is no longer wanted. Other groups and
-    /// subscribers still get the record. Like a poll, this creates the group if it does not exist.
+    /// subscribers still get the record.
     ///
     /// ```no_run
     /// # use felix_sdk_client as felix_sdk;
@@ -155,28 +157,70 @@ impl Group {
     /// ```
     ///
     /// # Errors
-    /// See [`RequestError`]. The code is `invalid_request` for an offset past the end. Older brokers cause
-    /// [`Error::NotServed`].
+    /// See [`RequestError`]. The code is `not_found` if the group does not [exist](Group::exists), and `invalid_request`
+    /// for an offset past the end. Older brokers cause [`Error::NotServed`].
     pub async fn cancel(&self, shard: u32, offset: Offset) -> Result<CancelOutcome, RequestError> {
         // A repeat would report that the record was already finished.
-        match self.jobs(shard, JobsRequest::Cancel { offset }, Repeat::Twice).await? {
+        let cancel = |if_exists| self.jobs(shard, JobsRequest::Cancel { offset, if_exists }, Repeat::Twice);
+        let mut response = cancel(true).await?;
+        if response.missing {
+            // The group may not have reached this shard yet.
+            self.require().await?;
+            response = cancel(false).await?;
+        }
+        match response.jobs {
             Some(JobsResponse::Cancel(outcome)) => Ok(outcome),
             _ => Err(RequestError::Unavailable(Error::NotServed { what: "cancelling a record" })),
         }
     }
 
-    /// Returns `None` if the broker is too old for the request.
-    async fn jobs(
-        &self,
-        shard: u32,
-        request: JobsRequest,
-        repeat: Repeat,
-    ) -> Result<Option<JobsResponse>, RequestError> {
+    /// Whether any shard has the group. A poll, [`Group::create`], [`Group::configure`] and [`Group::seek`] all create
+    /// it. Brokers older than 0.1.3 cannot tell, and the result is then true.
+    ///
+    /// ```no_run
+    /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
+    /// if group.exists().await? {
+    ///     group.seek(0, felix_sdk_client::SeekTo::Earliest).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn exists(&self) -> Result<bool, RequestError> {
+        for shard in 0..self.shard_count().await? {
+            if !self.details(shard).await?.missing {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fails with the code `not_found` unless the group exists.
+    #[doc(hidden)]
+    pub async fn require(&self) -> Result<(), RequestError> {
+        if self.exists().await? {
+            return Ok(());
+        }
+        Err(RequestError::Refused(Refusal {
+            code: Some(ErrorCode::NotFound),
+            retry: RetryClass::Fatal,
+            message: format!(
+                "the stream has no group `{}`; check the name, or create the group first",
+                self.name
+            ),
+            reason: None,
+            retry_after: None,
+        }))
+    }
+
+    /// The response has no `jobs` if the broker is too old for the request.
+    async fn jobs(&self, shard: u32, request: JobsRequest, repeat: Repeat) -> Result<Details, RequestError> {
         self.place.checked_shard(shard).await?;
         let request = DetailsRequest { jobs: Some(request), ..self.details_request(shard) };
         match self.send_details(&request, repeat).await {
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(None),
-            details => Ok(details?.jobs),
+            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(Details::default()),
+            details => details,
         }
     }
 }

@@ -85,6 +85,7 @@ impl GroupsCore {
             known.map_or(self.extent.start, |group| group.first_pending(connection, self.extent));
         Ok(Details {
             follows_keys: self.lineage.is_some(),
+            missing: known.is_none(),
             first_pending: Some(Offset(first_pending)),
             ..self.details(group)?
         })

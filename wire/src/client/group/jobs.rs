@@ -17,7 +17,12 @@ pub enum JobsRequest {
     /// Lists the dead letters from an offset on, lowest first.
     DeadLetters { from: Offset, limit: usize },
     /// Finishes an unclaimed record without delivering it.
-    Cancel { offset: Offset },
+    Cancel {
+        offset: Offset,
+        /// If the shard lacks the group, respond with `missing` instead of creating it. Older brokers ignore this.
+        #[serde(default)]
+        if_exists: bool,
+    },
 }
 
 /// The response to a [`JobsRequest`].

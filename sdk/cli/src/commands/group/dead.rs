@@ -101,6 +101,9 @@ impl Verb {
                     for shard in 0..group.shard_count().await? {
                         listed.extend(of_shard(group, shard).await?);
                     }
+                    if listed.is_empty() && matches!(group.exists().await, Ok(false)) {
+                        remark("warning: the stream has no such group");
+                    }
                     Ok(listed)
                 })?;
                 let letters = Vec::from_iter(listed.iter().map(Letter::from));
@@ -149,6 +152,9 @@ impl Chosen {
                     token: None,
                 };
                 records.extend(group.dead_letters(shard).await?.into_iter().map(named));
+            }
+            if records.is_empty() {
+                group.require().await?;
             }
             each(group, &records, async |group, claim| Ok(request(group, claim.shard, claim.offset).await?))
                 .await

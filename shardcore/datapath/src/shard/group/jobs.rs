@@ -97,7 +97,13 @@ impl GroupShard {
             JobsRequest::DeadLetters { from, limit } => Reply::GroupDetails(details(
                 JobsResponse::DeadLetters(self.groups.failures(group, from, limit)?),
             )),
-            JobsRequest::Cancel { offset } => {
+            // An offset past the end is refused below, whatever the group.
+            JobsRequest::Cancel { offset, if_exists: true }
+                if self.groups.durable(group).is_none() && offset < self.groups.records_end() =>
+            {
+                Reply::GroupDetails(Box::new(Details { missing: true, ..Details::default() }))
+            }
+            JobsRequest::Cancel { offset, .. } => {
                 let outcome = self.groups.cancel_record(group, offset, cx.now, &mut self.outputs)?;
                 Reply::Configured(details(JobsResponse::Cancel(outcome)))
             }
