@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use felix_wire::control::{
-    Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, ObjectKind, Permission, TOKEN_ISSUER,
+    Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, Permission, TOKEN_ISSUER,
 };
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 
@@ -102,6 +102,13 @@ impl Principal {
                     || actor.iter().chain([&self.subject]).any(|name| covers(tenant.revoked.get(&**name)))
                     || sources.iter().any(|source| covers(tenant.revoked_sources.get(source)))
             })
+    }
+
+    /// Whether it may open every subscription and watch that `earlier` could.
+    pub(crate) fn reads_as_much_as(&self, earlier: &Principal) -> bool {
+        [Action::StreamSubscribe, Action::CacheRead]
+            .into_iter()
+            .all(|action| self.grants.keeps(action, &earlier.grants))
     }
 
     /// A deleted tenant's keys go with it, and a new tenant of the same name has different ones.
@@ -301,8 +308,7 @@ impl Principal {
         self.granted(seen, tenant, (Some(action), object), what)
     }
 
-    /// Authorizes seeing a cache's shard count. Any permission on the tenant's caches will do, since a permission may
-    /// cover only some keys.
+    /// Authorizes seeing a cache's shard count. Any permission on the cache or on some of its keys will do.
     pub fn sees_cache<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
@@ -310,7 +316,7 @@ impl Principal {
     ) -> Result<Granted<T>, Forbidden<'n>> {
         let any = [Action::CacheRead, Action::CacheWrite, Action::CacheManage];
         let (tenant, namespace, cache) = name;
-        let seen = any.iter().any(|action| self.grants.holds_any(*action, ObjectKind::Cache));
+        let seen = any.iter().any(|action| self.grants.allows_a_key_of(*action, tenant, namespace, cache));
         self.granted(seen, tenant, (None, Object::Cache { tenant, namespace, cache }), what)
     }
 

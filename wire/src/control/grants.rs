@@ -115,6 +115,22 @@ impl Grants {
         self.rules.iter().any(|(_, object)| object.covers_a_group_of(tenant, namespace, stream))
     }
 
+    /// Whether some rule gives the action on the cache, or on some of its keys.
+    pub fn allows_a_key_of(&self, action: Action, tenant: &str, namespace: &str, cache: &str) -> bool {
+        let action = ActionSet::of(action);
+        self.rules
+            .iter()
+            .any(|(set, object)| set.meets(action) && object.covers_a_key_of(tenant, namespace, cache))
+    }
+
+    /// Whether these grants have every rule that `earlier` has for the action. Objects are compared as written, so a
+    /// wider rule does not count.
+    pub fn keeps(&self, action: Action, earlier: &Grants) -> bool {
+        let has_action = |rule: &&(ActionSet, ObjectPattern)| rule.0.meets(ActionSet::of(action));
+        let mut earlier = earlier.rules.iter().filter(has_action);
+        earlier.all(|(_, object)| self.rules.iter().filter(has_action).any(|(_, own)| own == object))
+    }
+
     /// Whether some rule gives the action on some object of that family.
     pub fn holds_any(&self, action: Action, kind: ObjectKind) -> bool {
         self.rules.iter().any(|(set, object)| set.meets(ActionSet::of(action)) && object.kind() == kind)

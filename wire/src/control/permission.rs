@@ -320,6 +320,16 @@ impl ObjectPattern {
         }
     }
 
+    /// Whether it covers the cache, or some of its keys.
+    pub(super) fn covers_a_key_of(&self, tenant: &str, namespace: &str, cache: &str) -> bool {
+        match &self.0 {
+            Pattern::CacheKey { tenant: t, namespace: n, cache: c, .. } => {
+                **t == *tenant && **n == *namespace && **c == *cache
+            }
+            _ => self.matches(Object::Cache { tenant, namespace, cache }),
+        }
+    }
+
     /// Whether it is a group pattern that covers some group of the stream.
     pub(super) fn covers_a_group_of(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
         match &self.0 {

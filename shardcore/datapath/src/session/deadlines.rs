@@ -20,7 +20,7 @@ impl Session {
         let auth = (!self.is_authenticated()).then(|| self.opened + limits.auth_timeout);
         let expiry = self.identities.iter().filter(|i| !i.expired).map(|i| {
             let end_s = i.principal.expires_s.saturating_add(limits.token_leeway.as_secs());
-            now + Duration::from_secs(if i.revoked { 0 } else { end_s.saturating_sub(now_s) })
+            now + Duration::from_secs(if i.revoked || i.narrowed { 0 } else { end_s.saturating_sub(now_s) })
         });
         let closing = self.no_identity_since.filter(|_| !self.closing).map(|t| t + NO_IDENTITY_GRACE);
         auth.into_iter()
@@ -32,7 +32,7 @@ impl Session {
             .min()
     }
 
-    /// Enforces deadlines. Returns the expired identities, whose subscriptions must end.
+    /// Enforces deadlines. Returns the identities whose subscriptions and watches must end.
     pub fn handle_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
         if self.turned_away_until.take_if(|at| *at <= cx.now).is_some() && !self.is_authenticated() {
             self.close(CLOSE_AUTH, "the tenant has too many connections", cx);

@@ -1,6 +1,7 @@
 //! The identities of a connection, and what each may hold. Scope: part of [`Session`].
 //! Invariants: an identity is a tenant, a subject and, on a shared connection, the client's number for a caller; a token
-//! changes only its own identity; a slot is reused only when no stream or reader refers to it.
+//! changes only its own identity; a slot is reused only when no stream or reader refers to it; readers end when a
+//! new token lacks a permission that they may have been opened with.
 //! Not here: checking tokens (`auth`).
 
 use std::sync::Arc;
@@ -25,6 +26,8 @@ pub(super) struct Identity {
     pub(super) expired: bool,
     /// It expires at the next sweep.
     pub(super) revoked: bool,
+    /// Its new token may read less, so its readers end at the next sweep. Clients reopen those that are still allowed.
+    pub(super) narrowed: bool,
     caller: Option<u64>,
     /// Used only by a caller.
     reading: Reading,
@@ -69,8 +72,10 @@ impl Session {
         let Some(at) = self.identities.iter().position(same) else {
             return self.add_identity(principal, caller, tenants);
         };
+        let has_readers = self.reading(at).count > 0;
         let held = &mut self.identities[at];
         if std::mem::take(&mut held.revoked) || principal.expires_s >= held.principal.expires_s {
+            held.narrowed |= has_readers && !held.expired && !principal.reads_as_much_as(&held.principal);
             held.principal = principal;
         }
         held.expired = false;
@@ -91,7 +96,8 @@ impl Session {
             tenants.quotas.connections.add(&principal.tenant, 1);
         }
         let (tenant, reading) = (tenants.slot(&principal.tenant), Reading::default());
-        let new = Identity { principal, tenant, expired: false, revoked: false, caller, reading };
+        let new =
+            Identity { principal, tenant, expired: false, revoked: false, narrowed: false, caller, reading };
         match self.identities.get_mut(at) {
             Some(slot) => *slot = new,
             None => self.identities.push(new),
@@ -114,15 +120,18 @@ impl Session {
         })
     }
 
-    /// Marks identities whose last token has expired or been revoked, and returns them.
+    /// Marks identities whose last token has expired or been revoked. Returns those whose readers must end.
     pub(super) fn expire_identities(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
         let leeway = cx.limits.token_leeway.as_secs();
         let mut ended = Vec::new();
         for (at, identity) in self.identities.iter_mut().enumerate() {
+            let narrowed = std::mem::take(&mut identity.narrowed);
             if !identity.expired
                 && (identity.revoked || identity.principal.expires_s.saturating_add(leeway) <= cx.now_s)
             {
                 identity.expired = true;
+                ended.push(at);
+            } else if narrowed {
                 ended.push(at);
             }
         }
