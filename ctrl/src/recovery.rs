@@ -165,6 +165,7 @@ pub fn begin(tx: &mut Tx<'_>, cause: RecoveryCause, now_us: u64) -> Result<(), S
     let first_incarnation = tx.counter(Counter::Incarnation)?.max(now_us);
     tx.raise(Counter::Incarnation, first_incarnation)?;
     tx.put(row::recovery(), &Recovery { cause, at_millis: now_us / 1_000, first_incarnation });
+    tx.put(row::was_recovered(), &true);
     let (kind, message) = match cause {
         RecoveryCause::Restored => ("catalog_restored", "nothing is deleted until an operator confirms it"),
         RecoveryCause::RolledBack => {

@@ -54,6 +54,11 @@ class Tenant:
         self.run("stream", "create", "s", "--durable", "--shards=2", "--replication-factor=1")
         self.run("cache", "create", "c", "--shards=2", "--replication-factor=1")
 
+    def token_flags(self, *permissions):
+        """The flags for acting with a new token."""
+        token = self.run("token", "create", "--principal=app", *granting(*permissions))
+        return f"--tenant={self.name}", f"--token-file={self.d.file(token)}"
+
     def kafka_login(self, token):
         host, port = self.d.first["kafka_addr"].split(":")
         connection = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
@@ -133,6 +138,44 @@ def test_every_listener_ends_the_old_access(d, end):
     assert [name for name, works in user.working().items() if works] == []
     assert all(b"secret" not in reader.result(3 * DEADLINE_S) for reader in readers)
     assert all(other.working().values())
+
+
+def test_a_delete_returns_the_value_only_to_a_reader_of_the_key(d):
+    tenant = Tenant(d)
+    cache, readable = f"cache:{tenant.name}/default/c", KEYS[0]
+    writer = tenant.token_flags(f"cache.write:{cache}", f"cache.read:{cache}/{readable}")
+    client = felix.Client(
+        d.first["broker_addr"],
+        tenant_id=tenant.name,
+        token=tenant.run("token", "create", *granting(f"cache.write:{cache}")),
+        ca_file=str(d.files / "ca.pem"),
+    )
+    for key in KEYS[:4]:
+        tenant.run("cache", "put", "c", key, "secret")
+        assert d.json("cache", "delete", "c", key, *writer).get("value") == ("secret" if key == readable else None)
+        assert d.run("cache", "delete", "c", key, *writer, check=False).returncode == 5
+        tenant.run("cache", "put", "c", key, "secret")
+        assert [client.cache_delete(tenant.name, "default", "c", key) for _ in range(2)] == [b"", None]
+
+
+def test_a_permission_on_one_cache_does_not_reveal_which_others_exist(d):
+    tenant = Tenant(d)
+    other = tenant.token_flags(f"cache.read:cache:{tenant.name}/default/other")
+    for name in "c", "absent":
+        d.refused("permission denied", "cache", "get", name, "k", *other)
+
+
+def test_a_subscription_ends_when_its_token_is_replaced_by_one_that_may_not_read(d):
+    def token(action, ttl):
+        permission = granting(f"stream.{action}:stream:main/default/{stream}")
+        return d.out("token", "create", "--principal=narrowed", f"--ttl={ttl}", *permission)
+
+    stream = d.stream()
+    publish_only, file = token("publish", "1h"), d.file(token("subscribe", "8s"))
+    with d.subscriber(stream, f"--token-file={file}") as subscriber:
+        file.write_text(publish_only)
+        assert subscriber.wait(DEADLINE_S) != 0
+        assert "stream.subscribe" in subscriber.stderr.read()
 
 
 def test_readers_of_a_deleted_namespace_do_not_reach_its_successor(d):

@@ -9,10 +9,17 @@ use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, next_incarnation,
     release_shards, require_namespace,
 };
+use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::limits::KAFKA_REPLICAS;
-use crate::{recovery, row, tombstones};
+use crate::store::Key;
+use crate::vault::fingerprint;
+use crate::{clock, recovery, row, tombstones};
+
+/// More than a shard can write in a millisecond, and few enough for a double to hold every version until 2039. Brokers
+/// use the same rate for in-memory caches.
+const VERSIONS_PER_MS: u64 = 1 << 12;
 
 /// Creates the cache, or returns the existing one if its settings match.
 pub fn create_cache(
@@ -29,15 +36,35 @@ pub fn create_cache(
     require_namespace(tx, tenant, namespace)?;
     let key = row::cache(tenant, namespace, &body.cache);
     if let Some(found) = tx.get::<Cache>(&key)? {
-        return match cache_of(tenant, namespace, body, found.incarnation) == found {
+        let wanted = cache_of(tenant, namespace, body, found.incarnation);
+        return match (Cache { first_version: found.first_version, ..wanted }) == found {
             true => Ok(Creation::Unchanged(found)),
             false => Err(CatalogError::Differs("the cache")),
         };
     }
-    let cache = cache_of(tenant, namespace, body, next_incarnation(tx)?);
+    let first_version = first_version(tx, [tenant, namespace, &body.cache])?;
+    let cache = Cache { first_version, ..cache_of(tenant, namespace, body, next_incarnation(tx)?) };
     tx.put(key, &cache);
     announce(tx, CatalogOp::Created, &cache)?;
     Ok(Creation::Created(cache))
+}
+
+/// Versions start at 0, unless a client may still hold one from an earlier cache with this name. Then they start from
+/// the clock.
+fn first_version(tx: &mut Tx<'_>, path: [&str; 3]) -> Result<u64, CatalogError> {
+    // After a recovery or a restore, the catalog does not know every name that was used.
+    let is_reused = tx.exists(&deletion_mark(path))?
+        || tx.exists(&row::was_recovered())?
+        || tx.exists(&row::cluster_restore())?;
+    Ok(match is_reused && Feature::CacheVersions.is_enabled(tx)? {
+        true => clock::wall_millis().saturating_mul(VERSIONS_PER_MS),
+        false => 0,
+    })
+}
+
+/// Names share 65,536 marks, which bounds their storage. A collision only gives a new cache larger versions.
+fn deletion_mark(path: [&str; 3]) -> Key {
+    row::deleted_cache_names(&fingerprint(path.join("/"))[..4])
 }
 
 /// Creates the cache that stores the tenant's Kafka groups, unless it exists. Its namespace has no row, so users can
@@ -97,6 +124,7 @@ pub fn delete_cache(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) 
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     tx.delete(key);
+    tx.put(deletion_mark([tenant, namespace, name]), &true);
     release_shards(tx, tenant, namespace, ResourceKind::Cache, name)?;
     let id = incarnation_id(ResourceKind::Cache, [tenant, namespace, name], found.incarnation);
     tombstones::record(tx, found.incarnation, id)?;
@@ -145,6 +173,7 @@ fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64)
         consistency: body.consistency,
         region: body.region.clone(),
         incarnation,
+        first_version: 0,
         revision: Revision::default(),
         dedup_window_seconds: body.dedup_window_seconds,
     }

@@ -32,7 +32,8 @@ use crate::request::{Call, Place, Read, Repeat, RequestError};
 pub struct Entry {
     /// The value.
     pub value: Bytes,
-    /// Changes with every write to the key; `None` if the broker does not report versions.
+    /// Changes with every write to the key, and does not repeat if the cache is recreated. It is `None`
+    /// if the broker does not report versions.
     pub version: Option<u64>,
 }
 
@@ -203,7 +204,7 @@ impl Cache {
         self.write(call, message, conditional).await
     }
 
-    /// Removes a key and returns its previous value.
+    /// Removes a key and returns its previous value. Without `cache.read` on the key, that value is empty.
     ///
     /// ```no_run
     /// # async fn example(cache: felix_sdk_client::Cache) -> Result<(), Box<dyn std::error::Error>> {

@@ -123,7 +123,8 @@ pub async fn delete(call: Call, _: NoQuery) -> Reply {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// An ETag. Versions repeat after a cache was recreated or lost its memory, so it also has a hash of the value.
+/// An ETag. It has a hash of the value too, because versions repeat in a cache that was recreated before the cluster had
+/// the feature `cache_versions`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Tag {
     version: u64,

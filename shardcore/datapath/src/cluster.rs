@@ -16,6 +16,7 @@ use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, Offset};
 use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
+use crate::projection::cache::versions::Versions;
 use crate::projection::compact::Rules;
 
 pub use felix_replica::{FollowerReport, Phase};
@@ -46,6 +47,12 @@ pub struct Cluster {
     pub queues: bool,
     /// Every broker reads group logs with failure reasons and handed-over claims.
     pub job_state: bool,
+    /// Every broker applies `first_versions`, and deletes a key on the condition that it is present.
+    pub cache_versions: bool,
+    /// The durable caches whose versions do not start at 0.
+    pub first_versions: BTreeMap<StreamUid, u64>,
+    /// Every namespace, after its tenant. Empty without a Kafka listener.
+    pub namespaces: BTreeSet<(String, String)>,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
     /// Every broker can hold compacted streams, and the catalog can store Kafka configs.
@@ -120,6 +127,12 @@ impl Cluster {
             id_window_ms: self.dedup_window_ms(stream),
             keys_max,
         })
+    }
+
+    /// Converts between the offsets of a cache's logs and the versions that clients see.
+    #[inline]
+    pub(crate) fn versions(&self, cache: StreamUid) -> Versions {
+        Versions::starting_at(self.first_versions.get(&cache).copied().unwrap_or(0))
     }
 
     /// How long a stream or cache remembers deduplication ids.

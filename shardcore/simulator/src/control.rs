@@ -268,6 +268,7 @@ impl View {
             key_handover: true,
             queues: true,
             job_state: true,
+            cache_versions: true,
             ..Cluster::default()
         };
         for route in routes {

@@ -233,6 +233,9 @@ pub struct Cache {
     /// As for a stream.
     #[serde(default)]
     pub incarnation: u64,
+    /// The version of the first write to each durable shard. It exceeds the versions of earlier caches with this name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub first_version: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: Revision,
 }

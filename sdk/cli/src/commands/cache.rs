@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use felix_sdk_client::{Cache, Condition, Conditional};
+use felix_sdk_client::{Cache, Condition, Conditional, ErrorCode};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{Shown, write_value};
 use felix_sdk_tools::runtime::on_runtime;
@@ -300,7 +300,13 @@ impl PutArgs {
 fn delete(context: &Context, cache: &str, key: &str, if_version: Option<u64>) -> Outcome {
     let key = argument::key(key)?;
     let removed = with(context, cache, async |cache| match if_version {
-        None => cache.delete(&key).await?.map(Some).ok_or_else(|| no_value(&key)),
+        None => {
+            let value = cache.delete(&key).await?.ok_or_else(|| no_value(&key))?;
+            // A caller who may not read the key gets an empty value in place of the real one.
+            let is_withheld = value.is_empty()
+                && cache.get(&key).await.is_err_and(|error| error.code() == Some(&ErrorCode::Forbidden));
+            Ok((!is_withheld).then_some(value))
+        }
         Some(version) => applied(cache.delete_if(&key, version).await?).map(|_| None),
     })?;
     match context.format {

@@ -321,6 +321,7 @@ impl Host {
         store.serve(values.at(), self.id, LogRole::Cache);
         store.serve(counters.at(), self.id, LogRole::Counters);
         let mut cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
+        cache.versions = env.routes.cluster.versions(self.id.stream);
         warm.into_iter().for_each(|projection| cache.adopt(projection));
         cache.load(&mut shared.cx(env));
         Some(cache)

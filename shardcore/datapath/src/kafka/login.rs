@@ -29,6 +29,10 @@ use crate::snapshot::{FromCore, Keys, StreamRoute};
 
 /// How long a login waits for its tenant's keys.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
+/// How long a login waits for a namespace that may just have been created.
+const NAMESPACE_WAIT: Duration = Duration::from_secs(5);
+const NO_NAMESPACE: &str =
+    "the login's namespace does not exist; list the tenant's with `felix namespace ls`";
 /// A client would log in again and again during a shorter session.
 const SESSION_MIN: Duration = Duration::from_secs(1);
 const NO_CONTROL_PLANE: &str = "the control plane cannot check its service key now";
@@ -190,6 +194,15 @@ impl Login {
             // Clients give up after an authentication error, but reconnect after a close.
             Verdict::NeedKeys { .. } => return Step::Close("the keys to check its token are not available"),
         };
+        if self.client.is_none() && namespace.is_some_and(|name| !has_namespace(&tenant, name, env)) {
+            return match cx.polls(NAMESPACE_WAIT) {
+                true => Step::Start(Box::new(Request::SaslAuthenticate(request))),
+                false if env.routes.is_known() => {
+                    refuse(ResponseError::SaslAuthenticationFailed, NO_NAMESPACE, cx)
+                }
+                false => Step::Close("this broker has not loaded the catalog yet"),
+            };
+        }
         self.begin_session(principal, namespace.map(Name::from), cx)
     }
 
@@ -301,6 +314,12 @@ pub(super) fn partition(
 ) -> Result<Granted<Place>, ResponseError> {
     let by = Placing::Shard(ShardIndex(index.cast_unsigned()));
     topic.as_ref().map_err(|error| *error)?.try_map(|route| place(route, by)).map_err(errors::of_route)
+}
+
+fn has_namespace(tenant: &str, namespace: &str, env: &Env) -> bool {
+    // A broker can learn of a stream before its namespace.
+    env.routes.cluster.namespaces.contains(&(tenant.to_owned(), namespace.to_owned()))
+        || env.routes.iter().any(|route| *route.name.tenant == *tenant && *route.name.namespace == *namespace)
 }
 
 /// How much longer the token is accepted.

@@ -1,6 +1,6 @@
 //! Cache and counter requests, and their responses. Scope: functions of a session.
 //! Invariants: the permission for a key is checked before any lookup; every queued request has a slot in the stream's
-//! response order; a cache request never gets the `not_leader` message.
+//! response order; a cache request never gets the `not_leader` message; only a caller who may read a key gets its value.
 //! Not here: the caches (`shard::cache`), where a request goes (`turn::pending`).
 
 use std::borrow::Cow;
@@ -15,7 +15,7 @@ use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{HEADER_LEN, whole_frame};
-use felix_wire::id::{Offset, RequestId};
+use felix_wire::id::RequestId;
 
 use super::group::{RecordFields, group_answer, write_extension, write_polled};
 use super::lease::lease_answer;
@@ -25,9 +25,11 @@ use super::refusal::Refusal;
 use super::stream::{CacheMemo, Stream};
 use super::{Cx, is_full, queue_request, write_error};
 use crate::access::{Granted, Principal};
+use crate::cluster::Cluster;
 use crate::count::counters::Counter;
 use crate::logging::log;
 use crate::projection::cache::Condition;
+use crate::projection::cache::versions::Versions;
 use crate::projection::dedup::Fingerprint;
 use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
@@ -43,17 +45,22 @@ const IN_PLACE_BYTES_MAX: usize = 32 << 10;
 /// How to encode the response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answering {
-    /// Echoes the request's names if the response format includes them. `version`: the client reads versions.
+    /// Echoes the request's names if the response format includes them.
     Value {
         names: Option<Arc<(StreamName, Box<str>)>>,
         request_id: Option<RequestId>,
+        /// The client reads versions.
         version: bool,
+        versions: Versions,
+        /// The client may not read the key, so an empty value stands for the one that it deleted.
+        withheld: bool,
     },
     Ok {
         request_id: RequestId,
     },
     Condition {
         request_id: RequestId,
+        versions: Versions,
     },
     /// `reads_reused`: the client understands the refusal reason `sequence_reused`.
     Sum {
@@ -142,7 +149,7 @@ pub(super) fn take_in_place(
             },
         };
         let Some(granted) = memo.granted(&request) else { break };
-        if submit(stream, &request, None, None, granted.map(|()| &*memo.route), cx).is_err() {
+        if submit(stream, principal, &request, (None, None), granted.map(|()| &*memo.route), cx).is_err() {
             break;
         }
         piece.advance(frame_len);
@@ -183,7 +190,7 @@ fn authorize(
         });
     }
     let decoded = value.filter(|_| stream.asked.form == Form::Json);
-    submit(stream, request, decoded, id, granted.map(|()| &**route), cx)
+    submit(stream, principal, request, (decoded, id), granted.map(|()| &**route), cx)
 }
 
 /// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
@@ -198,8 +205,8 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
         Served::Now(KeyReply::Value(Seen { value, version }))
             if value.is_none_or(|value| value.len() <= IN_PLACE_BYTES_MAX) =>
         {
-            let versions = stream.features.contains(Features::CACHE_CONDITIONAL);
-            let version = version.filter(|_| versions).map(|version| version.0);
+            let version = version.filter(|_| stream.features.contains(Features::CACHE_CONDITIONAL));
+            let version = version.map(|at| cx.routes.cluster.versions(place.get().shard.stream).of(at).0);
             encode_value((request_id, version), value.map(|value| &**value), stream.answer_at_once());
         }
         Served::Now(KeyReply::Written) => encode_cache_ok(request_id, stream.answer_at_once()),
@@ -213,9 +220,9 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
 #[inline]
 fn submit(
     stream: &mut Stream,
+    principal: &Principal,
     request: &KeyRequest<'_>,
-    decoded: Option<&Bytes>,
-    id: Option<&[u8]>,
+    (decoded, id): (Option<&Bytes>, Option<&[u8]>),
     route: Granted<&StreamRoute>,
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
@@ -238,7 +245,8 @@ fn submit(
     if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.
         let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
-        let (request, answering) = understood(request, value, route.get(), stream)?;
+        let (request, answering) =
+            understood(request, value, route.get(), stream, principal, &cx.routes.cluster)?;
         let id = id.map(|id| OnceBy::Id(Fingerprint::of_add(key, id)));
         let by = stream.tag.map(OnceBy::Tag).or(id);
         queue_request(stream, place, request.once(by), answering, cx);
@@ -252,34 +260,45 @@ fn understood(
     value: Bytes,
     route: &StreamRoute,
     stream: &Stream,
+    principal: &Principal,
+    cluster: &Cluster,
 ) -> Result<(Request, Answering), Refusal> {
     let key = Bytes::copy_from_slice(request.key.as_bytes());
     let names =
         || (stream.asked.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
     let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
-    let told = |version| Answering::Value { names: names(), request_id: request.request_id, version };
+    let (request_id, versions) = (request.request_id, cluster.versions(route.uid));
+    let told =
+        |version, withheld| Answering::Value { names: names(), request_id, version, versions, withheld };
     Ok(match request.what {
         KeyWhat::Get => {
-            (Request::CacheGet { key }, told(stream.features.contains(Features::CACHE_CONDITIONAL)))
+            (Request::CacheGet { key }, told(stream.features.contains(Features::CACHE_CONDITIONAL), false))
         }
         KeyWhat::Put { ttl_ms } => {
             let condition = Condition::Always;
             (Request::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
         }
-        KeyWhat::Delete => (Request::CacheDelete { key, condition: Condition::Always }, told(false)),
+        KeyWhat::Delete => {
+            let name = (&*route.name.tenant, &*route.name.namespace, &*route.name.stream);
+            let withheld = principal.cache_key(Right::CacheRead, name, &key, ()).is_err();
+            // The shard would otherwise keep the value for a retry, which may come with other permissions.
+            let condition =
+                if withheld && cluster.cache_versions { Condition::Present } else { Condition::Always };
+            (Request::CacheDelete { key, condition }, told(false, withheld))
+        }
         KeyWhat::PutIf { ttl_ms, condition } => {
             let condition = match condition {
                 CacheCondition::Absent => Condition::Absent,
-                CacheCondition::Version(version) => Condition::Version(Offset(version)),
+                CacheCondition::Version(version) => versions.condition(version),
             };
             (
                 Request::CachePut { key, value, ttl_ms, condition },
-                Answering::Condition { request_id: named()? },
+                Answering::Condition { request_id: named()?, versions },
             )
         }
         KeyWhat::DeleteIf { version } => {
-            let condition = Condition::Version(Offset(version));
-            (Request::CacheDelete { key, condition }, Answering::Condition { request_id: named()? })
+            let condition = versions.condition(version);
+            (Request::CacheDelete { key, condition }, Answering::Condition { request_id: named()?, versions })
         }
         KeyWhat::Add { delta, producer_id, sequence } => {
             let number = match (producer_id, sequence) {
@@ -321,32 +340,26 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
     let message = match (answering, reply) {
         (_, Reply::Refused(why)) => return write_refusal(answering, &Refusal::of_ask(why), wording, out),
         (
-            Answering::Value { names: None, request_id: Some(request_id), version: told },
-            Reply::Value { value, version },
-        ) if wording.form == Form::Binary => {
-            let version = version.filter(|_| *told).map(|version| version.0);
-            return encode_value((*request_id, version), value.as_deref(), out);
+            Answering::Value { names, request_id, withheld: true, .. },
+            Reply::Value { .. } | Reply::Condition { .. },
+        ) => {
+            let existed =
+                matches!(reply, Reply::Value { value: Some(_), .. } | Reply::Condition { applied: true, .. });
+            let value = existed.then(Bytes::new);
+            return write_value(names.as_deref(), *request_id, value.as_ref(), None, wording.form, out);
         }
-        (Answering::Value { names, request_id, version: told }, Reply::Value { value, version }) => {
-            let [tenant_id, namespace, cache, key] = match names.as_deref() {
-                Some((name, key)) => [&*name.tenant, &*name.namespace, &*name.stream, &**key],
-                None => [""; 4],
-            };
-            Message::CacheValue(CacheValue {
-                tenant_id: Cow::Borrowed(tenant_id),
-                namespace: Cow::Borrowed(namespace),
-                cache: Cow::Borrowed(cache),
-                key: Cow::Borrowed(key),
-                value: value.clone(),
-                request_id: *request_id,
-                version: version.filter(|_| *told).map(|version| version.0),
-            })
+        (
+            Answering::Value { names, request_id, version: told, versions, .. },
+            Reply::Value { value, version },
+        ) => {
+            let version = version.filter(|_| *told).map(|at| versions.of(at).0);
+            return write_value(names.as_deref(), *request_id, value.as_ref(), version, wording.form, out);
         }
         (Answering::Ok { request_id }, Reply::Written) => {
             Message::CacheOk(CacheOk { request_id: *request_id })
         }
-        (Answering::Condition { request_id }, Reply::Condition { applied, version }) => {
-            let (applied, version) = (*applied, version.map(|version| version.0));
+        (Answering::Condition { request_id, versions }, Reply::Condition { applied, version }) => {
+            let (applied, version) = (*applied, version.map(|at| versions.of(at).0));
             Message::CacheConditionResult(CacheConditionResult { applied, version, request_id: *request_id })
         }
         (Answering::Sum { request_id, .. }, Reply::Sum(value)) => {
@@ -379,6 +392,24 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
         }
     };
     message.encode_frame_as(wording.form, out);
+}
+
+#[inline]
+fn write_value(
+    names: Option<&(StreamName, Box<str>)>,
+    request_id: Option<RequestId>,
+    value: Option<&Bytes>,
+    version: Option<u64>,
+    form: Form,
+    out: &mut BytesMut,
+) {
+    if let (None, Some(request_id), Form::Binary) = (names, request_id, form) {
+        return encode_value((request_id, version), value.map(|value| &**value), out);
+    }
+    let names = names.map_or([""; 4], |(name, key)| [&*name.tenant, &*name.namespace, &*name.stream, &**key]);
+    let [tenant_id, namespace, cache, key] = names.map(Cow::Borrowed);
+    let value = CacheValue { tenant_id, namespace, cache, key, value: value.cloned(), request_id, version };
+    Message::CacheValue(value).encode_frame_as(form, out);
 }
 
 /// The shard count of a cache, or 0 if the cache does not exist.

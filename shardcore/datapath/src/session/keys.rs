@@ -13,6 +13,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, queue_request, write_error};
 use crate::access::Principal;
+use crate::projection::cache::versions::Versions;
 use crate::route::{Placing, place_or_forward};
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
 
@@ -38,17 +39,17 @@ fn hand_on(
         .map_err(|error| Refusal::from_route(&error))?;
     let from = m.from.map(|place| (place.life, place.slot));
     let shard_request = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
-    let (shard_request, answering) =
-        (Request::Keys(Box::new(shard_request)), Answering::Log(LogAnswer::keys(m.request_id)));
+    let shard_request = Request::Keys(Box::new(shard_request));
+    let answering = Answering::Log(LogAnswer::keys(m.request_id, cx.routes.cluster.versions(route.uid)));
     queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
     Ok(())
 }
 
 /// Builds the response from a page of keys.
-pub(super) fn listed(page: &KeysPage, request_id: RequestId) -> Message<'_> {
+pub(super) fn listed(page: &KeysPage, versions: Versions, request_id: RequestId) -> Message<'_> {
     let view = |(key, listed): &(Box<[u8]>, ListedKey)| {
         let (version, sum) = match listed {
-            ListedKey::Version(version) => (Some(version.0), None),
+            ListedKey::Version(version) => (Some(versions.of(*version).0), None),
             ListedKey::Sum(sum) => (None, Some(*sum)),
         };
         // Clients send keys as text, so this conversion loses nothing.

@@ -24,6 +24,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
+use crate::projection::cache::versions::Versions;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
@@ -54,15 +55,15 @@ enum Answered {
     Stats,
     Trim,
     /// A page of keys of a cache.
-    Keys,
+    Keys(Versions),
     /// The width and generation of the shard.
     Inspect(u32, Generation),
 }
 
 impl LogAnswer {
     /// The response format for `key_list`.
-    pub(super) fn keys(request_id: RequestId) -> LogAnswer {
-        LogAnswer { request_id, of: Answered::Keys, reads_reused: false }
+    pub(super) fn keys(request_id: RequestId, versions: Versions) -> LogAnswer {
+        LogAnswer { request_id, of: Answered::Keys(versions), reads_reused: false }
     }
 
     /// The response format for `shard_inspect`.
@@ -390,7 +391,7 @@ pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut B
         (Answered::Trim, &Reply::Trimmed(start)) => {
             Message::StreamTrimmed(StreamTrimmed { start, request_id })
         }
-        (Answered::Keys, Reply::Keys(page)) => listed(page, request_id),
+        (Answered::Keys(versions), Reply::Keys(page)) => listed(page, versions, request_id),
         (Answered::Inspect(shards, generation), Reply::Ends { end, .. }) => {
             inspected(request_id, (shards, generation), *end)
         }

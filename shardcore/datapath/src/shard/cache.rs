@@ -30,6 +30,7 @@ use crate::logging::log;
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::receipts::{Attempt, Receipt};
 use crate::projection::cache::record::{encode_delete_tag, encode_put_tag};
+use crate::projection::cache::versions::Versions;
 use crate::projection::cache::{
     CacheCore, Condition, Delete, Found, Keeping, Newest, Put, Unmet, WriteRefused,
 };
@@ -71,7 +72,8 @@ pub struct CacheShard {
     replay: Replay,
     /// The previous leader's last time. TTLs stand still until this broker's clock reaches it, so no expired value returns.
     pub time_floor_ms: u64,
-
+    /// For the events of watches, which the shard encodes.
+    pub(crate) versions: Versions,
     /// When its first page of keys was returned, in milliseconds since 1970.
     listed_ms: Option<u64>,
     scratch: Vec<u8>,
@@ -132,6 +134,7 @@ impl CacheShard {
             watchers,
             replay,
             time_floor_ms: 0,
+            versions: Versions::default(),
             listed_ms: None,
             scratch: Vec::new(),
             over_quota: false,
@@ -391,7 +394,7 @@ impl CacheShard {
         }
         let reply = match condition {
             Condition::Always => Reply::Written,
-            Condition::Absent | Condition::Version(_) => {
+            Condition::Absent | Condition::Present | Condition::Version(_) => {
                 Reply::Condition { applied: true, version: Some(at) }
             }
         };

@@ -44,6 +44,7 @@ impl Newest {
         let met = match condition {
             Condition::Always => true,
             Condition::Absent => self.version.is_none(),
+            Condition::Present => self.version.is_some(),
             Condition::Version(version) => self.version == Some(version),
         };
         (!met).then_some(Unmet { version: self.version, after: self.after })

@@ -9,6 +9,7 @@ use felix_wire::client::{CacheEvent, Message};
 use felix_wire::id::Offset;
 
 use super::expiry::Expiry;
+use super::versions::Versions;
 
 /// Bytes that an event and its frame cost in a queue, in addition to the key and value.
 pub const EVENT_OVERHEAD_BYTES: usize = 192;
@@ -39,24 +40,29 @@ impl KeyEvent {
 
     /// The event's `cache_event` frame.
     pub fn frame(&self) -> Bytes {
-        self.frame.get_or_init(|| self.encode(0)).clone()
+        self.frame.get_or_init(|| self.encode(0, Versions::default())).clone()
     }
 
     /// Encodes the frame with its expiry in wall time, which is `skew_ms` behind steady time.
     pub fn prepare_frame(&self, skew_ms: i64) {
-        if skew_ms != 0 && self.expiry != Expiry::NEVER {
-            self.frame.get_or_init(|| self.encode(skew_ms));
+        self.prepare_frame_with(skew_ms, Versions::default());
+    }
+
+    /// Like [`Self::prepare_frame`], for a cache whose versions may differ from its offsets.
+    pub fn prepare_frame_with(&self, skew_ms: i64, versions: Versions) {
+        if skew_ms != 0 && self.expiry != Expiry::NEVER || versions != Versions::default() {
+            self.frame.get_or_init(|| self.encode(skew_ms, versions));
         }
     }
 
-    fn encode(&self, skew_ms: i64) -> Bytes {
+    fn encode(&self, skew_ms: i64, versions: Versions) -> Bytes {
         let room = event_cost(self.key.len(), self.value.as_ref().map_or(0, Bytes::len));
         let mut frame = BytesMut::with_capacity(room - self.value.as_ref().map_or(0, Bytes::len));
         Message::CacheEvent(CacheEvent {
             // Keys arrive as text, but a log may hold other bytes, which are converted lossily.
             key: String::from_utf8_lossy(&self.key),
             value: self.value.clone(),
-            offset: self.at,
+            offset: versions.of(self.at),
             expires_at_millis: self.expiry.millis().saturating_add_signed(skew_ms.saturating_neg()),
         })
         .encode_frame(&mut frame);

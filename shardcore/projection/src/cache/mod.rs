@@ -20,6 +20,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 pub mod values;
+pub mod versions;
 pub mod watch;
 
 use std::collections::VecDeque;
@@ -111,9 +112,11 @@ pub enum Condition {
     Absent,
     /// The value has this version.
     Version(Offset),
+    /// The key has a value. Unlike `Always`, a delete with this condition neither returns nor keeps the value.
+    Present,
 }
 
-felix_wire::peer_layout!(enum Condition { 0 => Always, 1 => Absent, 2 => Version(version) });
+felix_wire::peer_layout!(enum Condition { 0 => Always, 1 => Absent, 2 => Version(version), 3 => Present });
 
 /// A write that has been decided but has no offset yet. Append its encoding, then call [`CacheCore::claimed`]. Dropping
 /// a draft changes nothing.

@@ -34,6 +34,7 @@ impl CacheCore {
         let (resume, collect, counted) = match from {
             WatchFrom::Now => (tail, false, false),
             WatchFrom::Retained => (tail, true, true),
+            WatchFrom::EarlierCache => (tail, true, false),
             WatchFrom::Offset(offset) if offset > tail => return Err(WatchRefused::InFuture { tail }),
             WatchFrom::Offset(offset) if offset < oldest => (tail, true, false),
             WatchFrom::Offset(offset) => (offset, false, false),

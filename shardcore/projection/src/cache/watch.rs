@@ -48,6 +48,8 @@ pub enum WatchFrom {
     Retained,
     /// The change at this offset.
     Offset(Offset),
+    /// A change of an earlier cache with this name, which is gone like one that was compacted away.
+    EarlierCache,
 }
 
 /// Why a watch was refused.

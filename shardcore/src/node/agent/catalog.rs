@@ -263,6 +263,10 @@ impl Catalog {
         self.tenants.items()
     }
 
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
+        self.namespaces.items()
+    }
+
     /// Tenants that were deleted since the last call, even if they exist again.
     pub fn take_ended_tenants(&mut self) -> Vec<Tenant> {
         self.tenants.take_ended()

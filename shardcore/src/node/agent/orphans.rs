@@ -271,6 +271,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             consistency: Consistency::Leader,
             region: None,
             incarnation,
+            first_version: 0,
             revision: Revision::default(),
             dedup_window_seconds: None,
         }),

@@ -44,6 +44,7 @@ struct Spec {
     log: Option<Retention>,
     region: Option<String>,
     dedup_window_seconds: Option<u32>,
+    first_version: u64,
     routed_shards: u32,
     growth: Vec<Growth>,
 }
@@ -71,6 +72,7 @@ impl Spec {
             key: (Resource::Stream, key),
             shards: stream.shards,
             dedup_window_seconds: stream.dedup_window_seconds,
+            first_version: 0,
             incarnation: stream.incarnation,
             mapping: match stream.routing {
                 Some(KeyRouting::JumpHash) => KeyMapping::JumpHash,
@@ -94,6 +96,8 @@ impl Spec {
             key: (Resource::Cache, key),
             shards: cache.shards,
             dedup_window_seconds: cache.dedup_window_seconds,
+            // An in-memory cache starts from the clock by itself.
+            first_version: if logs.roots().is_empty() { 0 } else { cache.first_version },
             incarnation: cache.incarnation,
             mapping: KeyMapping::Modulo,
             log: (!logs.roots().is_empty()).then(Retention::default),
@@ -170,10 +174,11 @@ impl RouteMaker {
         let replica_sets = self.replica_sets(catalog, &specs);
         let mut shared = Vec::with_capacity(specs.len());
         let (mut barred, mut by_region) = (BTreeMap::new(), BTreeMap::new());
-        let mut dedup_window_seconds = BTreeMap::new();
+        let (mut dedup_window_seconds, mut first_versions) = (BTreeMap::new(), BTreeMap::new());
         for spec in specs {
             let Some(known) = self.incarnations.get(&spec.key) else { continue };
             dedup_window_seconds.extend(spec.dedup_window_seconds.map(|seconds| (known.uid, seconds)));
+            first_versions.extend((spec.first_version > 0).then_some((known.uid, spec.first_version)));
             if let Some(home) = &spec.region {
                 let nodes = by_region.entry(home.clone()).or_insert_with(|| catalog.barred_from(home));
                 barred.insert(known.uid, Arc::clone(nodes));
@@ -201,18 +206,28 @@ impl RouteMaker {
             catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())),
         );
         routes.keys = self.incarnations.values().map(|known| (known.uid, Arc::clone(&known.keys))).collect();
+        routes.cluster =
+            Cluster { barred, dedup_window_seconds, first_versions, replica_sets, ..self.cluster(catalog) };
+        self.tenure.set_routes(&mut routes);
+        self.last = Arc::new(routes);
+        Arc::clone(&self.last)
+    }
+
+    /// The parts of the cluster that do not come from the specs.
+    fn cluster(&mut self, catalog: &Catalog) -> Cluster {
         let record_metadata = catalog.has_feature(RECORD_METADATA_FEATURE);
-        routes.cluster = Cluster {
+        let namespaces = catalog.namespaces().filter(|_| self.serves_kafka);
+        Cluster {
+            namespaces: namespaces.map(|own| (own.tenant_id.clone(), own.namespace.clone())).collect(),
             node: Some(self.node.clone()),
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
-            barred,
-            dedup_window_seconds,
             record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             job_state: catalog.has_feature(control::JOB_STATE_FEATURE),
+            cache_versions: catalog.has_feature(control::CACHE_VERSIONS_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
@@ -222,13 +237,10 @@ impl RouteMaker {
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
-            replica_sets,
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
             bridges: catalog.bridges().clone(),
-        };
-        self.tenure.set_routes(&mut routes);
-        self.last = Arc::new(routes);
-        Arc::clone(&self.last)
+            ..Cluster::default()
+        }
     }
 
     /// Renumbers the in-memory streams after a lapse, so that subscribers notice that their shards start empty.

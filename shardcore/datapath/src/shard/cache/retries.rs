@@ -72,7 +72,9 @@ impl CacheShard {
         }
         let reply = match condition {
             Condition::Always => Reply::Value { value: None, version: None },
-            Condition::Absent | Condition::Version(_) => Reply::Condition { applied: false, version },
+            Condition::Absent | Condition::Present | Condition::Version(_) => {
+                Reply::Condition { applied: false, version }
+            }
         };
         self.reply_after(LogRole::Cache, after, requester, reply, cx);
         Ok(())

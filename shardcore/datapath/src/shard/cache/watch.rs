@@ -256,7 +256,7 @@ impl CacheShard {
             match self.cache.next_event(watch) {
                 Next::Event(event) => {
                     bytes += event.cost();
-                    event.prepare_frame(self.watchers.skew_ms);
+                    event.prepare_frame_with(self.watchers.skew_ms, self.versions);
                     events.push(event);
                     continue;
                 }

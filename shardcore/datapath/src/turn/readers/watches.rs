@@ -16,6 +16,7 @@ use crate::env::Env;
 use crate::id::{Resource, SubToken};
 use crate::logging::log;
 use crate::projection::cache::delivery::{Delivery, PULL_BYTES};
+use crate::projection::cache::versions::Versions;
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::WatchAction;
 use crate::session::answers::ReplyTo;
@@ -36,6 +37,7 @@ const RESET_LAGGED: u32 = 3;
 pub(super) struct Watch {
     watched_bytes: usize,
     requested: Offset,
+    versions: Versions,
     /// While its shard is not served, it is retried until then.
     deadline: Tick,
     /// Set once the shard has confirmed.
@@ -78,8 +80,11 @@ impl Readers {
             reads_moved,
             reads_codes,
         };
-        send(&outlet, WatchRequest::Begin { interest, from }, cx);
-        self.watches.0.insert((outlet, Watch { watched_bytes, requested, deadline, delivery: None }));
+        let versions = cx.env.routes.cluster.versions(place.shard.stream);
+        send(&outlet, WatchRequest::Begin { interest, from: versions.watch_from(from) }, cx);
+        self.watches
+            .0
+            .insert((outlet, Watch { watched_bytes, requested, versions, deadline, delivery: None }));
     }
 
     /// Takes a shard's output for a watch.
@@ -101,11 +106,8 @@ impl Readers {
             WatchReply::Ended(_) => Refusal::unavailable("moving"),
             WatchReply::Refused(WatchNo::Refused(WatchRefused::InFuture { tail })) => {
                 let (reason, requested) = (CursorErrorReason::InFuture, watch.requested);
-                return self.refuse_cursor(
-                    token,
-                    SubscribeCursorError { reason, requested, available: tail },
-                    cx,
-                );
+                let available = watch.versions.of(tail);
+                return self.refuse_cursor(token, SubscribeCursorError { reason, requested, available }, cx);
             }
             WatchReply::Refused(WatchNo::Refused(WatchRefused::TooMany)) => {
                 Refusal::limit("the shard has too many watches")
@@ -168,8 +170,11 @@ impl Readers {
     }
 
     pub(super) fn expire_watch(&mut self, token: SubToken, cx: &mut Context) {
-        let Some((outlet, Watch { delivery: Some(delivery), .. })) = self.watches.get(token) else { return };
-        delivery.end(outlet.moved_frame(delivery.resume_from(false), &cx.env), false);
+        let Some((outlet, Watch { delivery: Some(delivery), versions, .. })) = self.watches.get(token) else {
+            return;
+        };
+        let resume_from = delivery.resume_from(false).map(|at| versions.of(at));
+        delivery.end(outlet.moved_frame(resume_from, &cx.env), false);
         send(outlet, WatchRequest::End, cx);
         self.wake(token);
     }
@@ -189,12 +194,13 @@ impl Readers {
         let mut sizes: Vec<_> = sizes.collect();
         sizes.sort_unstable();
         while let Some((bytes, token)) = sizes.pop_if(|_| held > max) {
-            let Some((outlet, Watch { delivery: Some(delivery), .. })) = self.watches.get(token) else {
+            let Some((outlet, Watch { delivery: Some(delivery), versions, .. })) = self.watches.get(token)
+            else {
                 continue;
             };
             held -= bytes;
             cx.env.counters.add(Counter::WatchesLagged, 1);
-            if delivery.give_up(lagged_frame) {
+            if delivery.give_up(|at| lagged_frame(versions.of(at))) {
                 send(outlet, WatchRequest::End, cx);
                 self.wake(token);
             } else if let Some(stream) = outlet.stream {
@@ -205,7 +211,7 @@ impl Readers {
     }
 
     fn watch_started(&mut self, token: SubToken, started: Started, cx: &mut Context) {
-        let Some((outlet, _)) = self.watches.get(token) else { return };
+        let Some((outlet, watch)) = self.watches.get(token) else { return };
         let incarnation = cx.env.routes.route(outlet.place.shard.stream).map(|route| {
             // An in-memory cache also starts over with each broker process and each owner.
             let restarts =
@@ -214,7 +220,7 @@ impl Readers {
         });
         let response = Message::CacheWatchStarted(CacheWatchStarted {
             subscription_id: outlet.id(&cx.env),
-            resume_offset: started.resume,
+            resume_offset: watch.versions.of(started.resume),
             resnapshot: started.resnapshot,
             retained_count: started.counted.then_some(started.values),
         });
@@ -226,11 +232,13 @@ impl Readers {
     }
 
     fn watch_ended(&mut self, token: SubToken, end: WatchEnd, env: &Env) {
-        let Some((outlet, Watch { delivery: Some(delivery), .. })) = self.watches.get(token) else { return };
+        let Some((outlet, Watch { delivery: Some(delivery), versions, .. })) = self.watches.get(token) else {
+            return;
+        };
         let last = match end {
             WatchEnd::Lagged { resume_from } => {
                 env.counters.add(Counter::WatchesLagged, 1);
-                lagged_frame(resume_from)
+                lagged_frame(versions.of(resume_from))
             }
             WatchEnd::Lost(loss) => outlet.loss_frame(loss),
             WatchEnd::Unreadable(error) => {
@@ -240,7 +248,9 @@ impl Readers {
             WatchEnd::Shard(Ending::Deleted) => {
                 encode(&Refusal::unknown_cache().to_message(outlet.reads_codes))
             }
-            WatchEnd::Shard(Ending::Moved) => outlet.moved_frame(delivery.resume_from(true), env),
+            WatchEnd::Shard(Ending::Moved) => {
+                outlet.moved_frame(delivery.resume_from(true).map(|at| versions.of(at)), env)
+            }
         };
         delivery.end(last, true);
         self.wake(token);

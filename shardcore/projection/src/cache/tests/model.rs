@@ -66,7 +66,7 @@ impl History {
         let met = match condition {
             Condition::Always => true,
             Condition::Absent => known.is_none(),
-            Condition::Version(_) => known.is_some(),
+            Condition::Version(_) | Condition::Present => known.is_some(),
         };
         match self.cache.put_if(&key, &value, ttl, condition) {
             Ok(at) => {
