@@ -48,7 +48,7 @@ def test_a_version_from_a_deleted_cache_matches_nothing(d, gateway):
         return d.json("cache", "put", "locks", "lock", holder, "--if-absent")["version"]
 
     def watch(start):
-        change = json.loads(d.out("cache", "watch", "locks", "--key=lock", f"--from={start}", "--count=1", "-o=json"))
+        change = json.loads(d.out("cache", "watch", "locks", "lock", f"--from={start}", "--count=1", "-o=json"))
         return change["offset"], change["current"]
 
     old = lock("old")
