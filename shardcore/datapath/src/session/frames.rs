@@ -10,9 +10,10 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
 
 use super::acks::{AckForm, Outcome};
+use super::partial::TRICKLE_CHECK;
 use super::refusal::Refusal;
 use super::stream::Phase;
-use super::{Cx, Session, TRICKLE_CHECK, UNREAD_BYTES_MAX, cache, is_full, publish, write_error};
+use super::{Cx, Session, UNREAD_BYTES_MAX, cache, is_full, publish, write_error};
 use crate::count::counters::Counter;
 
 impl Session {

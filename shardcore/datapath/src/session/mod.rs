@@ -1,7 +1,6 @@
 //! One client connection: its streams, their identities, and the limits on unanswered requests. Sans-io.
 //! Scope: one per connection, on the core the connection landed on. Owns: the streams and identities of the connection.
-//! Invariants: an unauthenticated stream is served only `auth`; backpressure on one stream never blocks another;
-//! partial frames stay within the connection's budget, but one stream may always finish its frame.
+//! Invariants: an unauthenticated stream is served only `auth`; backpressure on one stream never blocks another.
 //! Not here: where requests go (`turn`), subscriptions (`projection::stream`).
 
 pub mod acks;
@@ -18,6 +17,7 @@ mod keys;
 mod lease;
 mod log;
 pub mod metadata;
+mod partial;
 mod publish;
 pub mod refusal;
 mod request;
@@ -62,11 +62,6 @@ use inspect::ListQuery;
 use refusal::Refusal;
 use stream::{OUT_BYTES_MAX, Phase, Stream};
 
-/// How long a frame may be incomplete before its rate is checked, and the rate below which its stream is closed.
-const TRICKLE_GRACE: Duration = Duration::from_secs(10);
-const TRICKLE_BYTES_PER_S: u64 = 1_024;
-/// How often incomplete frames are checked.
-const TRICKLE_CHECK: Duration = Duration::from_secs(1);
 /// Violations within the window that close the connection.
 const VIOLATIONS_MAX: u32 = 8;
 const VIOLATIONS_WINDOW: Duration = Duration::from_secs(10);
@@ -84,10 +79,6 @@ const UNREAD_VALUES_MAX: usize = 64 << 20;
 const HELD_CREDIT_STREAMS_MAX: usize = 12;
 /// The initial limit on bidirectional streams: enough for a client that opens its streams before the first response.
 pub const STREAMS_FIRST: u32 = 64;
-/// Largest piece taken from QUIC at once.
-const READ_BYTES_MAX: usize = 64 << 10;
-/// Packets read at once within a frame. The stream keeps room for this many handles.
-const READ_CHUNKS_MAX: usize = 32;
 
 /// Application close codes. The last two are this broker's additions to the protocol.
 pub const CLOSE_SHUTDOWN: u32 = 0;
@@ -558,101 +549,6 @@ impl Session {
         }
     }
 
-    /// Takes the streams that can retry after waiting on a connection-wide limit: partial frames or unread responses.
-    pub fn take_waiting(&mut self, limits: &CoreLimits, now: Tick) -> Vec<StreamId> {
-        let mut ready = Vec::new();
-        if self.partial_owner.is_none() || self.partial_bytes < self.partial_bytes_max(limits) {
-            ready.append(&mut self.partial_waiting);
-        }
-        if self.unread_bytes < UNREAD_BYTES_MAX {
-            ready.append(&mut self.crowded_out);
-        }
-        for id in &ready {
-            if let Some(stream) = self.streams.get_mut(id) {
-                stream.restart_frame(now);
-            }
-        }
-        ready
-    }
-
-    /// The budget for partial frames. An unauthenticated connection gets room for just the `auth` frame.
-    fn partial_bytes_max(&self, limits: &CoreLimits) -> usize {
-        if self.is_authenticated() {
-            limits.partial_frame_bytes_max
-        } else {
-            limits.partial_frame_bytes_max.min(limits.preauth_frame_bytes_max as usize)
-        }
-    }
-
-    /// Reads one packet's bytes, or those of many packets within a frame. Also returns why no more can be read, if so.
-    fn read_more(&mut self, id: StreamId, limit: usize, cx: &mut Cx<'_>) -> (usize, Option<ReadOutcome>) {
-        let Some(stream) = self.streams.get_mut(&id) else { return (0, Some(ReadOutcome::Gone)) };
-        let (bytes_max, chunks_max) = match stream.reader.missing_bytes() {
-            0 => (READ_BYTES_MAX, 1),
-            missing => (missing.min(READ_BYTES_MAX), READ_CHUNKS_MAX),
-        };
-        let (before, mut read) = (stream.reader.buffered_bytes(), 0);
-        let end = cx.quic.read_chunks(self.key, id, bytes_max.min(limit), chunks_max, |chunk| {
-            read += chunk.len();
-            stream.reader.push(chunk);
-        });
-        if read > 0 {
-            stream.begin_frame(cx.now);
-            stream.frame_bytes += read as u64;
-            self.partial_bytes += stream.reader.buffered_bytes() - before;
-            self.next_check.get_or_insert(cx.now + TRICKLE_CHECK);
-        }
-        (read, end)
-    }
-
-    /// Releases the partial-frame turn of a stream with nothing to read, so that it blocks no other stream.
-    fn yield_partial(&mut self, id: StreamId) {
-        let empty = self.streams.get(&id).is_none_or(|s| s.reader.buffered_bytes() == 0);
-        if empty && self.partial_owner == Some(id) {
-            self.partial_owner = None;
-        }
-    }
-
-    /// Whether the stream may add to the connection's unfinished frames.
-    fn may_grow(&mut self, id: StreamId, cx: &Cx<'_>) -> bool {
-        if self.partial_bytes < self.partial_bytes_max(cx.limits) || self.partial_owner == Some(id) {
-            return true;
-        }
-        // A stream that has just finished a frame queues behind the streams that were waiting.
-        if self.partial_owner.is_none() && self.partial_waiting.is_empty() {
-            self.partial_owner = Some(id);
-            return true;
-        }
-        if !self.partial_waiting.contains(&id) {
-            self.partial_waiting.push(id);
-        }
-        false
-    }
-
-    /// Closes streams whose frame is arriving too slowly. Streams held by backpressure are exempt.
-    fn check_trickle(&mut self, cx: &mut Cx<'_>) {
-        // A very late check means that the broker was paused. It read nothing then, so that time does not count.
-        let lateness = self.next_check.take().map(|due| cx.now.saturating_since(due));
-        let pause = lateness.filter(|lateness| *lateness > TRICKLE_CHECK).unwrap_or_default();
-        let mut slow = Vec::new();
-        for stream in self.streams.values_mut() {
-            let Some(since) = &mut stream.frame_since else { continue };
-            *since = (*since + pause).min(cx.now);
-            let age = cx.now.saturating_since(*since);
-            let bytes = stream.frame_bytes;
-            let ours = stream.held || self.partial_waiting.contains(&stream.id);
-            if !ours && age > TRICKLE_GRACE && bytes < age.as_secs() * TRICKLE_BYTES_PER_S {
-                slow.push(stream.id);
-            } else {
-                self.next_check = Some(cx.now + TRICKLE_CHECK);
-            }
-        }
-        for id in slow {
-            cx.counters.add(Counter::ProtocolViolations, 1);
-            self.break_stream(id, &Refusal::invalid("the frame did not arrive in time"), cx);
-        }
-    }
-
     fn violation(&mut self, cx: &mut Cx<'_>) {
         cx.counters.add(Counter::ProtocolViolations, 1);
         // One caller's input, such as an oversized token, must not disconnect the others.
@@ -709,22 +605,6 @@ impl Session {
         if self.partial_owner == Some(id) {
             self.partial_owner = None;
         }
-    }
-
-    /// Bytes buffered in partial frames.
-    pub fn partial_bytes(&self) -> usize {
-        self.partial_bytes
-    }
-
-    /// The partial frames that are worth dropping: start time, stream and buffered bytes.
-    pub fn partials(&self) -> impl Iterator<Item = (Tick, StreamId, usize)> {
-        let held = self.streams.values().map(|s| (s.frame_since, s.id, s.reader.buffered_bytes()));
-        held.filter_map(|(since, id, bytes)| Some((since?, id, bytes))).filter(|p| p.2 >= READ_BYTES_MAX)
-    }
-
-    /// Ends a stream whose frame the core has no room for.
-    pub fn give_up(&mut self, id: StreamId, cx: &mut Cx<'_>) {
-        self.break_stream(id, &Refusal::no_room(), cx);
     }
 }
 
