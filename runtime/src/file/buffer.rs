@@ -1,7 +1,7 @@
 //! A bounded pool of aligned, whole-block buffers for direct I/O. Scope: one pool per core.
 //! Owns: the count of bytes held by buffers and reads, and freed memory kept for reuse.
 //! Invariants: the requested sizes of live buffers never exceed the bound in total (allocations are powers of two, so
-//! they use at most twice that), and memory kept for reuse has the same bound; a buffer exposes only bytes that were
+//! they use at most twice that), and memory kept for reuse counts against it too; a buffer exposes only bytes that were
 //! written to it; a buffer shared with an operation in flight is immutable.
 //! Not here: who waits when the pool is empty.
 
@@ -55,8 +55,18 @@ struct Kept {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        for (class, pieces) in self.pieces.iter().enumerate() {
-            for piece in pieces {
+        self.shrink_to(0);
+    }
+}
+
+impl Kept {
+    /// Frees pieces, the largest first, until at most `bytes_max` are kept.
+    fn shrink_to(&mut self, bytes_max: usize) {
+        for (class, pieces) in self.pieces.iter_mut().enumerate().rev() {
+            while self.bytes > bytes_max
+                && let Some(piece) = pieces.pop()
+            {
+                self.bytes -= BLOCK_BYTES << class;
                 // SAFETY: each kept piece was allocated with the layout of its class and has no other owner.
                 unsafe { alloc::dealloc(piece.as_ptr(), layout_of(BLOCK_BYTES << class)) };
             }
@@ -103,6 +113,7 @@ impl Piece {
         let mut kept = lease.shared.kept.borrow_mut();
         let again = class.and_then(|class| kept.pieces[class].pop());
         let memory = again.inspect(|_| kept.bytes -= bytes).unwrap_or_else(|| {
+            kept.shrink_to(lease.shared.bound_bytes - lease.shared.used_bytes.get());
             // SAFETY: the layout is of at least one block.
             let fresh = unsafe { alloc::alloc(layout_of(bytes)) };
             NonNull::new(fresh).unwrap_or_else(|| alloc::handle_alloc_error(layout_of(bytes)))
@@ -493,8 +504,9 @@ mod tests {
         assert_eq!(kept(&pool), 4, "a power of two");
         assert_eq!(pool.take(4 * BLOCK_BYTES).expect("room").as_slice().as_ptr(), place);
         let many: Vec<_> = (0..16).map(|_| pool.take(1).expect("room")).collect();
+        assert_eq!(kept(&pool), 0, "live buffers displace the kept ones");
         drop(many);
-        assert_eq!(kept(&pool), 16, "the rest went back");
+        assert_eq!(kept(&pool), 16);
         assert_eq!(pool.used_bytes(), 0);
     }
 

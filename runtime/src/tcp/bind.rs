@@ -6,6 +6,9 @@ use std::net::{SocketAddr, TcpListener};
 use socket2::{Domain, Socket, Type};
 
 const BACKLOG: i32 = 1_024;
+/// The most unsent bytes that the kernel takes for a connection. Its buffers count against the cgroup's memory limit, so the
+/// rest must wait in the broker, which has a budget for it.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Returns `cores` non-blocking listeners, among which the kernel spreads the connections to `addr`.
 ///
@@ -32,6 +35,8 @@ fn open(addr: SocketAddr, shared: bool) -> io::Result<Socket> {
     // A restart must not wait for the connections in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(shared)?;
+    // Accepted sockets inherit this. A sandbox that lacks the option still works.
+    let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     socket.bind(&addr.into())?;
     Ok(socket)
 }
