@@ -4,6 +4,7 @@
 
 pub mod feed;
 pub mod frame;
+mod parked;
 pub mod ring;
 pub mod subscription;
 #[cfg(test)]

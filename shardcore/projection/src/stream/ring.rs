@@ -100,6 +100,14 @@ pub struct Page {
     pub next: Offset,
 }
 
+impl Page {
+    /// About the memory that its batches keep allocated.
+    pub fn bytes(&self) -> usize {
+        let compressed = self.compressed.iter().map(|slot| slot.body.bytes.len() + SLOT_OVERHEAD_BYTES);
+        self.slots.iter().map(Slot::cost).chain(compressed).sum()
+    }
+}
+
 /// A bounded queue of a shard's newest batches.
 #[derive(Debug)]
 pub struct Ring {

@@ -19,6 +19,7 @@ use felix_wire::id::Offset;
 use felix_wire::limits::EXPANSION_MAX;
 
 use super::frame::{Frame, FrameLimits, View, cut};
+use super::parked::{Span, Tail};
 use super::ring::{CompressedSlot, Page, Slot};
 
 /// The policy for a subscriber that does not keep up.
@@ -41,6 +42,11 @@ pub struct QueueLimits {
 
 /// The largest page requested. Two pages, one being sent and one being read, keep the disk and the network busy.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+/// The most that a parked subscription keeps of a chunk, instead of reading it again. Chunks that the writer has joined
+/// from several frames must be smaller.
+pub const KEPT_BYTES_MAX: usize = 32 << 10;
+/// What it keeps of a larger chunk. This covers the header, which depends on more than the frame's records.
+const KEPT_PREFIX_BYTES: usize = 1 << 10;
 
 /// A subscription's settings.
 #[derive(Clone, Copy, Debug)]
@@ -97,6 +103,11 @@ pub struct Subscription {
     gap: u64,
     /// By how much pages are made smaller, because they grow when they are decompressed.
     page_divisor: usize,
+    /// The caller's limit for the latest page.
+    page_bytes_max: usize,
+    /// The frame that was staged last, and the part of it that must be read again.
+    staged_span: Span,
+    tail: Option<Box<Tail>>,
     /// A stored batch that could not be decompressed.
     unreadable: Option<Range<Offset>>,
     /// DropNew: skipping until half of the queue is free.
@@ -128,6 +139,9 @@ impl Subscription {
             live_from: end,
             gap: 0,
             page_divisor: 1,
+            page_bytes_max: PAGE_BYTES_MAX,
+            staged_span: Span::default(),
+            tail: None,
             unreadable: None,
             skipping: false,
             staged: VecDeque::from([hello]),
@@ -198,22 +212,99 @@ impl Subscription {
     /// The offset and size of the page that the caller should pull from the owner, if any. A page is requested while
     /// the previous one is being sent, so that reading and sending overlap.
     pub fn wants_page(&mut self) -> Option<(Offset, usize)> {
-        let bytes_max = self.page_bytes();
+        self.needs_page().then(|| self.request_page(PAGE_BYTES_MAX))
+    }
+
+    /// Whether the caller should call `request_page`, now or when it has the memory.
+    #[inline]
+    pub fn needs_page(&self) -> bool {
         let frames_max = self.kind.limits.frames_max / 2;
-        let room = self.queue.is_empty() || (self.queue_bytes <= bytes_max && self.queue.len() <= frames_max);
-        match self.phase {
-            Phase::CatchUp { requested: false } if room && self.ending.is_none() => {
-                self.phase = Phase::CatchUp { requested: true };
-                Some((self.next, bytes_max.div_ceil(self.page_divisor)))
-            }
-            _ => None,
+        let has_room = || self.queue_bytes <= self.page_bytes() && self.queue.len() <= frames_max;
+        self.phase == Phase::CatchUp { requested: false }
+            && self.ending.is_none()
+            && (self.queue.is_empty() || has_room())
+    }
+
+    /// The offset and stored size of a page that takes about `bytes_max` once it is queued.
+    pub fn request_page(&mut self, bytes_max: usize) -> (Offset, usize) {
+        (self.phase, self.page_bytes_max) = (Phase::CatchUp { requested: true }, bytes_max);
+        let bytes = self.page_bytes().div_ceil(self.page_divisor);
+        self.tail.as_ref().map_or((self.next, bytes), |tail| (tail.span.base, bytes.max(tail.page_bytes())))
+    }
+
+    /// Drops the queued frames of a durable stream, to read them from the log again. No page may be in flight. Returns
+    /// false if the subscription has to send them, because it is ending.
+    pub fn unqueue(&mut self) -> bool {
+        debug_assert!(self.kind.logged && self.phase != Phase::CatchUp { requested: true });
+        if self.ending.is_some() {
+            return false;
         }
+        (self.queue, self.queue_bytes, self.gap, self.unreadable) = (VecDeque::new(), 0, 0, None);
+        (self.next, self.phase) = (self.undelivered, Phase::CatchUp { requested: false });
+        true
+    }
+
+    /// Like `unqueue`, and also frees the frame that is being written. `unwritten` is what the stream has not taken of
+    /// the latest chunk. It is replaced with a small copy, which the caller must write before it requests a page.
+    pub fn park(&mut self, unwritten: &mut Bytes) {
+        if !self.unqueue() {
+            return;
+        }
+        let mut kept = Vec::new();
+        for chunk in std::iter::once(std::mem::take(unwritten)).chain(self.staged.drain(..)) {
+            // Only the last chunk of the staged frame can be large.
+            let (prefix, rest) =
+                chunk.split_at(if chunk.len() > KEPT_BYTES_MAX { KEPT_PREFIX_BYTES } else { chunk.len() });
+            kept.extend_from_slice(prefix);
+            if !rest.is_empty() {
+                self.tail = Some(Box::new(Tail::new(self.staged_span, rest)));
+            }
+        }
+        *unwritten = kept.into();
+    }
+
+    /// Drops the newest frames of an in-memory stream's queue, until it holds at most `bytes_max`.
+    pub fn shed(&mut self, bytes_max: usize) {
+        let may_drop =
+            !self.kind.logged && self.kind.policy != SlowSubscriber::Block && self.ending.is_none();
+        while may_drop
+            && self.queue_bytes > bytes_max
+            && self.queue.len() > 1
+            && let Some(frame) = self.queue.pop_back()
+        {
+            self.queue_bytes -= frame.cost();
+            self.lose(u64::from(frame.count));
+        }
+    }
+
+    /// Whether it holds frames that the subscriptions at `feed_end` have passed or never had.
+    pub fn is_behind(&self, feed_end: Offset) -> bool {
+        self.queue.back().is_some_and(|last| last.end() < feed_end)
+    }
+
+    /// Whether its last frame is decided.
+    pub fn is_ending(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    /// Whether it was parked within a frame that it cannot finish. The caller must reset its stream.
+    #[inline]
+    pub fn is_broken(&self) -> bool {
+        self.tail.as_ref().is_some_and(|tail| tail.is_lost() || self.ending.is_some())
     }
 
     /// Takes the requested page. Returns true if it reached `feed_end`, which makes the subscription live.
     pub fn take_page(&mut self, page: &Page, feed_end: Offset, limits: PageLimits) -> bool {
         if self.phase != (Phase::CatchUp { requested: true }) || self.ending.is_some() {
             return false;
+        }
+        if let Some(tail) = &mut self.tail {
+            let Some(bytes) = tail.rebuild(page, self.kind.view, self.kind.offsets) else {
+                self.phase = Phase::CatchUp { requested: false };
+                return false;
+            };
+            self.staged.push_back(bytes);
+            self.tail = None;
         }
         if self.queue_page(page, limits) {
             self.pass(page.next);
@@ -233,8 +324,9 @@ impl Subscription {
         self.phase == Phase::Live
     }
 
-    fn page_bytes(&self) -> usize {
-        (self.kind.limits.bytes_max / 4).clamp(1, PAGE_BYTES_MAX)
+    /// About what the latest page was meant to take in the queue.
+    pub fn page_bytes(&self) -> usize {
+        (self.kind.limits.bytes_max / 4).min(self.page_bytes_max).clamp(1, PAGE_BYTES_MAX)
     }
 
     /// Returns false if the rest of the page has to be read again.
@@ -318,6 +410,7 @@ impl Subscription {
 
     /// The requested page is gone: continues from `oldest`, the first offset that the log still holds.
     pub fn lose_until(&mut self, oldest: Offset) {
+        self.tail.iter_mut().for_each(|tail| tail.lose());
         self.lose(oldest.0.saturating_sub(self.next.0));
         self.next = self.next.max(oldest);
         if self.queue.is_empty() {
@@ -433,14 +526,14 @@ impl Subscription {
     fn stage(&mut self) {
         if let Some(frame) = self.queue.pop_front() {
             self.queue_bytes -= frame.cost();
-            self.undelivered = frame.end();
+            (self.undelivered, self.staged_span) = (frame.end(), Span::of(&frame));
             self.delivered.frames += 1;
             self.delivered.records += u64::from(frame.count);
             self.delivered.payload_bytes += frame.payload_bytes(self.kind.view) as u64;
             let (head, body) = frame.chunks(self.kind.view, self.kind.offsets);
             self.staged.push_back(head);
             self.staged.push_back(body);
-        } else if let Some(last) = self.ending.as_mut().filter(|_| !self.ended) {
+        } else if let Some(last) = self.ending.as_mut().filter(|_| !self.ended && self.tail.is_none()) {
             self.ended = true;
             let last = std::mem::take(last);
             if !last.is_empty() {

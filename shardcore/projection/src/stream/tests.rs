@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::Features;
-use felix_wire::client::{EventBatch, Records};
+use felix_wire::client::{Entry, EventBatch, Records, RecordsBuilder};
 use felix_wire::compression::{Codec, Compressed};
 use felix_wire::frame::FrameReader;
 use felix_wire::id::{CoreId, Offset};
@@ -15,7 +15,7 @@ use super::feed::Feed;
 use super::frame::{Frame, FrameLimits, View, cut};
 use super::ring::{CompressedSlot, Page, Slot};
 use super::subscription::{
-    Delivered, PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
+    Delivered, KEPT_BYTES_MAX, PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
 };
 use crate::id::SubToken;
 
@@ -532,4 +532,117 @@ fn a_batch_that_cannot_be_decompressed_is_reported_and_not_skipped() {
     sub.wants_page().unwrap();
     assert!(!sub.take_page(&page, Offset(300), PAGE));
     assert_eq!((sub.next(), sub.take_unreadable()), (Offset(100), Some(Offset(100)..Offset(200))));
+}
+
+/// Replays 500 records to a client that stalls after each of these numbers of bytes, and is parked then.
+fn replay_with_stalls(stalls: &[usize], view: View, page: impl Fn(Offset) -> Page) -> Vec<u8> {
+    let limits = QueueLimits { frames_max: 1_000, bytes_max: 1 << 20 };
+    let features = Features::LZ4 | Features::BINARY_MESSAGES;
+    let kind = SubscriptionKind { logged: true, features, view, ..kind(limits, SlowSubscriber::Block) };
+    let (mut sub, end) = (Subscription::new(Offset(30), Offset(500), kind, Bytes::new()), Offset(500));
+    let (mut sent, mut unwritten) = (Vec::new(), Bytes::new());
+    for mut credit in stalls.iter().copied().chain([usize::MAX]) {
+        while credit > 0 {
+            if !unwritten.is_empty() {
+                let taken = unwritten.split_to(credit.min(unwritten.len()));
+                credit -= taken.len();
+                sent.extend_from_slice(&taken);
+            } else if let Some(chunk) = sub.chunk() {
+                unwritten = std::mem::take(chunk);
+            } else if let Some((from, _)) = sub.wants_page().filter(|(from, _)| *from < end) {
+                sub.take_page(&page(from), Offset(u64::MAX), PAGE);
+            } else {
+                return sent;
+            }
+        }
+        sub.park(&mut unwritten);
+        assert!(!sub.is_broken() && sub.held_bytes() == 0 && unwritten.len() <= 2 * KEPT_BYTES_MAX);
+    }
+    unreachable!("the last credit is unlimited")
+}
+
+/// A batch whose frames are large even when it is compressed. It is compressed if `form` is odd, and has keys from 2 on.
+fn noisy_page(from: Offset, form: u8) -> Page {
+    let base = from.0 / 100 * 100;
+    let mut run = RecordsBuilder::default();
+    for offset in base..base + 100 {
+        let noise = (0..125_u64)
+            .flat_map(|word| felix_runtime::crc::extend(offset as u32, &word.to_le_bytes()).to_le_bytes());
+        let payload: Vec<u8> = noise.chain([0; 500]).collect();
+        match form {
+            0 | 1 => run.push(&payload),
+            _ => run.push_entry(&Entry { key: Some(b"key"), ..Entry::stored(&payload, false) }),
+        }
+    }
+    let (annotated, next) = (form >= 2, Offset(base + 100));
+    let records = if annotated { run.finish_annotated() } else { run.finish() };
+    if form.is_multiple_of(2) {
+        return Page {
+            slots: vec![Slot { base: Offset(base), appended_ms: 0, records }],
+            next,
+            ..Page::default()
+        };
+    }
+    let body = Compressed::new(Codec::Lz4, records.bytes()).unwrap();
+    Page {
+        compressed: vec![CompressedSlot { base: Offset(base), count: 100, annotated, body }],
+        next,
+        ..Page::default()
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_parked_subscriber_gets_the_same_bytes_as_one_that_never_stalls(
+        stalls in proptest::collection::vec(1..70_000_usize, 1..12),
+        form in 0..4_u8,
+        view in prop_oneof![Just(View::Values), Just(View::Entries)],
+    ) {
+        let pages: Vec<_> = (0..5).map(|index| noisy_page(Offset(index * 100), form)).collect();
+        let page = |from: Offset| {
+            let Page { slots, compressed, next } = &pages[from.0 as usize / 100];
+            Page { slots: slots.clone(), compressed: compressed.clone(), next: *next }
+        };
+        prop_assert!(replay_with_stalls(&stalls, view, page) == replay_with_stalls(&[], view, page));
+    }
+}
+
+#[test]
+fn a_frame_that_the_log_no_longer_has_breaks_a_parked_subscription() {
+    let parked = || {
+        let mut sub = replay_from(0, Features::NONE);
+        sub.wants_page().unwrap();
+        sub.take_page(&noisy_page(Offset(0), 0), Offset(5_000), PAGE);
+        drain(&mut sub, 1);
+        sub.park(&mut Bytes::new());
+        sub
+    };
+    let (mut changed, mut removed, mut moved) = (parked(), parked(), parked());
+    while !changed.is_broken() {
+        assert_eq!(changed.wants_page().unwrap().0, Offset(0));
+        let other = Page { slots: vec![slot(0, 100, 1_000)], next: Offset(100), ..Page::default() };
+        changed.take_page(&other, Offset(5_000), PAGE);
+    }
+    removed.wants_page().unwrap();
+    removed.lose_until(Offset(100));
+    moved.end(Bytes::from_static(b"moved"), true);
+    for mut sub in [changed, removed, moved] {
+        assert!(sub.is_broken() && sub.chunk().is_none());
+    }
+}
+
+#[test]
+fn a_stalled_subscriber_of_an_in_memory_stream_sheds_its_newest_frames() {
+    let limits = QueueLimits { frames_max: 5, bytes_max: 1 << 20 };
+    let mut sub =
+        Subscription::new(Offset(0), Offset(0), kind(limits, SlowSubscriber::DropNew), Bytes::new());
+    for offset in 0..6 {
+        assert!(!sub.is_behind(Offset(offset)));
+        sub.offer(&frames_of(&slot(offset, 1, 1_000), 0, LIVE)[0]);
+    }
+    assert!(sub.is_behind(Offset(6)));
+    sub.shed(2_500);
+    assert_eq!((read_events(&drain(&mut sub, 100)), sub.dropped()), (vec![0, 1], 4));
 }
