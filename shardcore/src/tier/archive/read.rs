@@ -18,6 +18,8 @@ use crate::tier::uploads::OBJECT_BYTES;
 
 /// Objects that are downloaded ahead of a sequential reader.
 const READ_AHEAD_MAX: u64 = 4;
+/// A page below this fraction (1/n) of its object is copied out of it.
+const SHARED_PART: usize = 3;
 /// A smaller read is a lookup.
 pub(super) const SEQUENTIAL_BYTES: usize = OBJECT_BYTES / 256;
 
@@ -74,6 +76,15 @@ impl Archive {
         }
         if first + page.len() == object.batches.len() {
             self.cache.passed(&extent.name);
+        }
+        // A page keeps its whole object in memory, even after the cache has dropped it.
+        let size = |batches: &[Batch]| batches.iter().map(|batch| batch.bytes().len()).sum::<usize>();
+        if size(&page) < size(&object.batches) / SHARED_PART {
+            for batch in &mut page {
+                if let Ok(copy) = Batch::from_any_segment(&Bytes::copy_from_slice(batch.bytes())) {
+                    *batch = copy;
+                }
+            }
         }
         Ok(page)
     }
