@@ -17,7 +17,7 @@ BROKER_SECTIONS = {
     "Replication and forwarding": "peer_|quorum_|replica|broker_(forwards|replica|under_replicated|peers)",
     "Caches and groups": "cache_|group|requests|shards_unread",
     "Publishing and subscribing": "publish_|delivered_|sub|dedup_|ring_|broker_(json|ingress|cross_core)",
-    "Client connections": "connections|quic_|auth_|streams_|frames_|protocol_|udp_|broker_frames",
+    "Client connections": "connections|client_|stalled_|quic_|auth_|streams_|frames_|protocol_|udp_|broker_frames",
     "Process and cores": "",
 }
 # Hand-written collectors set types and labels in code. An entry applies to its metric and to those that follow it in

@@ -1,6 +1,9 @@
 //! How tenants share the pools of a core or volume. Sans-io. Scope: values.
 //! Invariants: a lone tenant may use a whole pool; with several, no tenant can take the last of one.
-//! Not here: quotas that an operator sets (`quota`), the pools themselves.
+//! Not here: quotas that an operator sets (`quota`), the pools that refuse instead of queueing.
+
+pub(crate) mod pool;
+pub(crate) mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +26,15 @@ impl Capacity {
     /// The most that one tenant can take.
     pub fn for_one_tenant(self) -> u64 {
         if self.tenants <= 1 { self.max } else { self.max / (HELD_PER_FREE + 1) * HELD_PER_FREE }
+    }
+
+    /// Whether a tenant that has `held` of the `total` in use may take more.
+    pub(crate) fn admits(self, held: u64, total: u64) -> bool {
+        let free = self.max.saturating_sub(total);
+        if self.tenants <= 1 {
+            return free > 0;
+        }
+        held < free.saturating_mul(HELD_PER_FREE).max(self.max / GUARANTEED_PART / self.tenants as u64)
     }
 }
 
@@ -59,12 +71,8 @@ impl Holdings {
     }
 
     /// Whether the tenant may take more. Its guaranteed part can exceed the pool, so check a hard limit separately.
-    pub fn admits(&self, tenant: &str, Capacity { max, tenants }: Capacity) -> bool {
-        let (held, free) = (self.of(tenant), max.saturating_sub(self.total));
-        if tenants <= 1 {
-            return free > 0;
-        }
-        held < free.saturating_mul(HELD_PER_FREE).max(max / GUARANTEED_PART / tenants as u64)
+    pub fn admits(&self, tenant: &str, capacity: Capacity) -> bool {
+        capacity.admits(self.of(tenant), self.total)
     }
 
     /// The largest holder, if it may take no more.

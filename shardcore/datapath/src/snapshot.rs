@@ -332,9 +332,12 @@ pub struct CoreLimits {
     pub stream_window: u32,
     pub conn_window_before_auth: u32,
     pub conn_window: u32,
-    /// The total receive window of the core's authenticated connections. Partial frames may use as much again, and
-    /// always have room for two.
+    /// The total receive window of the core's authenticated connections.
     pub windows_bytes_max: usize,
+    /// Pages and large responses, until their clients have acknowledged them. At the limit, readers wait their turn.
+    pub read_bytes_max: usize,
+    /// Large frames that are arriving, and publishes that are not complete. At the limit, writers wait their turn.
+    pub write_bytes_max: usize,
     /// Drop fire-and-forget publishes to a full shard instead of waiting.
     pub shed: bool,
     /// The time allowed for draining. Half of it is a grace period for open connections.
@@ -472,6 +475,8 @@ impl Default for CoreLimits {
             conn_window_before_auth: 256 << 10,
             conn_window: 16 << 20,
             windows_bytes_max: 4_096 * MIB,
+            read_bytes_max: 512 * MIB,
+            write_bytes_max: 512 * MIB,
             shed: false,
             drain_timeout: Duration::from_secs(25),
             close_wait: Duration::from_secs(1),

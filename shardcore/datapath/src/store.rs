@@ -506,21 +506,22 @@ impl Store {
 
     /// Reads a page of the settled records below `until`. An event delivers the result.
     pub fn read(&mut self, at: LogAt, page: PageFor, until: Offset, bytes_max: usize) {
-        self.waiting.push_back(PageWanted {
-            at,
-            page,
-            what: Wanted::Batches { until, bytes_max, filter: Filter::All },
-        });
+        let what = Wanted::Batches { until, bytes_max, filter: Filter::All };
+        self.waiting.push_back(PageWanted { at, page, what });
+        self.start_reads();
+    }
+
+    /// Like `read`, but ahead of the waiting reads, because its reader holds earlier pages until it is done.
+    pub(crate) fn read_first(&mut self, at: LogAt, page: PageFor, until: Offset, bytes_max: usize) {
+        let what = Wanted::Batches { until, bytes_max, filter: Filter::All };
+        self.waiting.push_front(PageWanted { at, page, what });
         self.start_reads();
     }
 
     /// Finds the first matching batch below `until`, which must not exceed the local start. An empty page means none.
     pub fn search(&mut self, at: LogAt, page: PageFor, until: Offset, filter: Filter) {
-        self.waiting.push_back(PageWanted {
-            at,
-            page,
-            what: Wanted::Batches { until, bytes_max: 1, filter },
-        });
+        let what = Wanted::Batches { until, bytes_max: 1, filter };
+        self.waiting.push_back(PageWanted { at, page, what });
         self.start_reads();
     }
 

@@ -7,6 +7,7 @@
 
 mod check;
 mod load;
+mod memory;
 mod print;
 mod settings;
 #[cfg(test)]
@@ -27,6 +28,7 @@ pub use self::load::{FileText, Sources, load};
 pub use self::settings::{SETTINGS, Setting, Settings};
 pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
 
+use self::memory::ClientShares;
 use crate::projection::compact::keys_in;
 use crate::projection::group::GroupSettings;
 use crate::snapshot::{CoreLimits, KafkaLimits};
@@ -89,10 +91,6 @@ impl Config {
     }
 }
 
-/// Share of a core's memory for the receive windows of its connections, in percent.
-const WINDOW_MEMORY_PERCENT: u64 = 25;
-/// Share of a core's memory for the queues of its subscribers, in percent.
-const QUEUE_MEMORY_PERCENT: u64 = 15;
 /// Share of a core's memory that one other core's unanswered requests may hold, divided by the cores, in percent.
 const PAIR_MEMORY_PERCENT: u64 = 10;
 /// The minimum and maximum byte credit between two cores. The largest frame must fit.
@@ -101,10 +99,6 @@ const PAIR_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 const INDEX_MEMORY_PERCENT: u64 = 2;
 /// Indexes are locked in memory, and this much covers 8 GiB of segments.
 const INDEX_BYTES_PER_VOLUME_MAX: u64 = 4 << 20;
-/// Share of a core's memory for Kafka requests and responses, in percent.
-const KAFKA_MEMORY_PERCENT: u64 = 15;
-/// Room for a few of the largest Kafka frames.
-const KAFKA_BUFFER_BYTES_MIN: u64 = 32 << 20;
 
 /// Buffers for rounds, headers and reads, in addition to the writes in flight.
 const POOL_EXTRA_BYTES: usize = 32 << 20;
@@ -207,6 +201,7 @@ impl Settings {
         let rings =
             if self.ring_memory.0 == 0 { share / 100 * self.ring_memory_percent } else { self.ring_memory.0 };
         let pair = (share / 100 * PAIR_MEMORY_PERCENT / cores).clamp(PAIR_BYTES.0, PAIR_BYTES.1);
+        let clients = self.client_shares(cores, memory_bytes);
         CoreLimits {
             frame_bytes_max: count(self.max_frame_bytes.0),
             preauth_frame_bytes_max: count(self.preauth_max_frame_bytes.0),
@@ -224,7 +219,7 @@ impl Settings {
             live_frame_bytes: self.event_batch_max_bytes.get(),
             subscriber_queue_frames: count(self.subscriber_queue_capacity),
             subscriber_queue_frames_max: count(self.subscriber_queue_max),
-            subscriber_queues_bytes_max: Size(share / 100 * QUEUE_MEMORY_PERCENT).get(),
+            subscriber_queues_bytes_max: Size(clients.queues).get(),
             slow_subscriber: self.sub_queue_policy.into(),
             subscriptions_per_connection: count(self.max_subscriptions_per_conn),
             subscriptions_max: count(self.max_subscriptions_total.div_ceil(cores)),
@@ -234,7 +229,10 @@ impl Settings {
             pair_credit_bytes: Size(pair).get(),
             stream_window: count(self.stream_recv_window.0),
             conn_window: count(self.conn_recv_window.0),
-            windows_bytes_max: Size(share / 100 * WINDOW_MEMORY_PERCENT).get(),
+            windows_bytes_max: Size(clients.windows).get(),
+            read_bytes_max: Size(clients.reads).get(),
+            write_bytes_max: Size(clients.writes).get(),
+            asks_bytes_max: Size(clients.requests).get(),
             cache_bytes_max: Size(share / 100 * self.cache_memory_percent).get(),
             keys_bytes_max: Size(share / 100 * self.key_memory_percent).get(),
             groups_bytes_max: Size(share / 100 * self.group_memory_percent).get(),
@@ -251,12 +249,12 @@ impl Settings {
             shed: self.shed,
             tenant_labels_max: count(self.tenant_metrics_max),
             drain_timeout: self.drain_timeout(),
-            kafka: self.kafka_limits(cores, share),
+            kafka: self.kafka_limits(cores, share, &clients),
             ..CoreLimits::default()
         }
     }
 
-    fn kafka_limits(&self, cores: u64, core_bytes: u64) -> KafkaLimits {
+    fn kafka_limits(&self, cores: u64, core_bytes: u64, clients: &ClientShares) -> KafkaLimits {
         KafkaLimits {
             connections_max: count(self.kafka_max_connections.div_ceil(cores)),
             connections_per_ip_max: count(self.kafka_max_connections_per_ip),
@@ -268,8 +266,7 @@ impl Settings {
             anonymous_tenant: self.kafka_anonymous_tenant.as_deref().map(Arc::from),
             default_namespace: self.kafka_default_namespace.as_deref().map(Arc::from),
             retention: self.store_settings(core_bytes).retention,
-            buffer_bytes_max: Size((core_bytes / 100 * KAFKA_MEMORY_PERCENT).max(KAFKA_BUFFER_BYTES_MIN))
-                .get(),
+            buffer_bytes_max: Size(clients.kafka).get(),
         }
     }
 

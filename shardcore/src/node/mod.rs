@@ -194,7 +194,7 @@ async fn enroll_and_serve(config: &Config) -> Result<(), NodeError> {
     }
     systemd::starting("recovering logs, or waiting for the control plane");
     let Some(directory) = enrollment::directory(settings) else {
-        return serve(settings, control_plane(settings)?, signals).await;
+        return serve(config.clone(), control_plane(settings)?, signals).await;
     };
     let enroller = tokio::select! {
         enroller = Enroller::open(settings, directory) => enroller?,
@@ -202,15 +202,15 @@ async fn enroll_and_serve(config: &Config) -> Result<(), NodeError> {
     };
     let settings = enroller.settings(config.clone());
     settings.check()?;
-    serve(&settings, enroller.start()?, signals).await
+    serve(Config { settings, ..config.clone() }, enroller.start()?, signals).await
 }
 
-async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> Result<(), NodeError> {
-    let clock = Clock::start();
-    let node_id = settings.node_id.as_deref().unwrap_or_default();
+async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result<(), NodeError> {
+    let machine = Machine::look(&config.settings)?;
+    let settings = &config.fitted(machine.cores(), machine.memory_bytes);
+    let (clock, node_id) = (Clock::start(), settings.node_id.as_deref().unwrap_or_default());
     let node = NodeId::new(node_id)
         .map_err(|error| NodeError::Config(ConfigError::Refused(vec![format!("node_id: {error}")])))?;
-    let machine = Machine::look(settings)?;
     let cores = machine.cores();
     let (certificate, tls) = certificate(settings)?;
     let group = machine.bind(settings)?;

@@ -47,7 +47,7 @@ pub struct Machine {
     pin: bool,
     /// It has several NUMA nodes.
     has_nodes: bool,
-    memory_bytes: u64,
+    pub memory_bytes: u64,
     descriptor_limit: u64,
 }
 

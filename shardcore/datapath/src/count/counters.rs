@@ -93,6 +93,11 @@ counters! {
     AuthTimeouts Counter "quic_auth_timeout" "Connections that did not authenticate in time.";
     StreamsRefused Counter "streams_refused" "Streams beyond preauth_max_streams_per_conn.";
     FramesGivenUp Counter "frames_given_up" "Partial frames dropped for lack of memory.";
+    ReadMemoryBytes Gauge "client_read_memory_bytes" "Memory held by pages and large responses that clients have not received yet.";
+    WriteMemoryBytes Gauge "client_write_memory_bytes" "Memory held by large frames that are arriving, and by incomplete publishes.";
+    MemoryWaiters Gauge "client_memory_waiters" "Subscriptions, requests and publishers that wait their turn for memory.";
+    SubscriptionsParked Counter "subscriptions_parked" "Times a stalled subscription gave up its records for lack of memory, to read them again later.";
+    StalledStreamsReset Counter "stalled_streams_reset" "Streams that were reset because their client read nothing while memory was short.";
     ProtocolViolations Counter "protocol_violations" "Frames that broke the protocol.";
     Datagrams Counter "udp_datagrams" "Datagrams received.";
     UdpDrops Counter "udp_drops" "Datagrams that the kernel dropped at the core's sockets, mostly for lack of buffer space.";

@@ -10,10 +10,12 @@ use slab::Slab;
 
 use super::fences::BatchId;
 use super::{Action, Cx, Name, Outcome};
+use crate::count::tenants::TenantSlot;
 use crate::id::{RequestToken, ShardId};
 use crate::route::Place;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{Request, StreamRequest};
+use crate::shares::turns::Turns;
 
 /// Distinguishes the listener's request tokens from those of native sessions.
 const KAFKA_BIT: u64 = 1 << 63;
@@ -68,16 +70,17 @@ pub(super) struct Calls {
     pub budget: Budget,
 }
 
-/// Memory that connections wait for. The last user to be admitted may exceed it.
+/// Memory that connections wait for, with their tenants taking turns. The last user to be admitted may exceed it.
 pub(super) struct Budget {
     pub held: usize,
     max: usize,
     waiting: BTreeSet<TcpKey>,
+    turns: Turns<TenantSlot, TcpKey>,
 }
 
 impl Budget {
     pub fn new(max: usize) -> Budget {
-        Budget { held: 0, max, waiting: BTreeSet::new() }
+        Budget { held: 0, max, waiting: BTreeSet::new(), turns: Turns::default() }
     }
 
     pub fn has_room(&self) -> bool {
@@ -94,24 +97,27 @@ impl Budget {
     }
 
     /// Whether there is room. If not, the connection runs again when there is.
-    pub fn admits(&mut self, connection: TcpKey) -> bool {
-        if !self.has_room() {
-            self.waiting.insert(connection);
+    pub fn admits(&mut self, connection: TcpKey, tenant: TenantSlot) -> bool {
+        if !self.has_room() && self.waiting.insert(connection) {
+            self.turns.push(tenant, connection);
         }
         self.has_room()
     }
 
     /// The next waiting connection, if there is room.
     pub fn poll_admitted(&mut self) -> Option<TcpKey> {
-        if self.has_room() { self.waiting.pop_first() } else { None }
+        let next = self.has_admitted().then(|| self.turns.pop_if(|_, _| true))?;
+        next.inspect(|connection| _ = self.waiting.remove(connection))
     }
 
     pub fn has_admitted(&self) -> bool {
-        self.has_room() && !self.waiting.is_empty()
+        self.has_room() && !self.turns.is_empty()
     }
 
     pub fn forget(&mut self, connection: TcpKey) {
-        self.waiting.remove(&connection);
+        if self.waiting.remove(&connection) {
+            self.turns.retain(|other| *other != connection);
+        }
     }
 }
 

@@ -482,7 +482,7 @@ impl Connection {
             return false;
         }
         if len > FREE_INPUT_BYTES && self.admitted_bytes == 0 {
-            if !buffers.admits(self.key) {
+            if !buffers.admits(self.key, self.login.tenant()) {
                 return false;
             }
             (self.admitted_bytes, self.progress_at) = (len, cx.core.env.now);

@@ -21,7 +21,7 @@ use super::configs::Compression;
 use super::login::{Client, partition};
 use super::polls::{Poll, Standing};
 use super::request::{Step, Work};
-use super::{CallToken, Current, Cx, Outcome, configs, errors, millis};
+use super::{CallToken, Current, Cx, Outcome, Shared, configs, errors, millis};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::projection::hash::HashState;
@@ -33,7 +33,9 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const READ_WAIT: Duration = Duration::from_secs(10);
 /// How long a read of an object store may hold up the other partitions.
 const REMOTE_WAIT: Duration = Duration::from_millis(50);
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The limit of a response is a part (1/n) of the listener's memory within these bounds, so that several fit at once.
+const RESPONSE_PART: usize = 8;
+const RESPONSE_BYTES: (usize, usize) = (1 << 20, 8 << 20);
 /// Less room than this is not worth another read.
 const READ_BYTES_MIN: usize = 4 << 10;
 /// The most that Kafka's framing adds to an entry, including a batch header.
@@ -129,7 +131,9 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
             FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code()),
         );
     }
-    let size = |bytes: i32| usize::try_from(bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
+    let limit = cx.core.env.limits.kafka.buffer_bytes_max / RESPONSE_PART;
+    let size =
+        |bytes: i32| usize::try_from(bytes).unwrap_or(0).min(limit.clamp(RESPONSE_BYTES.0, RESPONSE_BYTES.1));
     let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     let (mut response, mut partitions) = (FetchResponse::default(), Vec::with_capacity(count));
     let mut seen = HashSet::with_capacity_and_hasher(count, HashState::default());
@@ -290,7 +294,8 @@ impl Fetching {
                 continue;
             }
             let connection = cx.current.connection;
-            if !cx.shared.buffers.admits(connection) || !cx.shared.calls.budget.admits(connection) {
+            let Shared { buffers, calls, .. } = cx.shared;
+            if !buffers.admits(connection, self.tenant) || !calls.budget.admits(connection, self.tenant) {
                 // Responding frees memory.
                 self.is_finishing |= self.bytes > 0;
                 return self.bytes == 0;

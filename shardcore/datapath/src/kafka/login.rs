@@ -128,6 +128,10 @@ impl Login {
             .ok_or("it sent a request without logging in; configure SASL PLAIN or OAUTHBEARER")
     }
 
+    pub fn tenant(&self) -> TenantSlot {
+        self.client.as_ref().map_or(TenantSlot::SHARED, |client| client.tenant)
+    }
+
     pub fn end(&mut self, cx: &mut Cx<'_>) {
         if let Some(client) = self.client.take() {
             cx.core.tenants.quotas.release_kafka(&client.principal.tenant);

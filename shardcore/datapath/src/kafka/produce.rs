@@ -234,7 +234,8 @@ impl Produce {
     fn convert(&mut self, cx: &mut Cx<'_>) {
         while cx.shared.convert_bytes > 0
             && !self.unconverted.is_empty()
-            && (self.reader.is_some() || cx.shared.calls.budget.admits(cx.current.connection))
+            && (self.reader.is_some()
+                || cx.shared.calls.budget.admits(cx.current.connection, self.client.tenant))
             && let Some(batch) = self.unconverted.pop_front()
         {
             let reader = self.take_reader(cx).map_or_else(|| self.open(&batch, cx), Ok);

@@ -25,9 +25,6 @@ use crate::snapshot::Keys;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x3fff);
-/// On an authenticated stream, a frame header may reserve up to this fraction (1/n) of the connection's budget for
-/// partial frames. A frame that is assembled in one buffer is copied only once.
-const TRUSTED_SHARE: usize = 16;
 
 /// What this broker serves; a bit is added by the code that serves it.
 pub const SERVER_FEATURES: Features = Features::TOPOLOGY
@@ -273,7 +270,6 @@ impl Session {
         stream.phase = Phase::Open { identity };
         (stream.identity, stream.paused) = (Some(identity), paused);
         stream.reader.set_max_payload(cx.limits.frame_bytes_max);
-        stream.reader.trust(cx.limits.partial_frame_bytes_max / TRUSTED_SHARE);
         stream.reader.place_runs();
         stream.features = words.features;
         if words.features.contains(Features::BINARY_MESSAGES) {

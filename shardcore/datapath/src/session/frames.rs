@@ -30,11 +30,16 @@ impl Session {
                 Phase::Silent | Phase::Open { .. } => {}
             }
             if is_full(stream, cx.limits) {
+                stream.charge_responses(self.key, &self.identities, cx.memory);
                 stream.flush(cx.quic, self.key);
                 if is_full(stream, cx.limits) {
                     self.held_streams += usize::from(!std::mem::replace(&mut stream.held, true));
                     return false;
                 }
+            }
+            if cx.memory.holds_back(stream, cx.env) {
+                self.held_streams += usize::from(!std::mem::replace(&mut stream.held, true));
+                return false;
             }
             if self.unread_bytes >= UNREAD_BYTES_MAX {
                 self.held_streams += usize::from(!std::mem::replace(&mut stream.held, true));
@@ -91,6 +96,8 @@ impl Session {
         let Some(mut piece) = stream.reader.lend() else { return false };
         let bytes = piece.len();
         let frames = match publish::take_in_place(stream, identity, &mut piece, cx) {
+            // Only the general path can refuse a value that there is no memory for.
+            0 if cx.memory.reads.held() >= cx.limits.read_bytes_max => 0,
             0 => cache::take_in_place(stream, &identity.principal, &mut piece, cx),
             frames => frames,
         };

@@ -16,6 +16,7 @@ pub mod inspect;
 mod keys;
 mod lease;
 mod log;
+pub(crate) mod memory;
 pub mod metadata;
 mod partial;
 mod publish;
@@ -59,6 +60,7 @@ use cache::{Answering, Wording, write_answer, write_refusal};
 use identities::Identity;
 pub use identities::Reading;
 use inspect::ListQuery;
+use memory::{ClientMemory, Intake};
 use refusal::Refusal;
 use stream::{OUT_BYTES_MAX, Phase, Stream};
 
@@ -102,6 +104,9 @@ pub struct Cx<'a> {
     pub tenants: &'a mut Tenants,
     /// Receive windows granted to authenticated connections of the core.
     pub windows_bytes: &'a mut usize,
+    pub(crate) memory: &'a mut ClientMemory,
+    /// Streams to flush later in this turn.
+    pub(crate) touched: &'a mut Vec<(ConnKey, StreamId)>,
     pub producer_ids: &'a mut ProducerIds,
     pub scratch: &'a mut String,
     pub actions: &'a mut Vec<Action>,
@@ -243,6 +248,9 @@ pub struct Session {
     partial_owner: Option<StreamId>,
     /// Streams that wait for room in the partial-frame budget.
     partial_waiting: Vec<StreamId>,
+    intake: Intake,
+    /// The size of the latest reply to a poll, which the next poll reserves.
+    pub(crate) polled_bytes: usize,
     /// Unread answers over all streams as of their last flush, and the streams that wait for them to be read.
     unread_bytes: usize,
     /// How many streams the client may have open once it has authenticated.
@@ -281,6 +289,8 @@ impl Session {
             partial_bytes: 0,
             partial_owner: None,
             partial_waiting: Vec::new(),
+            intake: Intake::Idle,
+            polled_bytes: 0,
             unread_bytes: 0,
             streams_allowed: 0,
             crowded_out: Vec::new(),
@@ -315,6 +325,11 @@ impl Session {
             Phase::Open { identity } => self.identities.get(identity).map(|i| &i.principal.tenant),
             _ => None,
         }
+    }
+
+    /// The identity that a stream has authenticated as.
+    pub(crate) fn identity_on(&self, stream: StreamId) -> Option<usize> {
+        self.streams.get(&stream)?.identity
     }
 
     /// Who a stream has authenticated as.
@@ -386,6 +401,7 @@ impl Session {
             }
             break false;
         };
+        self.charge_frames(bytes, cx);
         self.flush(id, cx);
         Pumped { bytes, again }
     }
@@ -517,6 +533,7 @@ impl Session {
 
     fn flush_stream(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
+        stream.charge_responses(self.key, &self.identities, cx.memory);
         stream.flush(cx.quic, self.key);
         let unread = stream.out_bytes();
         self.unread_bytes =
@@ -529,6 +546,7 @@ impl Session {
         stream.held
             && !crowded
             && !is_full(stream, cx.limits)
+            && !cx.memory.holds_back(stream, cx.env)
             && !matches!(stream.phase, Phase::WaitingKeys { .. })
     }
 

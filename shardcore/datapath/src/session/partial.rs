@@ -7,6 +7,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ReadOutcome, StreamId};
 
+use super::memory::Intake;
 use super::refusal::Refusal;
 use super::{Cx, Session, UNREAD_BYTES_MAX};
 use crate::count::counters::Counter;
@@ -17,6 +18,9 @@ const TRICKLE_GRACE: Duration = Duration::from_secs(10);
 const TRICKLE_BYTES_PER_S: u64 = 1_024;
 /// How often incomplete frames are checked.
 pub(super) const TRICKLE_CHECK: Duration = Duration::from_secs(1);
+/// On an authenticated stream, a frame header may reserve up to this fraction (1/n) of the connection's budget for
+/// partial frames. A frame that is assembled in one buffer is copied only once.
+const TRUSTED_SHARE: usize = 16;
 /// Largest piece taken from QUIC at once.
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Packets read at once within a frame. The stream keeps room for this many handles.
@@ -26,7 +30,8 @@ impl Session {
     /// Takes the streams that can retry after waiting on a connection-wide limit: partial frames or unread responses.
     pub fn take_waiting(&mut self, limits: &CoreLimits, now: Tick) -> Vec<StreamId> {
         let mut ready = Vec::new();
-        if self.partial_owner.is_none() || self.partial_bytes < self.partial_bytes_max(limits) {
+        let has_room = self.partial_owner.is_none() || self.partial_bytes < self.partial_bytes_max(limits);
+        if has_room && !matches!(self.intake, Intake::Waiting) {
             ready.append(&mut self.partial_waiting);
         }
         if self.unread_bytes < UNREAD_BYTES_MAX {
@@ -50,8 +55,17 @@ impl Session {
     }
 
     /// Reads one packet's bytes, or those of many packets within a frame. Also returns why no more can be read, if so.
-    pub(super) fn read_more(&mut self, id: StreamId, limit: usize, cx: &mut Cx<'_>) -> (usize, Option<ReadOutcome>) {
+    pub(super) fn read_more(
+        &mut self,
+        id: StreamId,
+        limit: usize,
+        cx: &mut Cx<'_>,
+    ) -> (usize, Option<ReadOutcome>) {
         let Some(stream) = self.streams.get_mut(&id) else { return (0, Some(ReadOutcome::Gone)) };
+        if stream.identity.is_some() {
+            let trusted_bytes = cx.limits.partial_frame_bytes_max / TRUSTED_SHARE;
+            stream.reader.trust(if self.intake.allocates_ahead(cx) { trusted_bytes } else { 0 });
+        }
         let (bytes_max, chunks_max) = match stream.reader.missing_bytes() {
             0 => (READ_BYTES_MAX, 1),
             missing => (missing.min(READ_BYTES_MAX), READ_CHUNKS_MAX),
@@ -79,14 +93,16 @@ impl Session {
     }
 
     /// Whether the stream may add to the connection's unfinished frames.
-    pub(super) fn may_grow(&mut self, id: StreamId, cx: &Cx<'_>) -> bool {
-        if self.partial_bytes < self.partial_bytes_max(cx.limits) || self.partial_owner == Some(id) {
-            return true;
-        }
-        // A stream that has just finished a frame queues behind the streams that were waiting.
-        if self.partial_owner.is_none() && self.partial_waiting.is_empty() {
-            self.partial_owner = Some(id);
-            return true;
+    pub(super) fn may_grow(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
+        if self.admits_frame(id, cx) {
+            if self.partial_bytes < self.partial_bytes_max(cx.limits) || self.partial_owner == Some(id) {
+                return true;
+            }
+            // A stream that has just finished a frame queues behind the streams that were waiting.
+            if self.partial_owner.is_none() && self.partial_waiting.is_empty() {
+                self.partial_owner = Some(id);
+                return true;
+            }
         }
         if !self.partial_waiting.contains(&id) {
             self.partial_waiting.push(id);
@@ -99,10 +115,14 @@ impl Session {
         // A very late check means that the broker was paused. It read nothing then, so that time does not count.
         let lateness = self.next_check.take().map(|due| cx.now.saturating_since(due));
         let pause = lateness.filter(|lateness| *lateness > TRICKLE_CHECK).unwrap_or_default();
-        let mut slow = Vec::new();
+        // Streams that wait for their turn can use up the connection's window.
+        let (mut slow, is_waiting) = (Vec::new(), matches!(self.intake, Intake::Waiting));
         for stream in self.streams.values_mut() {
             let Some(since) = &mut stream.frame_since else { continue };
             *since = (*since + pause).min(cx.now);
+            if is_waiting {
+                *since = cx.now;
+            }
             let age = cx.now.saturating_since(*since);
             let bytes = stream.frame_bytes;
             let ours = stream.held || self.partial_waiting.contains(&stream.id);

@@ -118,6 +118,12 @@ impl Refusal {
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
+    /// A read was refused because the responses to all clients take too much memory.
+    pub(crate) fn no_read_memory() -> Refusal {
+        let refusal = Refusal::new(ErrorCode::Overloaded, "no memory for the response; retry later");
+        Refusal { retry_after_ms: Some(100), ..refusal }
+    }
+
     /// Converts a shard's refusal of a request.
     pub fn of_ask(why: &RequestRefused) -> Refusal {
         let said = |code, text: &Arc<str>| Refusal {

@@ -18,9 +18,11 @@ use felix_wire::routing::KeyMapping;
 
 use super::acks::{AckDialect, AckRing};
 use super::answers::{AnswerRing, AnswerSlot};
+use super::memory::LARGE_BYTES;
 use super::refusal::Refusal;
 use crate::access::{Granted, Principal};
 use crate::route::Place;
+use crate::shares::pool::{Charge, attach};
 use crate::snapshot::StreamRoute;
 
 /// The most response bytes per stream that may wait for the client to read them.
@@ -160,6 +162,12 @@ pub struct Stream {
     pub frame_bytes: u64,
     /// The unread response bytes that the session has counted for this stream.
     pub unread_counted: usize,
+    /// Pays for the responses before `front`, if they are large.
+    pub(super) charge: Option<Charge>,
+    /// Since when memory has been short and the client has read none of its responses.
+    pub(super) stalled_since: Option<Tick>,
+    /// Acks are not written, so that the connection's turn ends.
+    pub(super) delays_acks: bool,
     sending: Sending,
     /// The full pieces and their total size, the piece being filled, and the piece being written to QUIC.
     full: VecDeque<Bytes>,
@@ -204,6 +212,9 @@ impl Stream {
             frame_since: None,
             frame_bytes: 0,
             unread_counted: 0,
+            charge: None,
+            stalled_since: None,
+            delays_acks: false,
             sending: if dir == Dir::Bi { Sending::Open } else { Sending::Closed },
             full: VecDeque::new(),
             full_bytes: 0,
@@ -253,7 +264,17 @@ impl Stream {
 
     /// Bytes of answers not taken by QUIC yet.
     pub fn out_bytes(&self) -> usize {
-        self.out.len() + self.full_bytes + self.front.len() + self.asked.bytes()
+        self.queued_bytes() + self.front.len()
+    }
+
+    /// The same without the piece that is being written.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.out.len() + self.full_bytes + self.asked.bytes()
+    }
+
+    /// Whether large responses wait for the client, rather than for an earlier request.
+    pub(super) fn holds_unread_responses(&self) -> bool {
+        !self.front.is_empty() && self.out_bytes() >= LARGE_BYTES
     }
 
     /// Writes the answer of a request that was carried out elsewhere.
@@ -306,16 +327,24 @@ impl Stream {
 
     /// Writes settled acks and answers as far as QUIC takes them, and finishes our half when it is due.
     pub fn flush(&mut self, quic: &mut Quic, conn: ConnKey) {
-        self.acks.flush(self.dialect, &mut self.out);
+        if !self.delays_acks || matches!(self.phase, Phase::Over) {
+            self.acks.flush(self.dialect, &mut self.out);
+        }
         if self.sending == Sending::Closed {
             return self.drop_answers();
         }
         loop {
             if self.front.is_empty() {
                 let Some(next) = self.next_piece() else { break };
-                self.front = next;
+                self.front = match self.charge.as_mut().map(|charge| charge.split_off(next.len())) {
+                    Some(charge) => attach(next, charge),
+                    None => next,
+                };
             }
             let outcome = quic.write(conn, self.id, &mut self.front);
+            if outcome.written > 0 {
+                self.stalled_since = None;
+            }
             if matches!(outcome.state, WriteState::Stopped(_) | WriteState::Gone) {
                 return self.stopped();
             }
@@ -355,6 +384,7 @@ impl Stream {
         self.out = BytesMut::new();
         self.full.clear();
         self.full_bytes = 0;
+        self.charge = None;
     }
 
     /// Whether the client is owed no response.

@@ -18,6 +18,7 @@ use crate::kafka::Services;
 use crate::projection::group::claims::ConnectionId;
 use crate::projection::hash::Map;
 use crate::projection::producer::ProducerIds;
+use crate::session::memory::ClientMemory;
 use crate::session::topology::leaders_changed;
 use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
 use crate::snapshot::{FromCore, Keys, Routes};
@@ -35,6 +36,7 @@ pub struct Clients {
     producer_ids: ProducerIds,
     /// Receive windows granted to authenticated connections.
     windows_bytes: usize,
+    pub(super) memory: ClientMemory,
     ready: Ready,
     /// Streams with replies to write.
     touched: Vec<(ConnKey, StreamId)>,
@@ -63,6 +65,7 @@ impl Clients {
             tenants: Tenants::new(env.limits.tenant_labels_max),
             producer_ids: ProducerIds::new(env.boot, env.core),
             windows_bytes: 0,
+            memory: ClientMemory::default(),
             ready: Ready::default(),
             touched: Vec::new(),
             scratch: String::new(),
@@ -159,7 +162,25 @@ impl Clients {
         for (conn, stream) in touched.drain(..) {
             self.flush_stream(conn, stream, hosts, env);
         }
+        debug_assert!(self.touched.is_empty(), "a flush touches no stream");
         self.touched = touched;
+    }
+
+    /// Gives turns to the connections that wait to send large frames, as far as memory allows.
+    pub(super) fn admit_writers(&mut self, env: &Env) {
+        while let Some((conn, charge)) = self.memory.writes.poll(self.memory.write_capacity(env)) {
+            if let Some(session) = self.sessions.get_mut(&conn) {
+                session.begin_turn(charge, env.now);
+                self.resume(conn, env);
+            }
+        }
+    }
+
+    /// Charges a stream's unsent responses to the read memory.
+    pub(super) fn charge_responses(&mut self, conn: ConnKey, stream: StreamId) {
+        if let Some(session) = self.sessions.get_mut(&conn) {
+            session.charge_responses(stream, &mut self.memory);
+        }
     }
 
     /// Calls a session for anything but a read.
@@ -255,8 +276,11 @@ impl Clients {
                 let identities = self.call(conn, hosts, env, Session::handle_timeout).unwrap_or_default();
                 expired.extend(identities.into_iter().map(|identity| (conn, identity)));
             }
+            self.call(conn, hosts, env, Session::review_memory);
             self.resume(conn, env);
         }
+        self.memory.reads.sweep();
+        self.memory.writes.sweep();
         self.bound_partial_frames(hosts, env);
         self.meter(hosts, env);
         expired
@@ -274,8 +298,11 @@ impl Clients {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 3] {
+    pub fn held(&self) -> [(&'static str, usize); 6] {
         [
+            ("read memory", self.memory.reads.held()),
+            ("write memory", self.memory.writes.held() + self.memory.unsettled_bytes),
+            ("memory waiters", self.memory.reads.waiting() + self.memory.writes.waiting()),
             ("sessions", self.sessions.len()),
             ("windows", self.windows_bytes),
             ("connections", self.quic.held_count()),
@@ -304,6 +331,8 @@ impl Clients {
             counters: &env.counters,
             tenants: &mut self.tenants,
             windows_bytes: &mut self.windows_bytes,
+            memory: &mut self.memory,
+            touched: &mut self.touched,
             producer_ids: &mut self.producer_ids,
             scratch: &mut self.scratch,
             actions: &mut self.actions,
@@ -339,9 +368,9 @@ impl Clients {
         }
     }
 
-    /// Drops the oldest partial frames while they exceed the core's budget.
+    /// Drops the oldest partial frames while they far exceed the core's budget, because turns took more than expected.
     fn bound_partial_frames(&mut self, hosts: &mut Hosts, env: &Env) {
-        let max = env.limits.windows_bytes_max.max(2 * env.limits.partial_frame_bytes_max);
+        let max = 2 * env.limits.write_bytes_max.max(env.limits.partial_frame_bytes_max);
         let mut held: usize = self.sessions().map(Session::partial_bytes).sum();
         if held <= max {
             return;

@@ -36,6 +36,7 @@ use crate::budgets::Budget;
 use crate::count::counters::{CoreCounters, Counter};
 use crate::env::Env;
 use crate::host::Hosts;
+use crate::session::memory::{ClientMemory, Waiter};
 use crate::shard::Outputs;
 use crate::snapshot::CoreLimits;
 use drain::Drain;
@@ -161,6 +162,7 @@ impl Core {
         if self.next_sweep.is_none_or(|at| at <= now) {
             self.sweep();
         }
+        self.grant_memory();
         self.advance_drain();
         self.write_peers()
             || self.cx.hosts.has_work()
@@ -217,6 +219,23 @@ impl Core {
         self.overlap.note_turn(frames, bytes, self.publishes.len() + self.requests.len() == 0);
     }
 
+    /// Serves the clients that wait for memory, as far as this turn and the clients' acknowledgements have freed some.
+    fn grant_memory(&mut self) {
+        let memory = &self.cx.clients.memory;
+        if memory.reads.waiting() + memory.writes.waiting() == 0 {
+            return;
+        }
+        self.cx.clients.admit_writers(&self.cx.env);
+        let capacity = ClientMemory::read_capacity(&self.cx.env);
+        while let Some((waiter, charge)) = self.cx.clients.memory.reads.poll(capacity) {
+            match waiter {
+                Waiter::Subscription(token) => self.readers.granted(token, charge, &mut self.cx),
+                Waiter::Request(token) => self.requests.granted(token, charge, &mut self.cx),
+            }
+        }
+        self.flush_shards();
+    }
+
     /// Retries everything that waits for a shard to be served.
     fn reroute(&mut self) {
         self.publishes.reroute(&mut self.cx);
@@ -242,6 +261,7 @@ impl Core {
         cx.hosts.sweep(&cx.env);
         self.publishes.sweep(cx);
         self.requests.retry(cx);
+        self.requests.review_reads(cx);
         self.inquiries.sweep(cx);
         self.readers.sweep(cx);
         self.readers.retry_subscriptions(cx);
@@ -263,9 +283,13 @@ impl Core {
         quic.set_max_connections(self.cx.env.claim(Budget::Connections, quic.held_count()));
     }
 
-    fn gauges(&mut self) -> [(Counter, u64); 7] {
+    fn gauges(&mut self) -> [(Counter, u64); 10] {
         let refused = self.cx.clients.quic().refused();
+        let ClientMemory { reads, writes, unsettled_bytes } = &self.cx.clients.memory;
         [
+            (Counter::ReadMemoryBytes, reads.held() as u64),
+            (Counter::WriteMemoryBytes, (writes.held() + unsettled_bytes) as u64),
+            (Counter::MemoryWaiters, (reads.waiting() + writes.waiting()) as u64),
             (Counter::ConnectionsRefused, refused.closing + refused.full + refused.per_ip),
             (Counter::Connections, self.cx.clients.sessions().len() as u64),
             (Counter::RingBytes, self.cx.hosts.ring_bytes() as u64),

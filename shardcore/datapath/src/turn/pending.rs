@@ -3,6 +3,8 @@
 //! in number and bytes, which also bounds the mail between cores.
 //! Not here: what a request does (`shard`), how a reply is encoded (`session`).
 
+mod reads;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -20,9 +22,11 @@ use crate::route::{ELSEWHERE, Place};
 use crate::session::RequestAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
+use crate::session::memory::LARGE_BYTES;
 use crate::session::refusal::Refusal;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
+use reads::{LargeRead, ReplyFate};
 
 /// The requests that a core has sent to shards and that await replies.
 #[derive(Default)]
@@ -44,6 +48,7 @@ struct InFlight {
     credential: Option<Arc<Principal>>,
     /// The group, for a poll.
     polled: Option<Box<str>>,
+    large: Option<Box<LargeRead>>,
     shard: ShardId,
     bytes: usize,
     /// While its shard is not served, it is retried until then.
@@ -54,7 +59,16 @@ impl InFlight {
     fn new(origin: Origin, place: &Place, request: &Request, cx: &Context) -> InFlight {
         let (shard, bytes, deadline) =
             (place.shard, request.bytes(), cx.env.now + cx.env.limits.publish_queue_wait);
-        InFlight { origin, answering: None, credential: None, polled: None, shard, bytes, deadline }
+        InFlight {
+            origin,
+            answering: None,
+            credential: None,
+            polled: None,
+            large: None,
+            shard,
+            bytes,
+            deadline,
+        }
     }
 
     fn respond(&self, response: Result<&Reply, &Refusal>, cx: &mut Context) {
@@ -70,6 +84,9 @@ impl InFlight {
         if let Some(session) = cx.clients.get(conn) {
             session.answer_ask(stream, *slot, answering, response);
             cx.clients.touch(conn, stream);
+        }
+        if response.is_ok_and(|reply| reply.read_bytes() >= Some(LARGE_BYTES)) {
+            cx.clients.charge_responses(conn, stream);
         }
     }
 
@@ -110,8 +127,9 @@ impl PendingRequests {
         };
         let (origin, answering) = (Origin::Client { conn, stream }, Some((slot, answering)));
         let credential = if request.is_of_stream() { None } else { cx.credential(origin) };
-        let entry =
+        let mut entry =
             InFlight { answering, credential, polled, ..InFlight::new(origin, place.get(), &request, cx) };
+        entry.large = LargeRead::of(&entry, &request, cx);
         self.start(entry, place.get(), request, cx);
     }
 
@@ -141,9 +159,17 @@ impl PendingRequests {
         {
             return self.refuse(token, &Refusal::not_written_here(*why, &cx.env), cx);
         }
-        let Some(mut entry) = self.remove(token) else { return };
-        let undelivered = entry.polled.take().filter(|_| !entry.can_deliver(reply, cx));
-        entry.respond(Ok(reply), cx);
+        let fate = self.judge_reply(token, reply, cx);
+        let Some(mut entry) = (fate != ReplyFate::Repeated).then(|| self.remove(token)).flatten() else {
+            return;
+        };
+        entry.large = None;
+        let is_kept = fate == ReplyFate::Kept;
+        let undelivered = entry.polled.take().filter(|_| !is_kept || !entry.can_deliver(reply, cx));
+        match is_kept {
+            true => entry.respond(Ok(reply), cx),
+            false => entry.respond(Err(&Refusal::no_read_memory()), cx),
+        }
         if let (Some(group), Reply::Polled(records)) = (undelivered, reply)
             && !records.is_empty()
         {
@@ -167,38 +193,46 @@ impl PendingRequests {
 
     /// Cancels the polls of a stream or of a whole connection. Other requests finish soon anyway.
     pub fn cancel(&mut self, conn: ConnKey, stream: Option<StreamId>, cx: &mut Context) {
+        let mut unsent = Vec::new();
         for (token, entry) in &mut self.in_flight {
             let Origin::Client { conn: from, stream: on } = entry.origin else { continue };
             let matches = from == conn && stream.is_none_or(|stream| on == stream);
             if matches && entry.answering.as_ref().is_some_and(|(_, answering)| answering.is_poll()) {
                 entry.deadline = cx.env.now;
-                if let Ok(place) = cx.retry_place(entry.shard, Resource::Stream, false) {
+                if entry.large.as_ref().is_some_and(|read| read.is_waiting()) {
+                    unsent.push(RequestToken(token as u64));
+                } else if let Ok(place) = cx.retry_place(entry.shard, Resource::Stream, false) {
                     cx.send(&place, ShardInput::Cancel { token: RequestToken(token as u64) });
                 }
             }
         }
+        unsent.into_iter().for_each(|token| drop(self.remove(token)));
     }
 
     /// Resends the returned requests, or refuses them after their deadline.
     pub fn retry(&mut self, cx: &mut Context) {
         self.held.clear();
         for (token, request) in std::mem::take(&mut self.retries) {
-            let Some(entry) = self.in_flight.get(token.0 as usize) else { continue };
-            let late = entry.deadline <= cx.env.now || !cx.is_open(entry.origin);
-            if entry.credential.is_some() && cx.forward_place(entry.shard).is_some() {
-                match late {
-                    true => self.refuse(token, &Refusal::unavailable("owner_unavailable"), cx),
-                    false => self.forward(token, request, cx),
-                }
-                continue;
+            self.resend(token, request, cx);
+        }
+    }
+
+    fn resend(&mut self, token: RequestToken, request: Request, cx: &mut Context) {
+        let Some(entry) = self.in_flight.get(token.0 as usize) else { return };
+        let late = entry.deadline <= cx.env.now || !cx.is_open(entry.origin);
+        if entry.credential.is_some() && cx.forward_place(entry.shard).is_some() {
+            match late {
+                true => self.refuse(token, &Refusal::unavailable("owner_unavailable"), cx),
+                false => self.forward(token, request, cx),
             }
-            let resource = if request.is_of_stream() { Resource::Stream } else { Resource::Cache };
-            match cx.retry_place(entry.shard, resource, late && !entry.is_release()) {
-                Ok(place) => cx.send(&place, ShardInput::Ask { token, ask: request }),
-                Err(refusal) if resource == Resource::Stream => self.refuse(token, &refusal, cx),
-                // Clients treat a redirect of a cache request as a protocol violation.
-                Err(refusal) => self.refuse(token, &Refusal { leader: None, ..refusal }, cx),
-            }
+            return;
+        }
+        let resource = if request.is_of_stream() { Resource::Stream } else { Resource::Cache };
+        match cx.retry_place(entry.shard, resource, late && !entry.is_release()) {
+            Ok(place) => cx.send(&place, ShardInput::Ask { token, ask: request }),
+            Err(refusal) if resource == Resource::Stream => self.refuse(token, &refusal, cx),
+            // Clients treat a redirect of a cache request as a protocol violation.
+            Err(refusal) => self.refuse(token, &Refusal { leader: None, ..refusal }, cx),
         }
     }
 
@@ -210,12 +244,14 @@ impl PendingRequests {
     #[inline]
     fn start(&mut self, entry: InFlight, place: &Place, request: Request, cx: &mut Context) {
         let limits = &cx.env.limits;
-        if self.len() >= limits.asks_max as usize || self.bytes + entry.bytes > limits.asks_bytes_max {
+        if self.len() >= limits.asks_max as usize || self.bytes >= limits.asks_bytes_max {
             return entry.respond(Err(&Refusal::too_many_asks()), cx);
         }
         self.bytes += entry.bytes;
+        let is_large = entry.large.is_some();
         let token = RequestToken(self.in_flight.insert(entry) as u64);
         match place.core {
+            _ if is_large => self.reserve(token, cx),
             ELSEWHERE => self.forward(token, request, cx),
             _ => cx.send(place, ShardInput::Ask { token, ask: request }),
         }

@@ -314,6 +314,9 @@ impl Publishes {
     #[inline]
     fn track(&mut self, receipt: Receipt, acks: Acks, may_forward: bool, cx: &mut Context) -> JobToken {
         let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
+        if matches!(receipt.origin, Origin::Client { .. }) {
+            cx.clients.memory.unsettled_bytes += receipt.bytes;
+        }
         let credential = if may_forward { cx.credential(receipt.origin) } else { None };
         JobToken(
             self.in_flight.insert(InFlight { receipt, acks, credential, deadline, credit_of: None }) as u64
@@ -506,8 +509,10 @@ impl Publishes {
         else {
             return;
         };
-        if let Origin::Peer(ticket) = receipt.origin {
-            return cx.respond(ticket, Response::from(outcome));
+        match receipt.origin {
+            Origin::Peer(ticket) => return cx.respond(ticket, Response::from(outcome)),
+            Origin::Client { .. } => cx.clients.memory.unsettled_bytes -= receipt.bytes,
+            Origin::Kafka(_) => {}
         }
         if !matches!(outcome, Outcome::Refused(_)) {
             receipt.count_written(cx);

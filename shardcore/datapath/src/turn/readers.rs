@@ -2,13 +2,15 @@
 //! Invariants: the response precedes any event; an event stream starts with its hello; a reader ends with its connection,
 //! its stream, its identity or its shard.
 
+mod pages;
 mod subscriptions;
 mod watches;
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
-use felix_runtime::quic::{ConnKey, StreamId, WriteState};
+use bytes::{Buf, Bytes, BytesMut};
+use felix_runtime::clock::Tick;
+use felix_runtime::quic::{ConnKey, StreamId, WriteOutcome, WriteState};
 use felix_wire::client::{EventStreamHello, Message, ShardMoved, SubscribeCursorError};
 use felix_wire::id::{Offset, SubscriptionId};
 use slab::Slab;
@@ -21,6 +23,7 @@ use crate::env::Env;
 use crate::id::SubToken;
 use crate::projection::hash::Map;
 use crate::projection::stream::feed::Feed;
+use crate::projection::stream::subscription::KEPT_BYTES_MAX;
 use crate::route::Place;
 use crate::session::Reading;
 use crate::session::answers::ReplyTo;
@@ -38,6 +41,12 @@ use watches::Watch;
 const WRITE_QUANTUM_BYTES: usize = 1 << 20;
 /// Smaller chunks are copied together, because quinn searches all unacknowledged chunks for each one that it sends.
 const SMALL_CHUNK_BYTES: usize = 16 << 10;
+const _: () = assert!(2 * SMALL_CHUNK_BYTES <= KEPT_BYTES_MAX, "a joined chunk cannot be read again");
+/// A stream's first bytes, which include its hello, do not wait for the send window. The client would time out while the
+/// connection's other readers fill that.
+const URGENT_BYTES: usize = 128;
+/// Resets a lagging event stream that is in the middle of a frame.
+const RESET_LAGGED: u32 = 3;
 /// A token is a serial number above a slab key. Its top bit marks a watch.
 const KEY_BITS: u32 = 20;
 const WATCH_BIT: u64 = 1 << 63;
@@ -75,6 +84,9 @@ struct Outlet {
     stream: Option<StreamId>,
     /// Bytes that the stream has not accepted yet.
     unwritten: Bytes,
+    /// When the stream last accepted any.
+    wrote_at: Tick,
+    written_bytes: usize,
     reads_moved: bool,
     reads_codes: bool,
 }
@@ -161,7 +173,8 @@ impl Readers {
 
     /// Retries watches and enforces the memory budgets.
     pub fn sweep(&mut self, cx: &mut Context) {
-        self.sweep_subscriptions(&cx.env);
+        let are_full = self.bound_queues(&cx.env);
+        self.park_stalled(are_full, cx);
         self.retry_watches(cx);
         self.bound_watches(cx);
     }
@@ -259,11 +272,13 @@ impl Outlet {
     }
 
     /// Writes the chunks of `source` to the event stream. `is_shared` means that other readers may have the same chunks.
+    /// `charge` gets each chunk before the transport does.
     fn write<S>(
         &mut self,
         source: &mut S,
         is_shared: bool,
         next: impl Fn(&mut S) -> Option<&mut Bytes>,
+        mut charge: impl FnMut(&S, Bytes) -> Bytes,
         cx: &mut Context,
     ) -> Wrote {
         let Some(stream) = self.stream else { return Wrote::Everything };
@@ -272,11 +287,11 @@ impl Outlet {
             if self.unwritten.is_empty() {
                 let Some(chunk) = next(source).map(std::mem::take) else { return Wrote::Everything };
                 // The two chunks of a lone frame stay shared between its subscribers.
-                self.unwritten =
-                    if chunks < 2 && may_be_lone { chunk } else { join_small(chunk, source, &next) };
+                let chunk = if chunks < 2 && may_be_lone { chunk } else { join_small(chunk, source, &next) };
+                self.unwritten = charge(source, chunk);
                 chunks += 1;
             }
-            let outcome = cx.clients.quic().write(self.conn, stream, &mut self.unwritten);
+            let outcome = self.write_chunk(stream, cx);
             cx.env.counters.add(Counter::EventChunks, u64::from(outcome.written > 0));
             written += outcome.written;
             cx.env.counters.add(Counter::EventBytes, outcome.written as u64);
@@ -287,6 +302,30 @@ impl Outlet {
             }
         }
         Wrote::Quantum
+    }
+
+    #[inline]
+    fn write_chunk(&mut self, stream: StreamId, cx: &mut Context) -> WriteOutcome {
+        let mut outcome = cx.clients.quic().write(self.conn, stream, &mut self.unwritten);
+        if outcome.state == WriteState::Blocked && self.written_bytes + outcome.written < URGENT_BYTES {
+            outcome.written += self.write_urgent(URGENT_BYTES, cx);
+            if self.unwritten.is_empty() {
+                outcome.state = WriteState::All;
+            }
+        }
+        if outcome.written > 0 {
+            (self.wrote_at, self.written_bytes) = (cx.env.now, self.written_bytes + outcome.written);
+        }
+        outcome
+    }
+
+    /// Writes up to `bytes_max` beyond the send window, and returns how many bytes the client's flow control allowed.
+    fn write_urgent(&mut self, bytes_max: usize, cx: &mut Context) -> usize {
+        let Some(stream) = self.stream else { return 0 };
+        let mut first = self.unwritten.slice(..bytes_max.min(self.unwritten.len()));
+        let written = cx.clients.quic().write_urgent(self.conn, stream, &mut first).written;
+        self.unwritten.advance(written);
+        written
     }
 
     fn finish(&self, cx: &mut Context) {

@@ -109,12 +109,14 @@ pub enum CoreStart {
 /// The QUIC settings or the certificate are unusable, or the thread or its ring cannot be created.
 pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     let addr = args.socket.local_addr();
+    // Unread data of clients pins its receive buffers, so they need no more than the windows allow.
+    let pinned_bytes = args.limits.windows_bytes_max.min(DEFAULT_PINNED_BYTES);
     let spec = CoreSpec {
         index: args.core.0,
         cpu: args.cpu,
         spin: args.spin,
         name: "felix-core".to_owned(),
-        pinned_bytes: DEFAULT_PINNED_BYTES,
+        pinned_bytes,
         clock: args.clock,
         waker: args.waker,
     };
@@ -167,7 +169,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         let mut core = Core::new(parts);
         *core.timeline_mut() = args.timeline;
         if let Some((sockets, parts)) = peers {
-            io.set_peer_udp(Some(sockets.map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES))));
+            io.set_peer_udp(Some(sockets.map(|socket| UdpIo::new(socket, pinned_bytes))));
             core.enable_peers(parts);
         }
         if kafka.is_some() {

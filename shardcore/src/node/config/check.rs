@@ -113,6 +113,13 @@ impl Settings {
             format!("conn_send_window is {}; it must be 64KiB to 4GiB", self.conn_send_window),
         );
         refuse(
+            (1..32 << 20).contains(&self.client_memory.0),
+            format!(
+                "client_memory is {}; it must be at least 32MiB, or 0 for the default",
+                self.client_memory
+            ),
+        );
+        refuse(
             self.send_window_memory.0 > 1 << 32,
             format!("send_window_memory is {}; it must be at most 4GiB", self.send_window_memory),
         );

@@ -68,6 +68,8 @@ settings! {
     spin_us: u64 = 50, "FELIX_SPIN_US";
     /// Memory budget, excluding log buffers. 0 uses three quarters of the machine's or cgroup's memory.
     memory: Size = Size(0), "FELIX_MEMORY";
+    /// Memory for the records, requests and responses in flight to and from clients. 0 takes what the other shares leave.
+    client_memory: Size = Size(0), "FELIX_CLIENT_MEMORY";
     /// Percentage of each core's memory for replay buffers.
     ring_memory_percent: u64 = 25, "FELIX_RING_MEMORY_PERCENT";
     /// Replay buffer memory per core. 0 uses `ring_memory_percent`.
@@ -96,7 +98,7 @@ settings! {
     segment_bytes: Size = Size(256 * MIB), "FELIX_DURABLE_SEGMENT_BYTES";
     /// Size of each of the four commit files that absorb a core's small writes.
     commit_slot_bytes: Size = Size(64 * MIB), "FELIX_COMMIT_SLOT_BYTES";
-    /// Bytes in flight per core and drive before publishes wait. A core's buffers use twice this plus 64MiB.
+    /// Bytes in flight per core and drive before publishes wait. A core's buffers use twice this plus 32MiB.
     log_memory: Size = Size(64 * MIB), "FELIX_LOG_MEMORY";
     /// Refuse to start if durable storage cannot use io_uring, instead of using slower helper threads.
     require_io_uring: bool = false, "FELIX_REQUIRE_IO_URING";

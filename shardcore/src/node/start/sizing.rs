@@ -5,8 +5,6 @@ use felix_runtime::mailbox::MAILBOX_SLOTS;
 use crate::node::config::Settings;
 use crate::turn::core::Mail;
 
-/// The least memory worth running a core with, not counting log buffers.
-const CORE_BYTES_MIN: u64 = 64 << 20;
 /// Mailboxes may take one part in this many of the memory budget.
 const MAILBOX_SHARE: u64 = 32;
 const MAILBOX_SLOTS_MIN: u64 = 16;
@@ -15,12 +13,9 @@ const SLOT_BYTES: u64 = (size_of::<Mail>() + size_of::<usize>()) as u64;
 
 /// The most cores that `cores = auto` starts; at least one.
 pub fn cores_max(settings: &Settings, cpu_quota: Option<f64>, memory_bytes: u64) -> usize {
-    let log_bytes = settings.log_memory.0 * settings.storage_dirs().len() as u64;
-    let by_budget = settings.memory_budget(memory_bytes) / CORE_BYTES_MIN;
-    let by_limit = memory_bytes / (CORE_BYTES_MIN + log_bytes);
     // Rounded down, because a throttled core stalls all its shards.
     let by_quota = cpu_quota.map_or(u64::MAX, |quota| quota as u64);
-    usize::try_from(by_budget.min(by_limit).min(by_quota).max(1)).unwrap_or(usize::MAX)
+    usize::try_from(settings.cores_that_fit(memory_bytes).min(by_quota).max(1)).unwrap_or(usize::MAX)
 }
 
 /// Slots for each ordered pair of cores. Mail that finds its ring full waits in the sender's outbox.

@@ -21,7 +21,7 @@ use crate::projection::group::{Fetch, PollId, SCOUT, Seen};
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
-use crate::store::PageReader;
+use crate::store::{PageReader, Store};
 
 /// The reasons of the dead letters that a read causes.
 const DAMAGED: &str = "the record is damaged";
@@ -314,7 +314,8 @@ impl GroupShard {
                 Plan::Apart { bytes } => (until, bytes.min(left)),
             };
             let page = self.instance.page(PageReader::Poll { slot: Some(slot) }, from);
-            return store.read(self.records, page, until, bytes_max);
+            let read = if left < READ_ANSWER_BYTES_MAX { Store::read_first } else { Store::read };
+            return read(store, self.records, page, until, bytes_max);
         }
     }
 

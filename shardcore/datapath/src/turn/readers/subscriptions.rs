@@ -13,6 +13,7 @@ use felix_wire::client::{
 };
 use felix_wire::id::{Generation, Offset};
 
+use super::pages::{PARK_AFTER, Pages};
 use super::{Outlet, Readers, Wrote, encode};
 use crate::budgets::Budget;
 use crate::count::counters::Counter;
@@ -37,9 +38,6 @@ use crate::turn::listing::ListRow;
 
 /// The minimum capacity of a subscriber's queue.
 const QUEUE_BYTES_MIN: usize = 256 << 10;
-/// The readers of a connection share its send window, so their pages share this size. Larger pages would only wait.
-const CONNECTION_PAGE_BYTES: usize = 4 << 20;
-const PAGE_BYTES_MIN: usize = 256 << 10;
 
 /// A moved shard has two feeds until its old owner has closed it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -49,7 +47,7 @@ pub(super) struct FeedKey {
 }
 
 impl FeedKey {
-    fn of(place: &Place) -> FeedKey {
+    pub(super) fn of(place: &Place) -> FeedKey {
         FeedKey { shard: place.shard, generation: place.generation }
     }
 }
@@ -61,7 +59,8 @@ pub(super) struct Sub {
     tenant: TenantSlot,
     queue: QueueLimits,
     /// Set once the shard has confirmed.
-    cursor: Option<Subscription>,
+    pub(super) cursor: Option<Subscription>,
+    pub(super) pages: Pages,
     /// It ends only to be retried.
     returned: bool,
 }
@@ -124,6 +123,8 @@ impl Readers {
                 reply_to,
                 stream: None,
                 unwritten: Bytes::new(),
+                wrote_at: cx.env.now,
+                written_bytes: 0,
                 reads_moved,
                 reads_codes,
             },
@@ -133,6 +134,7 @@ impl Readers {
                 tenant: session.tenant_slot(identity),
                 queue,
                 cursor: None,
+                pages: Pages::default(),
                 returned: false,
             },
         ));
@@ -208,10 +210,18 @@ impl Readers {
     }
 
     pub(super) fn write_subscription(&mut self, token: SubToken, cx: &mut Context) {
-        let Some((outlet, Sub { cursor: Some(cursor), tenant, .. })) = self.subs.get(token) else { return };
-        let key = FeedKey::of(&outlet.place);
-        let is_live = cursor.is_live();
-        let wrote = outlet.write(cursor, is_live, Subscription::chunk, cx);
+        let Some((outlet, Sub { cursor: Some(cursor), tenant, pages, .. })) = self.subs.get(token) else {
+            return;
+        };
+        if cursor.is_broken() {
+            return self.reset(token, cx);
+        }
+        let (key, is_live) = (FeedKey::of(&outlet.place), cursor.is_live());
+        let charge = |cursor: &Subscription, chunk| pages.charge_chunk(chunk, cursor.undelivered());
+        let wrote = outlet.write(cursor, is_live, Subscription::chunk, charge, cx);
+        if wrote == Wrote::Everything {
+            pages.all_written();
+        }
         let delivered = cursor.take_delivered();
         cx.env.counters.add(Counter::EventFrames, delivered.frames);
         cx.clients.tenants().add(*tenant, TenantCount::DeliveredRecords, delivered.records);
@@ -223,17 +233,8 @@ impl Readers {
                 outlet.finish(cx);
                 return self.end(token, cx);
             }
-            Wrote::Everything | Wrote::Blocked => {
-                if let Some((from, bytes_max)) = cursor.wants_page() {
-                    let readers = cx
-                        .clients
-                        .get(outlet.conn)
-                        .map_or(1, |session| session.reading(outlet.identity).count.max(1));
-                    let bytes_max =
-                        bytes_max.min((CONNECTION_PAGE_BYTES / readers as usize).max(PAGE_BYTES_MIN));
-                    self.send(key, ShardInput::Pull { reader: Reader::CatchUp(token), from, bytes_max }, cx);
-                }
-            }
+            Wrote::Everything | Wrote::Blocked if cursor.needs_page() => self.request_page(token, cx),
+            Wrote::Everything | Wrote::Blocked => {}
         }
         self.pull(key, cx);
     }
@@ -287,18 +288,41 @@ impl Readers {
         }
     }
 
-    /// Counts dropped records and, over the core's budget, gives each feed an equal share. A feed counts as its longest queue,
-    /// since its subscriptions share frames.
-    pub(super) fn sweep_subscriptions(&mut self, env: &Env) {
-        let queued = |token: &SubToken| Some(self.subs.peek(*token)?.cursor.as_ref()?.queue_bytes());
-        let held: usize =
-            self.feeds.values().filter_map(|feed| feed.subscribers.iter().filter_map(queued).max()).sum();
-        let max = env.claim(Budget::SubscriberQueues, held);
-        let share = if held > max { max / self.feeds.len() } else { usize::MAX };
+    /// Counts dropped records and keeps the queues within the core's budget. Returns whether they exceed it. Subscriptions
+    /// that keep up with their feed share frames, so only the longest of those queues counts.
+    pub(super) fn bound_queues(&mut self, env: &Env) -> bool {
+        let (mut shared, mut own, mut behind) = (0, 0, Vec::new());
+        for feed in self.feeds.values() {
+            let mut longest = 0;
+            for token in &feed.subscribers {
+                match self.subs.peek(*token) {
+                    // The read memory pays for pages.
+                    Some(Sub { pages, .. }) if !pages.is_empty() => {}
+                    Some(Sub { cursor: Some(cursor), .. }) if cursor.is_behind(feed.end()) => {
+                        own += cursor.queue_bytes();
+                        behind.push(*token);
+                    }
+                    Some(Sub { cursor: Some(cursor), .. }) => longest = longest.max(cursor.queue_bytes()),
+                    _ => {}
+                }
+            }
+            shared += longest;
+        }
+        let max = env.claim(Budget::SubscriberQueues, shared + own);
+        let are_full = shared + own > max;
+        for token in behind.iter().filter(|_| are_full) {
+            if let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(*token)
+                && env.now >= outlet.wrote_at + PARK_AFTER
+            {
+                cursor.shed((max.saturating_sub(shared) / behind.len()).max(QUEUE_BYTES_MIN));
+            }
+        }
+        let share = if shared > max { max / self.feeds.len() } else { usize::MAX };
         for cursor in self.subs.0.iter_mut().filter_map(|(_, (_, sub))| sub.cursor.as_mut()) {
             cursor.set_queue_bytes_max(share.max(QUEUE_BYTES_MIN).min(env.limits.subscriber_queue_bytes));
             env.counters.add(Counter::SubscribeDropped, cursor.take_dropped());
         }
+        are_full
     }
 
     /// Starts a subscription that first has to catch up on `backlog`.
@@ -363,10 +387,11 @@ impl Readers {
     }
 
     fn catch_up_page(&mut self, token: SubToken, page: &Page, cx: &mut Context) {
-        let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else { return };
-        let key = FeedKey::of(&outlet.place);
-        let Some(feed) = self.feeds.get(&key) else { return };
-        let is_live = cursor.take_page(page, feed.end(), page_limits(&cx.env.limits));
+        let Some(key) = self.subs.get(token).map(|(outlet, _)| FeedKey::of(&outlet.place)) else { return };
+        // Without a feed the subscription is ending, and ignores the page.
+        let feed_end = self.feeds.get(&key).map_or(Offset(u64::MAX), Feed::end);
+        let is_live = self.take_page(token, page, feed_end, cx);
+        let Some((_, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else { return };
         if let Some(Range { start: from, end: next }) = cursor.take_unreadable() {
             return self.page_lost(token, PageLoss::Damaged { from, next }, cx);
         }
@@ -378,7 +403,10 @@ impl Readers {
     }
 
     fn page_lost(&mut self, token: SubToken, loss: PageLoss, cx: &mut Context) {
-        let Some((outlet, Sub { cursor: Some(cursor), request, .. })) = self.subs.get(token) else { return };
+        let Some((outlet, Sub { cursor: Some(cursor), request, pages, .. })) = self.subs.get(token) else {
+            return;
+        };
+        pages.take_request();
         match loss {
             PageLoss::TooOld(_) if request.reads_lagged && request.offsets => {
                 let last =
@@ -439,14 +467,14 @@ impl Readers {
         }
     }
 
-    fn send(&self, key: FeedKey, input: ShardInput, cx: &mut Context) {
+    pub(super) fn send(&self, key: FeedKey, input: ShardInput, cx: &mut Context) {
         if let Some(feed) = self.feeds.get(&key) {
             cx.send(&Place::new(key.shard, feed.owner, key.generation), input);
         }
     }
 }
 
-fn page_limits(limits: &CoreLimits) -> PageLimits {
+pub(super) fn page_limits(limits: &CoreLimits) -> PageLimits {
     PageLimits {
         live: FrameLimits { records_max: limits.live_frame_records, bytes_max: limits.live_frame_bytes },
         history: FrameLimits {

@@ -10,7 +10,7 @@ use felix_wire::client::{
 };
 use felix_wire::id::Offset;
 
-use super::{Outlet, Readers, WATCH_BIT, Wrote, encode};
+use super::{Outlet, RESET_LAGGED, Readers, WATCH_BIT, Wrote, encode};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::{Resource, SubToken};
@@ -30,8 +30,6 @@ const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
 pub(super) const WATCHED_BYTES_MAX: usize = 64 << 20;
 /// The minimum bytes that a watch may request at once.
 const PULL_BYTES_MIN: usize = 4 << 10;
-/// Resets a lagging event stream that is in the middle of a frame.
-const RESET_LAGGED: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct Watch {
@@ -77,6 +75,8 @@ impl Readers {
             reply_to,
             stream: None,
             unwritten: Bytes::new(),
+            wrote_at: cx.env.now,
+            written_bytes: 0,
             reads_moved,
             reads_codes,
         };
@@ -143,7 +143,7 @@ impl Readers {
         let bytes_max =
             (cx.env.limits.watch_bytes_max() / self.watch_count().max(1)).clamp(PULL_BYTES_MIN, PULL_BYTES);
         let Some((outlet, Watch { delivery: Some(delivery), .. })) = self.watches.get(token) else { return };
-        let wrote = outlet.write(delivery, true, Delivery::chunk, cx);
+        let wrote = outlet.write(delivery, true, Delivery::chunk, |_, chunk| chunk, cx);
         cx.env.counters.add(Counter::EventFrames, delivery.take_frames());
         match wrote {
             Wrote::Closed => return self.end(token, cx),
