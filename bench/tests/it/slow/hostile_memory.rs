@@ -20,7 +20,7 @@ use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller, Va
 use serde_json::json;
 
 /// An allowance for memory that a busy machine and the allocator hold temporarily, in MiB.
-const SLACK_MIB: u64 = 48;
+pub(super) const SLACK_MIB: u64 = 48;
 
 /// A socket that, once triggered, drops its first large datagram and everything after the burst, and receives nothing
 /// more.
@@ -195,7 +195,7 @@ async fn write_and_hold(mut line: Line, bytes: Vec<u8>) {
 }
 
 /// The broker's peak memory, once it has not grown for a second.
-async fn peak_memory(world: &World) -> u64 {
+pub(super) async fn peak_memory(world: &World) -> u64 {
     let mut peak = world.broker.memory_mib();
     let mut since = Instant::now();
     until("a steady state", async || {
@@ -210,7 +210,7 @@ async fn peak_memory(world: &World) -> u64 {
 }
 
 /// A client that accepts almost none of the data sent to it.
-async fn deaf(world: &World) -> Raw {
+pub(super) async fn deaf(world: &World) -> Raw {
     let mut transport = usual_transport();
     transport.stream_receive_window(VarInt::from_u32(2_048)).receive_window(VarInt::from_u32(4_096));
     let config = client_config(&world.broker.certificate(), transport);

@@ -1,5 +1,6 @@
 //! Suites that `make test-slow` runs.
 
-pub mod failover;
+pub mod client_memory;
+mod failover;
 mod hostile_memory;
 mod kill_durable;

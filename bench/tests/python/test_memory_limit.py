@@ -1,0 +1,169 @@
+"""A broker with default settings and 512 MiB serves many replays and publishers at once, and stays within that limit.
+
+`FELIX_RECORDS` names a JSON Lines file to use instead of generated records, and `FELIX_CGROUP` the `cgroup.procs` file of a
+group with that limit, which replaces the simulated one.
+"""
+
+import concurrent.futures
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import random
+import re
+import subprocess
+import urllib.request
+import zlib
+
+import pytest
+
+from deployment import Deployment
+from doctors import shim  # noqa: F401
+from gateways import Gateway
+from needs import find_tool
+from ports import free_block
+from processes import Server, program, start
+
+LIMIT = 512 << 20
+SHARDS = 8
+MB = 1_000_000
+
+
+def records(size):
+    """About `size` bytes of lines, each with its key."""
+    if path := os.environ.get("FELIX_RECORDS"):
+        lines = pathlib.Path(path).read_text().splitlines()
+    else:
+        rng = random.Random(1)
+        words = [rng.randbytes(6).hex() for _ in range(200)]
+        lines = (json.dumps({"n": n, "text": " ".join(rng.choices(words, k=300))}) for n in itertools.count())
+    taken = []
+    for number, line in enumerate(lines):
+        taken.append(f'{{"key": "{number}", {line[1:]}')
+        if (size := size - len(line)) <= 0:
+            break
+    return taken
+
+
+def digest(lines):
+    """Does not depend on the order, because shards interleave."""
+    sums = [zlib.crc32(line) for line in lines]
+    return len(sums), sum(sums)
+
+
+class Limited(Deployment):
+    def __init__(self, directory, library):
+        super().__init__(directory)
+        self.ctrl()
+        self.kafka = f"127.0.0.1:{free_block()}"
+        command = [program("felix-broker"), f"--config={self.files / 'broker.toml'}", f"--kafka-listen={self.kafka}"]
+        if group := os.environ.get("FELIX_CGROUP"):
+            command, env = ["sh", "-c", f'echo $$ > {group} && exec "$@"', "sh", *command], {}
+        else:
+            (directory / "proc").mkdir()
+            (directory / "proc/meminfo").write_text(f"MemTotal: {LIMIT >> 10} kB\n")
+            env = {"LD_PRELOAD": str(library), "FAKE_HOST": str(directory)}
+        self.node = Server(directory, "broker", command, env)
+        self.servers.append(self.node.start())
+        self.gateway = Gateway(self)
+        self.clients = []
+
+    def __exit__(self, *error):
+        for process in self.clients:
+            process.kill()
+            process.wait()
+        super().__exit__(*error)
+
+    def client(self, *command):
+        log = self.directory / f"client-{len(self.clients)}.log"
+        process = start(list(map(str, command)), log, env=self.env, stdout=subprocess.PIPE)
+        process.log = log
+        self.clients.append(process)
+        return process
+
+    def subscriber(self, stream):
+        return self.client(program("felix"), "sub", stream, "--from=earliest", "--until-end")
+
+    def consumer(self, stream):
+        secret = (self.files / "admin.key").read_text().strip()
+        settings = ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN", "sasl.username=main/default"]
+        settings += [f"sasl.password={secret}", f"ssl.ca.location={self.files / 'ca.pem'}"]
+        options = [f"-X{setting}" for setting in settings]
+        return self.client(find_tool("kcat"), "-b", self.kafka, "-C", "-t", stream, "-o", "beginning", "-e", "-q", *options)
+
+    def follow(self, stream, count):
+        with self.gateway.events(f"streams/{stream}/records?from=earliest&follow=true") as events:
+            payloads = (event["data"]["payload"].encode() for event in events if "event" not in event)
+            return digest(itertools.islice(payloads, count))
+
+    def page(self, stream):
+        def payloads(query="from=earliest"):
+            while (page := self.gateway.ok(f"GET streams/{stream}/records?limit=10000&{query}"))["records"]:
+                yield from (record["payload"].encode() for record in page["records"])
+                query = f"cursor={page['cursor']}"
+
+        return digest(payloads())
+
+    def metric(self, name):
+        with urllib.request.urlopen(f"{self.node.ready['metrics_url']}/metrics", timeout=60) as response:
+            return sum(map(float, re.findall(rf"^felix_{name}\S* (\S+)$", response.read().decode(), re.M)))
+
+    def peak_bytes(self):
+        status = pathlib.Path(f"/proc/{self.node.process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) << 10
+
+
+def output(process):
+    with process.stdout:
+        result = digest(line.removesuffix(b"\n") for line in process.stdout)
+    assert process.wait() == 0, process.log.read_text()
+    return result
+
+
+@pytest.mark.exclusive
+@pytest.mark.parametrize(
+    ("readers", "publishers", "size"),
+    [
+        pytest.param(30, 20, 24 * MB, marks=pytest.mark.slow),
+        pytest.param(30, 100, 50 * MB, marks=[pytest.mark.long, pytest.mark.deadline(1_800)]),
+        pytest.param(300, 100, 20 * MB, marks=[pytest.mark.long, pytest.mark.deadline(1_800)]),
+    ],
+)
+def test_replays_and_publishers_wait_their_turn(tmp_path, shim, readers, publishers, size):  # noqa: F811
+    lines = records(size)
+    expected, published = digest(map(str.encode, lines)), lines[: len(lines) // 4]
+    (tmp_path / "history").write_text("\n".join(lines) + "\n")
+    (tmp_path / "load").write_text("\n".join(published) + "\n")
+    with Limited(tmp_path, shim) as cluster, contextlib.ExitStack() as stack:
+        for stream, codec in [("plain", "none"), ("packed", "zstd"), ("load", "none")]:
+            cluster.run("stream", "create", stream, "--durable", f"--shards={SHARDS}", f"--compression={codec}")
+        for stream in ["plain", "packed"]:
+            cluster.run("pub", stream, tmp_path / "history", "--key-field=key")
+        pool = concurrent.futures.ThreadPoolExecutor(readers + publishers)
+        stack.callback(pool.shutdown, wait=False)
+        # These read nothing until the others have finished, and must not hold them up.
+        stalled = [cluster.subscriber(stream) for stream in ["plain", "packed"] * 4]
+        kinds = [
+            lambda stream: output(cluster.subscriber(stream)),
+            lambda stream: output(cluster.consumer(stream)),
+            lambda stream: cluster.follow(stream, len(lines)),
+            lambda stream: output(cluster.subscriber(stream)),
+            cluster.page,
+        ]
+        replays = [pool.submit(kinds[n % 5], ["plain", "packed"][n % 2]) for n in range(readers)]
+        command = [program("felix"), "pub", "load", tmp_path / "load", "--key-field=key"]
+        writes = [pool.submit(output, cluster.client(*command)) for _ in range(publishers)]
+
+        concurrent.futures.wait(replays + writes)
+        assert cluster.peak_bytes() < LIMIT
+        assert [replay.result() for replay in replays] == [expected] * readers
+        for write in writes:
+            write.result()
+        assert [output(process) for process in stalled] == [expected] * len(stalled)
+        count, checksum = digest(map(str.encode, published))
+        assert output(cluster.subscriber("load")) == (publishers * count, publishers * checksum)
+        names = ["subscriptions_parked", "stalled_streams_reset", "frames_given_up", "kafka_closed"]
+        print(f"peak {cluster.peak_bytes() >> 20} MiB,", {name: cluster.metric(name) for name in names})
+        assert cluster.peak_bytes() < LIMIT
+        assert cluster.metric("subscriptions_parked") > 0
