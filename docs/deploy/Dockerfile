@@ -1,4 +1,4 @@
-# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.2 .
+# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.3 .
 FROM rust:1.95-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3
 WORKDIR /src

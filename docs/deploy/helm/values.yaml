@@ -1,5 +1,5 @@
 # Built from docs/deploy/Dockerfile. There is no public image.
-image: felix:0.1.2
+image: felix:0.1.3
 imagePullSecrets: []
 clusterDomain: cluster.local
 # Empty selects the cluster's default class.
