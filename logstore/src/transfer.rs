@@ -4,7 +4,8 @@
 //! records, and both are marked as moving; the log takes writes again only when exactly one copy has its name.
 //! Not here: what to copy next (`copy`), carrying out a step (`engine::transfer`).
 //!
-//! 1. While the log is in use, its files are copied to a temporary directory, in passes, until little is left.
+//! 1. While the log is in use, its files are copied to a temporary directory, in passes, until little is left. Every
+//!    write is read back.
 //! 2. The caller releases the log, and the rest is copied.
 //! 3. Both volumes record that the log is moving, which allows its directory to be absent from either.
 //! 4. The copy gets the log's name, and the original then gets the temporary name.
@@ -84,6 +85,8 @@ pub enum TransferError {
     Exists,
     #[error("repeated reads of a segment return different bytes")]
     Unstable,
+    #[error("the destination does not return the bytes that were written to it; check its drive")]
+    Corrupted,
     #[error("a segment is shorter than its records")]
     Short,
     #[error("the core has too many logs on the destination")]

@@ -62,7 +62,7 @@ async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step
             return with_file(disk_queue, path, OpenMode::Read, read).await;
         }
         Step::Write { file, at, bytes } => {
-            let write = async |file| Ok(disk_queue.bulk_write(file, at, bytes).await?);
+            let write = async |file| write_and_compare(disk_queue, file, at, bytes).await;
             with_file(disk_queue, inside(&temporary, file.name())?, OpenMode::Create, write).await?;
         }
         Step::Sync(file) => {
@@ -106,6 +106,23 @@ async fn read_twice(disk_queue: &DiskQueue, file: FileId, at: u64, len: usize) -
         }
     }
     Err(TransferError::Unstable)
+}
+
+/// The original is removed afterwards, so the destination must show that it has the bytes. The read bypasses the page cache.
+async fn write_and_compare(
+    disk_queue: &DiskQueue,
+    file: FileId,
+    at: u64,
+    bytes: Bytes,
+) -> Result<(), TransferError> {
+    disk_queue.bulk_write(file, at, bytes.clone()).await?;
+    for _ in 0..READ_TRIES {
+        let written = bytes.clone();
+        if disk_queue.scan(BulkJob::Copy, file, at, bytes.len(), move |read| read == written).await? {
+            return Ok(());
+        }
+    }
+    Err(TransferError::Corrupted)
 }
 
 /// Pads the end of a file with zeros.
