@@ -9,6 +9,7 @@
 mod doubt;
 pub(crate) mod evidence;
 pub(crate) mod finish;
+pub(crate) mod headers;
 mod holes;
 pub(crate) mod layout;
 mod look;
@@ -62,7 +63,7 @@ pub struct Recovered {
     pub refused: Vec<Refused>,
     /// Logs whose tail was truncated because it was never durable, each with its new end.
     pub torn: Vec<(ShardKey, Offset)>,
-    /// Segments whose header had one damaged byte, which its checksum has corrected.
+    /// Segments whose damaged header was corrected by its checksum, or rebuilt from the batches.
     pub corrected: Vec<DiskPath>,
     /// The logs whose move between volumes was interrupted. If another volume has such a log too, one copy is spare.
     pub moving: Vec<ShardKey>,

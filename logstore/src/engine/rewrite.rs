@@ -143,7 +143,12 @@ impl Engine {
 
     fn start_step(&mut self, log: LogId, step: RewriteStep) -> Result<(), RewriteError> {
         let shard = self.logs.get(&log).filter(|shard| !super::changes::is_leaving(shard));
-        let key = shard.filter(|_| self.closing == Closing::No).ok_or(RewriteError::Outdated)?.log.key();
+        let own = &shard.filter(|_| self.closing == Closing::No).ok_or(RewriteError::Outdated)?.log;
+        let spare_heads = match &step {
+            RewriteStep::Install(new) => [new.first, new.last].map(|original| own.segment_head(original)),
+            _ => [None; 2],
+        };
+        let key = own.key();
         let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
         let path = names::compacting(volume, key);
         let taken_bytes = step.bytes();
@@ -155,7 +160,10 @@ impl Engine {
                 RewriteStep::Write(blocks) => (write(&disk_queue, path, blocks, None).await, None),
                 RewriteStep::Install(mut replacement) => {
                     let path_of = |seq| names::segment(volume, key, seq);
-                    (complete(&disk_queue, path, path_of, &mut replacement).await, Some(replacement))
+                    (
+                        complete(&disk_queue, path, path_of, spare_heads, &mut replacement).await,
+                        Some(replacement),
+                    )
                 }
                 RewriteStep::Discard => (disk_queue.unlink(path).await.map_err(Into::into), None),
             };
@@ -307,16 +315,29 @@ async fn write(
     Ok(written?)
 }
 
-/// Writes the last blocks, and a header that links to the predecessor of the first original.
+/// Writes the last blocks, and a header that links to the predecessor of the first original. The spare headers stand
+/// in for damaged ones of the first and the last original.
 async fn complete(
     disk_queue: &DiskQueue,
     path: DiskPath,
     path_of: impl Fn(SegmentSeq) -> DiskPath,
+    [first_spare, last_spare]: [Option<SegmentHead>; 2],
     replacement: &mut Replacement,
 ) -> Result<(), RewriteError> {
     let Replacement { first, last, epoch, compacted, .. } = *replacement;
-    let SegmentHead { base, before, event_times, .. } =
-        read_head(disk_queue, path_of(first.seq), first).await?;
+    let head_of = async |original: Original, spare: Option<SegmentHead>| match read_head(
+        disk_queue,
+        path_of(original.seq),
+        original,
+    )
+    .await
+    {
+        Err(RewriteError::Damaged | RewriteError::Disk(DiskError::Io { .. })) => {
+            spare.ok_or(RewriteError::Outdated)
+        }
+        read => read,
+    };
+    let SegmentHead { base, before, event_times, .. } = head_of(first, first_spare).await?;
     let head = SegmentHead {
         epoch,
         base,
@@ -324,7 +345,7 @@ async fn complete(
         size_bytes: size_class(compacted.end.byte, 0, SEGMENT_BYTES_MAX),
         compacted: Some(compacted),
         event_times: EventTimes { own_ms: replacement.index.event_ms_max(), ..event_times },
-        ..read_head(disk_queue, path_of(last.seq), last).await?
+        ..head_of(last, last_spare).await?
     };
     let tail = Blocks { at: replacement.tail.at, bytes: std::mem::take(&mut replacement.tail.bytes) };
     write(disk_queue, path, tail, Some(head)).await

@@ -10,6 +10,7 @@ use std::io;
 
 use felix_runtime::file::{DiskPath, EntryKind};
 use felix_wire::id::Offset;
+use futures::FutureExt;
 
 use super::files::{Overlay, Tree, VOLUME, read_at};
 use super::finding::{Finding, Sink, What};
@@ -19,6 +20,7 @@ use crate::id::{Lineage, SegmentSeq, ShardKey};
 use crate::limits::BLOCK;
 use crate::names;
 use crate::recovery::evidence::Known;
+use crate::recovery::headers::{self, Window};
 use crate::recovery::layout::{Link, SegmentLayout, end_of};
 use crate::recovery::{Refusal, Refused};
 use crate::sidecar::Sidecar;
@@ -44,6 +46,12 @@ pub(super) fn inspect(
 ) -> Result<ShardRow, InspectError> {
     let mut layout = SegmentLayout::new(VOLUME, key, known);
     let (lengths, unreadable) = read_heads(tree, &mut layout, sink)?;
+    let read = async |Window { seq, pieces, at, bytes }| {
+        let (file, len) = tree.file(&names::segment(VOLUME, key, seq)).ok()?;
+        Overlay::new(tree, (Some(file), len), pieces, slots).read(at, bytes).ok()
+    };
+    // These reads never wait.
+    headers::rebuild(&mut layout, read).now_or_never();
     let refused = unreadable;
     let mut shard =
         Shard { tree, slots, layout: &layout, lengths, refused, torn: false, damaged: unreadable };

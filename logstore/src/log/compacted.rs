@@ -6,8 +6,10 @@ use felix_wire::id::Offset;
 
 use super::uncompressed::Sample;
 use super::{Log, Sealed};
+use crate::id::Lineage;
 use crate::limits::BLOCK;
 use crate::segment::compacted::{Cleaned, Original, Replacement};
+use crate::segment::format::{EventTimes, SegmentHead};
 
 impl Sealed {
     pub(crate) fn original(&self) -> Original {
@@ -33,6 +35,28 @@ impl Log {
     #[must_use]
     pub fn compacted_bytes_max(&self) -> u64 {
         self.config.segment_bytes_max.min(self.retained_segment_bytes())
+    }
+
+    /// A header for a sealed segment, in case the one on disk is damaged.
+    pub(crate) fn segment_head(&self, original: Original) -> Option<SegmentHead> {
+        let at = self.sealed.iter().position(|sealed| sealed.original() == original)?;
+        let (sealed, before) = (&self.sealed[at], at.checked_sub(1).map(|at| &self.sealed[at]));
+        // Of an earlier lineage, recovery only needs to know that it is earlier.
+        let is_current = sealed.base >= self.lineage_base && sealed.end.offset > self.lineage_base;
+        Some(SegmentHead {
+            key: self.key,
+            seq: sealed.seq,
+            epoch: sealed.epoch,
+            base: sealed.base,
+            lineage: if is_current { self.lineage } else { Lineage(0) },
+            lineage_base: self.lineage_base.min(sealed.base),
+            size_bytes: sealed.size_bytes,
+            ceiling: self.ceiling,
+            policy: self.config.policy,
+            before: before.map(|before| before.end),
+            compacted: None,
+            event_times: EventTimes::default(),
+        })
     }
 
     /// Whether the segments that `replacement` was made from are still in the log, unchanged.

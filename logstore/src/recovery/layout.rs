@@ -13,6 +13,7 @@ use felix_wire::id::Offset;
 
 use super::evidence::Known;
 use super::{Refusal, Refused};
+use crate::checksum::Epoch;
 use crate::commit::{Mark, PieceHead};
 use crate::id::{Lineage, SegmentSeq, ShardKey};
 use crate::names;
@@ -27,7 +28,7 @@ pub(crate) struct SegmentLayout<'a> {
     pub known: &'a Known,
     /// The headers that belong to this log, by segment number.
     pub heads: BTreeMap<SegmentSeq, SegmentHead>,
-    /// Those of `heads` that have one damaged byte on disk.
+    /// Those of `heads` that are damaged on disk, and were corrected or rebuilt.
     pub corrected: Vec<SegmentSeq>,
     /// Files whose header is damaged beyond that.
     pub damaged: Vec<(SegmentSeq, SegmentFault)>,
@@ -211,10 +212,14 @@ impl<'a> SegmentLayout<'a> {
 
     /// The pieces of a segment, sorted by their position in it: header, slot, position in the slot.
     pub fn pieces_of(&self, link: &Link) -> Vec<(PieceHead, usize, u64)> {
-        let limit = link.end.map_or(u64::MAX, |end| end.byte);
+        self.pieces_in(link.head.seq, link.head.epoch, link.end.map_or(u64::MAX, |end| end.byte))
+    }
+
+    /// Like `pieces_of`, for the pieces that begin below the byte `limit`.
+    pub fn pieces_in(&self, seq: SegmentSeq, epoch: Epoch, limit: u64) -> Vec<(PieceHead, usize, u64)> {
         let mut pieces: Vec<(PieceHead, usize, u64)> = Vec::new();
         for (piece, slot, slot_byte) in &self.known.pieces {
-            let here = piece.place.segment == link.head.seq && piece.epoch == link.head.epoch;
+            let here = piece.place.segment == seq && piece.epoch == epoch;
             // A cut may split a piece. The part after the cut is never parsed.
             if here && piece.place.byte < limit {
                 pieces.push((*piece, *slot, *slot_byte));

@@ -4,6 +4,8 @@
 //! Not here: which pieces (`shard`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::ops::Range;
+
 use felix_runtime::file::{DiskError, FileId};
 
 use super::look::{read_agreed, read_checked};
@@ -50,6 +52,30 @@ pub(super) async fn write_pieces(
         write_extent(disk_queue, to, first.byte(), &extent).await?;
     }
     Ok(())
+}
+
+/// Returns the bytes of a segment in `range` as they will be after `moves`. `stored` is what its file has there.
+pub(super) async fn overlay_pieces(
+    disk_queue: &DiskQueue,
+    mut stored: Vec<u8>,
+    range: Range<u64>,
+    moves: &[Move],
+) -> Result<Vec<u8>, DiskError> {
+    for next in moves {
+        let (from, to) = (next.byte().max(range.start), next.byte() + u64::from(next.piece.len));
+        // A piece can lie past the end of the file.
+        stored.resize(stored.len().max(to.min(range.end).saturating_sub(range.start) as usize), 0);
+        if from < to.min(range.end) {
+            let piece = read_piece(disk_queue, next).await?;
+            let source = piece.into_iter().skip((from - next.byte()) as usize);
+            stored
+                .iter_mut()
+                .skip((from - range.start) as usize)
+                .zip(source)
+                .for_each(|(old, new)| *old = new);
+        }
+    }
+    Ok(stored)
 }
 
 /// Reads a piece that was intact when its slot was scanned.

@@ -15,11 +15,12 @@ use futures::StreamExt;
 
 use super::doubt;
 use super::evidence::Known;
+use super::headers::{self, Window};
 use super::layout::{Link, Scanned, SegmentLayout};
-use super::look::{read, read_checked};
-use super::replay::{Move, write_pieces};
+use super::look::{read, read_agreed, read_checked};
+use super::replay::{Move, overlay_pieces, write_pieces};
 use super::{Refusal, Refused};
-use crate::commit::{MarkKind, ReplicaState};
+use crate::commit::{MarkKind, PieceHead, ReplicaState};
 use crate::holes::Holes;
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
@@ -55,7 +56,7 @@ pub(super) struct Found {
     pub leftovers: Vec<DiskPath>,
     /// A torn tail was truncated.
     pub torn: bool,
-    /// Segments whose header had a damaged byte.
+    /// Segments whose header was damaged.
     pub corrected: Vec<DiskPath>,
     /// It has not been used since it began to move between volumes, so another volume may have a copy.
     pub moving: bool,
@@ -80,6 +81,7 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
     };
     let entries = shard.read_heads().await?;
     shard.sync_failed = entries.iter().any(|entry| entry.name == names::SYNC_FAILED);
+    headers::rebuild(&mut shard.layout, async |window| read_window(setting, key, window).await.ok()).await;
     let mut lost = Vec::new();
     let chain = shard.layout.chain(&mut lost);
     if let Some(lost) = lost.into_iter().next() {
@@ -104,6 +106,24 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
     found.state.holes = super::holes::collect(setting, &chain).await;
     super::sidecars::collect(setting, &entries, &mut found).await;
     Ok(found)
+}
+
+async fn read_window(setting: &Setting, key: ShardKey, window: Window) -> Result<Vec<u8>, DiskError> {
+    let (disk_queue, Window { seq, pieces, at, bytes }) = (&setting.disk_queue, window);
+    let path = names::segment(setting.volume, key, seq);
+    let (file, _) = disk_queue.open(path, OpenFlags::plain(OpenMode::Read)).await?;
+    let stored = read_agreed(disk_queue, file, at, bytes).await;
+    disk_queue.close(file).await;
+    overlay_pieces(disk_queue, stored?, at..at + bytes as u64, &setting.moves(pieces)).await
+}
+
+impl Setting {
+    fn moves(&self, pieces: Vec<(PieceHead, usize, u64)>) -> Vec<Move> {
+        let of = |(piece, slot, slot_byte)| {
+            Some(Move { slot: self.slots.get::<usize>(slot).copied()?, slot_byte, piece })
+        };
+        pieces.into_iter().filter_map(of).collect()
+    }
 }
 
 impl Shard<'_> {
@@ -165,12 +185,7 @@ impl Shard<'_> {
     async fn replay(&self, chain: &[Link]) -> Result<(), Refused> {
         let disk_queue = &self.setting.disk_queue;
         for (index, link) in chain.iter().enumerate() {
-            let mut moves: Vec<Move> = Vec::new();
-            for (piece, slot, slot_byte) in self.layout.pieces_of(link) {
-                if let Some(file) = self.setting.slots.get(slot) {
-                    moves.push(Move { slot: *file, slot_byte, piece });
-                }
-            }
+            let moves = self.setting.moves(self.layout.pieces_of(link));
             let last = index + 1 == chain.len();
             if moves.is_empty() && !last {
                 continue;

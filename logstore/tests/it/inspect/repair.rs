@@ -142,6 +142,20 @@ fn a_repaired_replica_stays_marked_as_damaged() {
 }
 
 #[test]
+fn a_replica_without_a_header_is_reported_as_damaged_but_not_refused() {
+    let mut world = World::empty(1);
+    let log = world.create(LOG, Fsync::OnCommit);
+    assert!(world.engine.replicate(log));
+    append(&mut world, LOG, 0..50);
+    let dir = Dir::of(&world.close().sim().image());
+    change(&find(&dir, 25).0, 0, |bytes| bytes.fill(0), 4_096);
+    let report = look(&dir);
+    assert_eq!((report.shards[0].state, report.shards[0].records), (ShardState::Damaged, 50));
+    assert_eq!((report.damage, &damage(&report)[0].what), (1, &What::HeadDamaged));
+    assert_eq!(start(&dir).recovered.corrected.len(), 1);
+}
+
+#[test]
 fn only_the_damaged_batches_are_lost() {
     let dir = Dir::of(&stopped());
     let hit = [0, 7, 30, 49];

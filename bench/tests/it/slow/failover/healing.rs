@@ -48,12 +48,13 @@ async fn a_disk_that_was_rolled_back_loses_its_votes_and_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_damaged_headers_is_rebuilt_and_the_scrub_repairs_damaged_batches() {
+async fn a_replica_that_lacks_segments_is_rebuilt_and_the_scrub_repairs_damaged_batches() {
     let cluster = Cluster::start().await;
     let load = Load::start(&cluster).await;
     let node = cluster.leader(STREAMS[0]);
     until("sealed segments", async || !sealed_segments(&cluster.node(node).data_dir).is_empty()).await;
-    cluster.while_killed(node, |data_dir| _ = flip(data_dir, SEGMENT_CHECKSUM_AT)).await;
+    let remove = |path: &PathBuf| std::fs::remove_file(path).unwrap();
+    cluster.while_killed(node, |data_dir| sealed_segments(data_dir).iter().for_each(remove)).await;
     cluster.event("rebuild_started", node).await;
     cluster.heal().await;
     kill_all_but(&cluster, &load, node).await;
@@ -162,7 +163,6 @@ async fn kill_all_but(cluster: &Cluster, load: &Load, node: usize) {
     }
 }
 
-const SEGMENT_CHECKSUM_AT: u64 = 12;
 pub const FIRST_BATCH_CHECKSUM_AT: u64 = 4_096 + 20;
 
 /// Flips a bit of the byte `at` in every sealed segment that is long enough.
@@ -170,8 +170,7 @@ pub fn flip(data_dir: &Path, at: u64) -> Vec<DamagedSegment> {
     let mut damaged = Vec::new();
     for path in sealed_segments(data_dir) {
         let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
-        // Recovery would correct a single byte of a segment's header.
-        let mut bytes = [0; 2];
+        let mut bytes = [0; 1];
         if file.read_at(&mut bytes, at).unwrap() == bytes.len() {
             file.write_all_at(&bytes.map(|byte| byte ^ 4), at).unwrap();
             damaged.push(DamagedSegment { path, inode: file.metadata().unwrap().ino() });
