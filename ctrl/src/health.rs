@@ -5,6 +5,7 @@ mod kafka;
 mod pools;
 mod readiness;
 mod recovery;
+mod removals;
 mod risks;
 mod settings;
 mod shards;

@@ -22,6 +22,7 @@ mod status;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod verification;
 mod volume_moves;
 mod volumes;
 

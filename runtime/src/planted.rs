@@ -98,6 +98,8 @@ pub enum Defect {
     TombstonesPurgedAlone,
     /// A repair puts a gap in place of damaged records that another replica has.
     RepairDropsRecords,
+    /// A replica reports its logs as verified without reading them.
+    VerifiedUnread,
 }
 
 impl Defect {

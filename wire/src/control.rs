@@ -109,7 +109,7 @@ pub use region::RegionBridges;
 pub use replication::{
     BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, PACKED_BATCHES_FEATURE,
     REPLICATION_FEATURE, REPORT_REPLICAS_MAX, ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus,
-    ReportAck, RoutesReport, Salvage, ShardRef, Suspect,
+    ReportAck, RoutesReport, Salvage, ShardRef, Suspect, VERIFICATION_FEATURE,
 };
 pub use retention::StreamView;
 pub use settings::{

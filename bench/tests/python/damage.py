@@ -50,6 +50,12 @@ class Site(Production):
         ((path, position),) = self.find(node, text).items()
         overwrite(path, position + len(text) // 2)
 
+    def ruin_log(self, node, text):
+        """Makes a stopped broker refuse the log that holds the text, by adding a last segment with nothing readable."""
+        (path,) = self.find(node, text)
+        header = path.read_bytes()[:16]
+        path.with_stem(f"{999:016x}").write_bytes(header.ljust(8192, b"?"))
+
     def restart(self, while_stopped=lambda: None, findings=()):
         """Restarts every broker, so that records are in their segments and not in memory."""
         self.until_findings()

@@ -17,7 +17,7 @@ from waiting import in_time, until
 pytestmark = pytest.mark.slow
 # No batch holds two of these records.
 APART = [10, 50, 90]
-BLANK_SECTOR = bytes(512)
+BLANK_BLOCK = bytes(4096)
 
 
 @pytest.fixture
@@ -133,17 +133,61 @@ def test_a_bad_byte_in_every_segment_header_of_every_replica_loses_nothing(site,
     assert not site.find(NAMES[0], "?LXSEG")
 
 
+def test_erased_segment_headers_on_two_replicas_heal_by_themselves(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+
+    def erase_headers():
+        for node, index in [(NAMES[0], 10), (NAMES[1], -1)]:
+            (path,) = site.find(node, lines[index])
+            overwrite(path, 0, BLANK_BLOCK)
+
+    site.restart(erase_headers)
+    site.nodes[NAMES[2]].kill()
+    assert site.replay("file").splitlines() == lines
+    assert site.events("rebuild_started") == []
+
+
+def test_a_read_that_finds_damage_gets_the_rest_of_the_log_repaired(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+    site.restart()
+    leader = site.roles("file")[0]
+    (headless,) = site.find(leader, lines[30])
+    overwrite(headless, 0, BLANK_BLOCK)
+    for index in [0, 60]:
+        site.damage(leader, lines[index])
+    assert site.run("sub", "file", "--from=earliest", "--count=1").stdout.splitlines() == lines[:1]
+    site.until_repaired(leader, lines[60])
+    until("the header is replaced", lambda: headless in site.find(leader, "FLXSEG"), WAIT_S)
+    site.until_findings()
+    assert site.events("rebuild_started") == []
+
+
+def test_lowering_the_replication_factor_repairs_the_remaining_replica_first(site, lines):
+    site.fill("file", lines, "--replication-factor=3")
+    site.restart()
+    leader, follower, sound = site.roles("file")
+    site.nodes[sound].stop()
+    for node in [leader, follower]:
+        site.damage(node, lines[50])
+    site.run("placement", "resume")
+    site.run("stream", "set", "file", "--replication-factor=1")
+    until("health explains the wait", lambda: {"removal_pending", "repair_blocked"} <= site.findings().keys(), WAIT_S)
+    site.nodes[sound].start()
+    until("one replica is left", lambda: sum(bool(site.find(node, lines[10])) for node in NAMES) == 1, WAIT_S)
+    assert site.replay("file").splitlines() == lines
+    site.until_findings()
+
+
 def test_a_rebuild_keeps_the_old_files_if_the_other_replicas_lack_a_batch(site, lines):
     site.fill("file", lines, "--replication-factor=3")
     refused, *others = NAMES
 
-    def damage_a_header_and_a_batch():
-        (path,) = site.find(refused, lines[10])
-        overwrite(path, 0, BLANK_SECTOR)
+    def ruin_a_log_and_damage_a_batch():
+        site.ruin_log(refused, lines[10])
         for node in others:
             site.damage(node, lines[60])
 
-    site.restart(damage_a_header_and_a_batch, ["records_lost", "replica_conflict"])
+    site.restart(ruin_a_log_and_damage_a_batch, ["records_lost", "replica_conflict"])
     assert site.find(refused, lines[60])
     site.run("shard", "discard", "file", "0", "--accept-loss", "--yes")
     site.until_findings("records_lost")
@@ -153,12 +197,11 @@ def test_a_rebuild_keeps_the_old_files_if_the_other_replicas_lack_a_batch(site, 
 def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(site, lines):
     site.fill("file", lines, "--replication-factor=3")
 
-    def erase_headers():
+    def ruin_logs():
         for node in NAMES:
-            (path,) = site.find(node, lines[10])
-            overwrite(path, 0, BLANK_SECTOR)
+            site.ruin_log(node, lines[10])
 
-    site.restart(erase_headers, ["no_majority", "replica_damaged"])
+    site.restart(ruin_logs, ["no_majority", "replica_damaged"])
     until("health advises a repair", lambda: "repair log" in site.findings()["no_majority"]["action"], WAIT_S)
     repaired = NAMES[1]
     site.salvage(repaired)
@@ -175,8 +218,7 @@ def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
     until("a broker that will be wiped leads", lambda: site.roles("file")[0] == wiped[0], WAIT_S)
     site.until_findings()
     site.nodes[survivor].stop()
-    (path,) = site.find(survivor, lines[10])
-    overwrite(path, 0, BLANK_SECTOR)
+    site.ruin_log(survivor, lines[10])
     # The rebuild starts but copies nothing, because the broker advertises a closed port and cannot dial IPv4.
     arguments = site.nodes[survivor].arguments
     site.nodes[survivor].arguments = [str(flag).replace("peer-bind=127.0.0.1", "peer-bind=[::1]") for flag in arguments]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_wire::control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, ResourceKind, ShardRef};
 use felix_wire::storage::VolumeSample;
 
-use super::{CRITICAL, INFO, Kind, WARNING, readiness, storage};
+use super::{CRITICAL, INFO, Kind, WARNING, readiness, removals, storage};
 use crate::limits::VOTERS_MAX;
 use crate::supervisor::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
 
@@ -303,7 +303,15 @@ impl<'a> Found<'a> {
         }
     }
 
-    fn note_members(&mut self, supervisor: &Supervisor, shard: ShardRef, replicas: &[ReplicaCondition<'a>]) {
+    fn note_members(
+        &mut self,
+        supervisor: &'a Supervisor,
+        shard: ShardRef,
+        replicas: &[ReplicaCondition<'a>],
+    ) {
+        for (kind, node_id) in removals::check(supervisor, shard) {
+            self.note(kind).nodes.insert(node_id);
+        }
         for replica in replicas.iter().filter(|replica| replica.state == ReplicaState::InSync) {
             for kind in readiness::check_member(supervisor, shard, replica.node_id) {
                 self.note(kind).nodes.insert(replica.node_id);

@@ -47,6 +47,8 @@ impl<'a> Edit<'a> {
         for name in [&mut row.successor, &mut row.joining, &mut quorum.leaving] {
             name.take_if(|name| name == node_id);
         }
+        // The next removal needs a verification of its own.
+        quorum.verification = 0;
         self.delete_set_aside(node_id);
     }
 
@@ -79,6 +81,7 @@ impl<'a> Edit<'a> {
         let mut row = Assignment { quorum: Some(self.quorum), ..self.row };
         if !is_moving(&row) {
             (row.joining, row.move_reason, row.move_started_at_millis) = (None, None, None);
+            row.quorum.iter_mut().for_each(|quorum| quorum.verification = 0);
         }
         Decision { row, cause, from: from.to_owned(), to: to.to_owned() }
     }

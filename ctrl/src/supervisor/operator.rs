@@ -16,6 +16,8 @@ use super::{Broker, Cause, Decision, ReplicaCondition, ReplicaState, Shard, Shar
 
 /// Shards listed in a [`DrainStatus`].
 const DRAIN_ITEMS_MAX: usize = 1_000;
+/// The step of a move that the planner explains better.
+const VERIFYING: &str = "verifying";
 
 /// Why an order cannot be carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -371,9 +373,11 @@ impl Supervisor {
             let mut item = self.plan_item(&step, now);
             if let Some(view) = self.describe_move(shard, now).filter(|_| is_moving(step.row)) {
                 item.to.extend(view.destination);
-                item.reason = view
-                    .lag_records
-                    .map_or(view.step.clone(), |lag| format!("{}, {lag} records behind", view.step));
+                item.reason = match view.lag_records {
+                    _ if view.step == VERIFYING => item.reason,
+                    Some(lag) => format!("{}, {lag} records behind", view.step),
+                    None => view.step,
+                };
             } else if !item.is_stuck() && self.spec(shard).is_some_and(|spec| !spec.has_log) {
                 item.reason = format!("{}; loses {}", item.reason, memory_loss(shard));
             }
@@ -531,6 +535,7 @@ impl Supervisor {
             serving.and_then(|own| own.leader.followers.iter().find(|f| Some(&f.node_id) == destination));
         let step = match () {
             () if !quorum.next_voters.is_empty() => "replacing",
+            () if quorum.verification != 0 => VERIFYING,
             () if row.replicas.len() < quorum.voters.len() && row.successor.is_some() => "fenced",
             () if row.replicas.len() < quorum.voters.len() => "replacing",
             () if quorum.leaving.is_none() => "restoring",

@@ -190,7 +190,14 @@ impl<'a, 'h> Planner<'a, 'h> {
             }
         }
         let mut step = self.resize(shard, evicted.map(|(_, node_id)| node_id), step);
+        let leaver =
+            step.change.remove.as_ref().filter(|_| step.change.add.is_empty() && row.quorum.is_some());
+        let unverifiable =
+            || self.supervisor.why_unverifiable(shard, leaver?, self.now).map(Blocked::Waiting);
         let waiting = match () {
+            () if row.quorum.as_ref().is_some_and(|quorum| quorum.verification != 0) => {
+                "a remaining replica is being verified; see `felix cluster health`"
+            }
             () if is_moving(row) => "a move is in progress",
             () if row.quorum.is_some() && serving.is_none() => {
                 "the shard has no serving leader; see `felix cluster health`"
@@ -202,7 +209,10 @@ impl<'a, 'h> Planner<'a, 'h> {
                 "the catalog was restored and is not confirmed; see `felix cluster health`"
             }
             () if step.change == Change::default() => "a replica has stopped; see `felix cluster health`",
-            () => return Step { blocked: step.blocked.or_else(|| self.unconvertible(shard)), ..step },
+            () => {
+                let blocked = self.unconvertible(shard).or_else(unverifiable);
+                return Step { blocked: step.blocked.or(blocked), ..step };
+            }
         };
         if is_moving(row) {
             (step.change, step.loses_zone) = Default::default();

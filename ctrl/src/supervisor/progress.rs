@@ -8,7 +8,8 @@
 //!    stored both lists on disk. A restored catalog recovers the voters from those files.
 //! 4. **Hand over.** If the leader is to change, it waits until its successor is under 100 ms behind, and then holds new
 //!    requests back for up to 1 s. When everything is committed and on the successor, the control plane starts a new term.
-//! 5. **Delete.** The control plane orders the old replica's deletion, and repeats the order until the broker confirms it.
+//! 5. **Verify.** Unless a new and an old replica both stay, the leaving one keeps its vote until another has been verified.
+//! 6. **Delete.** The control plane orders the old replica's deletion, and repeats the order until the broker confirms it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -186,12 +187,27 @@ impl<'a> Serving<'a> {
                     .is_some_and(|status| status.damaged || super::fault(status).is_some())
                 || self.in_sync(node_id).is_none() && now >= since + supervisor.policy.stall_after
         };
-        if let Some(learner) = row.replicas.iter().filter(|member| !quorum.has_voter(member)).find(hopeless) {
+        let leaves = |node_id: &String| quorum.leaving.as_ref() == Some(node_id);
+        let learners = row.replicas.iter().filter(|member| !quorum.has_voter(member));
+        // A former voter has files of its own. The members that a move adds share a salt.
+        let (kept, removable): (Vec<_>, Vec<_>) =
+            learners.filter(|learner| leaves(learner) || hopeless(learner)).partition(|learner| {
+                let is_new =
+                    row.joining.as_ref().is_some_and(|id| quorum.salt_of(id) == quorum.salt_of(learner));
+                !is_new && self.awaits_verification(learner, &quorum.voters)
+            });
+        if let Some(learner) = removable.first() {
             let mut edit = self.edit();
             edit.remove(learner);
+            if leaves(learner) {
+                return Some(edit.finish(Cause::VotersChanged, learner, ""));
+            }
             edit.quorum.leaving = None;
             let from = if row.move_reason.is_some() { &*row.leader } else { "" };
             return Some(edit.finish(Cause::Aborted, from, learner));
+        }
+        if let Some(order) = kept.first().and_then(|_| self.verify(&quorum.voters)) {
+            return Some(order);
         }
         let ready =
             |node_id: &String| quorum.has_voter(node_id) && now >= shard.written_at + HANDOVER_TIMEOUT;
@@ -220,8 +236,15 @@ impl<'a> Serving<'a> {
                 false => complete = false,
             }
         }
-        next.retain(|voter| !complete || Some(&voter.node_id) != leaving || voter.node_id == row.leader);
         next.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+        if let Some(leaver) = leaving.filter(|leaver| complete && **leaver != row.leader) {
+            let stayers: Vec<Voter> = next.iter().filter(|voter| voter.node_id != *leaver).cloned().collect();
+            if !self.awaits_verification(leaver, &stayers) {
+                next = stayers;
+            } else if next == quorum.voters {
+                return self.verify(&stayers);
+            }
+        }
         if next == quorum.voters {
             let stuck = complete && leaving == Some(&row.leader) && row.successor.is_none();
             return stuck.then(|| self.hand_over(MoveReason::Drain, &mut supervisor.loads())).flatten();

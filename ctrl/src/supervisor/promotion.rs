@@ -144,7 +144,10 @@ impl Supervisor {
             edit.quorum.takeover = Takeover::Lossy;
         }
         if quorum.leaving.as_ref() == Some(&lost.node_id) {
-            edit.remove(&lost.node_id);
+            match self.needs_verification(shard, &lost.node_id, &edit.quorum.voters) {
+                true => edit.quorum.leaving.clone_from(&quorum.leaving),
+                false => edit.remove(&lost.node_id),
+            }
         } else if row.joining.as_ref() == Some(&lost.node_id) {
             (edit.row.successor, edit.quorum.leaving) = (row.successor.clone(), quorum.leaving.clone());
         }

@@ -5,11 +5,12 @@ mod losses;
 mod moves;
 mod readiness;
 mod repairs;
+mod verification;
 mod volumes;
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{FollowerStatus, Lifecycle};
+use felix_wire::control::{FollowerStatus, Lifecycle, VERIFICATION_FEATURE};
 use felix_wire::storage::LogTail;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
@@ -40,6 +41,8 @@ struct Model {
     damaged: Option<u64>,
     diverged: Option<u64>,
     repairing: bool,
+    /// It has the feature, and whether it gets to the end of its logs.
+    verifies: Option<bool>,
     /// Running brokers that it cannot reach.
     cut_from: Vec<usize>,
     /// What it reports when it is appointed.
@@ -64,6 +67,7 @@ impl Model {
             stopping: false,
             halted: false,
             repairing: false,
+            verifies: Some(true),
             in_sync: true,
             end: 0,
             bytes: 0,
@@ -153,6 +157,11 @@ impl World {
             salvage: None,
             loading: false,
             reconfigured: Some(quorum.voters_generation),
+            verified: if broker.verifies == Some(true) && !broker.repairing {
+                quorum.verification
+            } else {
+                0
+            },
         }
     }
 
@@ -202,7 +211,8 @@ impl World {
         let node = |(n, broker): (usize, &Model)| {
             let process = json!({"id": RandomId(broker.process), "cores": broker.cores, "peer_listener": true, "storage": true});
             let status = json!({"lifecycle": broker.lifecycle, "last_heartbeat_at_millis": 0,
-                "registered_at_millis": 0, "incarnation": 1, "process": process});
+                "registered_at_millis": 0, "incarnation": 1, "process": process,
+                "features": Vec::from_iter(broker.verifies.map(|_| VERIFICATION_FEATURE))});
             let spec = json!({"advertise_addr": "", "client_addr": format!("host-{n}:5000"), "zone": broker.zone, "region": broker.region,
                 "capacity": {"max_shards": broker.max_shards}});
             from_value(json!({"node_id": n.to_string(), "spec": spec, "status": status})).unwrap()

@@ -188,6 +188,8 @@ pub struct ReplicaRoute {
     pub assignment: Assignment,
     /// Batches of lower generations are from before the shard was replicated, and count as term 0.
     pub first_term: Generation,
+    /// The control plane's order to verify its logs, or 0.
+    pub verification: u64,
 }
 
 impl ReplicaRoute {
@@ -296,6 +298,8 @@ pub struct ReplicaReport {
     pub loading: bool,
     /// See [`felix_replica::Replica::reconfigured`].
     pub reconfigured: Option<u64>,
+    /// The [`ReplicaRoute::verification`] that has found its logs sound, or 0.
+    pub verified: u64,
 }
 
 impl ReplicaReport {
@@ -337,6 +341,7 @@ impl ReplicaReport {
             salvage: self.salvage,
             loading: self.loading,
             reconfigured: self.reconfigured,
+            verified: self.verified,
         }
     }
 }

@@ -44,6 +44,8 @@ pub enum ClusterFault {
     Rebuild,
     Demote,
     HandOver,
+    /// The shards that it follows lower their replication factor and delete its replicas, and then raise the factor again.
+    Shrink,
     /// Its volumes are copied.
     Snapshot,
     /// It restarts from that copy.
@@ -195,6 +197,21 @@ fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool, extras: Extras) {
     };
     let scheduled = |fault: &ClusterFault| ScheduledEvent::Cluster { broker: victim, fault: *fault };
     plan.happenings.extend(times.into_iter().zip(faults.iter().map(scheduled)));
+}
+
+/// Adds changes of the replication factor, unless another fault could take the majority away meanwhile or undo the change.
+pub(crate) fn add_shrinks(plan: &mut Plan, rng: &mut SimRng) {
+    use ClusterFault::{Backup, Shrink, Snapshot};
+    let goes_back = plan.has(|what| matches!(what, ScheduledEvent::Cluster { fault: Backup | Snapshot, .. }));
+    if plan.brokers == 1 || goes_back || may_suspend_votes(plan) {
+        return;
+    }
+    let broker = victim(plan).unwrap_or(rng.below(u64::from(plan.brokers)) as u8);
+    for _ in 0..1 + rng.below(3) {
+        // Late enough for the logs to have records in their segments.
+        let at = before(rng, plan.heal_at).max(before(rng, plan.heal_at));
+        plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault: Shrink }));
+    }
 }
 
 /// Removes the faults that cost a vote, if the plan's disk faults may suspend another.

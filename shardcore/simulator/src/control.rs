@@ -2,6 +2,8 @@
 //! brokers must be safe under worse decisions than the real one makes. Scope: one per cluster.
 //! Not here: which streams exist (`catalog`).
 
+mod shrinks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +34,8 @@ pub struct View {
     pub deletions: Vec<(ShardId, Member)>,
     /// Restored assignments whose voters are not confirmed yet.
     pub frozen: BTreeSet<ShardId>,
+    /// The orders to verify a shard's replicas.
+    pub verifications: BTreeMap<ShardId, u64>,
 }
 
 /// The latest reports of a process's cores.
@@ -52,6 +56,11 @@ pub struct Control {
     pub backup: BTreeMap<ShardId, Assignment>,
     /// Voter changes that may have ended before a restore, so a new term must not undo them.
     irreversible: BTreeSet<ShardId>,
+    /// The replica that leaves each shard whose replication factor is changing.
+    shrinks: BTreeMap<ShardId, Member>,
+    /// The faults have ended, so no more replicas are deleted.
+    pub is_healing: bool,
+    pub replicas_dropped: u64,
     pub recoveries: u64,
     pub failovers: u64,
     pub handovers: u64,
@@ -67,6 +76,9 @@ impl Control {
             leased,
             backup: BTreeMap::new(),
             irreversible: BTreeSet::new(),
+            shrinks: BTreeMap::new(),
+            is_healing: false,
+            replicas_dropped: 0,
             recoveries: 0,
             failovers: 0,
             handovers: 0,
@@ -108,6 +120,7 @@ impl Control {
         if failed && age > TERM_MIN && !self.is_suspected(&leader) {
             self.appoint(shard, &leader, now);
         } else if let Some(report) = report.cloned() {
+            self.continue_shrink(shard, &report);
             self.seat_learners(shard, &report);
         }
     }
@@ -160,8 +173,8 @@ impl Control {
 
     /// Gives a follower new files, takes its vote away until it is seated again, or hands the leadership to it.
     pub fn operate(&mut self, shard: ShardId, node: &NodeId, fault: ClusterFault) {
-        let frozen = self.view.frozen.contains(&shard);
-        let idle = |own: &&mut Assignment| own.leader != *node && own.next_voters.is_empty() && !frozen;
+        let is_busy = self.view.frozen.contains(&shard) || self.is_shrinking(shard);
+        let idle = |own: &&mut Assignment| own.leader != *node && own.next_voters.is_empty() && !is_busy;
         let Some(assignment) = self.view.assignments.get_mut(&shard).filter(idle) else { return };
         assignment.revision += 1;
         match (fault, assignment.members.iter_mut().find(|member| member.node == *node)) {
@@ -288,6 +301,7 @@ impl View {
                     spread: route.uid.0 + u64::from(shard.0),
                     assignment,
                     first_term: Generation(0),
+                    verification: self.verifications.get(&id).copied().unwrap_or(0),
                 };
                 let Assignment { ballot: Ballot { term: generation, .. }, leader, voters, .. } =
                     replica.assignment.clone();

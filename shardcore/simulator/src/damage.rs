@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use felix_datapath::host::ReplicaStep;
-use felix_datapath::id::LogRole;
+use felix_datapath::id::{LogRole, ShardId};
 use felix_datapath::snapshot::{salted, unsalted};
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::ShardKey;
@@ -78,6 +78,7 @@ struct Replica {
 /// One of a shard's logs, on any broker.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Log {
+    id: ShardId,
     shard: ShardKey,
     index: usize,
     key: ShardKey,
@@ -137,17 +138,8 @@ impl Damage {
             let log = logs.swap_remove(self.rng.below(logs.len() as u64) as usize);
             let files: Vec<_> = brokers.iter().map(|broker| self.files(broker, log)).collect();
             let damage = |index: usize| {
-                let (segment, batch) = self.choose(index, log, &files)?;
-                let byte = self.flip(&mut brokers[index], segment, batch)?;
-                trace.note(now, event_of(log.role), [index as u64, batch.head.base.0, byte]);
-                self.hits.push(Hit {
-                    broker: index,
-                    log,
-                    epoch: segment.epoch,
-                    head: batch.head,
-                    is_wiped: false,
-                });
-                Some(())
+                let (segment, batch) = self.choose(index, log, &files, None)?;
+                self.hit(brokers, (index, log), (segment, batch), now, trace)
             };
             let damaged = (first..count).chain(0..first).filter_map(damage).take(wanted).count();
             if damaged > 0 {
@@ -156,6 +148,44 @@ impl Damage {
             }
         }
         self.strikes.push_front(now + RETRY);
+    }
+
+    /// Damages one batch of each log of `shards` on every broker but `leaver`, whose replicas are about to be deleted. Its
+    /// copies do not count after that.
+    pub fn strike_all_but(
+        &mut self,
+        leaver: usize,
+        shards: &[ShardId],
+        brokers: &mut [Broker],
+        now: Tick,
+        trace: &mut Trace,
+    ) {
+        for log in logs(&brokers[0]).into_iter().filter(|log| shards.contains(&log.id)) {
+            let files: Vec<_> = brokers.iter().map(|broker| self.files(broker, log)).collect();
+            let mut first = None;
+            let damage = |index: usize| {
+                let (segment, batch) = self.choose(index, log, &files, first)?;
+                first.get_or_insert(&batch.head);
+                self.hit(brokers, (index, log), (segment, batch), now, trace)
+            };
+            let damaged = (0..files.len()).filter(|index| *index != leaver).filter_map(damage).count();
+            self.count("damage on every replica that stays", damaged == files.len() - 1);
+        }
+        self.victim = Some(leaver);
+    }
+
+    fn hit(
+        &mut self,
+        brokers: &mut [Broker],
+        (broker, log): (usize, Log),
+        (segment, batch): (&Segment, &StoredBatch),
+        now: Tick,
+        trace: &mut Trace,
+    ) -> Option<()> {
+        let byte = self.flip(&mut brokers[broker], segment, batch)?;
+        trace.note(now, event_of(log.role), [broker as u64, batch.head.base.0, byte]);
+        self.hits.push(Hit { broker, log, epoch: segment.epoch, head: batch.head, is_wiped: false });
+        Some(())
     }
 
     /// Describes a batch that a skip has replaced, or that the scrub should get repaired.
@@ -203,12 +233,13 @@ impl Damage {
         LogFiles { segments, committed: replica.committed[log.index].clone() }
     }
 
-    /// Picks a batch of `broker` for which another broker has a copy that was never damaged.
+    /// Picks a batch of `broker` for which another broker has a copy that was never damaged. It overlaps `like`.
     fn choose<'a>(
         &mut self,
         broker: usize,
         log: Log,
         files: &'a [LogFiles],
+        like: Option<&BatchHead>,
     ) -> Option<(&'a Segment, &'a StoredBatch)> {
         let keeps = |other: usize, head: &BatchHead| {
             let copies =
@@ -220,8 +251,11 @@ impl Damage {
         };
         let keepers = (0..files.len()).filter(|other| *other != broker && Some(*other) != self.victim);
         let proven = files[broker].proven_durable();
-        let eligible =
-            |head: &BatchHead| head.end() <= proven && keepers.clone().any(|other| keeps(other, head));
+        let eligible = |head: &BatchHead| {
+            head.end() <= proven
+                && like.is_none_or(|like| overlap(head, like))
+                && keepers.clone().any(|other| keeps(other, head))
+        };
         let candidates: Vec<_> = files[broker].batches().filter(|(_, batch)| eligible(&batch.head)).collect();
         candidates.get(self.rng.below(candidates.len().max(1) as u64) as usize).copied()
     }
@@ -273,7 +307,8 @@ fn logs(broker: &Broker) -> Vec<Log> {
         let roles = LogRole::of(route.resource);
         for shard_index in (0..route.shards()).map(ShardIndex) {
             let shard = unsalted(route.log_key(roles[0], shard_index));
-            let log = |(index, &role)| Log { shard, index, role, key: route.log_key(role, shard_index) };
+            let id = ShardId { stream: route.uid, shard: shard_index };
+            let log = |(index, &role)| Log { id, shard, index, role, key: route.log_key(role, shard_index) };
             logs.extend(roles.iter().enumerate().map(log));
         }
     }

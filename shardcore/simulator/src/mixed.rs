@@ -52,10 +52,12 @@ pub enum Feature {
     Scrub,
     /// Unlike those before it, this one needs no cluster.
     Compression,
+    /// The replication factor of a cluster falls and rises.
+    FactorChanges,
 }
 
 /// The share of seeds that have each feature. Add new features at the end, so that seeds keep their others.
-pub const PERCENTAGES: [(Feature, u32); 24] = [
+pub const PERCENTAGES: [(Feature, u32); 25] = [
     (Feature::Requests, 50),
     (Feature::Deduplication, 40),
     (Feature::Queue, 35),
@@ -80,6 +82,7 @@ pub const PERCENTAGES: [(Feature, u32); 24] = [
     (Feature::Damage, 50),
     (Feature::Scrub, 50),
     (Feature::Compression, 40),
+    (Feature::FactorChanges, 80),
 ];
 
 /// The features of a seed.
@@ -115,6 +118,7 @@ pub fn plan(seed: u64, features: &[Feature]) -> Plan {
     mixer.add(Feature::Volumes, |plan, _| volumes::add_events(plan, true));
     mixer.add(Feature::Damage, damage::add);
     mixer.add(Feature::Compression, |plan, _| plan.compresses = true);
+    mixer.add(Feature::FactorChanges, cluster_plan::add_shrinks);
     mixer.finish()
 }
 

@@ -146,7 +146,7 @@ fn defect(text: &str) -> Result<Defect, String> {
         &Defect::QUEUES,
         &Defect::REGRESSIONS,
         &Defect::REPEATS,
-        &[Defect::MoveNotRecorded, Defect::RepairDropsRecords],
+        &[Defect::MoveNotRecorded, Defect::RepairDropsRecords, Defect::VerifiedUnread],
     ]
     .concat();
     named(&all, text)

@@ -178,6 +178,7 @@ fn put_quorum<'a>(b: &mut Fbb<'a>, quorum: &Quorum) -> WIPOffset<fb::Quorum<'a>>
         },
         previous_leader: quorum.previous_leader.as_ref().map(|id| b.create_string(id)),
         pinned: quorum.pinned,
+        verification: quorum.verification,
     };
     fb::Quorum::create(b, &args)
 }
@@ -280,6 +281,7 @@ fn take_quorum(quorum: fb::Quorum<'_>) -> Result<Quorum, BinaryError> {
         },
         previous_leader: quorum.previous_leader().map(str::to_owned),
         pinned: quorum.pinned(),
+        verification: quorum.verification(),
         // Only the control plane acts on the other fields.
         ..Quorum::default()
     })

@@ -57,7 +57,8 @@ pub struct MoveView {
     pub destination: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub replacing: Option<String>,
-    /// `staged` or `restoring` while it copies, `replacing` while the voters change, `fenced` during the handover.
+    /// `staged` or `restoring` while it copies, `replacing` while the voters change, `fenced` during the handover,
+    /// `verifying` while a remaining replica is checked.
     pub step: String,
     #[serde(default, skip_serializing_if = "is_default")]
     pub reason: Option<MoveReason>,

@@ -60,6 +60,9 @@ pub struct Quorum {
     /// An operator chose the leader, so balancing leaves the shard alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: bool,
+    /// The generation of an order to the members to verify their logs, so that another replica can be deleted; 0 for none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub verification: u64,
 }
 
 /// One vote in a shard's majority.

@@ -11,6 +11,8 @@ pub const BATCH_REPAIR_FEATURE: &str = "batch_repair";
 pub const PACKED_BATCHES_FEATURE: &str = "packed_batches";
 /// The fleet feature of brokers that understand [`Quorum`].
 pub const REPLICATION_FEATURE: &str = "replication";
+/// A broker with this feature carries out [`Quorum::verification`].
+pub const VERIFICATION_FEATURE: &str = "verification";
 /// Most replicas, and most memberships, in one [`BrokerReport`].
 pub const REPORT_REPLICAS_MAX: usize = 2_048;
 
@@ -166,6 +168,9 @@ pub struct ReplicaStatus {
     /// As a leader, the latest `voters_generation` whose voter sets each hold everything that clients have seen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reconfigured: Option<u64>,
+    /// The order to verify its logs that it has carried out without finding damage, or 0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub verified: u64,
 }
 
 /// What a replica is doing.

@@ -1055,6 +1055,7 @@ impl<'a> Quorum<'a> {
   pub const VT_TAKEOVER: ::flatbuffers::VOffsetT = 30;
   pub const VT_PREVIOUS_LEADER: ::flatbuffers::VOffsetT = 32;
   pub const VT_PINNED: ::flatbuffers::VOffsetT = 34;
+  pub const VT_VERIFICATION: ::flatbuffers::VOffsetT = 36;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1066,6 +1067,7 @@ impl<'a> Quorum<'a> {
     args: &'args QuorumArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Quorum<'bldr>> {
     let mut builder = QuorumBuilder::new(_fbb);
+    builder.add_verification(args.verification);
     if let Some(x) = args.first_term { builder.add_first_term(x); }
     builder.add_voters_generation(args.voters_generation);
     builder.add_leader_process(args.leader_process);
@@ -1198,6 +1200,13 @@ impl<'a> Quorum<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Quorum::VT_PINNED, Some(false)).unwrap()}
   }
+  #[inline]
+  pub fn verification(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Quorum::VT_VERIFICATION, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Quorum<'_> {
@@ -1222,6 +1231,7 @@ impl ::flatbuffers::Verifiable for Quorum<'_> {
      .visit_field::<Takeover>("takeover", Self::VT_TAKEOVER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("previous_leader", Self::VT_PREVIOUS_LEADER, false)?
      .visit_field::<bool>("pinned", Self::VT_PINNED, false)?
+     .visit_field::<u64>("verification", Self::VT_VERIFICATION, false)?
      .finish();
     Ok(())
   }
@@ -1243,6 +1253,7 @@ pub struct QuorumArgs<'a> {
     pub takeover: Takeover,
     pub previous_leader: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub pinned: bool,
+    pub verification: u64,
 }
 impl<'a> Default for QuorumArgs<'a> {
   #[inline]
@@ -1264,6 +1275,7 @@ impl<'a> Default for QuorumArgs<'a> {
       takeover: Takeover::Normal,
       previous_leader: None,
       pinned: false,
+      verification: 0,
     }
   }
 }
@@ -1338,6 +1350,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QuorumBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Quorum::VT_PINNED, pinned, false);
   }
   #[inline]
+  pub fn add_verification(&mut self, verification: u64) {
+    self.fbb_.push_slot::<u64>(Quorum::VT_VERIFICATION, verification, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QuorumBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QuorumBuilder {
@@ -1372,6 +1388,7 @@ impl ::core::fmt::Debug for Quorum<'_> {
       ds.field("takeover", &self.takeover());
       ds.field("previous_leader", &self.previous_leader());
       ds.field("pinned", &self.pinned());
+      ds.field("verification", &self.verification());
       ds.finish()
   }
 }

@@ -54,6 +54,9 @@ impl Hosts {
         match loss {
             // A replica reports its own damage.
             PageLoss::Damaged { next, .. } if !self.replicas.by_log.contains_key(&at) => {
+                if !self.disk_faults.damaged.contains_key(&key) {
+                    self.scrub.check_after_damage(at, now);
+                }
                 let end = self.disk_faults.damaged.entry(key).or_default();
                 *end = next.max(*end);
             }

@@ -78,8 +78,10 @@ pub(super) struct Tracked {
     /// The volume that those bytes wait for.
     pub volume: u16,
     pub reads: usize,
-    /// The log has damaged segments that are not replaced yet.
+    /// The log has damaged segments that are not replaced yet, or is being searched for more.
     pub repairing: [bool; LOGS],
+    /// The latest order to verify the log that has found it sound.
+    pub verified: [u64; LOGS],
     /// Appended bytes that no page for a learner has been credited with.
     pub live_bytes: usize,
     pub log_bytes: u64,
@@ -260,7 +262,9 @@ impl LocalReplica {
     }
 
     pub fn report(&self) -> Option<ReplicaReport> {
-        let protocol = self.protocol.as_ref();
+        let (protocol, order) = (self.protocol.as_ref(), self.route.verification);
+        let repairing = self.tracked.repairing.contains(&true);
+        let is_verified = self.tracked.verified == [order; LOGS] && !repairing && !self.damaged;
         Some(ReplicaReport {
             shard: self.id,
             replica: protocol.map(|protocol| protocol.durable().replica),
@@ -279,11 +283,12 @@ impl LocalReplica {
             bytes: self.tracked.log_bytes,
             used_bytes: self.tracked.used_bytes,
             damaged: self.damaged,
-            repairing: self.tracked.repairing.contains(&true),
+            repairing,
             lost_records: self.lost_records,
             salvage: self.salvage,
             loading: self.standbys.iter().flatten().any(Standby::is_reading),
             reconfigured: protocol.and_then(Replica::reconfigured),
+            verified: if is_verified { order } else { 0 },
         })
     }
 

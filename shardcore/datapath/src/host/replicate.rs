@@ -155,6 +155,9 @@ impl Hosts {
             if self.replicas.all[slot].protocol.is_none() {
                 self.borrow_terms(slot, env);
             }
+            if self.replicas.all[slot].route.verification != 0 {
+                self.verify_replica(slot, env);
+            }
             opened |= self.try_serving(slot, env).is_some();
             self.replicas.finish(slot, env);
             self.collect_writes(env);

@@ -4,10 +4,13 @@
 //! began. The volume's executor checks the checksums. If that fails, ordinary reads cover the rest of the segment, and
 //! start a repair as any reader would.
 //! Invariants: one check or read is in flight per volume; a pass is paced to take at most half the period.
-//! Not here: repairing the damage (`repair`), storing the marks (the admin thread), rebuilding a replica (the control
-//! plane).
+//! Not here: which logs cannot wait for a pass (`checks`), repairing the damage (`repair`), storing the marks (the admin
+//! thread), rebuilding a replica (the control plane).
+
+mod checks;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use felix_logstore::engine::{Checkpoint, ScrubMark, Verified};
@@ -19,6 +22,7 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 use felix_wire::storage::ScrubProgress;
 
+use self::checks::Checks;
 use super::Hosts;
 use super::commit::committed_in;
 use super::replicas::ReplicaLog;
@@ -46,7 +50,7 @@ const OVERDUE_SPEEDUP: u64 = 4;
 /// The scrub of one core.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// One per volume, or none if the scrub is disabled.
+    /// One per volume.
     passes: Vec<Pass>,
     due: Option<Tick>,
     /// The marks that the admin thread does not have yet.
@@ -59,8 +63,10 @@ struct Pass {
     /// The logs that wait for their turn, last first.
     queue: Vec<LogAt>,
     turn: Option<Turn>,
+    is_enabled: bool,
     has_begun: bool,
-    in_flight: bool,
+    checks: Checks,
+    in_flight: Option<Work>,
     /// When the next step may start, or when the step in flight started.
     due: Tick,
     /// What the steps so far have added to the pause before the next pass.
@@ -70,7 +76,14 @@ struct Pass {
     next_survey: Tick,
 }
 
-/// The check of one log.
+/// What a step belongs to.
+#[derive(Clone, Copy)]
+enum Work {
+    Pass,
+    Check,
+}
+
+/// The scrub of one log.
 #[derive(Clone, Copy)]
 struct Turn {
     at: LogAt,
@@ -92,14 +105,51 @@ struct Target {
     end: Offset,
 }
 
+impl Pass {
+    /// When its next step may start.
+    fn next_due(&self) -> Option<Tick> {
+        let due = [self.checks.due(), self.is_enabled.then_some(self.due)].into_iter().flatten().min();
+        due.filter(|_| self.in_flight.is_none())
+    }
+}
+
+impl Turn {
+    fn new(at: LogAt, from: Offset, end: Offset, recheck: Option<Offset>) -> Turn {
+        let checkpoint = Checkpoint::at(from);
+        Turn { at, checkpoint, end, suspect_end: Offset(0), recheck, damaged: None, is_incomplete: false }
+    }
+
+    /// Leaves out what the log has dropped. Returns whether anything is left.
+    fn narrow(&mut self, target: &Target) -> bool {
+        if self.checkpoint.next < target.start {
+            self.checkpoint = Checkpoint::at(target.start);
+        }
+        self.checkpoint.next < self.end.min(target.end)
+    }
+
+    fn start_step(&self, target: &Target, bytes_per_sec: u64, store: &mut Store) {
+        let (at, from, end) = (self.at, self.checkpoint.next, self.end.min(target.end));
+        if let Some(from) = self.recheck.or((from < self.suspect_end).then_some(from)) {
+            let page = PageFor {
+                shard: target.shard,
+                reader: PageReader::Scrub { volume: at.volume },
+                from,
+                life: 0,
+            };
+            store.read(at, page, end, STEP_BYTES_MIN as usize);
+        } else {
+            let bytes = (bytes_per_sec / 4).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
+            store.verify(at, self.checkpoint, end, bytes as usize);
+        }
+    }
+}
+
 impl Scrub {
     pub fn new(store: &Store, now: Tick) -> Scrub {
-        if store.settings().scrub_bytes_per_sec == 0 {
-            return Scrub::default();
-        }
-        let due = now + limit_pause(PASS_PAUSE, store);
-        let passes = store.engines().map(|_| Pass { due, ..Pass::default() }).collect();
-        Scrub { passes, due: Some(due), changed: BTreeMap::new() }
+        let (due, is_enabled) =
+            (now + limit_pause(PASS_PAUSE, store), store.settings().scrub_bytes_per_sec > 0);
+        let passes = store.engines().map(|_| Pass { due, is_enabled, ..Pass::default() }).collect();
+        Scrub { passes, due: is_enabled.then_some(due), changed: BTreeMap::new() }
     }
 
     pub fn due(&self) -> Option<Tick> {
@@ -133,12 +183,20 @@ impl Scrub {
     /// Charges the step that was in flight, and schedules the next.
     fn end_step(&mut self, volume: u16, bytes: u64) -> Option<&mut Turn> {
         let pass = self.passes.get_mut(usize::from(volume))?;
-        let time_for = |bytes: u64| Duration::from_secs_f64(bytes as f64 / pass.bytes_per_sec as f64);
-        pass.due += time_for(bytes.max(STEP_COST_MIN));
-        pass.pause += time_for(STEP_COST_AVERAGE.saturating_sub(bytes));
-        pass.in_flight = false;
-        self.due = Some(self.due.map_or(pass.due, |due| due.min(pass.due)));
-        pass.turn.as_mut()
+        let work = pass.in_flight.take()?;
+        match work {
+            Work::Pass => {
+                let time_for = |bytes: u64| Duration::from_secs_f64(bytes as f64 / pass.bytes_per_sec as f64);
+                pass.due += time_for(bytes.max(STEP_COST_MIN));
+                pass.pause += time_for(STEP_COST_AVERAGE.saturating_sub(bytes));
+            }
+            Work::Check => pass.checks.charge(bytes.max(STEP_COST_MIN)),
+        }
+        self.due = self.due.into_iter().chain(pass.next_due()).min();
+        match work {
+            Work::Pass => pass.turn.as_mut(),
+            Work::Check => pass.checks.turn(),
+        }
     }
 }
 
@@ -154,16 +212,16 @@ impl Hosts {
     fn run_passes(&mut self, env: &Env) {
         for volume in 0..self.scrub.passes.len() {
             while let pass = &self.scrub.passes[volume]
-                && !pass.in_flight
-                && pass.due <= env.now
+                && pass.next_due().is_some_and(|due| due <= env.now)
             {
                 match pass.turn {
+                    _ if pass.checks.due().is_some_and(|due| due <= env.now) => self.run_check(volume, env),
                     Some(turn) => self.continue_turn(turn, env),
                     None => self.begin_turn(volume, env),
                 }
             }
         }
-        self.scrub.due = self.scrub.passes.iter().filter(|pass| !pass.in_flight).map(|pass| pass.due).min();
+        self.scrub.due = self.scrub.passes.iter().filter_map(Pass::next_due).min();
     }
 
     /// Takes the next log, or else starts a pass.
@@ -179,15 +237,9 @@ impl Hosts {
             return self.pause_if_done(volume, env);
         };
         let mark = self.store().and_then(|store| store.log(at)?.scrub_mark);
-        let turn = mark.zip(self.scrub_target(at)).map(|(mark, target)| Turn {
-            at,
-            checkpoint: Checkpoint::at(mark.next),
-            end: target.end,
-            suspect_end: Offset(0),
-            recheck: mark.damaged,
-            damaged: None,
-            is_incomplete: false,
-        });
+        let turn = mark
+            .zip(self.scrub_target(at))
+            .map(|(mark, target)| Turn::new(at, mark.next, target.end, mark.damaged));
         self.scrub.passes[volume].turn = turn;
         self.pause_if_done(volume, env);
     }
@@ -198,12 +250,9 @@ impl Hosts {
             self.scrub.passes[volume].turn = None;
             return self.pause_if_done(volume, env);
         };
-        if turn.checkpoint.next < target.start {
-            turn.checkpoint = Checkpoint::at(target.start);
-        }
-        let (from, end) = (turn.checkpoint.next, turn.end.min(target.end));
-        self.update_mark(at, |mark| match from < end {
-            true => ScrubMark { next: from, damaged: turn.damaged.or(turn.recheck), ..mark },
+        let continues = turn.narrow(&target);
+        self.update_mark(at, |mark| match continues {
+            true => ScrubMark { next: turn.checkpoint.next, damaged: turn.damaged.or(turn.recheck), ..mark },
             false => ScrubMark {
                 verified_ms: if turn.is_incomplete { mark.verified_ms } else { env.steady_ms },
                 next: Offset(0),
@@ -211,23 +260,12 @@ impl Hosts {
             },
         });
         let pass = &mut self.scrub.passes[volume];
-        pass.turn = (from < end).then_some(turn);
-        let Some(store) = self.shared.store.as_mut().filter(|_| from < end) else {
+        pass.turn = continues.then_some(turn);
+        let Some(store) = self.shared.store.as_mut().filter(|_| continues) else {
             return self.pause_if_done(volume, env);
         };
-        (pass.in_flight, pass.due) = (true, env.now);
-        if let Some(from) = turn.recheck.or((from < turn.suspect_end).then_some(from)) {
-            let reader = PageReader::Scrub { volume: at.volume };
-            store.read(
-                at,
-                PageFor { shard: target.shard, reader, from, life: 0 },
-                end,
-                STEP_BYTES_MIN as usize,
-            );
-        } else {
-            let bytes = (pass.bytes_per_sec / 4).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
-            store.verify(at, turn.checkpoint, end, bytes as usize);
-        }
+        (pass.in_flight, pass.due) = (Some(Work::Pass), env.now);
+        turn.start_step(&target, pass.bytes_per_sec, store);
     }
 
     fn pause_if_done(&mut self, volume: usize, env: &Env) {
@@ -242,23 +280,29 @@ impl Hosts {
     /// Takes the result of a check.
     pub(super) fn log_verified(&mut self, at: LogAt, verified: &Verified, env: &Env) {
         env.counters.add(Counter::LogScrubbedBytes, verified.bytes);
+        let offsets_of = |segment| Some((segment, self.store()?.log(at)?.offsets_of(segment)?));
+        let bad_header = verified.bad_header.and_then(offsets_of);
         if let Some(turn) = self.scrub.end_step(at.volume, verified.bytes) {
             turn.checkpoint = verified.checkpoint;
             turn.suspect_end = verified.suspect_end.unwrap_or_default();
+            turn.damaged = turn.damaged.or(bad_header.as_ref().map(|(_, offsets)| offsets.start));
         }
-        if let Some(segment) = verified.bad_header {
-            self.header_damaged(at, segment, env);
+        if let Some((segment, offsets)) = bad_header {
+            self.header_damaged(at, segment, offsets, env);
         }
     }
 
-    /// The batches are still readable, but the next start may refuse the log. A repair corrects one bad byte, and asks for a
-    /// rebuild if there are more.
-    fn header_damaged(&mut self, at: LogAt, segment: SegmentSeq, env: &Env) -> Option<()> {
-        let offsets = self.store()?.log(at)?.offsets_of(segment)?;
+    /// The batches are still readable, and a repair gives them a new header.
+    fn header_damaged(
+        &mut self,
+        at: LogAt,
+        segment: SegmentSeq,
+        offsets: Range<Offset>,
+        env: &Env,
+    ) -> Option<()> {
         log!(ERROR, key = %self.key_of(at), segment = segment.0, "a segment header is damaged; check the drive");
         env.counters.add(Counter::LogReadErrors, 1);
         self.read_failed(at, PageLoss::Damaged { from: offsets.start, next: offsets.end }, env.now);
-        self.scrub.passes[usize::from(at.volume)].turn.as_mut()?.damaged.get_or_insert(offsets.start);
         if !env.routes.cluster.batch_repair {
             self.replica_damaged(at, env);
             return None;
@@ -294,7 +338,7 @@ impl Hosts {
 
     /// The progress on a volume, for a measurement.
     pub(super) fn scrub_progress(&mut self, volume: usize, env: &Env) -> Option<ScrubProgress> {
-        if self.scrub.passes.get(volume)?.next_survey <= env.now {
+        if self.scrub.passes.get(volume).filter(|pass| pass.is_enabled)?.next_survey <= env.now {
             self.survey(volume, env);
         }
         Some(self.scrub.passes[volume].progress)

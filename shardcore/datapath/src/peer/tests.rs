@@ -89,6 +89,7 @@ impl Pair {
         let members = [0, 1].map(|n| felix_replica::Member { node: node(n), salt: 0 }).into();
         let assignment = Assignment { members, ..Assignment::new(Ballot::default(), node(0), Vec::new()) };
         let replica = ReplicaRoute {
+            verification: 0,
             logs: [SHARD; 2],
             salt: 0,
             spread: 0,

@@ -132,6 +132,7 @@ impl Scenario {
             damage.strike(&mut self.brokers, self.now, &mut self.shared.trace);
         }
         let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+        control.is_healing = self.now >= self.plan.heal_at;
         shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
     }
 
@@ -238,6 +239,7 @@ impl Scenario {
                     net.heal(usual(other).peer_addr(), machine.peer_addr());
                 }
             }
+            ClusterFault::Shrink => self.shrink(index),
             ClusterFault::Appoint | ClusterFault::Rebuild | ClusterFault::Demote | ClusterFault::HandOver => {
                 let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
                 for shard in shards.into_iter().filter(|_| on(&mut self.shared.rng)) {
@@ -250,6 +252,17 @@ impl Scenario {
         }
     }
 
+    /// Starts to drop the replicas of a broker, which first become the only ones with a sound copy of some batches.
+    fn shrink(&mut self, index: usize) {
+        let (mut shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+        let node = self.brokers[index].machine.node_id();
+        shards.retain(|shard| control.can_shrink(*shard, &node));
+        if let Some(damage) = self.damage.as_mut().filter(|_| !shards.is_empty()) {
+            damage.strike_all_but(index, &shards, &mut self.brokers, self.now, &mut self.shared.trace);
+        }
+        shards.into_iter().for_each(|shard| _ = control.shrink(shard, &node));
+    }
+
     /// A shard whose leader is not serving, or whose replicas do not all hold and know what it has committed.
     pub(super) fn unconverged(&self) -> Option<String> {
         let view = &self.control.as_ref()?.view;
@@ -258,6 +271,7 @@ impl Scenario {
             let reports: Vec<_> =
                 self.brokers.iter().filter_map(|broker| broker.member.reports.replicas.get(&shard)).collect();
             let converged = reports.len() == self.brokers.len()
+                && !self.control.as_ref()?.is_shrinking(shard)
                 && reports.iter().filter(|report| report.phase == Phase::Serving).count() == 1
                 && reports.iter().all(|report| {
                     Some(report.term) == assignment.map(|assignment| assignment.ballot.term)
@@ -278,6 +292,7 @@ impl Scenario {
             ("failovers", self.control.as_ref()?.failovers),
             ("handovers", self.control.as_ref()?.handovers),
             ("voter changes", self.control.as_ref()?.voter_changes),
+            ("replicas dropped", self.control.as_ref()?.replicas_dropped),
             ("voters recovered", self.control.as_ref()?.recoveries),
             ("rollbacks and clones", self.rollbacks),
             ("outages that health must name", self.health.long_outages),

@@ -2,6 +2,9 @@
 
 mod slow {
     use felix_runtime::planted::Defect;
+    use felix_simulator::cluster_plan::ClusterFault;
+    use felix_simulator::mixed::{self, Feature};
+    use felix_simulator::plan::ScheduledEvent;
     use felix_simulator::{Kind, Plan};
 
     use crate::defects::find;
@@ -36,5 +39,14 @@ mod slow {
     fn a_repair_that_drops_records_is_found() {
         let plans = (0..).take(SEEDS).map(|seed| Plan::of(seed, Kind::Mixed));
         find(Defect::RepairDropsRecords, plans.filter(|plan| plan.damage.is_some()), "");
+    }
+
+    #[test]
+    fn a_replica_that_is_dropped_on_trust_is_found() {
+        let features = [Feature::Cluster, Feature::Damage, Feature::FactorChanges];
+        let plans = (0..).map(|seed| mixed::plan(seed, &features)).filter(|plan| {
+            plan.has(|what| matches!(what, ScheduledEvent::Cluster { fault: ClusterFault::Shrink, .. }))
+        });
+        find(Defect::VerifiedUnread, plans.take(SEEDS), "gave up records");
     }
 }

@@ -70,7 +70,7 @@ impl Reporter {
     pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
         let in_sync = |report: &ReplicaReport| report.followers.iter().filter(|f| f.in_sync).count();
         let role = |report: &ReplicaReport| {
-            let damage = (report.damaged, report.repairing, report.lost_records);
+            let damage = (report.damaged, report.repairing, report.lost_records, report.verified);
             (report.replica, report.term, report.phase, report.reconfigured, damage, report.loading)
         };
         for report in

@@ -508,5 +508,6 @@ pub fn replica_route(
         pin: row.core(),
         assignment,
         first_term,
+        verification: if quorum.leaving.as_deref() == Some(node.as_str()) { 0 } else { quorum.verification },
     })
 }

@@ -29,9 +29,9 @@ fn quorum() -> impl Strategy<Value = Quorum> {
         prop::array::uniform2(prop::option::of(node())),
     );
     let takeover = prop_oneof![Just(Takeover::Normal), Just(Takeover::Leased), Just(Takeover::Lossy)];
-    (any::<([u64; 3], [bool; 4], Option<u64>)>(), lists, takeover).prop_map(
+    (any::<([u64; 4], [bool; 4], Option<u64>)>(), lists, takeover).prop_map(
         |((numbers, flags, first_term), (sets, salted, names), takeover)| {
-            let ([term, process, voters_generation], [frozen, irreversible, leased, pinned]) =
+            let ([term, process, voters_generation, verification], [frozen, irreversible, leased, pinned]) =
                 (numbers, flags);
             let ([voters, next_voters], [salts, set_aside, deletions], [leaving, previous_leader]) =
                 (sets, salted, names);
@@ -52,6 +52,7 @@ fn quorum() -> impl Strategy<Value = Quorum> {
                 takeover,
                 previous_leader,
                 pinned,
+                verification,
                 ..Quorum::default()
             }
         },

@@ -76,6 +76,11 @@ impl Repairs {
         self.damage.get(&at).is_some_and(|damage| damage.job.is_some())
     }
 
+    /// Whether the log has known damage.
+    pub(in crate::host) fn has_damage(&self, at: LogAt) -> bool {
+        self.damage.contains_key(&at)
+    }
+
     pub(super) fn note_gap(&mut self, at: LogAt) {
         self.damage.entry(at).and_modify(|damage| damage.has_gap = true);
     }
@@ -95,6 +100,9 @@ impl Hosts {
             Some(replica) => replica.id,
             None => store.history(at).and(store.served_by(at))?.0,
         };
+        if !self.repairs.has_damage(at) {
+            self.scrub.check_after_damage(at, env.now);
+        }
         let damage = self.repairs.damage.entry(at).or_insert_with(|| Damage {
             shard,
             segments: BTreeMap::new(),
@@ -108,7 +116,7 @@ impl Hosts {
         let end = damage.segments.get(&segment).map_or(offsets.end, |known| known.end.max(offsets.end));
         damage.segments.insert(segment, DamagedOffsets { latest: offsets.start, end });
         self.repairs.wake_at(env.now);
-        self.set_repairing(at, true);
+        self.update_repairing(at);
         Some(())
     }
 
@@ -135,7 +143,7 @@ impl Hosts {
         let later = damage.segments.range((Bound::Excluded(damage.attempted), Bound::Unbounded));
         let Some((&segment, &damaged)) = later.chain(&damage.segments).next() else {
             self.repairs.damage.remove(&at);
-            self.set_repairing(at, false);
+            self.update_repairing(at);
             return None;
         };
         let is_volume_busy = self
@@ -285,7 +293,9 @@ impl Hosts {
         Some(())
     }
 
-    fn set_repairing(&mut self, at: LogAt, is_repairing: bool) {
+    /// A replica counts as sound again only once the scrub has searched the rest of its log.
+    pub(in crate::host) fn update_repairing(&mut self, at: LogAt) {
+        let is_repairing = self.repairs.has_damage(at) || self.scrub.suspects(at);
         if let Some(&ReplicaLog { slot, log }) = self.replicas.by_log.get(&at) {
             self.replicas.all[slot].tracked.repairing[log] = is_repairing;
             self.replicas.wake(slot);

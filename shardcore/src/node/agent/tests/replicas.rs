@@ -122,6 +122,7 @@ fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restar
             damaged: false,
             repairing: false,
             lost_records: 0,
+            verified: 0,
             used_bytes: 0,
             salvage: None,
             loading: false,

@@ -1,0 +1,24 @@
+//! Findings about a replica that is kept until another one has been verified.
+
+use felix_wire::control::ShardRef;
+
+use super::{INFO, Kind};
+use crate::supervisor::Supervisor;
+
+const VERIFYING: Kind = Kind {
+    severity: INFO,
+    code: "removal_pending",
+    problem: "a replica is kept until the one on {nodes} has been verified, and repaired if necessary",
+    action: "wait; if this lasts, see the other findings about {nodes}",
+};
+const TOO_OLD: Kind = Kind {
+    problem: "a surplus replica is kept, because {nodes} cannot verify its own",
+    action: "upgrade {nodes}",
+    ..VERIFYING
+};
+
+/// The findings about a shard, each with a broker that it names.
+pub(super) fn check(supervisor: &Supervisor, shard: ShardRef) -> impl Iterator<Item = (Kind, &String)> {
+    let verifying = supervisor.verifying(shard).map(|node_id| (VERIFYING, node_id));
+    verifying.chain(supervisor.unable_to_verify(shard).map(|node_id| (TOO_OLD, node_id)))
+}
