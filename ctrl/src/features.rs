@@ -5,7 +5,8 @@
 use felix_wire::control::{
     BATCH_REPAIR_FEATURE, CACHE_VERSIONS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures,
     JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE,
-    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SAVED_IDS_FEATURE, SHARD_SCALING_FEATURE,
+    TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -43,6 +44,8 @@ pub enum Feature {
     JobState,
     /// A new cluster enables it when its first broker registers.
     CacheVersions,
+    /// A new cluster enables it when its first broker registers.
+    SavedIds,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -62,7 +65,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 14] = [
+    pub const ALL: [Feature; 15] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -77,6 +80,7 @@ impl Feature {
         Feature::KeyHandover,
         Feature::JobState,
         Feature::CacheVersions,
+        Feature::SavedIds,
     ];
 
     pub fn name(self) -> &'static str {
@@ -94,6 +98,7 @@ impl Feature {
             Feature::KeyHandover => KEY_HANDOVER_FEATURE,
             Feature::JobState => JOB_STATE_FEATURE,
             Feature::CacheVersions => CACHE_VERSIONS_FEATURE,
+            Feature::SavedIds => SAVED_IDS_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -151,7 +156,7 @@ impl Feature {
             Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover | Feature::JobState => {
                 row::automatic_repair_features()
             }
-            Feature::CacheVersions => row::automatic_0_1_3_features(),
+            Feature::CacheVersions | Feature::SavedIds => row::automatic_0_1_3_features(),
             _ => row::automatic_features(),
         }
     }

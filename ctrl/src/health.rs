@@ -9,6 +9,7 @@ mod removals;
 mod risks;
 mod settings;
 mod shards;
+mod stalls;
 mod storage;
 mod tiers;
 
@@ -16,6 +17,7 @@ pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
 pub(crate) use risks::{check_backups, check_restore, check_risks};
 pub(crate) use settings::check_instances;
+pub(crate) use stalls::check_stalls;
 pub(crate) use tiers::check_tiers;
 
 use std::collections::BTreeSet;

@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 9] = [
+const FIRST_FEATURES: [Feature; 10] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
@@ -125,6 +125,7 @@ const FIRST_FEATURES: [Feature; 9] = [
     Feature::KeyHandover,
     Feature::JobState,
     Feature::CacheVersions,
+    Feature::SavedIds,
 ];
 
 /// Marks a serving node as draining.

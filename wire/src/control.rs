@@ -61,7 +61,7 @@ pub use growth::{
 pub use health::{
     CACHE_VERSIONS_FEATURE, ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures,
     JOB_STATE_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, ReplicaView,
-    ShardStatus, ShardView,
+    SAVED_IDS_FEATURE, ShardStatus, ShardView,
 };
 pub use identity::{
     CLUSTER_HEADER, Drive, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME,
@@ -79,7 +79,8 @@ pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
     AutoBalance, BalancePlan, BalanceRequest, BrokerLoad, BrokerMove, ClusterLoad, CoreForecast, CoreLoad,
     CoreMove, CorePlan, GroupLoad, GroupSample, LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport,
-    PinRequest, Pool, PoolUse, Readiness, ShardCondition, ShardLoad, ShardSample, StreamLoad, Traffic,
+    PinRequest, Pool, PoolUse, Readiness, ShardCondition, ShardLoad, ShardSample, StallCause, StalledGroup,
+    StreamLoad, StreamShard, Traffic,
 };
 pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,

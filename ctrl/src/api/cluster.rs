@@ -103,6 +103,7 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
             let mut health = health::check(supervisor, &facts, now);
             health.findings.extend(health::check_cores(supervisor, loads, now));
             health.findings.extend(health::check_pools(supervisor, loads, now));
+            health.findings.extend(health::check_stalls(supervisor, loads, now));
             health::check_tiers(
                 supervisor,
                 &facts,

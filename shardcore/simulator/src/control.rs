@@ -282,6 +282,7 @@ impl View {
             queues: true,
             job_state: true,
             cache_versions: true,
+            saved_ids: true,
             ..Cluster::default()
         };
         for route in routes {

@@ -35,6 +35,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::control::QUEUES_FEATURE,
             felix_wire::control::JOB_STATE_FEATURE,
             felix_wire::control::CACHE_VERSIONS_FEATURE,
+            felix_wire::control::SAVED_IDS_FEATURE,
             felix_wire::control::COMPACTION_FEATURE,
             felix_wire::control::BATCH_REPAIR_FEATURE,
             felix_wire::control::PACKED_BATCHES_FEATURE,

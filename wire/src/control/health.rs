@@ -93,6 +93,8 @@ pub const QUEUES_FEATURE: &str = "queues";
 pub const JOB_STATE_FEATURE: &str = "job_state";
 /// The fleet feature of brokers that apply a cache's `first_version`, and can delete a key without keeping its value.
 pub const CACHE_VERSIONS_FEATURE: &str = "cache_versions";
+/// The fleet feature of brokers whose group logs store the deduplication ids of removed records.
+pub const SAVED_IDS_FEATURE: &str = "saved_ids";
 /// The fleet feature that makes every broker store the subject of the publisher's token with each record.
 pub const PUBLISHER_PRINCIPAL_FEATURE: &str = "publisher_principal";
 

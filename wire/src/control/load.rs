@@ -60,6 +60,56 @@ pub struct CoreLoad {
     /// Its share of the key memory, as far as one tenant can use it. 0 if the broker is older.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key_bytes_max: u64,
+    /// Some of the shards that it leads without all the deduplication ids of their windows.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lost_ids: Vec<StreamShard>,
+    /// Some of its consumer groups that cannot advance.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stalled_groups: Vec<StalledGroup>,
+}
+
+/// A shard of a stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StreamShard {
+    /// `tenant/namespace/stream`.
+    pub stream: String,
+    pub index: u32,
+}
+
+/// A consumer group that cannot deliver some of a shard's records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StalledGroup {
+    pub shard: StreamShard,
+    /// Absent if every group of the shard is affected.
+    pub group: Option<String>,
+    pub cause: StallCause,
+    /// The older shard that it waits for.
+    pub awaited_shard: Option<u32>,
+}
+
+/// Why a consumer group cannot advance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StallCause {
+    /// An older shard does not respond.
+    OlderUnavailable,
+    /// The keys of an older shard's unsettled records are still being read.
+    OlderBacklog,
+    /// It tracks as many delayed and blocked records as a group can.
+    Backlog,
+    /// Its tenant has no group memory or storage quota left.
+    Memory,
+    /// Its list of dead letters is full.
+    DeadLetters,
+    /// Its next record cannot be read.
+    Unreadable,
+    /// The log of the shard's groups cannot be read or written.
+    Unloaded,
+    #[serde(other)]
+    Other,
 }
 
 /// Something that the tenants of a core share.

@@ -226,6 +226,7 @@ impl RouteMaker {
             record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
+            saved_ids: catalog.has_feature(control::SAVED_IDS_FEATURE),
             job_state: catalog.has_feature(control::JOB_STATE_FEATURE),
             cache_versions: catalog.has_feature(control::CACHE_VERSIONS_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
