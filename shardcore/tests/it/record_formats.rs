@@ -10,7 +10,7 @@ use felix_shardcore::projection::cache::record::{
 };
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
-use felix_shardcore::projection::dedup::{Fingerprint, IdWindow};
+use felix_shardcore::projection::dedup::{Fingerprint, IdWindow, SavedIds};
 use felix_shardcore::projection::group::record::{self, Change, SavedClaims, Setting};
 use felix_wire::client::WriteTag;
 use felix_wire::client::group::jobs::Failure;
@@ -64,8 +64,26 @@ fn golden(name: &str, encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode(&mut bytes);
     let line = format!("{name} {:x}", Bytes::from(bytes.clone()));
-    assert!(include_str!("../golden/dedup.txt").lines().any(|golden| golden == line), "{line}");
+    let files = [include_str!("../golden/dedup.txt"), include_str!("../golden/saved-ids.txt")];
+    assert!(files.into_iter().flat_map(str::lines).any(|golden| golden == line), "{line}");
     bytes
+}
+
+#[test]
+fn saved_ids_and_their_marks_match_the_golden_file() {
+    let (id, mut window) = (Fingerprint::of(b"job-7"), IdWindow::starting_at(Offset(40)));
+    window.date_gap(WRITTEN_MS - 3);
+    window.mark_lost(WRITTEN_MS - 2);
+    window.insert(Fingerprint::of(b"evicted"), 40, WRITTEN_MS - 1);
+    window.insert(id, 41, WRITTEN_MS);
+    window.trim(0, 1);
+    let mut saved = SavedIds::default();
+    let record = golden("saved-ids", |out| _ = window.save_page(Offset(0), Offset(60), out));
+    assert_eq!(saved.replay(&record), Ok(true));
+    assert_eq!((saved.end, saved.ids.get(id), saved.ids.len()), (Offset(60), Some(41), 1));
+    assert!(saved.ids.has_lost() && saved.ids.is_shortened());
+    saved.ids.restore_records(golden("marks", |out| out.extend(window.marks().flatten())).as_chunks().0);
+    assert_eq!(saved.ids.gap(), window.gap());
 }
 
 #[test]

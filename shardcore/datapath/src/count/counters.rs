@@ -67,7 +67,7 @@ counters! {
     CacheKeys Gauge "cache_keys" "Cache keys that have a value.";
     CacheBytes Gauge "cache_memory_bytes" "Memory used by cache keys, values and counters.";
     DedupIds Gauge "dedup_ids" "Deduplication ids that leaders and followers remember.";
-    DedupWindowsShortened Gauge "dedup_windows_shortened" "Shards that have evicted ids before the end of their deduplication window.";
+    DedupWindowsShortened Gauge "dedup_windows_shortened" "Shards that have evicted or lost ids before the end of their deduplication window.";
     ShardsUnread Gauge "shards_unread" "Shards whose cache, counter or group log cannot be read.";
     Groups Gauge "groups" "Consumer groups in memory.";
     GroupPolls Gauge "group_polls_waiting" "Group polls waiting for records or for a disk read.";

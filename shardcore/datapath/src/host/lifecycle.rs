@@ -278,6 +278,7 @@ impl Host {
             // A refusal is reported to the requests that need the groups.
             let _ = self.open_groups(groups, shared, env);
         }
+        self.keep_ids(shared, env);
         Some(())
     }
 

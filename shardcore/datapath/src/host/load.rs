@@ -7,7 +7,8 @@ use felix_logstore::engine::Histogram;
 use felix_logstore::log::Log;
 use felix_runtime::clock::Tick;
 use felix_wire::control::{
-    CoreLoad, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, Traffic,
+    CoreLoad, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, StalledGroup, StreamShard,
+    Traffic,
 };
 use felix_wire::id::Offset;
 use felix_wire::storage::VolumeSample;
@@ -24,6 +25,8 @@ use crate::store::Store;
 /// Measuring visits every shard, so an idle core with many shards repeats its last samples for a while.
 const REPEAT_PER_SHARD: Duration = Duration::from_millis(1);
 const REPEAT_MAX: Duration = Duration::from_secs(5);
+/// The most shards or groups that a core names for each kind of problem.
+const NAMED_MAX: usize = 32;
 
 /// The samples that an idle core repeats.
 #[derive(Default)]
@@ -100,6 +103,19 @@ impl Hosts {
             full_pools: self.exhausted_pools(env),
             key_bytes_max: env.capacity(env.limits.keys_bytes_max).for_one_tenant(),
             copies: self.replicas.pace.take_sample(elapsed, env.unix_ms),
+            lost_ids: self
+                .all
+                .values()
+                .filter(|host| host.has_lost_ids())
+                .take(NAMED_MAX)
+                .map(Host::name)
+                .collect(),
+            stalled_groups: self
+                .all
+                .values()
+                .flat_map(|host| host.stalled_groups(env.now))
+                .take(NAMED_MAX)
+                .collect(),
             ..CoreLoad::default()
         };
         let scrub_marks = self.scrub.take_marks();
@@ -172,6 +188,25 @@ impl Hosts {
 }
 
 impl Host {
+    fn name(&self) -> StreamShard {
+        let name = &self.route.name;
+        StreamShard {
+            stream: format!("{}/{}/{}", name.tenant, name.namespace, name.stream),
+            index: self.id.shard.0,
+        }
+    }
+
+    fn stalled_groups(&self, now: Tick) -> Vec<StalledGroup> {
+        let Machine::Stream { groups: Some(groups), .. } = &self.machine else { return Vec::new() };
+        let stalls = groups.stalls(now).into_iter().map(|(group, stall)| StalledGroup {
+            shard: self.name(),
+            group: group.map(str::to_owned),
+            cause: stall.cause,
+            awaited_shard: stall.awaited_shard,
+        });
+        stalls.collect()
+    }
+
     /// Adds what its machine holds to a sample.
     fn describe(&self, mut sample: ShardSample, store: Option<&Store>) -> ShardSample {
         let log_of = |key| store?.log(store?.find(key)?);

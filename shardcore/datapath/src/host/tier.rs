@@ -254,7 +254,12 @@ impl Host {
             tiered.blank.then(|| shared.stream(records, env, |records, cx| records.skip_to(start, cx)));
             return None;
         }
-        store.trim_local(at, start);
+        if tiered.blank && summary.records_end > Offset(0) {
+            records.doubt_ids(env.unix_ms);
+        }
+        if records.removable_end(start, env.now) == start {
+            store.trim_local(at, start);
+        }
         records.follow_history(summary, store.local_start(at));
         tiered.blank &= store.local_start(at).min(protocol.map_or(start, |own| own.stored_start(0))) < start;
         Some(())

@@ -95,6 +95,7 @@ impl Hosts {
             Timeouts { room: env.limits.publish_queue_wait, commit: env.limits.publish_confirm_wait };
         let (mut group_count, mut polls, mut unread) = (0, 0, 0);
         for host in self.all.values_mut() {
+            host.keep_ids(&mut self.shared, env);
             match &mut host.machine {
                 Machine::Stream { records, groups } => {
                     records.handle_timeout(timeouts, &mut self.shared.cx(env));
@@ -156,11 +157,18 @@ impl Hosts {
         let due = |log: &Log| {
             check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit)
         };
-        store.retain(&env.timeline, env.steady_ms, |log| due(log).then(|| committed_in(log).end));
-        for shard in self.all.values_mut().filter(|host| host.replicated).filter_map(Host::stream) {
-            if let Some(at) = shard.log().filter(|at| store.log(*at).is_some_and(due))
-                && let Some(start) = store.retention_start(at, &env.timeline, env.steady_ms, shard.end())
-            {
+        for shard in self.all.values_mut().filter_map(Host::stream) {
+            let Some((at, log)) = shard.log().and_then(|at| Some((at, store.log(at)?))) else { continue };
+            if !due(log) && !shard.has_delayed_start(store) {
+                continue;
+            }
+            let start_below = |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit);
+            let wanted = start_below(if log.is_replicated() { shard.end() } else { committed_in(log).end });
+            let start = wanted.and_then(|wanted| match shard.removable_end(wanted, env.now) {
+                limit if limit < wanted => start_below(limit),
+                _ => Some(wanted),
+            });
+            if let Some(start) = start {
                 store.move_start(at, start);
             }
         }

@@ -166,6 +166,11 @@ impl Shard {
     /// Succeeds if the ids and producers are loaded.
     pub(super) fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
         match self.numbers.load(cx.now, self.local_start(cx.store.as_deref())..self.ring.end()) {
+            None if self.awaits_saved_ids() => {
+                self.id_keeper.holds_writes = true;
+                self.wait_for_producers(&Numbering::Wait, cx);
+                Err(NoClaim::Full)
+            }
             None => Ok(()),
             Some(Numbering::Refused(why)) => Err(NoClaim::Refused(why)),
             Some(waits) => {

@@ -10,7 +10,9 @@ mod blocked;
 mod compact;
 mod fetch;
 mod growth;
+mod ids;
 mod jobs;
+mod stalls;
 mod unsaved;
 
 use std::collections::BTreeMap;
@@ -39,6 +41,8 @@ use crate::store::LogAt;
 use ahead::Ahead;
 use blocked::Blocked;
 use fetch::Fetching;
+use ids::IdWriter;
+use stalls::FailedReads;
 use unsaved::{Saved, Unsaved};
 
 /// The most dead letters in one response.
@@ -76,6 +80,8 @@ pub struct GroupShard {
     ahead: Ahead,
     blocked: Blocked,
     unsaved: Unsaved,
+    ids: IdWriter,
+    failed_reads: FailedReads,
     handing_over: bool,
     /// Set when the leader resumes after saving its claims.
     forget_claims_at: Option<Tick>,
@@ -105,6 +111,8 @@ impl GroupShard {
             ahead: Ahead::default(),
             blocked: Blocked::default(),
             unsaved: Unsaved::default(),
+            ids: IdWriter::default(),
+            failed_reads: FailedReads::default(),
             handing_over: false,
             forget_claims_at: None,
             answers: Vec::new(),
@@ -466,6 +474,7 @@ impl GroupShard {
     pub fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
         self.ahead.rest();
         self.blocked.age();
+        self.failed_reads.expire(cx.now);
         self.update_holes(cx);
         self.log.handle_timeout(timeouts, cx);
         if self.log.broken().is_none() && !self.log.is_replaying() {

@@ -20,6 +20,7 @@ mod older_ids;
 mod records;
 mod released;
 pub mod request;
+mod saved_ids;
 pub(crate) mod snapshots;
 pub mod standby;
 #[cfg(test)]
@@ -53,6 +54,7 @@ use numbers::{Content, Numbering, Numbers, Sent};
 use older_ids::OlderIds;
 use records::Requests;
 use request::Request;
+use saved_ids::IdKeeper;
 use snapshots::Snapshots;
 
 pub use released::*;
@@ -122,6 +124,7 @@ pub struct Shard {
     gap: Option<Gap>,
     numbers: Numbers,
     snapshots: Snapshots,
+    id_keeper: IdKeeper,
     /// State for requests about its records, created by the first such request.
     requests: Option<Box<Requests>>,
     /// What was appended since the host last took this.
@@ -155,6 +158,7 @@ impl Shard {
             gap: None,
             numbers: Numbers::in_memory(),
             snapshots: Snapshots::default(),
+            id_keeper: IdKeeper::default(),
             requests: None,
             appended: Traffic::default(),
             trimmed_to: Offset(0),

@@ -214,7 +214,7 @@ impl Numbers {
     /// Starts loading from a log that holds `start..end`. Returns whether there is anything to read.
     pub fn begin_load(&mut self, start: Offset, end: Offset) -> bool {
         if matches!(self.state, State::Unread | State::Lost { .. }) {
-            self.ids = IdWindow::default();
+            self.ids = IdWindow::starting_at(start);
             self.state = State::Reading { producers: Box::default(), at: start, until: end };
         }
         self.advance(start).is_some()
@@ -245,7 +245,7 @@ impl Numbers {
             (*producers, *at, damage.end) = (restored, snapshot.end, damage_end);
             self.forget_below(start);
         }
-        self.advance(start)
+        self.lost_until(start)
     }
 
     /// Records that a producer's batch of `count` records was claimed at `base`.
@@ -291,6 +291,9 @@ impl Numbers {
 
     /// Skips to `start`, because retention removed the page being read. Returns the range left to read, if any.
     pub fn lost_until(&mut self, start: Offset) -> Option<(Offset, Offset)> {
+        if matches!(self.state, State::Reading { at, .. } if at < start) {
+            self.ids.skip_to(start);
+        }
         self.advance(start)
     }
 
@@ -328,16 +331,17 @@ pub fn encode_snapshot(
     end: Offset,
 ) -> Snapshot {
     let mut body = damage_end.0.to_le_bytes().to_vec();
-    if !ids.is_empty() {
-        body.extend(IDS_MAGIC.iter().chain(&(ids.len() as u32).to_le_bytes()));
-        body.reserve(ids.len() * STORED_ID_BYTES);
-        ids.stored(0..u64::MAX).for_each(|id| body.extend_from_slice(&id));
+    if !ids.is_blank() {
+        let count = ids.marks().count() + ids.len();
+        body.extend(IDS_MAGIC.iter().chain(&(count as u32).to_le_bytes()));
+        body.reserve(count * STORED_ID_BYTES);
+        ids.marks().chain(ids.stored(0..u64::MAX)).for_each(|id| body.extend_from_slice(&id));
     }
     producers.encode(end, &mut body);
     Snapshot::new(end, body.into())
 }
 
-/// The producers of a snapshot, and the end of the damaged ranges. Its ids are added to `ids`.
+/// The producers of a snapshot, and the end of the damaged ranges. Its ids replace `ids`.
 pub fn decode_snapshot(snapshot: &Snapshot, ids: &mut IdWindow) -> Option<(Box<ProducerCore>, Offset)> {
     let (damage_end, body) = snapshot.body.split_first_chunk()?;
     let (stored, body) = match body.strip_prefix(IDS_MAGIC).and_then(<[u8]>::split_first_chunk) {
@@ -347,7 +351,8 @@ pub fn decode_snapshot(snapshot: &Snapshot, ids: &mut IdWindow) -> Option<(Box<P
         None => body.split_at(0),
     };
     let (producers, _) = ProducerCore::decode(body).ok().filter(|(_, end)| *end == snapshot.end)?;
-    ids.restore(stored.as_chunks().0);
+    *ids = IdWindow::default();
+    ids.restore_records(stored.as_chunks().0);
     Some((Box::new(producers), Offset(u64::from_le_bytes(*damage_end))))
 }
 

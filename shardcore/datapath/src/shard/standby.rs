@@ -60,7 +60,7 @@ impl Projection {
         match role {
             LogRole::Records => Projection::Producers {
                 producers: Box::default(),
-                ids: Box::default(),
+                ids: Box::new(IdWindow::starting_at(start)),
                 records_end: start,
                 plain: start.into(),
             },
@@ -286,7 +286,17 @@ impl Standby {
         match self.projection.as_mut()? {
             Projection::Producers { ids, .. } => Some(ids),
             Projection::Counters(counters) => Some(&mut counters.ids),
+            Projection::Groups(groups) => Some(&mut groups.saved_ids.ids),
             _ => None,
+        }
+    }
+
+    /// Lets a standby of the producers drop the ids that the standby of the groups has too.
+    pub fn forget_saved_ids(&mut self, of: &Standby) {
+        if let (Some(Projection::Producers { ids, .. }), Some(Projection::Groups(groups))) =
+            (&mut self.projection, &of.projection)
+        {
+            ids.forget_saved(groups.saved_ids.end);
         }
     }
 

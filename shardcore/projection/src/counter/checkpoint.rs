@@ -132,7 +132,7 @@ impl CounterCore {
         while run.next.id < run.ids_end {
             let page = run.next.id..run.ids_end.min(run.next.id + STEP_IDS);
             run.next.id = page.end;
-            let ids: Vec<_> = self.ids.stored(page).collect();
+            let ids: Vec<_> = self.ids.stored(page).chain(self.ids.marks()).collect();
             if !ids.is_empty() {
                 run.step_bytes = (ids.len() * STORED_ID_BYTES) as u64;
                 return vec![Draft { change: Change::Ids { ids }, number: None }];

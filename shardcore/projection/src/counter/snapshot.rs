@@ -47,7 +47,7 @@ impl Keyed for CounterCore {
             let positions = self.ids.positions();
             let first = walk.position.max(positions.start);
             walk.position = first + u64::from(walk.slots);
-            let ids: Vec<_> = self.ids.stored(first..walk.position).collect();
+            let ids: Vec<_> = self.ids.stored(first..walk.position).chain(self.ids.marks()).collect();
             if walk.position >= positions.end {
                 walk.next_stage();
             }

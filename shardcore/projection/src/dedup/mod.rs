@@ -5,8 +5,19 @@
 //!
 //! A *fingerprint* is the 128-bit SipHash-1-3 of an id, with a key of zero. For an add, the input starts with the key's
 //! length (4) and the key. A *stored id* is a fingerprint (16), the offset or sum (8) and the time (8).
+//!
+//! A stored id whose fingerprint starts with 8 zero bytes and ends with one of these numbers is a *mark*. Its time is that of
+//! the newest id that is missing. Earlier releases take it for an id.
+//!
+//! | Number | Meaning |
+//! |---|---|
+//! | 1 | Ids were evicted for lack of memory |
+//! | 2 | Ids were removed with their records, and never saved |
+//! | 3 | Only the group log has the ids of the records below this offset |
 
+mod marks;
 mod records;
+mod saved;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +28,10 @@ use std::ops::Range;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::hash::HashState;
+pub use marks::Gap;
+use marks::Marks;
 pub use records::Sifted;
+pub use saved::SavedIds;
 
 /// The memory that an id is charged, including its part of the index and of unused capacity.
 pub const ID_BYTES: usize = 64;
@@ -69,10 +83,38 @@ pub struct IdWindow {
     buckets: Vec<u32>,
     base: u64,
     hasher: HashState,
-    /// A checkpoint has restored older ids after newer ones.
-    unsorted: bool,
-    /// The time of the newest id that was evicted for lack of memory, until that id would have expired.
-    evicted_ms: Option<u64>,
+    /// The order to restore, because older ids were added after newer ones.
+    unsorted: Option<Order>,
+    marks: Marks,
+}
+
+/// The ids of counters are sorted by time, and those of records by offset.
+#[derive(Debug, Clone, Copy)]
+enum Order {
+    Time,
+    Offset,
+}
+
+impl Order {
+    fn key(self, seen: &Seen) -> u64 {
+        match self {
+            Order::Time => seen.at_ms,
+            Order::Offset => seen.result,
+        }
+    }
+}
+
+impl Seen {
+    fn encode(&self) -> StoredId {
+        let words = [self.id.0[0], self.id.0[1], self.result, self.at_ms].map(u64::to_le_bytes);
+        words.as_flattened().try_into().expect("four words")
+    }
+
+    fn decode(stored: &StoredId) -> Seen {
+        let [low, high, result, at_ms] =
+            std::array::from_fn(|word| u64::from_le_bytes(stored.as_chunks().0[word]));
+        Seen { id: Fingerprint([low, high]), result, at_ms, previous: 0 }
+    }
 }
 
 impl IdWindow {
@@ -88,7 +130,7 @@ impl IdWindow {
 
     /// Whether an id that is still within the window has been evicted.
     pub fn is_shortened(&self) -> bool {
-        self.evicted_ms.is_some()
+        self.marks.evicted_ms.is_some()
     }
 
     /// The result of the newest write with this id: an offset, or the bits of a sum.
@@ -126,9 +168,9 @@ impl IdWindow {
         {
             self.seen.pop_front();
             self.first += 1;
-            self.evicted_ms = Some(at_ms);
+            self.marks.evicted_ms = self.marks.evicted_ms.max(Some(at_ms));
         }
-        self.evicted_ms.take_if(|at_ms| *at_ms < oldest_ms);
+        self.marks.expire(oldest_ms);
         if 2 * self.len() < self.seen.capacity() {
             self.seen.shrink_to_fit();
             self.reindex();
@@ -144,21 +186,27 @@ impl IdWindow {
     /// Encodes the ids at `positions` that are still remembered.
     pub fn stored(&self, positions: Range<u64>) -> impl ExactSizeIterator<Item = StoredId> {
         let index = |position: u64| position.saturating_sub(self.first).min(self.len() as u64) as usize;
-        self.seen.range(index(positions.start)..index(positions.end)).map(|seen| {
-            let words = [seen.id.0[0], seen.id.0[1], seen.result, seen.at_ms].map(u64::to_le_bytes);
-            words.as_flattened().try_into().expect("four words")
-        })
+        self.seen.range(index(positions.start)..index(positions.end)).map(Seen::encode)
     }
 
-    /// Adds stored ids, except those that are already known from the same write or a later one.
+    /// Adds the stored ids of counters and their marks, except ids that are known from the same write or a later one.
     pub fn restore(&mut self, ids: &[StoredId]) {
-        for stored in ids {
-            let [low, high, result, at_ms] =
-                std::array::from_fn(|word| u64::from_le_bytes(stored.as_chunks().0[word]));
-            let id = Fingerprint([low, high]);
-            if self.find(id).is_none_or(|known| known.at_ms < at_ms) {
-                self.unsorted |= self.seen.back().is_some_and(|newest| newest.at_ms > at_ms);
-                self.insert(id, result, at_ms);
+        self.add_all(ids.iter().map(Seen::decode), Order::Time);
+    }
+
+    /// Like [`Self::restore`], for the ids of records.
+    pub fn restore_records(&mut self, ids: &[StoredId]) {
+        self.add_all(ids.iter().map(Seen::decode), Order::Offset);
+    }
+
+    fn add_all(&mut self, ids: impl Iterator<Item = Seen>, order: Order) {
+        for seen in ids {
+            let key = order.key(&seen);
+            if !self.marks.restore(&seen) && self.find(seen.id).is_none_or(|known| order.key(known) < key) {
+                if self.seen.back().is_some_and(|newest| order.key(newest) > key) {
+                    self.unsorted = Some(order);
+                }
+                self.insert(seen.id, seen.result, seen.at_ms);
             }
         }
     }
@@ -204,8 +252,8 @@ impl IdWindow {
     }
 
     fn sort(&mut self) {
-        if std::mem::take(&mut self.unsorted) {
-            self.seen.make_contiguous().sort_by_key(|seen| seen.at_ms);
+        if let Some(order) = self.unsorted.take() {
+            self.seen.make_contiguous().sort_by_key(|seen| order.key(seen));
             self.reindex();
         }
     }

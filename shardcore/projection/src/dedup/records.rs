@@ -93,6 +93,7 @@ impl IdWindow {
     /// Remembers the ids in a batch of a stream's log.
     #[inline]
     pub fn replay(&mut self, batch: &Batch) {
+        self.marks.date_gap(batch.head().timestamp_ms);
         let is_commit = batch.head().kind == BatchKind::Commit;
         if !is_commit && !batch.may_have_ids() || planted::is(Defect::RecordIdsForgotten) {
             return;

@@ -1,3 +1,4 @@
+use felix_wire::id::Offset;
 use proptest::prelude::*;
 
 use super::*;
@@ -47,4 +48,27 @@ fn ids_from_a_checkpoint_are_evicted_before_newer_ones() {
     assert_eq!(window.len(), 10);
     window.trim(0, 6);
     assert!((0..10).filter_map(|number| window.get(id(number))).eq(4..10));
+}
+
+#[test]
+fn saved_ids_come_back_in_order_with_their_marks() {
+    let (mut leader, mut saved) = (window_of(0..20_000), SavedIds::default());
+    leader.trim(0, 19_000);
+    // Compaction writes older ids after newer ones.
+    for (mut from, end) in [(15_000, 18_000), (0, 18_000)].map(|(from, end)| (Offset(from), Offset(end))) {
+        while from < end {
+            let mut record = Vec::new();
+            from = leader.save_page(from, end, &mut record);
+            assert!(saved.replay(&record[..record.len() - 1]).is_err());
+            assert_eq!(saved.replay(&record), Ok(true));
+        }
+    }
+    let mut follower = window_of(17_000..20_000);
+    follower.forget_saved(saved.end);
+    assert_eq!((follower.len(), follower.gap()), (2_000, Some(Gap { end: saved.end, newest_ms: 17_999 })));
+    follower.merge(saved.ids);
+    assert_eq!(follower.first_from(Offset(0)), Some(Offset(1_000)));
+    assert!(follower.stored(0..u64::MAX).eq(leader.stored(0..u64::MAX)) && follower.is_shortened());
+    follower.trim(20_000, IDS_MAX);
+    assert!(follower.is_blank());
 }

@@ -49,12 +49,24 @@ impl Run {
 pub struct Compacting {
     run: Option<Run>,
     threshold: Threshold,
+    /// The size of the unexpired deduplication ids in the log.
+    id_bytes: u64,
 }
 
 impl GroupsCore {
     /// Log bytes needed for one snapshot of every group.
     pub fn live_bytes(&self) -> u64 {
         self.groups.iter().map(|(_, (name, group))| bytes_of(&group.durable, name)).sum()
+    }
+
+    /// Takes the size of the deduplication ids that the log must keep.
+    pub fn set_id_bytes(&mut self, bytes: u64) {
+        self.compacting.id_bytes = bytes;
+    }
+
+    /// Log bytes that a compaction writes again.
+    pub fn kept_bytes(&self) -> u64 {
+        self.live_bytes() + self.compacting.id_bytes
     }
 
     /// Returns the next compaction step. All drafts from [`Self::take_drafts`] must have been claimed. `shape` gives
@@ -64,7 +76,7 @@ impl GroupsCore {
             if shape.bytes <= log_bytes_min {
                 return GroupStep::Idle;
             }
-            let live_bytes = self.live_bytes();
+            let live_bytes = self.kept_bytes();
             match shape.sealed_end {
                 Some(end) if self.compacting.threshold.exceeded(shape, live_bytes, log_bytes_min) => {
                     self.compacting.run = Some(Run::new(end));

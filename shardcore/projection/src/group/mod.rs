@@ -38,6 +38,7 @@ use felix_wire::id::{ClaimToken, HolderId, LeaseId, Offset};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use slab::Slab;
 
+use crate::dedup::SavedIds;
 use crate::lineage::{Inquiry, Lineage};
 use crate::record::BadRecord;
 pub use bounds::{Notice, Rewind};
@@ -45,7 +46,7 @@ pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
 use durable::Durable;
-pub use one::{Clock, Fence, Nack, Report, Seen};
+pub use one::{Clock, Fence, Nack, Report, STALLED_AFTER, Seen, Stall};
 use one::{Extent, Group, Outcome};
 use record::Change;
 pub use refusal::{GroupRefused, check_group_name, check_member_name};
@@ -252,6 +253,8 @@ pub struct GroupsCore {
     /// The cluster has enabled the fleet feature `job_state`.
     job_state: bool,
     scout: Scout,
+    /// The deduplication ids that the replay has found, until a leader takes them.
+    pub saved_ids: SavedIds,
 }
 
 impl GroupsCore {
@@ -283,6 +286,7 @@ impl GroupsCore {
             inquiries: Vec::new(),
             job_state: false,
             scout: Scout::default(),
+            saved_ids: SavedIds::default(),
         }
     }
 
@@ -324,9 +328,11 @@ impl GroupsCore {
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         if batch.head().kind == BatchKind::Data {
             for record in batch.records() {
-                let (name, changes) = record::decode(&record.payload)
-                    .map_err(|fault| BadRecord { offset: record.offset, fault })?;
-                self.replay_changes(name, &changes);
+                let bad = |fault| BadRecord { offset: record.offset, fault };
+                if !self.saved_ids.replay(&record.payload).map_err(bad)? {
+                    let (name, changes) = record::decode(&record.payload).map_err(bad)?;
+                    self.replay_changes(name, &changes);
+                }
             }
         }
         self.claimed_end = self.claimed_end.max(batch.head().end());

@@ -15,6 +15,7 @@ mod holders;
 mod isolation;
 mod older;
 mod polls;
+mod stall;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,6 +41,7 @@ use counts::Sighting;
 use holders::Holders;
 pub use holders::Report;
 use polls::PollRequest;
+pub use stall::{STALLED_AFTER, Stall};
 
 /// The memory of an attempt count or a range, and of a run of claims or a poll.
 const ENTRY_BYTES: usize = 40;

@@ -10,7 +10,7 @@ use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::id::Offset;
 
 use super::{
-    Clock, GroupOutput, GroupRefused, GroupSettings, GroupsCore, PollId, Report, Seen, VISIBILITY_MIN,
+    Clock, GroupOutput, GroupRefused, GroupSettings, GroupsCore, PollId, Report, Seen, Stall, VISIBILITY_MIN,
     check_group_name,
 };
 
@@ -145,6 +145,7 @@ impl GroupsCore {
                 .next_due_ms
                 .map(|steady_ms| steady_ms.saturating_sub_signed(self.timeline.skew_ms())),
             nack_delay_max_ms: self.settings.visibility_max.as_millis() as u64,
+            blocked: self.counts(group).blocked,
             ..details
         })
     }
@@ -155,6 +156,13 @@ impl GroupsCore {
             .get(&poll)
             .and_then(|at| self.groups.get(*at))
             .is_some_and(|(_, group)| group.has_blocked())
+    }
+
+    /// The groups that cannot advance.
+    pub fn stalls(&self, now: Tick) -> impl Iterator<Item = (&str, Stall)> {
+        let groups = self.groups.iter();
+        groups
+            .filter_map(move |(_, (name, group))| Some((&**name, group.stall(now, self.extent, self.full)?)))
     }
 
     /// The largest backlog that stops a group from reading on.

@@ -24,6 +24,9 @@
 //! | 12 failure | A dead letter | When it failed, in milliseconds since 1970 | Attempts (4), reason's length (2), reason |
 //! | 13 claims | The first claimed record | The record count | Attempts (4), milliseconds left (8), flags (1), token (8) if flag 1, lease (8) if flag 2, member's length (2), member. Flag 4: polled alone |
 //! | 14 forget claims | 0 | 0 | |
+//!
+//! Kind 3 needs the fleet feature `saved_ids`, and belongs to no group. It keeps the deduplication ids of records that leave
+//! the shard's log: version 1, kind 3, the offset below which all ids are saved (8), then stored ids.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::sync::Arc;
@@ -36,6 +39,7 @@ use crate::record::{Fields, RECORD_VERSION, RecordFault};
 
 const CHANGES: u8 = 1;
 const PACKED: u8 = 2;
+pub(crate) const IDS: u8 = 3;
 /// The value of a setting that uses the default.
 const UNSET: u64 = u64::MAX;
 /// The maximum length of a group name, in bytes.

@@ -1,5 +1,6 @@
 use felix_runtime::sim::SimRng;
 use felix_wire::client::group::details::Backoff;
+use felix_wire::control::StallCause;
 
 use super::*;
 use crate::cache::compact::LogShape;
@@ -371,6 +372,7 @@ fn a_full_list_of_dead_letters_keeps_records_unfinished_until_there_is_room() {
     assert_eq!(shard.info().dead_letters, DEAD_RANGES_MAX as u64);
     assert_eq!((shard.info().owed, shard.poll(9)), (2, vec![]), "no more attempts than there are");
     assert_eq!(shard.info().committed, Some(Offset(records - 3)));
+    assert!(shard.core.stalls(shard.now).eq([("g", StallCause::DeadLetters.into())]));
     shard.core.discard("g", Offset(0), shard.now, &mut shard.out).unwrap();
     shard.append();
     assert_eq!((shard.info().owed, shard.info().committed), (1, Some(Offset(records - 1))));
@@ -514,6 +516,7 @@ fn delays_without_end_do_not_grow_what_a_group_holds() {
         }
     }
     assert_eq!((shard.info().owed, shard.core.stalled_at()), (RETRIES_MAX as u64, Some(RETRIES_MAX)));
+    assert!(shard.core.stalls(shard.now).eq([("g", StallCause::Backlog.into())]));
     let mut shard = shard.restarted();
     shard.pass(3_601 * SECOND);
     assert_eq!(shard.poll(1), [(0, 2)]);

@@ -96,7 +96,7 @@ pub struct Details {
     pub delayed: u64,
     /// When the first of them is due, in milliseconds since 1970.
     pub next_due_ms: Option<u64>,
-    /// Records that wait for an earlier record with their key.
+    /// Records that wait for an earlier record with their key, or that a stalled group cannot reach.
     pub blocked: u64,
     /// The keys with the most blocked records, in descending order.
     pub blocking_keys: Vec<BlockingKey>,
@@ -110,7 +110,7 @@ pub struct Details {
     /// A record on an older shard that one of the blocked records waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked_by: Option<Earlier>,
-    /// An older shard whose keys cannot be read now. The group delivers nothing here until they are.
+    /// An older shard whose keys have not been read yet. The group delivers nothing here until they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited_shard: Option<u32>,
     /// The first record that can be delivered now, or that this connection or a member with a lease has claimed.

@@ -76,7 +76,7 @@ pub struct RecordCounts {
     pub in_flight: u64,
     /// Records that are not due yet.
     pub delayed: u64,
-    /// Records that wait for an earlier record with their key.
+    /// Records that wait for an earlier record with their key, or that a stalled group cannot reach.
     pub blocked: u64,
     pub dead_letters: u64,
     /// The time since the first ready record was appended or became due; 0 if none is ready. Absent until the broker has

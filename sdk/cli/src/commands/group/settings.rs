@@ -173,7 +173,7 @@ impl Backlog {
             if let Some(older) = own.awaited_shard {
                 remark(&format!(
                     "warning: shard {shard} delivers nothing until it has read the keys of the unsettled records on shard \
-                     {older}, which is unavailable or has too many"
+                     {older}, which is unavailable or still being read"
                 ));
             }
             if let Some(Earlier { shard: older, offset }) = own.blocked_by {

@@ -12,7 +12,7 @@ use crate::shard::log::compact::{LOG_BYTES_MIN, ShortenFigures, Shortened};
 impl GroupShard {
     /// Whether the log may need compaction. Call it periodically.
     pub fn look_at_log(&mut self, cx: &mut ShardCx<'_>) -> bool {
-        self.log.broken().is_none() && self.log.look(self.groups.live_bytes(), cx)
+        self.log.broken().is_none() && self.log.look(self.groups.kept_bytes(), cx)
     }
 
     /// Runs one compaction step.
@@ -25,7 +25,7 @@ impl GroupShard {
             return Shortened::Waits;
         }
         let Some(shape) = self.log.shape(true, cx) else { return Shortened::Waits };
-        let haste = shape.haste(self.groups.live_bytes(), LOG_BYTES_MIN);
+        let haste = shape.haste(self.groups.kept_bytes(), LOG_BYTES_MIN);
         match self.groups.compact(shape, LOG_BYTES_MIN) {
             GroupStep::Idle => Shortened::Done,
             GroupStep::WaitDurable(_) => {
@@ -47,6 +47,7 @@ impl GroupShard {
                 let bytes = records.iter().map(|record| record.len() as u64).sum::<u64>();
                 Shortened::Moved { bytes: bytes / haste }
             }
+            GroupStep::Trim { start } if !self.frees_ids_below(start) => Shortened::Waits,
             GroupStep::Trim { start } => {
                 self.log.trim(start, cx);
                 Shortened::Moved { bytes: 0 }

@@ -362,6 +362,7 @@ impl GroupShard {
             }
             Err(loss) => {
                 let poll = self.fetches.remove(slot).poll;
+                self.polls.get(&poll).inspect(|open| self.failed_reads.failed(&open.group, cx.now));
                 self.groups.cancel(poll, cx.now, &mut self.outputs);
                 return self.end_poll(poll, Reply::Refused((*loss).into()));
             }
@@ -377,6 +378,7 @@ impl GroupShard {
             return self.groups.scouted(&Vec::from_iter(fetching.seen()), cx.now, &mut self.outputs);
         }
         let group = self.polls.get(&poll).map(|open| open.group.clone());
+        group.iter().for_each(|group| self.failed_reads.succeeded(group));
         for offset in fetching.which(&Found::Dead) {
             log!(ERROR, %offset, group = group.as_deref(), "dead-lettered a damaged record");
             if let Some(group) = &group {

@@ -104,8 +104,10 @@ impl Shard {
         history.is_some_and(|history| history.read_only)
     }
 
-    fn request_start(&self, start: Offset, cx: &mut ShardCx<'_>) {
-        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
+    fn request_start(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
+        if self.removable_end(start, cx.now) == start
+            && let Some((at, store)) = self.log().zip(cx.store.as_deref_mut())
+        {
             store.trim(at, start);
         }
     }

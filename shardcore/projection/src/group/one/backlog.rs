@@ -184,7 +184,12 @@ impl Group {
 
     /// Whether the group must not read on from the record `at`.
     pub(super) fn is_backlog_full(&self, at: u64) -> bool {
-        self.backlog.len() >= self.backlog.frozen_max.unwrap_or(BACKLOG_MAX).min(BACKLOG_MAX)
+        self.backlog.frozen_max.is_some_and(|max| self.backlog.len() >= max) || self.is_backlog_at_limit(at)
+    }
+
+    /// The same, whatever memory the tenant has.
+    pub(super) fn is_backlog_at_limit(&self, at: u64) -> bool {
+        self.backlog.len() >= BACKLOG_MAX
             || self.durable.retries() >= RETRIES_MAX && at >= self.durable.retries_end()
     }
 
@@ -397,7 +402,7 @@ impl Group {
 
     /// The size of the backlog, if that stops the group from reading on.
     pub fn stalled_at(&self) -> Option<usize> {
-        self.backlog.stalled.then(|| self.backlog.len()).or_else(|| self.backlog.older.stalled_at())
+        self.backlog.stalled.then(|| self.backlog.len())
     }
 
     /// Describes the settings and the backlog. `next_due_ms` is in steady time.

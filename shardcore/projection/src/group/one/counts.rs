@@ -29,7 +29,7 @@ pub(super) struct Sighting {
 
 impl Group {
     /// The first unfinished record that no poll has reached.
-    fn first_unreached(&self, extent: Extent) -> u64 {
+    pub(super) fn first_unreached(&self, extent: Extent) -> u64 {
         let mut at = self.next.max(extent.start).max(self.durable.position().unwrap_or(0));
         loop {
             at = self.durable.unfinished_from(at);
@@ -106,13 +106,14 @@ impl Group {
             self.durable.due_times_from(unreached).filter(|due_ms| *due_ms > clock.steady_ms).count();
         let delayed = (self.backlog.not_due(clock.steady_ms) + nacked) as u64;
         let (in_flight, blocked) = (self.claims.counts().in_flight as u64, self.backlog.blocked() as u64);
-        let ready = unfinished.saturating_sub(in_flight + delayed + blocked);
+        let waiting = unfinished.saturating_sub(in_flight + delayed + blocked);
+        let ready = waiting.min(self.deliverable_max(clock.steady_ms));
         let ready_ms = if ready == 0 { Some(clock.steady_ms) } else { self.oldest_ready_ms(clock, extent) };
         RecordCounts {
             ready,
             in_flight,
             delayed,
-            blocked,
+            blocked: blocked + waiting - ready,
             dead_letters: self.durable.dead().len(),
             oldest_ready_age_ms: ready_ms.map(|ready_ms| clock.steady_ms.saturating_sub(ready_ms)),
         }

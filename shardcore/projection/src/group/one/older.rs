@@ -1,25 +1,30 @@
 //! Makes a group on an added shard follow its keys from the older shards. Sans-io. Scope: part of [`Group`]; not durable.
 //! Invariants: a group without settings first copies those of shard 0. An ordered group delivers nothing until it has read the
-//! keys of the older shards' unsettled records, and then sets aside only the records with those keys. It asks only while a
-//! poll waits.
-//! Not here: one older shard (`shard`), answering (`group::growth`).
+//! keys of the older shards' unsettled records, and then sets aside only the records with those keys. A poll starts the
+//! questions. They go on without one while the group is held up, so that what it reports stays current.
+//! Not here: one older shard (`shard`), reading its keys (`scan`), answering (`group::growth`).
 //!
 //! A new leader, and a group that was moved by a seek, reads the keys again. Records only ever settle between two such
 //! readings, apart from a redriven dead letter, which had already released its key.
 
+mod scan;
 mod shard;
 
 use std::sync::Arc;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::Earlier;
+use felix_wire::control::StallCause;
 use felix_wire::routing::key_hash;
 
-use super::{Extent, Group};
-use crate::group::BACKLOG_MAX;
+use super::{Extent, Group, STALLED_AFTER, Stall};
 use crate::group::claims::{ConnectionId, Run, State};
 use crate::lineage::{Answer, Inquiry, KeyedRecord, Lineage, Question};
+use scan::Room;
 use shard::OlderShard;
+
+/// About the most records of older shards that a group tracks one by one. A filter stands for the rest.
+const HOLDERS_MAX: usize = 1 << 18;
 
 /// What a group knows about the shards that are older than its own.
 #[derive(Debug, Default)]
@@ -28,8 +33,6 @@ pub(super) struct Older {
     settings: Option<SettingsCopy>,
     /// The older shards that may hold keys.
     shards: Vec<OlderShard>,
-    /// There is no memory for more of their keys.
-    is_full: bool,
 }
 
 /// The group has no settings, and has not seen those of shard 0.
@@ -38,6 +41,7 @@ struct SettingsCopy {
     sent: Option<Tick>,
     /// A group that has already made progress here keeps working while shard 0 is unavailable.
     holds_polls: bool,
+    failing_since: Option<Tick>,
 }
 
 impl Older {
@@ -56,7 +60,6 @@ impl Older {
     pub fn is_undecided(&self, until: Tick) -> bool {
         self.settings.as_ref().is_some_and(|copy| copy.holds_polls)
             || self.shards.iter().any(|shard| shard.is_undecided(until))
-                && !self.shards.iter().any(|shard| shard.is_paused(self.is_full) && !shard.is_asking())
     }
 
     /// Sets a record aside if an older one holds its key, and returns whether it did.
@@ -79,17 +82,24 @@ impl Older {
         self.shards.iter().find_map(OlderShard::blocked_by)
     }
 
-    /// An older shard whose keys cannot be read now.
+    /// An older shard that has been asked for its settings or keys, and that every record waits for.
     pub fn awaited_shard(&self) -> Option<u32> {
-        self.shards
-            .iter()
-            .find(|shard| shard.is_paused(self.is_full) || shard.has_failed())
-            .map(|shard| shard.index)
+        let reading = || self.shards.iter().find(|shard| shard.is_awaited()).map(|shard| shard.index);
+        self.settings_failing_since().map(|_| 0).or_else(reading)
     }
 
-    /// The number of older records that it tracks, if that stops it from reading the rest.
-    pub fn stalled_at(&self) -> Option<usize> {
-        (self.is_full && self.holds_polls()).then(|| self.holders())
+    /// Why records have been waiting for an older shard, unless that is only for their keys' turn.
+    pub fn stall(&self, now: Tick) -> Option<Stall> {
+        match self.settings_failing_since() {
+            Some(since) if now >= since + STALLED_AFTER => {
+                Some(Stall { cause: StallCause::OlderUnavailable, awaited_shard: Some(0) })
+            }
+            _ => self.shards.iter().filter_map(|shard| shard.stall(now)).min_by_key(|stall| stall.cause),
+        }
+    }
+
+    fn settings_failing_since(&self) -> Option<Tick> {
+        self.settings.as_ref().filter(|copy| copy.holds_polls)?.failing_since
     }
 
     pub fn memory_bytes(&self) -> usize {
@@ -115,18 +125,24 @@ impl Group {
         if self.backlog.older.lineage.as_ref().map(Arc::as_ptr) != lineage.map(Arc::as_ptr) {
             self.start_following(lineage);
         }
-        let Some((lineage, &(until, _))) = lineage.zip(self.waits.first()) else { return };
-        let older = &mut self.backlog.older;
+        let Some(lineage) = lineage else { return };
+        let (until, older) = (self.waits.first().map(|(until, _)| *until), &mut self.backlog.older);
         let mut ask = |to, question| out.push(Inquiry { to, group: Some(name.into()), sent: now, question });
-        if let Some(copy) = older.settings.as_mut().filter(|copy| copy.sent.is_none()) {
+        let is_wanted = until.is_some() || older.settings_failing_since().is_some();
+        if let Some(copy) = older.settings.as_mut().filter(|copy| copy.sent.is_none() && is_wanted) {
             copy.sent = Some(now);
             ask(0, Question::Unsettled { group: name.into(), offsets: 0..0 });
         }
-        older.is_full = is_full || older.holders() >= BACKLOG_MAX;
+        let room = match older.holders() {
+            _ if is_full => Room::SmallFilter,
+            HOLDERS_MAX.. => Room::Filter,
+            _ => Room::Holders,
+        };
         for shard in &mut older.shards {
+            shard.room = room;
             if shard.next_question_at(until).is_some_and(|due| due <= now) {
                 shard.forget_finished(|at| self.durable.is_finished(at));
-                ask(shard.index, shard.ask(name, lineage, older.is_full, now));
+                ask(shard.index, shard.ask(name, lineage, until, now));
             }
         }
     }
@@ -138,10 +154,12 @@ impl Group {
         let with_records = (0..).zip(boundaries).filter(|(_, boundary)| options.ordered && **boundary > 0);
         let older = Older {
             lineage: lineage.cloned(),
-            settings: (options.is_default() && !boundaries.is_empty())
-                .then_some(SettingsCopy { sent: None, holds_polls: true }),
+            settings: (options.is_default() && !boundaries.is_empty()).then_some(SettingsCopy {
+                sent: None,
+                holds_polls: true,
+                failing_since: None,
+            }),
             shards: with_records.map(|(index, boundary)| OlderShard::new(index, *boundary)).collect(),
-            is_full: false,
         };
         let before = std::mem::replace(&mut self.backlog.older, older);
         before.shards.into_iter().flat_map(OlderShard::into_blocked).for_each(|at| self.make_ready(at));
@@ -149,7 +167,7 @@ impl Group {
 
     /// When [`Self::follow_keys`] is next due.
     pub(super) fn next_question_at(&self) -> Option<Tick> {
-        let (until, _) = *self.waits.first()?;
+        let until = self.waits.first().map(|(until, _)| *until);
         self.backlog.older.shards.iter().filter_map(|shard| shard.next_question_at(until)).min()
     }
 
@@ -161,6 +179,7 @@ impl Group {
                 return;
             }
             let Some(Answer::Unsettled { options, .. }) = answer else {
+                copy.failing_since.get_or_insert(now);
                 copy.holds_polls &= self.durable.position().unwrap_or(0) == 0;
                 return;
             };

@@ -92,7 +92,7 @@ impl Stream {
             Question::Unsettled { group, offsets } => older.unsettled(&group, offsets),
             Question::Settled { group, offsets } => older.settled(&group, offsets),
             Question::Keys { offsets, shard, shards } => {
-                let next = offsets.end.min(offsets.start + 7);
+                let next = offsets.end.min(offsets.start + (keys.len() as u64 / 64).max(7));
                 let records =
                     (offsets.start..next).map(|at| KeyedRecord { key: hash(keys[at as usize]), at });
                 Answer::Keys {
@@ -141,6 +141,8 @@ struct Run {
     unacked: BTreeMap<u32, Vec<(usize, u64)>>,
     stuck: BTreeSet<(usize, u64)>,
     claimed: Vec<(usize, u64)>,
+    /// Memory is mostly spent when an answer arrives, so that filters stand for the older records.
+    lacks_memory: bool,
 }
 
 impl Run {
@@ -181,7 +183,10 @@ impl Run {
             }
             42..90 if !stream.in_flight.is_empty() => {
                 let asked = stream.in_flight.swap_remove(pick % stream.in_flight.len());
+                let from = asked.0;
+                stream.shards[from].core.set_full(self.lacks_memory && rng.below(4) > 0);
                 stream.answer(asked, rng.below(10) == 0);
+                stream.shards[from].core.set_full(false);
             }
             99 => {
                 stream.fail_over(index);
@@ -218,13 +223,14 @@ impl Run {
 #[test]
 fn an_unsettled_record_holds_back_only_its_own_key_through_growth_and_failovers() {
     let mut held_across_shards = 0;
-    for seed in 0..30 {
+    for seed in 0..60 {
         let rng = &mut SimRng::new(seed);
         let mut run = Run {
             stream: Stream::new(ORDERED),
             unacked: BTreeMap::new(),
             stuck: BTreeSet::new(),
             claimed: Vec::new(),
+            lacks_memory: seed >= 30,
         };
         for shards in [1, 3, 5] {
             if shards > 1 {
@@ -279,21 +285,80 @@ fn many_scattered_records_are_listed_in_pages() {
     assert!(delivered.flatten().eq((0..9_000).step_by(2)));
 }
 
-#[test]
-fn an_older_shard_that_is_down_or_has_too_large_a_backlog_holds_back_an_ordered_group() {
+/// A stream of two shards whose first has these unsettled records.
+fn backlogged(keys: Vec<u32>) -> Stream {
     let mut stream = Stream::new(ORDERED);
-    stream.shards[0].core.shard_ends(Offset(BACKLOG_MAX as u64 + 1), Tick::ZERO, &mut Vec::new());
-    stream.keys[0] = vec![0; BACKLOG_MAX + 1];
+    stream.shards[0].core.shard_ends(Offset(keys.len() as u64), Tick::ZERO, &mut Vec::new());
+    stream.keys[0] = keys;
     stream.grow(2);
-    stream.publish(moving_keys().next().unwrap());
-    assert_eq!(stream.poll(1, true), [0_u64; 0], "the settings are unknown");
-    assert_eq!(stream.poll(1, false), [0_u64; 0]);
-    assert_eq!(stream.shards[1].core.details("g").unwrap().awaited_shard, Some(0));
-    assert!(stream.shards[1].core.memory_bytes() < 10_000);
+    stream
+}
+
+/// Polls the second shard until it has no record to confirm.
+fn poll_all(stream: &mut Stream) -> Vec<u64> {
+    let mut records: Vec<u64> = (0..4).flat_map(|_| stream.poll(1, false)).collect();
+    records.sort_unstable();
+    records
+}
+
+fn settle_below(stream: &mut Stream, end: usize) {
     let first = &mut stream.shards[0];
-    first.core.seek("g", (Seek::Latest, false), first.now, &mut first.out).unwrap();
-    stream.step(1, SECOND);
-    assert_eq!(stream.poll(1, false), [0]);
+    first.core.seek("g", (Seek::Offset(Offset(end as u64)), false), first.now, &mut first.out).unwrap();
+}
+
+#[test]
+fn a_backlog_of_any_size_holds_back_only_its_own_keys() {
+    let keys = Vec::from_iter(moving_keys().take(160));
+    let mut stream = backlogged(vec![keys[0]; BACKLOG_MAX + 12_000]);
+    keys.iter().for_each(|key| _ = stream.publish(*key));
+    assert_eq!(poll_all(&mut stream), Vec::from_iter(1..160));
+    assert!(stream.shards[1].core.memory_bytes() < 14 << 20);
+    settle_below(&mut stream, BACKLOG_MAX + 11_999);
+    assert_eq!(poll_all(&mut stream), [0_u64; 0], "the key's last record is unsettled");
+    settle_below(&mut stream, BACKLOG_MAX + 12_000);
+    assert_eq!(poll_all(&mut stream), [0]);
+}
+
+#[test]
+fn keys_that_an_overfull_filter_matches_are_delivered_all_the_same() {
+    let keys = Vec::from_iter(moving_keys().take(60_020));
+    let mut stream = backlogged(keys[..60_000].to_vec());
+    stream.shards[1].core.configure("g", ORDERED, false, Tick::ZERO, &mut Vec::new()).unwrap();
+    stream.shards[1].core.set_full(true);
+    keys[59_980..].iter().for_each(|key| _ = stream.publish(*key));
+    assert_eq!(poll_all(&mut stream), Vec::from_iter(20..40));
+    assert!(stream.shards[1].core.memory_bytes() < 20_000);
+    settle_below(&mut stream, 59_990);
+    assert_eq!(poll_all(&mut stream), Vec::from_iter(0..10));
+}
+
+#[test]
+fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds() {
+    let state = |stream: &Stream| {
+        let Shard { core, now, .. } = &stream.shards[1];
+        let (stall, counts) = (core.stalls(*now).next(), core.counts("g"));
+        (stall.map(|(_, stall)| (stall.cause, stall.awaited_shard)), counts.ready, counts.blocked)
+    };
+    let answer_all = |stream: &mut Stream| {
+        for _ in 0..10 {
+            stream.step(1, SECOND);
+            std::mem::take(&mut stream.in_flight).into_iter().for_each(|asked| stream.answer(asked, false));
+        }
+    };
+    for knows_settings in [false, true] {
+        let keys = Vec::from_iter(moving_keys().take(2));
+        let mut stream = backlogged(vec![keys[0]]);
+        if knows_settings {
+            stream.shards[1].core.configure("g", ORDERED, false, Tick::ZERO, &mut Vec::new()).unwrap();
+        }
+        stream.publish(keys[1]);
+        (0..2).for_each(|_| assert_eq!(stream.poll(1, true), [0_u64; 0]));
+        assert_eq!(state(&stream), (Some((StallCause::OlderUnavailable, Some(0))), 0, 1));
+        assert_eq!(stream.shards[1].core.details("g").unwrap().awaited_shard, Some(0));
+        answer_all(&mut stream);
+        assert_eq!(state(&stream), (None, 1, 0), "it recovers without a poll");
+        assert_eq!(stream.poll(1, false), [0]);
+    }
 }
 
 #[test]

@@ -176,6 +176,9 @@ fn without_memory_a_group_stops_reading_ahead_and_drops_nothing() {
     shard.core.seek("g", (Seek::Earliest, false), shard.now, &mut shard.out).unwrap();
     shard.core.set_full(true);
     assert_eq!((shard.take(), shard.core.stalled_at()), (vec![], Some(IN_FLIGHT_WHEN_FULL)));
+    assert!(shard.core.stalls(shard.now).eq([("g", StallCause::Memory.into())]));
+    let counts = shard.core.counts("g");
+    assert_eq!((counts.ready, counts.delayed + counts.blocked), (0, 1_000));
     shard.pass(HOUR);
     (0..20).for_each(|_| shard.take().into_iter().for_each(|at| shard.ack(at).unwrap()));
     assert_eq!((shard.info().committed, shard.core.stalled_at()), (Some(Offset(1_000)), None));

@@ -52,12 +52,12 @@ fn replies(world: &mut World) -> Vec<String> {
     world.answers.drain(..).map(describe).collect()
 }
 
-fn publish(world: &mut World, ids: &str, sequence: Option<u64>) -> String {
+pub(super) fn publish(world: &mut World, ids: &str, sequence: Option<u64>) -> String {
     submit(world, ids, sequence);
     replies(world).concat()
 }
 
-fn limit_ids(world: &mut World, count: usize) {
+pub(super) fn limit_ids(world: &mut World, count: usize) {
     world.cores[0].env_mut().limits =
         Arc::new(CoreLimits { state_bytes_max: count * ID_BYTES, ..CoreLimits::default() });
     world.run(MS * 200);

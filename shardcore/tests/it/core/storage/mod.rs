@@ -11,6 +11,7 @@ mod kafka;
 mod leases;
 mod loading;
 mod returned;
+mod saved_ids;
 mod scrub;
 mod streams;
 mod tables;
@@ -235,6 +236,7 @@ impl World {
         self.cores[usize::from(core)].handle_admin(self.now, ToCore::Logs([order].into()));
         let mut routes = Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]);
         routes.cluster.queues = true;
+        routes.cluster.saved_ids = true;
         let routes = Arc::new(routes);
         for core in &mut self.cores {
             core.handle_admin(self.now, ToCore::Routes(Arc::clone(&routes)));

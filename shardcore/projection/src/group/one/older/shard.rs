@@ -9,19 +9,20 @@ use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::Earlier;
+use felix_wire::control::StallCause;
 use felix_wire::id::Offset;
 
-use crate::group::BACKLOG_MAX;
-use crate::group::ranges::Ranges;
+use super::scan::{Overflow, Room, Scan};
+use crate::group::{STALLED_AFTER, Stall};
 use crate::lineage::{Answer, Inquiry, KeyedRecord, Lineage, Question};
 
 /// The most records that one question checks.
 const CHECKS_MAX: usize = 4_096;
-/// Unsettled records within this many offsets are read together.
-const READ_SPAN: u64 = 8_192;
 /// How often records are checked while others wait for them, and otherwise, when that only frees memory.
 const BLOCKED_PAUSE: Duration = Duration::from_millis(200);
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
+/// The longest pause between two scans.
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The memory of an entry in a set.
 const ENTRY_BYTES: usize = 40;
 
@@ -29,12 +30,18 @@ const ENTRY_BYTES: usize = 40;
 pub(super) struct OlderShard {
     pub index: u32,
     boundary: u64,
-    /// The unsettled records below this offset are in `unread` or `holders`, unless their keys did not move here.
-    listed_end: u64,
-    unread: Ranges,
+    pub room: Room,
+    /// The first scan is complete, so every key that it holds is in `holders` or matches `overflow`.
+    is_read: bool,
+    scan: Option<Box<Scan>>,
+    /// No scan continues or begins before this time.
+    scan_at: Tick,
     holders: BTreeSet<KeyedRecord>,
+    overflow: Option<Overflow>,
     /// Records of the group's own shard.
     blocked: BTreeSet<KeyedRecord>,
+    /// Their keys that match `overflow`, but have no holder.
+    unconfirmed: BTreeSet<u64>,
     /// When the question in flight was sent, and the holders that it checks.
     sent: Option<Tick>,
     checking: Vec<KeyedRecord>,
@@ -42,11 +49,9 @@ pub(super) struct OlderShard {
     cursor: KeyedRecord,
     /// When the last conclusive check was sent.
     checked: Tick,
-    /// When the last answer arrived. `None` if the next question is due at once.
+    /// When the last check or the first scan ended. `None` if the next check is due at once.
     paused_at: Option<Tick>,
-    /// The shard has more unsettled records than could be tracked, so their keys are not read yet.
-    is_oversized: bool,
-    failed: bool,
+    failing_since: Option<Tick>,
 }
 
 impl OlderShard {
@@ -56,31 +61,36 @@ impl OlderShard {
 
     /// Whether all keys that it holds are known.
     pub fn is_read(&self) -> bool {
-        self.listed_end >= self.boundary && self.unread.is_empty()
+        self.is_read
     }
 
     pub fn is_done(&self) -> bool {
-        self.is_read() && self.holders.is_empty()
+        self.is_read && self.holders.is_empty() && self.overflow.is_none()
     }
 
-    /// Whether reading the keys waits for the older shard to settle some records.
-    pub fn is_paused(&self, is_full: bool) -> bool {
-        !self.is_read() && (self.is_oversized || is_full && !self.holders.is_empty())
-    }
-
-    /// Whether a question is in flight.
-    pub fn is_asking(&self) -> bool {
-        self.sent.is_some()
-    }
-
-    /// Whether the last attempt to read keys failed.
-    pub fn has_failed(&self) -> bool {
-        self.failed && !self.is_read()
+    /// Whether the first scan is in progress.
+    pub fn is_awaited(&self) -> bool {
+        !self.is_read && self.scan.is_some()
     }
 
     /// Whether it has yet to confirm, as of `until`, that the group must wait.
     pub fn is_undecided(&self, until: Tick) -> bool {
-        !self.is_read() || !self.blocked.is_empty() && self.checked < until
+        !self.is_read || !self.unconfirmed.is_empty() || !self.blocked.is_empty() && self.checked < until
+    }
+
+    /// Why records have been waiting for this shard, unless that is only for their keys' turn.
+    pub fn stall(&self, now: Tick) -> Option<Stall> {
+        let has_lasted = |since: Option<Tick>| since.is_some_and(|since| now >= since + STALLED_AFTER);
+        let cause = if self.is_read && self.blocked.is_empty() {
+            return None;
+        } else if has_lasted(self.failing_since) || has_lasted(self.sent) {
+            StallCause::OlderUnavailable
+        } else if !self.is_read && has_lasted(self.scan.as_ref().map(|scan| scan.started)) {
+            StallCause::OlderBacklog
+        } else {
+            return None;
+        };
+        Some(Stall { cause, awaited_shard: Some(self.index) })
     }
 
     pub fn holders(&self) -> usize {
@@ -101,12 +111,18 @@ impl OlderShard {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + ENTRY_BYTES * (self.holders.len() + self.blocked.len() + self.unread.ranges())
+        let overflows = self.overflow.iter().chain(self.scan.iter().flat_map(|scan| &scan.overflow));
+        let overflow_bytes: usize =
+            overflows.map(|own| own.filter_bytes() + ENTRY_BYTES * own.entries()).sum();
+        let entries = self.holders.len() + self.blocked.len() + self.unconfirmed.len();
+        size_of::<Self>()
+            + overflow_bytes
+            + ENTRY_BYTES * (entries + self.scan.as_ref().map_or(0, |scan| scan.entries()))
     }
 
-    /// Sets a record aside if this shard holds its key, and returns whether it did.
+    /// Sets a record aside if this shard may hold its key, and returns whether it did.
     pub fn sets_aside(&mut self, record: KeyedRecord) -> bool {
-        let is_held = self.holds(record.key);
+        let is_held = self.has_holder(record.key) || self.doubts(record.key);
         self.blocked.extend(is_held.then_some(record));
         is_held
     }
@@ -119,33 +135,47 @@ impl OlderShard {
         }
     }
 
-    /// When to call [`Self::ask`], given that the first poll's wait ends at `until`.
-    pub fn next_question_at(&self, until: Tick) -> Option<Tick> {
-        self.sent.is_none().then(|| match self.paused_at {
-            None => Tick::ZERO,
-            Some(at) if !self.is_read() => at + BLOCKED_PAUSE,
-            Some(at) if self.blocked.is_empty() => at + IDLE_PAUSE,
-            Some(at) if self.checked < until => until.min(at + BLOCKED_PAUSE),
-            Some(at) => at + BLOCKED_PAUSE,
+    /// When to call [`Self::ask`]. The wait of the first poll ends at `until`, if there is a poll.
+    pub fn next_question_at(&self, until: Option<Tick>) -> Option<Tick> {
+        self.next_check_at(until)
+            .into_iter()
+            .chain(self.next_scan_at(until))
+            .min()
+            .filter(|_| self.sent.is_none())
+    }
+
+    fn next_check_at(&self, until: Option<Tick>) -> Option<Tick> {
+        let is_failing = self.failing_since.is_some() && !self.blocked.is_empty();
+        (self.is_read && (until.is_some() || is_failing)).then(|| match (self.paused_at, until) {
+            (None, _) => Tick::ZERO,
+            (Some(at), _) if self.blocked.is_empty() => at + IDLE_PAUSE,
+            (Some(at), Some(until)) if self.checked < until => until.min(at + BLOCKED_PAUSE),
+            (Some(at), _) => at + BLOCKED_PAUSE,
         })
     }
 
-    /// The next question. `is_full`: there is no memory for more keys.
-    pub fn ask(&mut self, group: &str, lineage: &Lineage, is_full: bool, now: Tick) -> Question {
+    fn next_scan_at(&self, until: Option<Tick>) -> Option<Tick> {
+        // Once the holders are settled, another scan can replace the filter with holders.
+        let is_useful = !self.is_read
+            || self.scan.is_some()
+            || !self.unconfirmed.is_empty()
+            || self.holders.is_empty() && self.room == Room::Holders;
+        (self.is_awaited() || is_useful && until.is_some()).then_some(self.scan_at)
+    }
+
+    /// The next question. `until` is as in [`Self::next_question_at`].
+    pub fn ask(&mut self, group: &str, lineage: &Lineage, until: Option<Tick>, now: Tick) -> Question {
         self.sent = Some(now);
-        if self.is_read() || is_full && !self.holders.is_empty() {
+        if self.next_check_at(until).is_some_and(|due| due <= now) {
             self.choose_checks();
             return Question::Settled {
                 group: group.into(),
                 offsets: self.checking.iter().map(|record| record.at).collect(),
             };
         }
-        let Some((start, _)) = self.unread.iter().next() else {
-            return Question::Unsettled { group: group.into(), offsets: self.listed_end..self.boundary };
-        };
-        let end =
-            self.unread.within(start, start.saturating_add(READ_SPAN)).last().map_or(start, |(_, end)| end);
-        Question::Keys { offsets: start..end, shard: lineage.shard, shards: lineage.shards }
+        let from = self.overflow.as_ref().map_or(0, |overflow| overflow.from);
+        let scan = || Box::new(Scan::new(from, self.boundary, &self.unconfirmed, now));
+        self.scan.get_or_insert_with(scan).next_question(group, lineage)
     }
 
     /// A key's newest records settle last, so they show best whether it is still held.
@@ -172,36 +202,42 @@ impl OlderShard {
         if self.sent.take_if(|sent| *sent == inquiry.sent).is_none() {
             return Vec::new();
         }
-        let (checking, was_read) = (std::mem::take(&mut self.checking), self.is_read());
-        self.failed = answer.is_none();
+        self.failing_since = answer.is_none().then(|| self.failing_since.unwrap_or(now));
         let mut released = Vec::new();
-        let goes_on = match (&inquiry.question, answer) {
-            (Question::Unsettled { offsets, .. }, Some(Answer::Unsettled { ranges, next, .. }))
-                if offsets.start == self.listed_end =>
-            {
-                let count = ranges
-                    .iter()
-                    .map(|range| range.end.saturating_sub(range.start))
-                    .fold(0, u64::saturating_add);
-                self.is_oversized = count > BACKLOG_MAX as u64;
-                if !self.is_oversized {
-                    ranges.into_iter().for_each(|range| self.unread.insert(range.start, range.end));
-                    self.listed_end = next;
-                }
-                !self.is_oversized && !self.is_read()
+        if matches!(inquiry.question, Question::Settled { .. }) {
+            let checking = std::mem::take(&mut self.checking);
+            let goes_on = match answer {
+                Some(Answer::Settled(settled)) => self.release(&checking, settled, &mut released),
+                _ => false,
+            };
+            self.paused_at = (!goes_on).then_some(now);
+            if !goes_on {
+                self.checked = inquiry.sent;
             }
-            (Question::Keys { offsets, .. }, Some(Answer::Keys { records, next })) => {
-                self.holders.extend(records.into_iter().filter(|record| self.unread.contains(record.at)));
-                self.unread.remove(offsets.start, next);
-                !self.is_read()
+        } else if let Some((answer, scan)) = answer.zip(self.scan.as_mut()) {
+            scan.answered(&inquiry.question, answer, self.room, &mut self.holders);
+            if let Some(scan) = self.scan.take_if(|scan| scan.is_complete()) {
+                released = self.finish_scan(*scan, now);
             }
-            (_, Some(Answer::Settled(settled))) => self.release(&checking, settled, &mut released),
-            // A failure is reported after a pause, so the retry needs none.
-            _ => !was_read,
-        };
-        self.paused_at = (!goes_on).then_some(now);
-        if was_read && !goes_on {
-            self.checked = inquiry.sent;
+        } else {
+            self.scan_at = now + BLOCKED_PAUSE;
+        }
+        released
+    }
+
+    /// Returns the records whose keys turn out to be free.
+    fn finish_scan(&mut self, scan: Scan, now: Tick) -> Vec<u64> {
+        // Each scan reads the older shard's backlog again, so a long one is followed by a pause.
+        self.scan_at = now + now.saturating_since(scan.started).min(SCAN_PAUSE_MAX);
+        self.overflow = scan.finish(self.overflow.take(), &mut self.holders);
+        if !std::mem::replace(&mut self.is_read, true) {
+            self.paused_at = Some(now);
+        }
+        let mut released = Vec::new();
+        for key in std::mem::take(&mut self.unconfirmed) {
+            if !self.has_holder(key) {
+                self.release_key(key, &mut released);
+            }
         }
         released
     }
@@ -216,16 +252,30 @@ impl OlderShard {
                 .filter(|record| settled.binary_search(&record.at).is_ok() && self.holders.remove(record))
                 .count();
             let key = same[0].key;
-            if self.holds(key) {
+            if self.has_holder(key) {
                 goes_on |= gone == same.len();
             } else {
-                released.extend(self.blocked.extract_if(of_key(key), |_| true).map(|record| record.at));
+                self.release_key(key, released);
             }
         }
         goes_on
     }
 
-    fn holds(&self, key: u64) -> bool {
+    /// Releases the records of a key that has no holder, unless the next scan must confirm that first.
+    fn release_key(&mut self, key: u64, released: &mut Vec<u64>) {
+        if self.blocked.range(of_key(key)).next().is_some() && !self.doubts(key) {
+            released.extend(self.blocked.extract_if(of_key(key), |_| true).map(|record| record.at));
+        }
+    }
+
+    /// Whether the filter matches a key. If so, the next scan seeks it.
+    fn doubts(&mut self, key: u64) -> bool {
+        let matches = self.overflow.as_ref().is_some_and(|overflow| overflow.may_hold(key));
+        self.unconfirmed.extend(matches.then_some(key));
+        matches
+    }
+
+    fn has_holder(&self, key: u64) -> bool {
         self.holders.range(of_key(key)).next().is_some()
     }
 }
