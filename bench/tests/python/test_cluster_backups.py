@@ -136,6 +136,69 @@ def test_a_restore_resumes_and_replaces_nothing(site):
     assert "cache main/default/blobs: 2 key(s) already had other values" in used.felix("cluster restore").stderr
 
 
+def begin_restore(site):
+    """Returns two clusters, and the backup of the first whose restore into the second is unfinished."""
+    old, new = site("old"), site("new")
+    old.felix("stream create log --durable")
+    old.felix("pub log", stdin="a\n")
+    old.felix("tenant quota main --stored-bytes 10GB")
+    backup = old.json("cluster", "backup")["backup"]
+    new.felix("stream create log --durable")
+    assert "has its own stream" in new.felix("cluster restore", check=False).stderr
+    new.felix("stream rm log --yes")
+    return old, new, backup
+
+
+def test_keep_spares_a_backup_until_its_restore_ends_or_is_abandoned(site):
+    old, new, held = begin_restore(site)
+    old.felix("stream rm log --yes")
+    assert f"keeping backup {held}" in old.felix("cluster backup --keep 1").stderr
+    (hold,) = old.store.glob("clusters/*/holds/*")
+    assert json.loads(hold.read_text()).keys() == {"backup", "until_seconds"}
+    path = f"/v1/stores/nas/clusters/{hold.parents[1].name}/holds/someone-else"
+    assert new.http("DELETE", path, token=new.admin_token())[0] == 409
+    new.felix("cluster restore")
+    assert new.replay("log") == ["a"] and not hold.exists()
+    hold.parent.mkdir(exist_ok=True)
+    hold.write_text(json.dumps({"backup": held, "until_seconds": 1}))
+    newest = old.json("cluster", "backup", "--keep=1")
+    assert old.json("cluster", "backups") == [newest]
+
+
+def test_a_restore_whose_backup_is_gone_takes_no_other_and_can_be_ended(site):
+    old, new, _ = begin_restore(site)
+    (snapshot,) = old.store.glob("clusters/*/snapshots/*")
+    old.felix("cluster backup")
+    aside = snapshot.rename(old.directory / "snapshot")
+    assert "--finish" in new.felix("cluster restore", check=False).stderr
+    assert new.felix("cluster restore --finish --backup 7", check=False).returncode != 0
+    assert "restore_unfinished" in new.out("cluster health -o json", check=False)
+    ended = new.felix("cluster restore --finish", check=False)
+    assert ended.returncode == 1 and "quotas are not applied" in ended.stderr
+    assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
+    aside.rename(snapshot)
+    new.felix("cluster restore")
+    assert new.replay("log") == ["a"] and "10000000000" in new.out("tenant quota main -o json")
+
+
+def test_a_backup_whose_deletion_is_interrupted_is_not_listed(site):
+    old = site("old")
+    for name in "ab":
+        old.felix(f"stream create {name} --durable")
+        old.felix(f"pub {name}", stdin="1\n")
+    expired = old.json("cluster", "backup")
+    for name in "ab":
+        old.felix(f"stream rm {name} --yes")
+    (obstacle,) = old.store.glob("backups/main/default/b/*/backup.json")
+    obstacle.unlink()
+    obstacle.mkdir()
+    assert "older ones were not deleted" in old.felix("cluster backup --keep 1 --retry-for 1s", check=False).stderr
+    obstacle.rmdir()
+    assert not list(old.store.glob("backups/**/backup.json")) and expired not in old.json("cluster", "backups")
+    old.felix("cluster backup --keep 1")
+    assert not [*old.store.glob("backups/**/*.batches"), *old.store.glob("clusters/*/expired/*")]
+
+
 def test_damage_is_reported_and_a_full_backup_repairs_it(site):
     old = site("old")
     values = old.fill_cache(10)

@@ -1,6 +1,6 @@
 //! `/v1/stores/{store}/...`: the objects and runs of cluster backups. Brokers have the stores, and the CLI the logic.
 //! Invariants: only an operator with every permission gets here; a cluster changes only its own directory, and only in its
-//! current run; every name is valid before it reaches a broker.
+//! current run, apart from its hold on another cluster's backup; every name is valid before it reaches a broker.
 
 use std::sync::Arc;
 
@@ -23,6 +23,9 @@ use crate::catalog::CatalogError;
 use crate::plane::Plane;
 use crate::recovery::Hold;
 use crate::{clock, row};
+
+/// Where a restoring cluster writes, under its own id, which backup it reads.
+const HOLDS: &str = "holds";
 
 type ObjectPath = Path<(String, String, String, String)>;
 
@@ -134,6 +137,9 @@ async fn delete(
 }
 
 fn writable(plane: &Plane, store: &str, path: [String; 3], params: &Params) -> Result<[String; 3], ApiError> {
+    if path[1] == HOLDS && path[2] == plane.ledger.cluster_id() {
+        return require_confirmed(plane).and_then(|()| checked(path));
+    }
     if path[0] != plane.ledger.cluster_id() {
         return Err(ApiError::conflict("a cluster changes only its own backups"));
     }

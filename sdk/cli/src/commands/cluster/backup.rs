@@ -4,6 +4,7 @@
 mod caches;
 mod format;
 mod histories;
+mod holds;
 mod repository;
 pub mod restore;
 mod retention;

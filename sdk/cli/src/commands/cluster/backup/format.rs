@@ -1,4 +1,4 @@
-//! Cluster-backup format 1: the JSON of [`Snapshot`] and [`Contents`], and the entries of caches.
+//! Cluster-backup format 1: the JSON of [`Snapshot`], [`Contents`] and [`Hold`], and the entries of caches.
 //!
 //! An entry is a kind byte and a key. Kind 0 continues with an expiry (u64 milliseconds since 1970, or 0) and a value, and
 //! kind 1 with a counter's sum (i64). Keys and values follow their length (u32). Integers are little-endian.
@@ -44,6 +44,14 @@ impl Snapshot {
             "streams": self.streams, "caches": self.caches, "bytes": self.bytes, "problems": self.problems,
         })
     }
+}
+
+/// Another cluster is restoring a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Hold {
+    pub backup: String,
+    /// When the restore counts as abandoned, in seconds since 1970.
+    pub until_seconds: u64,
 }
 
 /// The keys of the maps are `tenant/namespace/name`.

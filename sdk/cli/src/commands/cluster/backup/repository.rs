@@ -16,12 +16,16 @@ use felix_wire::control::{
 use indicatif::ProgressBar;
 use ureq::http::Method;
 
-use super::format::{Blob, Contents, FORMAT, Snapshot};
+use super::format::{Blob, Contents, FORMAT, Hold, Snapshot};
 use crate::commands::cluster::status::too_old;
 use crate::commands::stream::backup::Patience;
 
 const SNAPSHOTS: &str = "snapshots";
+/// The snapshots that `--keep` has begun to delete.
+const EXPIRED: &str = "expired";
 const CHUNKS: &str = "chunks";
+/// The only directory in which the control plane lets another cluster write.
+const HOLDS: &str = "holds";
 
 #[derive(Clone)]
 pub struct Repository<'a> {
@@ -75,10 +79,41 @@ impl<'a> Repository<'a> {
         self.list(CHUNKS)
     }
 
+    pub fn list_expired(&self) -> Outcome<Vec<String>> {
+        self.list(EXPIRED)
+    }
+
+    /// The clusters that have written a hold.
+    pub fn list_holds(&self) -> Outcome<Vec<String>> {
+        self.list(HOLDS)
+    }
+
+    pub fn hold(&self, holder: &str) -> Outcome<Hold> {
+        parse(&self.get(HOLDS, holder)?)
+    }
+
+    /// Tries only once, because a restore can do without its hold.
+    pub fn save_hold(&self, holder: &str, hold: &Hold) -> Outcome {
+        let object = StoredObject { base64: STANDARD.encode(serde_json::json!(hold).to_string()) };
+        self.api.change(&Method::PUT, &self.path(HOLDS, holder), &object)
+    }
+
+    pub fn delete_hold(&self, holder: &str) -> Outcome {
+        self.api.delete(&self.path(HOLDS, holder))
+    }
+
     pub fn snapshot(&self, name: &str) -> Outcome<Snapshot> {
+        self.snapshot_in(SNAPSHOTS, name)
+    }
+
+    pub fn expired(&self, name: &str) -> Outcome<Snapshot> {
+        self.snapshot_in(EXPIRED, name)
+    }
+
+    fn snapshot_in(&self, dir: &str, name: &str) -> Outcome<Snapshot> {
         let doing = format!("cannot read the backup {name} of the cluster {}", self.cluster);
         let read = || {
-            let document: serde_json::Value = parse(&self.get(SNAPSHOTS, &padded(name))?)?;
+            let document: serde_json::Value = parse(&self.get(dir, &padded(name))?)?;
             match document["format"].as_u64().is_some_and(|format| format > FORMAT.into()) {
                 true => Err(Failure::other("a newer release wrote it; upgrade felix")),
                 false => serde_json::from_value(document).map_err(damaged),
@@ -130,8 +165,18 @@ impl<'a> Repository<'a> {
         Ok(bytes)
     }
 
-    pub fn delete_snapshot(&self, name: &str) -> Outcome {
+    /// Withdraws a backup from listings and restores, but keeps its snapshot for the deletion of its parts.
+    pub fn expire(&self, name: &str) -> Outcome {
+        match self.get(SNAPSHOTS, &padded(name)) {
+            Ok(bytes) => self.put(EXPIRED, &padded(name), &bytes)?,
+            Err(failure) if is_damage(&failure) => {}
+            Err(failure) => return Err(failure),
+        }
         self.delete(SNAPSHOTS, &padded(name))
+    }
+
+    pub fn delete_expired(&self, name: &str) -> Outcome {
+        self.delete(EXPIRED, &padded(name))
     }
 
     pub fn delete_chunk(&self, name: &str) -> Outcome {

@@ -16,10 +16,10 @@ use felix_wire::control::{ClusterRestore, Namespace, RandomId, Tenant, TenantDef
 use serde_json::json;
 use ureq::http::Method;
 
-use super::format::Snapshot;
-use super::histories;
+use super::format::{Contents, Snapshot};
 use super::repository::{Repository, is_damage};
 use super::workers::{Tenants, in_parallel};
+use super::{histories, holds};
 use crate::commands::Context;
 use crate::commands::cluster::settings;
 use crate::commands::cluster::status::too_old;
@@ -31,6 +31,8 @@ const RECORD_EVERY: Duration = Duration::from_secs(1);
 const BAR: &str = "{prefix}{wide_bar} {decimal_bytes}/{decimal_total_bytes} {eta}";
 const NEW_KEYS: &str = "this cluster has its own CAs and signing keys: give clients its CA files; service keys still work, \
                         but tokens and client certificates do not";
+const NO_QUOTAS: &str = "the backup's quotas are not applied; set them with `felix tenant quota`, or run the command \
+                         again when the backup can be read";
 
 #[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
@@ -46,7 +48,7 @@ pub struct RestoreArgs {
     /// Leave out the records and streams that were offloaded after the backup
     #[arg(long)]
     no_newer: bool,
-    /// Apply the quotas and end the restore even if some streams or caches fail
+    /// Apply the quotas and end the restore even if some streams or caches fail, or the backup is gone
     #[arg(long)]
     finish: bool,
     #[command(flatten)]
@@ -70,6 +72,11 @@ impl Progress<'_> {
             .flat_map(|(part, texts)| texts.iter().map(move |text| format!("{part}: {text}")))
     }
 
+    /// A restore that ended without its backup has a warning in place of the quotas.
+    fn has_quotas(&self) -> bool {
+        self.state.done.get(ClusterRestore::QUOTAS).is_some_and(Vec::is_empty)
+    }
+
     fn record(&mut self) -> Outcome {
         self.recorded_at = Instant::now();
         self.repository.retry(|| self.repository.api.change(&Method::PUT, &PROGRESS, &self.state))
@@ -81,12 +88,12 @@ impl RestoreArgs {
         let store = super::choose_store(api, self.store.as_ref(), self.options.patience)?;
         let own = Repository::own(api, &store, RandomId(0), self.options.patience)?;
         let begun: ClusterRestore = own.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
-        let repository = &own.of_cluster(&self.choose_cluster(&own, &begun)?);
-        let snapshot = self.choose_backup(repository, &begun)?;
-        let contents = repository.contents(&snapshot).map_err(|failure| match is_damage(&failure) {
-            true => Failure::new(failure.kind, format!("{failure}; choose an older one with --backup")),
-            false => failure,
-        })?;
+        let (repository, snapshot, contents) = match self.read_backup(&own, &begun) {
+            Err(failure) if self.resumes(&begun) => return Err(self.end_without_backup(&own, begun, failure)),
+            read => read?,
+        };
+        let repository = &repository;
+        holds::take(repository, &own.cluster, &snapshot.name())?;
         let stores = histories::stores(repository)?;
         let histories = if self.no_newer { Vec::new() } else { histories::find(repository, &stores)? };
         let tenants = Tenants::new(&context.settings, repository);
@@ -116,7 +123,7 @@ impl RestoreArgs {
             repository.retry(|| api.change(&Method::POST, &["v1", "cluster", "definitions"], tenant))
         };
         let mut unset = Vec::new();
-        if !progress.state.is_finished() {
+        if !progress.has_quotas() {
             // First, because a stream may need a bridge to its store's region.
             unset = repository.retry(|| settings::restore(api, &contents.definitions.settings))?;
             tenants
@@ -130,15 +137,62 @@ impl RestoreArgs {
             }
         }
         let failures = restore_parts(&restorer, &parts, &mut progress, is_table);
-        if (failures.is_empty() || self.finish) && !progress.state.is_finished() {
+        if (failures.is_empty() || self.finish || progress.state.is_finished()) && !progress.has_quotas() {
             progress.state.done.insert(ClusterRestore::QUOTAS.to_owned(), Vec::new());
             tenants.iter().filter(|tenant| tenant.quota.is_some()).try_for_each(import)?;
         }
         progress.record()?;
+        if progress.state.is_finished() {
+            holds::release(repository, &own.cluster);
+        }
         let mut warnings = contents.problems.clone();
         warnings.extend(restorer.left_out().chain(progress.warnings()).chain(unset));
         warnings.push(NEW_KEYS.to_owned());
         report(context.format, &snapshot, &parts, &warnings, &failures, progress.state.is_finished())
+    }
+
+    /// Whether this run continues an unfinished restore, which must not change to another backup by itself.
+    fn resumes(&self, begun: &ClusterRestore) -> bool {
+        !begun.snapshot.is_empty()
+            && !begun.is_finished()
+            && self.from.as_ref().is_none_or(|from| begun.cluster.starts_with(from))
+            && self.backup.is_none_or(|name| name.to_string() == begun.snapshot)
+    }
+
+    fn read_backup<'a>(
+        &self,
+        own: &Repository<'a>,
+        begun: &ClusterRestore,
+    ) -> Outcome<(Repository<'a>, Snapshot, Contents)> {
+        if self.resumes(begun) {
+            let repository = own.of_cluster(&begun.cluster);
+            let snapshot = repository.snapshot(&begun.snapshot)?;
+            let contents = repository.contents(&snapshot)?;
+            return Ok((repository, snapshot, contents));
+        }
+        let repository = own.of_cluster(&self.choose_cluster(own, begun)?);
+        let snapshot = self.choose_backup(&repository, begun)?;
+        let contents = repository.contents(&snapshot).map_err(|failure| match is_damage(&failure) {
+            true => Failure::new(failure.kind, format!("{failure}; choose an older one with --backup")),
+            false => failure,
+        })?;
+        Ok((repository, snapshot, contents))
+    }
+
+    /// Ends a restore whose backup cannot be read, if `--finish` allows that. The command fails in either case.
+    fn end_without_backup(&self, own: &Repository<'_>, mut state: ClusterRestore, cause: Failure) -> Failure {
+        if !self.finish {
+            let advice = "choose another one with --backup, or end the unfinished restore with --finish";
+            return Failure::new(cause.kind, format!("{cause}; {advice}"));
+        }
+        let restored = state.done.len();
+        state.done.insert(ClusterRestore::QUOTAS.to_owned(), vec![NO_QUOTAS.to_owned()]);
+        holds::release(&own.of_cluster(&state.cluster), &own.cluster);
+        Progress { repository: own, state, recorded_at: Instant::now() }.record().err().unwrap_or_else(|| {
+            Failure::other(format!(
+                "{cause}. The restore has ended with {restored} stream(s) and cache(s) restored, and {NO_QUOTAS}"
+            ))
+        })
     }
 
     fn choose_cluster(&self, own: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {

@@ -1,6 +1,7 @@
 //! `felix cluster backup --keep`: deletes older backups.
-//! Invariants: nothing is deleted unless every kept backup can be read; the newest complete backup stays; only stream
-//! backups that a deleted snapshot names are deleted; an interruption leaves no snapshot that a later run cannot clean up.
+//! Invariants: nothing is deleted unless every kept backup can be read; the newest complete backup and held backups
+//! stay; only stream backups that an expired snapshot names are deleted; a backup is no longer listed when its first
+//! part is deleted, and the next run finishes an interrupted deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +12,36 @@ use felix_sdk_tools::settings::Settings;
 use felix_wire::control::{Backup, BackupRunStep, Stream};
 
 use super::format::{Contents, Snapshot, stream_path};
+use super::holds;
 use super::repository::{Repository, is_damage};
 use super::workers::Tenants;
 use crate::commands::stream::backup::{Backups, total_offsets};
 
+/// What the remaining backups refer to.
+#[derive(Default)]
+struct Needed {
+    chunks: BTreeSet<String>,
+    stream_backups: BTreeSet<String>,
+}
+
+impl Needed {
+    fn add(&mut self, (Contents { streams, caches, .. }, Snapshot { contents, .. }): (Contents, Snapshot)) {
+        self.chunks.extend(caches.into_values().flat_map(|own| own.pieces).flatten().chain(contents));
+        self.stream_backups.extend(streams.values().map(|own| key(&own.backup)));
+    }
+}
+
 pub fn prune(settings: &Settings, repository: &Repository<'_>, keep: usize) -> Outcome {
-    let (mut chunks, mut needed, mut has_complete) = (BTreeSet::new(), BTreeSet::new(), false);
+    let mut needed = expire(repository, keep)?;
+    // A restore may have begun just before its backup expired.
+    let held = holds::list(repository)?;
     let (mut dropped, mut unused) = (Vec::new(), BTreeMap::new());
-    for (age, name) in repository.list_snapshots()?.into_iter().rev().enumerate() {
-        let read = repository.snapshot(&name).and_then(|own| Ok((repository.contents(&own)?, own)));
-        let is_complete = read.as_ref().is_ok_and(|(contents, _)| contents.problems.is_empty());
-        if age < keep || is_complete && !has_complete {
-            let (Contents { streams, caches, .. }, Snapshot { contents, .. }) = read?;
-            chunks.extend(caches.into_values().flat_map(|own| own.pieces).flatten().chain(contents));
-            needed.extend(streams.values().map(|own| key(&own.backup)));
-            has_complete |= is_complete;
-            continue;
-        }
-        match read {
+    for name in repository.list_expired()? {
+        match repository.expired(&name).and_then(|own| Ok((repository.contents(&own)?, own))) {
+            Ok(read) if held.contains_key(&read.1.name()) => {
+                needed.add(read);
+                continue;
+            }
             Ok((contents, _)) => {
                 unused.extend(contents.streams.into_values().map(|own| (key(&own.backup), own.backup)))
             }
@@ -37,7 +50,7 @@ pub fn prune(settings: &Settings, repository: &Repository<'_>, keep: usize) -> O
         }
         dropped.push(name);
     }
-    unused.retain(|key, _| !needed.contains(key));
+    unused.retain(|key, _| !needed.stream_backups.contains(key));
     if !dropped.is_empty() {
         let records = unused.values().map(total_offsets).fold(0, u64::saturating_add);
         remark(&format!(
@@ -65,12 +78,37 @@ pub fn prune(settings: &Settings, repository: &Repository<'_>, keep: usize) -> O
             }
         }
     }
-    dropped.iter().rev().try_for_each(|name| repository.delete_snapshot(name))?;
+    dropped.iter().try_for_each(|name| repository.delete_expired(name))?;
     repository
         .list_chunks()?
         .iter()
-        .filter(|name| !chunks.contains(*name))
+        .filter(|name| !needed.chunks.contains(*name))
         .try_for_each(|name| repository.delete_chunk(name))
+}
+
+/// Expires the backups that need not stay.
+fn expire(repository: &Repository<'_>, keep: usize) -> Outcome<Needed> {
+    let held = holds::list(repository)?;
+    let (mut needed, mut older, mut has_complete) = (Needed::default(), Vec::new(), false);
+    for (age, name) in repository.list_snapshots()?.into_iter().rev().enumerate() {
+        let read = repository.snapshot(&name).and_then(|own| Ok((repository.contents(&own)?, own)));
+        let is_complete = read.as_ref().is_ok_and(|(contents, _)| contents.problems.is_empty());
+        if age < keep || is_complete && !has_complete {
+            needed.add(read?);
+            has_complete |= is_complete;
+            continue;
+        }
+        match (read, held.get(&name)) {
+            (Ok(read), Some(holder)) => {
+                remark(&format!("keeping backup {name}, which the cluster {holder} is restoring"));
+                needed.add(read);
+            }
+            (Err(failure), _) if !is_damage(&failure) => return Err(failure),
+            _ => older.push(name),
+        }
+    }
+    older.iter().rev().try_for_each(|name| repository.expire(name))?;
+    Ok(needed)
 }
 
 pub fn delete_stream_backup(repository: &Repository<'_>, backups: &Backups<'_>, name: &str) -> Outcome {

@@ -15,7 +15,7 @@ use crate::commands::stream::backup::progress_bar;
 
 const WORKERS: usize = 8;
 /// The tokens never leave this process, and must outlast a large copy.
-const TOKEN_TTL_S: u64 = 7 * 86_400;
+pub const TOKEN_TTL_S: u64 = 7 * 86_400;
 
 /// Runs `work` on each item with a progress bar in the style of `template`, and returns the results in order.
 pub fn in_parallel<I: Sync, T: Send>(
