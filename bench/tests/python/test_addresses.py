@@ -47,12 +47,17 @@ def test_a_discovered_address_follows_its_machine_and_a_stale_one_is_reported_an
         def codes():
             return [finding["code"] for finding in fleet.json(1, "felix cluster health")["findings"]]
 
+        def check_move(address):
+            until("it registers", lambda: addresses(fleet, "broker-4") == (f"{address}:5000", f"{address}:5001"), 120)
+            until("it leads again", lambda: codes() == [] and leads(), 120)
+            assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"
+
         fleet.run(4, "systemctl stop felix-broker")
-        fleet.renumber(4, "10.0.0.14")
+        fleet.renumber(4, "10.0.0.24")
         fleet.run(4, "systemctl start felix-broker")
-        until("it leads again", leads, 120)
-        assert addresses(fleet, "broker-4") == ("10.0.0.14:5000", "10.0.0.14:5001")
-        assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"
+        check_move("10.0.0.24")
+        fleet.renumber(4, "10.0.0.14")
+        check_move("10.0.0.14")
 
         def doctor():
             (row,) = [row for row in fleet.json(4, "felix doctor")["checks"] if row["check"] == "address"]

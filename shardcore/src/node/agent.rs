@@ -594,6 +594,7 @@ impl Agent {
             Said::Unknown => {
                 tracing::warn!("the control plane does not know this registration; registering again")
             }
+            Said::Moved => tracing::warn!("this machine's address has changed; registering again"),
             Said::Unauthorized | Said::Failed => {}
         }
         self.membership.answered(said, now);
@@ -758,6 +759,7 @@ fn stream_name([tenant, namespace, stream]: [&str; 3]) -> StreamName {
 
 async fn heartbeat(api: &ControlPlane, node: &RegisterNode, body: &Heartbeat) -> Result<Said, ApiError> {
     match api.heartbeat(&node.node_id, body).await {
+        Ok(_) if api.has_lost_address() => Ok(Said::Moved),
         Ok(answer) => Ok(Said::Heard(answer)),
         Err(ApiError::Refused { status: 404 | 409, .. } | ApiError::OtherCluster(_)) => Ok(Said::Unknown),
         Err(error) => Err(error),

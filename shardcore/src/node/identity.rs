@@ -92,6 +92,20 @@ pub async fn resolve(
     replace_wildcards(spec, if is_enrolled { for_peers } else { &sources }, for_peers)
 }
 
+/// The addresses that [`resolve`] has put in place of the wildcards of `configured`.
+pub fn discovered(configured: &NodeSpec, resolved: &NodeSpec) -> Vec<IpAddr> {
+    let addresses = |spec: &NodeSpec| {
+        [spec.client_addr.clone(), spec.kafka_addr.clone(), Some(spec.advertise_addr.clone())]
+    };
+    let replaced = addresses(configured).into_iter().zip(addresses(resolved)).filter(|(old, new)| old != new);
+    replaced.filter_map(|(_, new)| Some(new?.parse::<SocketAddr>().ok()?.ip())).collect()
+}
+
+/// Whether the machine no longer has this address.
+pub fn is_lost(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+}
+
 /// Where a control-plane URL leads.
 struct Instance {
     targets: Vec<SocketAddr>,

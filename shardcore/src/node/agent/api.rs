@@ -1,9 +1,10 @@
 //! The control plane over HTTP: one function for each route a broker uses. Scope: per process, on the admin thread.
-//! Owns: the credential.
+//! Owns: the credential, and the addresses that the last registration discovered.
 //! Invariants: every call ends by its deadline; a response is read only up to `ANSWER_BYTES_MAX`; after a 401 the token
 //! is reread and the call retried once; only a registration accepts a response from another cluster.
 //! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`), which instance (`endpoints`).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
@@ -25,6 +26,7 @@ use super::catalog::{Answer, FeedAnswer, Fetch, Kind, LONG_POLL};
 use super::credential::Credential;
 use super::endpoints::{Endpoints, Route};
 use super::feed::FeedItem;
+use crate::node::identity;
 
 /// The deadline of a call that is not a long poll.
 const CALL: Duration = Duration::from_secs(5);
@@ -83,6 +85,8 @@ pub struct Admission {
 #[derive(Default)]
 pub struct Renewal {
     rejected: bool,
+    /// The broker has registered with an address that they do not name.
+    moved: bool,
     /// 0 until the auth feed has been read.
     ca_version: u64,
     instances: Vec<Instance>,
@@ -91,6 +95,7 @@ pub struct Renewal {
 impl Renewal {
     pub fn is_due(&self, held: &Enrollment) -> bool {
         self.rejected
+            || self.moved
             || self.ca_version > 0
                 && (self.ca_version != held.authorities.version || self.instances != held.instances)
     }
@@ -130,6 +135,7 @@ pub struct ControlPlane {
     endpoints: Endpoints,
     credential: Arc<Credential>,
     pub renewal: watch::Sender<Renewal>,
+    discovered: watch::Sender<Vec<IpAddr>>,
     /// The cluster that the broker has joined.
     pub cluster: Option<String>,
 }
@@ -149,6 +155,7 @@ impl ControlPlane {
             endpoints,
             credential: Arc::new(credential),
             renewal: watch::Sender::default(),
+            discovered: watch::Sender::default(),
             cluster: None,
         }
     }
@@ -161,7 +168,7 @@ impl ControlPlane {
     /// Uses a new client certificate.
     pub fn renewed(&self, route: Route, expires_at: u64) {
         self.endpoints.replace(route);
-        self.renewal.send_modify(|renewal| renewal.rejected = false);
+        self.renewal.send_modify(|renewal| (renewal.rejected, renewal.moved) = (false, false));
         if let Credential::Certificate(end) = &*self.credential {
             end.store(expires_at, Relaxed);
         }
@@ -186,7 +193,8 @@ impl ControlPlane {
             outcome => outcome?,
         };
         let (ca_version, instances) = (snapshot.ca_version, snapshot.instances.clone());
-        self.renewal.send_replace(Renewal { rejected: false, ca_version, instances });
+        self.renewal
+            .send_modify(|own| *own = Renewal { rejected: false, moved: own.moved, ca_version, instances });
         Ok(Some(snapshot))
     }
 
@@ -208,9 +216,9 @@ impl ControlPlane {
     /// # Errors
     /// As for every call here: the control plane is unreachable, refuses the call, or sends an invalid response.
     pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
-        let mut body = body.clone();
+        let (configured, mut body) = (&body.node.spec, body.clone());
         let is_enrolled = matches!(*self.credential, Credential::Certificate(_));
-        crate::node::identity::resolve(&mut body.node.spec, &self.endpoints.urls(), is_enrolled)
+        identity::resolve(&mut body.node.spec, &self.endpoints.urls(), is_enrolled)
             .await
             .map_err(ApiError::Unreachable)?;
         let response = self.send(&Call::post("/v1/nodes".to_owned(), &body)).await?;
@@ -223,7 +231,18 @@ impl ControlPlane {
                 return Err(self.mismatch(owner, cluster));
             }
         }
-        Ok(Admission { answer: answer?, cluster })
+        let (answer, discovered) = (answer?, identity::discovered(configured, &body.node.spec));
+        let before = self.discovered.send_replace(discovered.clone());
+        if !before.is_empty() && before != discovered {
+            tracing::info!(client_addr = body.node.spec.client_addr, "registered with a new address");
+            self.renewal.send_modify(|renewal| renewal.moved = true);
+        }
+        Ok(Admission { answer, cluster })
+    }
+
+    /// Whether the machine has lost an address that the broker discovered and advertises.
+    pub fn has_lost_address(&self) -> bool {
+        self.discovered.borrow().iter().copied().any(identity::is_lost)
     }
 
     fn mismatch(&self, owner: Option<&str>, cluster: &str) -> ApiError {

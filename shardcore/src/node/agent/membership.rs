@@ -31,6 +31,8 @@ pub enum Said {
     Heard(HeartbeatAnswer),
     /// The control plane rejected the heartbeat: the node is unknown, or its name has a newer registration.
     Unknown,
+    /// The registration advertises an address that the machine has lost.
+    Moved,
     /// The node token is missing, expired or not accepted.
     Unauthorized,
     /// No answer, or another error.
@@ -90,7 +92,7 @@ impl Membership {
                 }
                 (answer.heartbeat_interval_ms, answer.expiry_timeout_ms)
             }
-            Said::Unknown => {
+            Said::Unknown | Said::Moved => {
                 self.incarnation = None;
                 self.due = now + self.backoff.failed();
                 return;
@@ -201,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_down_or_unknown_registers_again() {
-        for refusal in [heard(Lifecycle::Down), heard(Lifecycle::Left), Said::Unknown] {
+    fn a_node_that_is_down_unknown_or_moved_registers_again() {
+        for refusal in [heard(Lifecycle::Down), heard(Lifecycle::Left), Said::Unknown, Said::Moved] {
             let mut member = Membership::default();
             member.next(seconds(0));
             member.answered(registered(1), seconds(0));
