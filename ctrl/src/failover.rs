@@ -17,7 +17,7 @@ use crate::plane::Plane;
 use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
-use crate::supervisor::{Cause, Decision, Growing, Policy, Supervisor};
+use crate::supervisor::{Cause, Decision, Growing, Observations, Policy, Supervisor};
 use crate::{clock, events, row};
 
 /// The resolution of the supervisor's timeouts. Reports and node changes wake it at once.
@@ -32,13 +32,21 @@ pub(crate) struct Tracker {
     /// The positions of the stream and cache feeds, and the revision of the cluster's stores.
     specs_version: Option<[u64; 3]>,
     next_seq: Option<u64>,
+    /// The previous instance's observations, until the supervisor has the rows that they refer to.
+    inherited: Option<Observations>,
 }
 
 impl Tracker {
-    pub(crate) fn new(policy: Policy, now: Duration) -> Tracker {
+    pub(crate) fn new(policy: Policy, inherited: Observations, now: Duration) -> Tracker {
         let mut supervisor = Supervisor::default();
         (supervisor.policy, supervisor.started_at) = (policy, now);
-        Tracker { supervisor, nodes_version: None, specs_version: None, next_seq: None }
+        Tracker {
+            supervisor,
+            nodes_version: None,
+            specs_version: None,
+            next_seq: None,
+            inherited: Some(inherited),
+        }
     }
 
     pub(crate) fn catch_up(
@@ -73,6 +81,9 @@ impl Tracker {
             }
             deleted.into_iter().for_each(|shard| self.supervisor.remove_row(shard));
             self.next_seq = Some(snapshot.next_seq);
+        }
+        if let Some(inherited) = self.inherited.take() {
+            self.supervisor.recall(inherited);
         }
         Ok(&mut self.supervisor)
     }

@@ -112,6 +112,14 @@ impl Leases {
         self.entry_of(node).map(|entry| entry.wall_millis)
     }
 
+    /// When the node's silence began, in wall time. For a node that was serving when this process began to listen, and
+    /// has sent nothing since, that moment is the best estimate.
+    pub(crate) fn last_heard_millis(&self, node: &Node, now: Duration, wall_millis: u64) -> u64 {
+        let since =
+            node.is_serving().then(|| wall_millis.saturating_sub(self.silence(node, now).as_millis() as u64));
+        self.last_wall_millis(node).or(since).unwrap_or(0).max(node.status.last_heartbeat_at_millis)
+    }
+
     /// Whether the silence is past the lease itself (the broker stopped serving before that).
     pub fn is_late(&self, node: &Node, now: Duration) -> bool {
         self.silence(node, now) > self.rules.expiry

@@ -25,11 +25,11 @@ use crate::load::Loads;
 use crate::metrics::Metrics;
 use crate::quota::Meters;
 use crate::store::{Group, Store, StoreError};
-use crate::supervisor::{Policy, Supervisor};
+use crate::supervisor::{Observations, Policy, Supervisor};
 use crate::tiers::Tiers;
 use crate::tiers::relay::Relay;
 use crate::vault::Vault;
-use crate::{clock, setup};
+use crate::{clock, row, setup};
 
 const FIRST_REPORTS_POLL: Duration = Duration::from_millis(100);
 
@@ -169,7 +169,9 @@ impl Plane {
         })?;
         let rate = settings.token_requests_per_second;
         let burst = rate.saturating_mul(const { NonZeroU32::new(5).unwrap() });
-        let tracker = Mutex::new(Tracker::new(settings.moves.clone(), clock::since_boot()));
+        let observed: Observations = ledger.get(row::observations())?.unwrap_or_default();
+        let observed = if settings.skip_client_probes { observed.without_probes() } else { observed };
+        let tracker = Mutex::new(Tracker::new(settings.moves.clone(), observed, clock::since_boot()));
         Ok(Arc::new(Plane {
             ledger,
             leases: Mutex::new(Leases::new(settings.lease, clock::since_boot())),

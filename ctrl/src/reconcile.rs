@@ -247,7 +247,7 @@ fn count_nodes(plane: &Plane, nodes: &[Node]) {
     }
 }
 
-/// Marks silent brokers down until the process drains.
+/// Marks silent brokers down, and stores what the next instance must know, until the process drains.
 pub async fn sweep_leases(plane: Arc<Plane>) {
     let mut timer = interval(plane.settings.sweep_interval);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -261,7 +261,22 @@ pub async fn sweep_leases(plane: Arc<Plane>) {
         {
             plane.note_store_failure(&error);
         }
+        if let Err(WriteError::Store(error)) = store_observations(&plane).await {
+            plane.note_store_failure(&error);
+        }
     }
+}
+
+async fn store_observations(plane: &Arc<Plane>) -> Result<(), WriteError> {
+    let observed = plane.with_loads(|_, supervisor, _| supervisor.observations()).await?;
+    if observed == plane.ledger.get(row::observations())?.unwrap_or_default() {
+        return Ok(());
+    }
+    let written = plane.ledger.write(move |tx| {
+        tx.put(row::observations(), &observed);
+        Ok(())
+    });
+    written.await
 }
 
 /// Marks down every broker that is silent past lease and margin at `now` (since boot), and returns how many.
@@ -276,13 +291,17 @@ pub async fn sweep(plane: &Arc<Plane>, now: Duration) -> Result<usize, RegistryE
     }
     let mut count = 0;
     for node in nodes {
+        let heard_at = plane.leases().last_heard_millis(&node, now, clock::wall_millis());
         if !plane.leases().condemn(&node, now) {
             continue;
         }
         let incarnation = node.status.incarnation;
         let node_id = node.node_id.clone();
-        let marked = plane.ledger.write(move |tx| registry::mark_down(tx, &node_id, incarnation)).await?;
-        if marked {
+        let marked = plane.ledger.write(move |tx| {
+            registry::store_heartbeat(tx, &node_id, heard_at)?;
+            registry::mark_down(tx, &node_id, incarnation)
+        });
+        if marked.await? {
             tracing::warn!(
                 node = node.node_id,
                 incarnation,

@@ -163,6 +163,18 @@ pub fn mark_down(tx: &mut Tx<'_>, node_id: &str, incarnation: u64) -> Result<boo
     Ok(true)
 }
 
+/// Keeps the time of a node's last heartbeat for later instances, when the node is about to stop serving.
+pub(crate) fn store_heartbeat(tx: &mut Tx<'_>, node_id: &str, at_millis: u64) -> Result<(), StoreError> {
+    let found: Option<Node> = tx.get(&row::node(node_id))?;
+    if let Some(mut node) =
+        found.filter(|node| node.is_serving() && node.status.last_heartbeat_at_millis < at_millis)
+    {
+        node.status.last_heartbeat_at_millis = at_millis;
+        tx.put(row::node(node_id), &node);
+    }
+    Ok(())
+}
+
 /// Changes what the request names and leaves the rest.
 pub fn patch(tx: &mut Tx<'_>, node_id: &str, patch: &NodePatch) -> Result<Node, RegistryError> {
     change(tx, node_id, |node| {

@@ -428,6 +428,11 @@ pub fn recovery() -> Key {
     key(&["cluster", "recovery"])
 }
 
+/// What the active instance has observed, and the next one could not learn from the brokers.
+pub fn observations() -> Key {
+    key(&["cluster", "observations"])
+}
+
 pub fn revisions() -> Key {
     prefix(&["revision"])
 }
@@ -457,6 +462,11 @@ pub fn once_durable(incarnation: u64) -> Key {
 /// The shard count that assignments of a stream carry, once it has gained shards.
 pub fn routed_shards(incarnation: u64) -> Key {
     key(&["routed-shards", &incarnation.to_string()])
+}
+
+/// The time before which a stream's earlier settings let compaction remove tombstones, in milliseconds since 1970.
+pub fn tombstone_horizon(incarnation: u64) -> Key {
+    key(&["tombstone-horizon", &incarnation.to_string()])
 }
 
 /// Marks a stream in which a broker has seen an atomic commit.

@@ -11,6 +11,7 @@ mod decision;
 mod deletions;
 mod hosts;
 mod loss;
+mod observations;
 mod operator;
 mod planner;
 mod progress;
@@ -38,6 +39,7 @@ pub use self::change::Change;
 use self::client_addresses::ClientAddresses;
 pub use self::client_addresses::ClientProbe;
 pub use self::decision::{Cause, Decision};
+pub(crate) use self::observations::Observations;
 pub use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
@@ -547,7 +549,8 @@ impl Shard {
             report.since = old.since;
         }
         if report.status.lost_records > 0 {
-            self.contents.gap_reporters.insert(report.node_id.clone(), report.process);
+            let gap = loss::Gap { process: report.process, records: report.status.lost_records };
+            self.contents.gap_reporters.insert(report.node_id.clone(), gap);
         }
         self.note_tails(&report.node_id, &report.status);
         self.reports.push(report);

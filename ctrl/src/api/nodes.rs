@@ -196,8 +196,13 @@ async fn deregister(
     Path(node_id): Path<String>,
 ) -> Result<Json<Node>, ApiError> {
     caller.require_node(&node_id)?;
-    let node = caller.author.write(&plane, move |tx| registry::deregister(tx, &node_id)).await?;
-    Ok(changed(&plane, node))
+    let known = find(&plane, &node_id)?;
+    let heard_at = heard(known, &plane.leases()).status.last_heartbeat_at_millis;
+    let written = caller.author.write(&plane, move |tx| {
+        registry::store_heartbeat(tx, &node_id, heard_at)?;
+        registry::deregister(tx, &node_id)
+    });
+    Ok(changed(&plane, written.await?))
 }
 
 async fn patch(
@@ -236,11 +241,10 @@ fn changed(plane: &Plane, node: Node) -> Json<Node> {
     Json(heard(node, &plane.leases()))
 }
 
-/// Fills in the last heartbeat that this process received, since heartbeats are not written to rows.
+/// Fills in the last heartbeat that this process received, since a row gets it only when its node stops serving.
 fn heard(mut node: Node, leases: &Leases) -> Node {
-    if let Some(wall_millis) = leases.last_wall_millis(&node) {
-        node.status.last_heartbeat_at_millis = wall_millis;
-    }
+    node.status.last_heartbeat_at_millis =
+        leases.last_heard_millis(&node, clock::since_boot(), clock::wall_millis());
     node
 }
 

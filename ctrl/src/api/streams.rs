@@ -122,12 +122,22 @@ pub async fn layout(
     Ok(Json(stream))
 }
 
+/// A stream's settings, and what its earlier settings may have removed.
+#[derive(serde::Serialize, schemars::JsonSchema)]
+pub struct StreamSettings {
+    #[serde(flatten)]
+    view: StreamView,
+    /// Older tombstones may be gone, because their retention was shorter before, or compaction was on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tombstones_kept_for_ms: Option<u64>,
+}
+
 /// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
 pub async fn settings(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
-) -> Result<Json<StreamView>, ApiError> {
+) -> Result<Json<StreamSettings>, ApiError> {
     let mut stream = readable(&plane, &caller, &tenant, &namespace, &name)?;
     stream.revision.unconfirmed = plane.ledger.view(Hold::read)?.is_some_and(|hold| hold.covers(&stream));
     stream.tier = stream.tier.map(|Tier { store, retention, stopped, .. }| Tier {
@@ -136,9 +146,13 @@ pub async fn settings(
         stopped,
         ..Tier::default()
     });
-    let mut view = view(&plane, stream)?;
+    let horizon: Option<u64> = plane.ledger.get(row::tombstone_horizon(stream.incarnation))?;
+    let Json(mut view) = view(&plane, stream)?;
     view.tier_problem = None;
-    Ok(view)
+    Ok(Json(StreamSettings {
+        view,
+        tombstones_kept_for_ms: horizon.map(|horizon| clock::wall_millis().saturating_sub(horizon)),
+    }))
 }
 
 /// Finds a stream that the caller may manage or subscribe to.

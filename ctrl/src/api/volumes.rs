@@ -51,10 +51,31 @@ async fn list(
         for node_id in select(supervisor, params.get("node"))? {
             // An order may be newer than the broker's last report, which is when the supervisor learns of it.
             supervisor.set_volume_queue(&node_id, plane.ledger.view(|tx| read(tx, &node_id))?);
-            items.extend(supervisor.volume_views(&node_id, now));
+            let views = supervisor.volume_views(&node_id, now);
+            if views.is_empty() && supervisor.node(&node_id).is_some_and(|node| !node.is_serving()) {
+                let registered = plane.ledger.view(|tx| registered_volumes(tx, &node_id))?;
+                items.extend(registered.into_iter().map(|volume| unreported(&node_id, volume)));
+            }
+            items.extend(views);
         }
         Ok(page(items))
     })?
+}
+
+/// A volume of a broker that went down before this instance became active.
+fn unreported(node_id: &str, volume: NodeVolume) -> VolumeView {
+    VolumeView {
+        node_id: node_id.to_owned(),
+        path: volume.path,
+        state: "unknown".to_owned(),
+        total_bytes: 0,
+        free_bytes: None,
+        shard_bytes: 0,
+        leaders: 0,
+        replicas: 0,
+        full_in_seconds: None,
+        scrub: None,
+    }
 }
 
 async fn moves(

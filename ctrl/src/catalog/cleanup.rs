@@ -7,7 +7,7 @@ use felix_wire::control::{Cleanup, Stream, is_short_name};
 use super::CatalogError;
 use crate::features::Feature;
 use crate::ledger::Tx;
-use crate::row;
+use crate::{clock, row};
 
 /// More configs, and longer names and values, than a broker accepts.
 const CONFIGS_MAX: usize = 64;
@@ -42,6 +42,24 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
         return Err(CatalogError::Conflict(format!(
             "{what} is not allowed yet; upgrade all brokers, then run `felix cluster upgrade finish`"
         )));
+    }
+    Ok(())
+}
+
+/// Longer retention brings no tombstone back, so a bridge must be able to learn what the shorter one may have removed.
+pub(super) fn note_tombstone_horizon(
+    tx: &mut Tx<'_>,
+    old: &Stream,
+    new: &Stream,
+) -> Result<(), CatalogError> {
+    let retention_ms = |Stream { cleanup, .. }: &Stream| match cleanup.policy.compacts() {
+        true => cleanup.tombstone_retention_ms.unwrap_or(Cleanup::DAY_MS),
+        false => u64::MAX,
+    };
+    if retention_ms(old) < retention_ms(new) {
+        let key = row::tombstone_horizon(old.incarnation);
+        let earlier: u64 = tx.get(&key)?.unwrap_or(0);
+        tx.put(key, &earlier.max(clock::wall_millis().saturating_sub(retention_ms(old))));
     }
     Ok(())
 }

@@ -109,6 +109,7 @@ pub fn patch_stream(
         }
         tx.put(row::once_durable(found.incarnation), &true);
     }
+    cleanup::note_tombstone_horizon(tx, &found, &patched)?;
     if patched != found {
         tx.put(key, &patched);
         announce(tx, CatalogOp::Updated, &patched)?;
@@ -121,7 +122,7 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);
-    [row::once_durable, row::routed_shards, row::has_commits]
+    [row::once_durable, row::routed_shards, row::has_commits, row::tombstone_horizon]
         .into_iter()
         .for_each(|key| tx.delete(key(found.incarnation)));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;

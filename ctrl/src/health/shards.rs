@@ -30,6 +30,12 @@ const LEADER_UNAVAILABLE: Kind = Kind {
     problem: "unavailable; the only replica is on {nodes}",
     action: "start {nodes}; if its disk is lost, run `felix placement abandon {shard}`",
 };
+const LEADER_UNREACHABLE: Kind = Kind {
+    severity: CRITICAL,
+    code: "leader_unreachable",
+    problem: "unavailable; its leader, {nodes}, does not respond at its client address",
+    action: "see `client_address_unreachable` for {nodes}; `felix shard move` takes a shard to another broker",
+};
 const LOG_LOST: Kind = Kind {
     severity: CRITICAL,
     code: "log_lost",
@@ -222,7 +228,11 @@ pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, heal
         let (state, replicas) = (condition.state, &condition.replicas);
         let in_sync = replicas.iter().filter(|replica| replica.state == ReplicaState::InSync).count();
         health.replicated_shards += usize::from(replicas.len() > 1);
-        health.unavailable_shards += usize::from(state != ShardState::Serving);
+        let unreachable = supervisor.unreachable_leader(&condition);
+        if let Some(leader) = unreachable {
+            found.note(LEADER_UNREACHABLE).nodes.insert(leader);
+        }
+        health.unavailable_shards += usize::from(state != ShardState::Serving || unreachable.is_some());
         health.under_replicated_shards += usize::from(wanted > 1 && in_sync < wanted);
         health.max_lag = replicas.iter().filter_map(|replica| replica.lag).fold(health.max_lag, u64::max);
         let quorum = supervisor.row(shard).and_then(|row| row.quorum.as_ref());

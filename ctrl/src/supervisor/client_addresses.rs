@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Supervisor;
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, ShardState, Supervisor};
 
 /// An address is judged after this many rounds without a response.
 const SILENT_ROUNDS: u32 = 5;
@@ -33,6 +35,15 @@ pub(super) struct ClientAddresses {
     histories: BTreeMap<String, History>,
     /// How many brokers responded in the last round.
     responding: usize,
+}
+
+/// The verdicts that outlast an instance. A mere response is not among them, because the next instance may be behind a
+/// firewall.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Unreachable {
+    /// By node id.
+    addresses: BTreeMap<String, String>,
+    others_respond: bool,
 }
 
 impl Supervisor {
@@ -75,6 +86,30 @@ impl Supervisor {
     /// Whether the broker should lead nothing, because clients cannot reach it but can reach another.
     pub fn is_cut_off_from_clients(&self, node_id: &str) -> bool {
         self.client_addresses.responding > 0 && self.unreachable_client_address(node_id).is_some()
+    }
+
+    /// The leader of a shard that would be serving if clients could reach it.
+    pub(crate) fn unreachable_leader<'a>(&self, condition: &Condition<'a>) -> Option<&'a str> {
+        let leader = condition.replicas.first().filter(|_| condition.state == ShardState::Serving)?.node_id;
+        self.unreachable_client_address(leader).map(|_| leader)
+    }
+
+    pub(super) fn unreachable(&self) -> Unreachable {
+        let verdict = |id: &String| Some((id.clone(), self.unreachable_client_address(id)?.to_owned()));
+        let addresses = BTreeMap::from_iter(self.brokers.keys().filter_map(verdict));
+        Unreachable {
+            others_respond: !addresses.is_empty() && self.client_addresses.responding > 0,
+            addresses,
+        }
+    }
+
+    /// An address stays unreachable until it responds or changes.
+    pub(super) fn recall_unreachable(&mut self, Unreachable { addresses, others_respond }: Unreachable) {
+        let history = |address| History { address, has_responded: true, silent_rounds: SILENT_ROUNDS };
+        self.client_addresses = ClientAddresses {
+            histories: addresses.into_iter().map(|(node_id, address)| (node_id, history(address))).collect(),
+            responding: others_respond.into(),
+        };
     }
 
     fn is_reporting(&self, node_id: &str, now: Duration) -> bool {

@@ -1,4 +1,4 @@
-//! Estimates the bytes and the time that copies between brokers still need, from the sizes that replicas report.
+//! Estimates the bytes and the time that copies between brokers still need, from the replicas' sizes and offsets.
 //! Invariants: a rate counts only what a copy gains on its leader, so a copy that cannot keep up has no time left.
 
 use std::time::Duration;
@@ -86,7 +86,18 @@ impl Shard {
         if votes || node_id == self.row.leader {
             return None;
         }
-        Some(size(self.leader_status()?).saturating_sub(own.map_or(0, size)))
+        let leader = self.leader_status()?;
+        let by_size = size(leader).saturating_sub(own.map_or(0, size));
+        // A copy that still holds records that its leader has removed can be as large as the leader, yet far behind.
+        let is_misleading = self.contents.start > 0 || by_size == 0;
+        Some(own.filter(|_| is_misleading).map_or(by_size, |own| by_size.max(self.bytes_behind(leader, own))))
+    }
+
+    /// The leader's bytes after the end of a copy, if all its records were of one size.
+    fn bytes_behind(&self, leader: &ReplicaStatus, copy: &ReplicaStatus) -> u64 {
+        let held = leader.end.saturating_sub(self.contents.start).max(1);
+        let behind = leader.end.saturating_sub(copy.end).min(held);
+        (u128::from(size(leader)) * u128::from(behind)).div_ceil(held.into()) as u64
     }
 
     fn leader_status(&self) -> Option<&ReplicaStatus> {

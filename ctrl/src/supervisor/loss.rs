@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use felix_wire::control::{RandomId, ReplicaStatus, ResourceKind, Salted};
 use felix_wire::storage::LogTail;
+use serde::{Deserialize, Serialize};
 
 use super::{Shard, fault};
 
@@ -14,8 +15,17 @@ use super::{Shard, fault};
 pub(super) struct Contents {
     count: Option<Count>,
     extents: Vec<Extent>,
-    /// The process of each broker that has reported a gap. It outlasts that broker's replica.
-    pub gap_reporters: BTreeMap<String, RandomId>,
+    /// The brokers that have reported a gap. An entry outlasts that broker's replica.
+    pub gap_reporters: BTreeMap<String, Gap>,
+    /// The oldest offset of the leader's first log.
+    pub start: u64,
+}
+
+/// The records that one process has found damaged on every replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Gap {
+    pub process: RandomId,
+    pub records: u64,
 }
 
 /// A leader's count of its records or keys.

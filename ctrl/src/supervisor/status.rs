@@ -77,8 +77,8 @@ impl Supervisor {
         let is_current =
             |broker: &super::Broker, process| broker.node.is_serving() && broker.process() == Some(process);
         reporters
-            .filter(move |(node_id, process)| {
-                self.brokers.get(*node_id).is_some_and(|broker| is_current(broker, **process))
+            .filter(move |(node_id, gap)| {
+                self.brokers.get(*node_id).is_some_and(|broker| is_current(broker, gap.process))
             })
             .map(|(node_id, _)| node_id.as_str())
     }
@@ -87,7 +87,10 @@ impl Supervisor {
     pub fn new_losses(&self, node_id: &str, replicas: &[ReplicaStatus]) -> Vec<String> {
         let describe = |status: &ReplicaStatus| {
             let shard = self.shards.get(&status.shard).filter(|shard| shard.row.has_member(node_id))?;
-            let known = self.replica(shard, node_id).map_or(0, |earlier| earlier.lost_records);
+            let gap = shard.contents.gap_reporters.get(node_id);
+            let recalled =
+                gap.filter(|gap| Some(gap.process) == self.process(node_id)).map_or(0, |gap| gap.records);
+            let known = self.replica(shard, node_id).map_or(recalled, |earlier| earlier.lost_records);
             let count = status.lost_records.saturating_sub(known);
             (count > 0)
                 .then(|| format!("{count} record(s) of {}, or changes to its groups or counters, were damaged on every replica", shard.row.key))

@@ -83,6 +83,11 @@ impl Supervisor {
             for (shard, items) in &storage.items {
                 self.shards.entry(*shard).and_modify(|shard| shard.note_items(node_id, *items));
             }
+            for (shard, logs) in &storage.logs {
+                if let Some(shard) = self.shards.get_mut(shard).filter(|shard| shard.row.leader == node_id) {
+                    shard.contents.start = logs.start;
+                }
+            }
             broker.storage = Some(storage);
         }
     }

@@ -278,6 +278,7 @@ impl World {
     fn restart_ctrl(&mut self) {
         let old = std::mem::take(&mut self.supervisor);
         old.rows().for_each(|row| self.supervisor.set_row(row.clone(), self.now));
+        self.supervisor.recall(from_value(json!(old.observations())).unwrap());
         (self.supervisor.specs, self.supervisor.policy, self.supervisor.started_at) =
             (old.specs, old.policy, self.now);
     }

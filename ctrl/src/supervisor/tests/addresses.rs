@@ -31,6 +31,18 @@ fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_res
 }
 
 #[test]
+fn a_broker_that_clients_cannot_reach_gets_no_shard_back_from_a_new_instance() {
+    let mut world = World::serving(3, 6);
+    world.plans = true;
+    assert_eq!(world.probe(14, &["0"]), ["0"]);
+    world.restart_ctrl();
+    world.run(60);
+    assert_eq!((world.probe(1, &["0", "1"]), world.leaders()), (vec!["0".to_owned()], vec![0, 3, 3]));
+    assert!(world.probe(1, &[]).is_empty());
+    assert_eq!(world.supervisor.observations(), Observations::default());
+}
+
+#[test]
 fn a_broker_without_the_store_leads_no_tiered_shard_until_it_has_the_store() {
     let mut world = World::serving(3, 6);
     world.plans = true;
@@ -58,7 +70,7 @@ fn a_firewall_around_the_control_plane_moves_nothing() {
     assert!(world.probe(10, &["0", "1"]).is_empty(), "only the broker on its own machine has ever responded");
     world.probe(1, &[]);
     assert_eq!(world.probe(10, &["0", "1", "2"]).len(), 3);
-    assert_eq!(world.leaders(), [6, 0, 0]);
+    assert_eq!((world.leaders(), world.health().unavailable_shards), (vec![6, 0, 0], 6));
 }
 
 #[test]

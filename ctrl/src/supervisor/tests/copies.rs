@@ -60,3 +60,20 @@ fn a_wiped_replica_shows_its_bytes_left_until_it_votes() {
     world.brokers[1].in_sync = true;
     assert_eq!((left(&mut world), world.health().copy), (vec![None; 3], None));
 }
+
+#[test]
+fn a_copy_as_large_as_its_leader_has_bytes_left_while_it_is_behind() {
+    let mut world = World::serving(3, 1);
+    world.brokers.iter_mut().for_each(|broker| (broker.bytes, broker.end) = (GB, 5_000));
+    world.brokers[1] = Model { process: 1, replica: 1, in_sync: false, bytes: GB, ..Model::new(2) };
+    let logs = [(FIRST, Logs { start: 4_000, ..Logs::default() })].into();
+    let storage =
+        Storage { process: RandomId(world.brokers[0].process), at: world.now, logs, ..Storage::default() };
+    world.supervisor.report_storage("0", storage);
+    let left = [3_000, 4_750, 5_000].map(|end| {
+        world.brokers[1].end = end;
+        world.run(1);
+        world.health().copy.unwrap().bytes_left
+    });
+    assert_eq!(left, [GB, GB / 4, 0]);
+}

@@ -69,3 +69,21 @@ fn a_conflict_is_counted_after_its_replica_was_rebuilt() {
     world.step();
     assert!(loss(&world).contains("number unknown"), "{}", loss(&world));
 }
+
+#[test]
+fn a_new_instance_knows_a_gap_until_its_reporter_restarts_and_does_not_count_it_again() {
+    let mut world = World::serving(3, 1);
+    let mut report = world.report(1);
+    report.replicas[0].lost_records = 5;
+    let replicas = report.replicas.clone();
+    assert_eq!(world.supervisor.new_losses("1", &replicas).len(), 1);
+    world.supervisor.report("1", report, world.now);
+    world.restart_ctrl();
+    world.brokers[1].reaches_ctrl = false;
+    world.step();
+    assert_eq!(Vec::from_iter(world.supervisor.gap_reporters(FIRST)), ["1"]);
+    assert!(world.supervisor.new_losses("1", &replicas).is_empty());
+    world.brokers[1].process += 1;
+    world.step();
+    assert_eq!(world.supervisor.observations(), Observations::default());
+}

@@ -340,15 +340,17 @@ pub(super) fn show(format: Format, volumes: &[VolumeView]) -> Outcome {
     ];
     let dash = || "-".to_owned();
     format.rows(volumes, &headers, |volume| {
+        let is_reported = volume.state != "unknown" || volume.total_bytes > 0;
+        let figure = |text: String| if is_reported { text } else { dash() };
         vec![
             volume.node_id.clone(),
             volume.path.clone(),
             volume.state.clone(),
-            show_bytes(volume.total_bytes),
+            figure(show_bytes(volume.total_bytes)),
             volume.free_bytes.map_or_else(dash, show_bytes),
-            show_bytes(volume.shard_bytes),
-            volume.leaders.to_string(),
-            volume.replicas.to_string(),
+            figure(show_bytes(volume.shard_bytes)),
+            figure(volume.leaders.to_string()),
+            figure(volume.replicas.to_string()),
             volume.full_in_seconds.map_or_else(dash, show_roughly),
             volume.scrub.map_or_else(dash, |scrub| {
                 let left =
