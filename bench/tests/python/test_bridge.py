@@ -120,6 +120,8 @@ def test_each_fault_stops_only_its_pair_until_an_operator_accepts_it(eu, us):
     expected = ["last", "first last", "first new last", "first foreign last", "first last"]
     assert [" ".join(us.replay(stream)) for stream in streams] == expected
     assert [len(own["accepted"]) for own in bridge("verify")] == [0, 1, 1, 1, 1]
+    (promoted,) = bridge("promote", "--wait=0s", f"--stream={trimmed}")
+    assert (promoted["missing_records"], promoted["skipped_records"]) == (1, 1)
 
 
 def test_a_cycle_a_second_source_and_another_layout_are_refused(eu):
@@ -227,6 +229,16 @@ def test_a_promotion_names_the_missing_records_of_shards_that_no_agent_has_seen(
     assert sorted(us.replay(stream)) == sorted(eu.replay(stream))
 
 
+def test_records_that_expire_before_they_are_recovered_stay_missing(eu, us):
+    stream = eu.stream()
+    bridge = Bridge(eu, us, [stream])
+    bridge.migrate()
+    eu.run("pub", stream, stdin="expired\n")
+    eu.run("stream", "purge", stream, "--yes")
+    assert [bridge("recover")[0]["expired_records"] for _ in range(2)] == [1, 0]
+    assert bridge("promote")[0]["missing_records"] == 1
+
+
 def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
     stream = eu.stream()
     eu.run("pub", stream, stdin=lines(range(1, 10)))
@@ -277,20 +289,22 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
         for stream in streams:
             eu.run("stream", "set", stream, f"--tombstone-retention={time}")
 
-    def has_caught_up(stream):
-        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]["source_ends"] == [1]
+    def caught_up(stream):
+        return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]
 
     def status(stream):
         return bridge("status", f"--stream={stream}")[0]
 
-    streams = ["table-idle", "table-resumed", "table-promoted"]
+    streams = ["table-idle", "table-resumed", "table-promoted", "table-lost"]
     for stream in streams:
         eu.run("stream", "create", stream, "--compact")
         eu.run("pub", stream, "--key=k", stdin="value\n")
     bridge = Bridge(eu, us, streams)
     with bridge.agent():
         bridge.until_copied()
-        until("the agent has saved its progress", lambda: all(map(has_caught_up, streams)), WAIT_S)
+        until("the agent has saved its ends", lambda: all(caught_up(s)["source_ends"] == [1] for s in streams), WAIT_S)
+        keep_tombstones("10s", "table-lost")
+        until("it has saved the retention", lambda: caught_up("table-lost")["retention_ms"] == 10_000, WAIT_S)
     keep_tombstones("1s", "table-idle")
     assert "--tombstone-retention" in status("table-idle")["reason"]
     keep_tombstones("10s", *streams)
@@ -299,6 +313,8 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
     until("the retention has passed", lambda: all(status(own)["state"] == "stopped" for own in streams[1:]), WAIT_S)
     eu.refused("deleted keys", "bridge", "promote", bridge.file, "--wait=0s")
     assert "deleted keys" in bridge("promote", "--stream=table-promoted")[0]["warnings"][0]
+    (promoted,) = Bridge(eu, us, ["table-lost"], source={"context": "gone"})("promote")
+    assert any("deleted keys" in warning for warning in promoted["warnings"])
     with bridge.agent():
         bridge.until_stopped("table-resumed", "deleted keys")
         bridge.until_copied("--stream=table-idle")
@@ -307,6 +323,24 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
         bridge("resume", "--stream=table-resumed", "--yes")
         bridge.until_copied("--stream=table-resumed")
     assert us.replay("table-resumed") == eu.replay("table-resumed")
+
+
+def test_a_pair_stops_if_tombstones_had_a_shorter_retention_while_no_agent_ran(eu, us):
+    changes = {
+        "table-lowered": [["--tombstone-retention=1ms"], ["--tombstone-retention=1d"]],
+        "table-uncompacted": [["--tombstone-retention=1ms"], ["--no-compact"]],
+        "table-harmless": [["--tombstone-retention=1h"], ["--tombstone-retention=1d"]],
+    }
+    for stream in changes:
+        eu.run("stream", "create", stream, "--compact")
+    bridge = Bridge(eu, us, list(changes))
+    with bridge.agent():
+        bridge.until_copied()
+    for stream, steps in changes.items():
+        eu.run("pub", stream, "--key=k", "--null", stdin="k\n")
+        for flags in steps:
+            eu.run("stream", "set", stream, *flags)
+    assert ["deleted keys" in own["reason"] for own in bridge("status")] == [True, True, False]
 
 
 @pytest.mark.slow

@@ -139,6 +139,7 @@ def test_every_check_fails_while_only_the_source_holds_a_copied_record(plain):
         until("it is saved", lambda: '"lost_records":6' in plain.out("cache", "get", "felix-bridge", "trimmed/state"))
     (promoted,) = Bridge(plain, plain, [[stream, "trimmed"]], source={"context": "gone"})("promote")
     assert (promoted["missing_records"], bridge("verify", check=False)[0]["lost_records"]) == (6, 6)
+    plain.refused("has lost 6 records", "bridge", "recover", bridge.file)
 
 
 @pytest.mark.slow

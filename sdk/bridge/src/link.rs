@@ -7,6 +7,7 @@ use std::sync::Arc;
 use felix_sdk_client::{Log, LogRecord, PageLimits, Record, RecordPage, ShardStats};
 use felix_wire::control::{Consistency, KeyRouting, RegionBridges, Stream, StreamView, SystemInfo};
 use felix_wire::id::Offset;
+use serde_json::Value;
 
 use super::file::{Name, Pair};
 use super::settings::{Limits, Settings};
@@ -73,6 +74,15 @@ impl End {
         match view.stream.incarnation == self.stream.incarnation {
             true => Ok(view),
             false => Err(Failure::other(format!("the {} stream was replaced", self.cluster.role))),
+        }
+    }
+
+    /// The age beyond which tombstones may be gone because their retention was shorter before, or compaction was on.
+    pub async fn tombstones_kept_for_ms(&self) -> Outcome<Option<u64>> {
+        let route = ["namespaces", &self.stream.namespace, "streams", &self.stream.stream, "settings"];
+        match self.cluster.call(&route, |api, path| api.get::<Value>(path)).await {
+            Err(failure) if failure.kind == Kind::NotFound => Ok(None),
+            view => Ok(view?["tombstones_kept_for_ms"].as_u64()),
         }
     }
 

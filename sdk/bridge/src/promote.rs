@@ -25,10 +25,12 @@ const WAIT_POLL: Duration = Duration::from_millis(200);
 struct Promoted {
     #[serde(flatten)]
     pair: Pair,
-    /// Records that the source had when it was last seen, and the destination lacks.
+    /// Records that the source has had until it was last seen, and the destination lacks.
     missing_records: u64,
     /// Those of them that the destination has lost after they were copied.
     lost_records: u64,
+    /// Those of them that the source removed before they crossed.
+    skipped_records: u64,
     /// If false, whatever was published after `source_seen_ms` may be missing too.
     source_reachable: bool,
     source_seen_ms: u64,
@@ -137,20 +139,13 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         warnings.push(format!("the source was recreated, and {records} new records were not copied"));
     }
     let link = link.filter(|_| warnings.is_empty());
-    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none()) {
-        if stored
-            .clone()
-            .check_tombstones(&link.source)
-            .await
-            .is_err_and(|failure| failure.kind == Kind::Conflict)
-        {
-            warnings.push(MAY_HAVE_MISSED.to_owned());
-        }
-        if bridge.copies_settings
-            && let Err(failure) = upkeep::update(link, &store).await
-        {
-            warnings.push(format!("the source's latest settings are not copied: {failure}"));
-        }
+    if may_have_missed_tombstones(link.as_ref(), &stored).await {
+        warnings.push(MAY_HAVE_MISSED.to_owned());
+    }
+    if let Some(link) = link.as_ref().filter(|_| stored.promotion.is_none() && bridge.copies_settings)
+        && let Err(failure) = upkeep::update(link, &store).await
+    {
+        warnings.push(format!("the source's latest settings are not copied: {failure}"));
     }
     let (destination, mut state) = fence(bridge, pair, &store).await?;
     let link = match link {
@@ -177,16 +172,28 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
             differences => warnings.extend(differences?),
         }
     }
-    match Promoted::new(pair, state, link.is_ok(), warnings) {
-        Promoted { missing_records: records @ 1.., .. } if lossless => {
+    let promoted = Promoted::new(pair, state, link.is_ok(), warnings);
+    // No amount of waiting brings skipped records back.
+    match promoted.missing_records - promoted.skipped_records {
+        records @ 1.. if lossless => {
             Err(stopped(format!("promoted, but {records} records of the source are missing")))
         }
-        promoted => Ok(promoted),
+        _ => Ok(promoted),
     }
 }
 
+async fn may_have_missed_tombstones(link: Option<&Link>, state: &State) -> bool {
+    let Some(link) = link else { return state.may_lack_tombstones() };
+    state.promotion.is_none()
+        && state
+            .clone()
+            .check_tombstones(&link.source)
+            .await
+            .is_err_and(|failure| failure.kind == Kind::Conflict || state.may_lack_tombstones())
+}
+
 /// Brings the lag and the count of lost records up to date.
-async fn compare(link: &Link, state: &mut State) -> Outcome {
+pub async fn compare(link: &Link, state: &mut State) -> Outcome {
     state.lag = state.measure(&link.source).await?;
     let lost_records = losses::count(link, state, None).await?;
     // Gaps are counted only until the promotion has finished.
@@ -213,11 +220,16 @@ impl Promoted {
         if lost_records > 0 {
             warnings.push(losses::describe_promoted(lost_records));
         }
+        let skipped_records = state.skipped_records;
+        if skipped_records > 0 {
+            warnings.push(format!("the source removed {skipped_records} records before they were copied"));
+        }
         warnings.append(&mut state.warnings);
         Promoted {
             pair: pair.clone(),
-            missing_records: uncopied_records + lost_records,
+            missing_records: uncopied_records + lost_records + skipped_records,
             lost_records,
+            skipped_records,
             source_reachable,
             source_seen_ms: state.lag.seen_ms,
             missing_from,
@@ -337,6 +349,7 @@ async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed
         let last = link.destination.last(shard, &held).await?;
         checkpoint.destination = last.map_or(held.start.0, |last| last.stored.offset.0 + 1);
     }
+    state.skipped_records = same_copy.map_or(0, |old| old.skipped_records) + skipped_records;
     // A cycle or a diverged source cannot be accepted.
     state.find_checkpoints(&link).await?;
     // Missed tombstones must be accepted by themselves, so after any other reason the pair may stop again.

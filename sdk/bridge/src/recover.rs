@@ -15,9 +15,9 @@ use serde::Serialize;
 use super::audit::{Event, sha256};
 use super::file::Pair;
 use super::link::{End, Found, Link};
-use super::promote::{failures, save};
+use super::promote::{compare, failures, save};
 use super::state::{State, Store, never_copied};
-use super::{Bridge, Outcome, each, stopped};
+use super::{Bridge, Outcome, each, losses, stopped};
 
 const RECOVERED_HEADER: &str = "felix-recovered";
 
@@ -32,6 +32,8 @@ struct Report {
     superseded_records: u64,
     /// The source has removed them.
     expired_records: u64,
+    /// The destination lost them after they had crossed. They are not resent, as groups may have processed them.
+    lost_records: u64,
 }
 
 struct Recovery<'a> {
@@ -65,7 +67,11 @@ pub async fn run(bridge: &Bridge, format: Format) -> Outcome {
             names.into_iter().chain(counts.map(|count| count.to_string())).collect()
         },
     )?;
-    failures(bridge, outcomes)
+    let require_whole = |report: Report| match report.lost_records {
+        0 => Ok(()),
+        records => Err(stopped(losses::describe_promoted(records))),
+    };
+    failures(bridge, outcomes.into_iter().map(|outcome| outcome.and_then(require_whole)).collect())
 }
 
 impl<'a> Recovery<'a> {
@@ -110,7 +116,10 @@ impl<'a> Recovery<'a> {
         self.state.recovered = (0..shards).map(|shard| self.state.missing_from(shard)).collect();
         for shard in 0..shards {
             let (held, missing_from) = (source.stats(shard, 0).await?, self.state.missing_from(shard));
-            self.report.expired_records += held.start.0.saturating_sub(missing_from);
+            let mut next = missing_from.max(held.start.0);
+            self.report.expired_records += next - missing_from;
+            self.state.skipped_records += next - missing_from;
+            self.state.recovered[shard as usize] = next;
             let unkeyed = Unkeyed::Shard(shard % destination.stream.open_shards());
             let publisher = destination
                 .cluster
@@ -119,7 +128,6 @@ impl<'a> Recovery<'a> {
                 .unkeyed(unkeyed)
                 .open()
                 .await?;
-            let mut next = missing_from.max(held.start.0);
             while next < held.tail.0 {
                 let page = source.read(shard, next, None).await?;
                 let Some(end) = page.last().map(|last| last.stored.offset.0 + 1) else { break };
@@ -129,10 +137,11 @@ impl<'a> Recovery<'a> {
                     .map_err(|failure| failure.while_doing(&doing))?;
                 (next, self.state.recovered[shard as usize]) = (end, end);
             }
-            self.state.recovered[shard as usize] = next;
         }
         self.state.recovering_from.clear();
-        save(&self.store, &mut self.state).await.map(|()| self.report)
+        save(&self.store, &mut self.state).await?;
+        compare(&self.link, &mut self.state).await?;
+        Ok(Report { lost_records: self.state.lost_records, ..self.report })
     }
 
     async fn publish(

@@ -48,6 +48,9 @@ pub struct State {
     /// Copied records that only the source held when it was last seen.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lost_records: u64,
+    /// Records that the source removed before they crossed, and that `resume` or `recover` has skipped.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub skipped_records: u64,
     pub promotion: Option<Promotion>,
     /// By shard, the source offset up to which `felix bridge recover` has published the missing records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

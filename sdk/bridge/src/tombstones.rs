@@ -39,8 +39,11 @@ impl CaughtUp {
     }
 
     pub fn has_expired(&self, source: &Stream) -> bool {
-        let age_ms = now_ms().saturating_sub(self.at_ms);
-        self.retention_ms.into_iter().chain(retention_ms(source)).any(|limit_ms| age_ms > limit_ms)
+        self.is_older_than([self.retention_ms, retention_ms(source)], now_ms())
+    }
+
+    fn is_older_than(&self, limits_ms: impl IntoIterator<Item = Option<u64>>, at_ms: u64) -> bool {
+        limits_ms.into_iter().flatten().any(|limit_ms| at_ms.saturating_sub(self.at_ms) > limit_ms)
     }
 }
 
@@ -52,11 +55,21 @@ impl State {
         }
     }
 
+    /// Whether the copy last caught up too long before its promotion. This needs no source, and so cannot tell whether
+    /// the source has had records since.
+    pub fn may_lack_tombstones(&self) -> bool {
+        let at_ms = self.promotion.as_ref().map_or_else(now_ms, |promotion| promotion.at_ms);
+        self.caught_up.as_ref().is_some_and(|last| last.is_older_than([last.retention_ms], at_ms))
+    }
+
     /// Fails if the copy last caught up too long ago, unless the source has had no records since.
     pub async fn check_tombstones(&mut self, source: &End) -> Outcome {
-        let Some(last) = self.caught_up.as_ref().filter(|last| last.has_expired(&source.stream)) else {
+        let Some(last) = &self.caught_up else { return Ok(()) };
+        if !last.has_expired(&source.stream)
+            && !last.is_older_than([source.tombstones_kept_for_ms().await?], now_ms())
+        {
             return Ok(());
-        };
+        }
         let seen = self.measure(source).await?;
         let earlier_ends = last.source_ends.iter().chain(std::iter::repeat(&0));
         if seen.source_ends.iter().zip(earlier_ends).any(|(end, earlier)| end > earlier) {
