@@ -6,17 +6,19 @@
 //! process instead).
 //! Not here: what a turn does, in which order cores are stopped, and the executors of volumes (`background`).
 //!
-//! `glommio-ng`, glommio's community fork, starts and pins the cores; it compiles no C, and glommio 0.9 does not build with
+//! `glommio-ng`, glommio's community fork, starts the cores; it compiles no C, and glommio 0.9 does not build with
 //! glibc 2.43. Cores do not sleep in its reactor, which rearms preemption timers and issues a process-wide `membarrier` for
 //! every sleep. A plain thread replaces it where io_uring or locked memory is lacking.
 
 pub(crate) mod background;
 mod buffers;
+mod dma_probe;
 mod poller;
 mod sockets;
 #[cfg(test)]
 mod tests;
 mod wait;
+mod watchdog;
 
 use std::any::Any;
 use std::future::Future;
@@ -37,12 +39,15 @@ pub(crate) use sockets::TCP_OPERATION;
 use wait::Wait;
 pub use wait::Wake;
 
-/// Effectively disables the executor's preemption: a core has one task, which blocks in the kernel itself.
+/// Effectively disables preemption, which no task needs: a core's task blocks in the kernel itself, and a volume's tasks
+/// are short. If the timer fires while the thread is waiting for a CPU, glommio goes to sleep without running its tasks.
 const PREEMPT: Duration = Duration::from_secs(60);
 /// The minimum registered memory for an executor. It counts against the memlock limit; larger buffers come from the heap.
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 /// How long a core may take to start before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(20);
+/// The deadline is counted in this many steps, so that a pause of the whole process uses up only one.
+const START_STEPS: u32 = 200;
 
 /// The settings of one core.
 #[derive(Debug, Clone)]
@@ -167,26 +172,25 @@ where
 {
     let core = spec.index;
     let (started, starting) = mpsc::channel();
-    let (cpu, name) = (spec.cpu, format!("{}-{core}", spec.name));
+    let name = format!("{}-{core}", spec.name);
     let run = move || async move {
         let io = open(spec, socket)?;
         let _ = started.send(());
         io::Result::Ok(task(io).await)
     };
-    let handle = match offer_to_executor(core, cpu, &name, run) {
+    let handle = match offer_to_executor(core, &name, run) {
         Ok(executor) => Handle::Executor(executor),
         Err(run) => {
             let builder = std::thread::Builder::new().name(name);
-            let thread = builder.spawn(move || run_without_executor(cpu, run()));
+            let thread = builder.spawn(move || run_without_executor(run()));
             Handle::Thread(thread.map_err(|error| describe(core, error.into()))?)
         }
     };
-    match starting.recv_timeout(START_DEADLINE) {
-        Ok(()) => Ok(CoreJoin { core, handle }),
-        Err(mpsc::RecvTimeoutError::Timeout) => {
-            Err(ExecutorError::StartTimeout { core, waited: START_DEADLINE })
-        }
-        Err(mpsc::RecvTimeoutError::Disconnected) => Err(match handle.join() {
+    let mut steps = (0..START_STEPS).map(|_| starting.recv_timeout(START_DEADLINE / START_STEPS));
+    match steps.find(|step| *step != Err(mpsc::RecvTimeoutError::Timeout)) {
+        Some(Ok(())) => Ok(CoreJoin { core, handle }),
+        None => Err(ExecutorError::StartTimeout { core, waited: START_DEADLINE }),
+        Some(Err(_)) => Err(match handle.join() {
             Err(error) => describe(core, error),
             Ok(Err(error)) => ExecutorError::Start { core, reason: error.to_string() },
             Ok(Ok(_)) => ExecutorError::Start { core, reason: "the thread exited during startup".to_owned() },
@@ -194,14 +198,14 @@ where
     }
 }
 
+/// Every executor is unbound, because glommio's own pinning panics if it cannot read the CPU topology in `/sys`.
+fn executor_builder(name: &str) -> LocalExecutorBuilder {
+    LocalExecutorBuilder::new(Placement::Unbound).name(name).io_memory(IO_MEMORY_BYTES).preempt_timer(PREEMPT)
+}
+
 /// Starts an executor and passes `run` to it. Returns `run` if the executor does not start, as happens when other
 /// processes of the same user have used up the memlock limit.
-fn offer_to_executor<F, Fut, T>(
-    core: u16,
-    cpu: Option<usize>,
-    name: &str,
-    run: F,
-) -> Result<ExecutorJoinHandle<io::Result<T>>, F>
+fn offer_to_executor<F, Fut, T>(core: u16, name: &str, run: F) -> Result<ExecutorJoinHandle<io::Result<T>>, F>
 where
     F: FnOnce() -> Fut + Send + 'static,
     Fut: Future<Output = io::Result<T>> + 'static,
@@ -212,10 +216,7 @@ where
     }
     // The channel has no buffer, so a send succeeds only once the executor is running.
     let (sender, receiver) = crossbeam::channel::bounded::<F>(0);
-    let spawned = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
-        .name(name)
-        .io_memory(IO_MEMORY_BYTES)
-        .preempt_timer(PREEMPT)
+    let spawned = executor_builder(name)
         .spawn(move || async move { receiver.recv().map_err(|_| io::ErrorKind::TimedOut)?().await });
     let Ok(executor) = spawned else { return Err(run) };
     let Err(unsent) = sender.send_timeout(run, START_DEADLINE) else { return Ok(executor) };
@@ -229,17 +230,17 @@ where
 }
 
 /// A core's task waits in the kernel and never yields, so one poll runs it to its end.
-fn run_without_executor<T>(cpu: Option<usize>, task: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    if let Some(id) = cpu
-        && (id >= libc::CPU_SETSIZE as usize || !core_affinity::set_for_current(core_affinity::CoreId { id }))
-    {
-        return Err(io::Error::other(format!("cannot pin a thread to CPU {id}")));
-    }
+fn run_without_executor<T>(task: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     futures::FutureExt::now_or_never(task)
         .unwrap_or_else(|| Err(io::Error::other("the task needs an executor")))
 }
 
 fn open(spec: CoreSpec, socket: PortSocket) -> io::Result<CoreIo> {
+    if let Some(id) = spec.cpu
+        && (id >= libc::CPU_SETSIZE as usize || !core_affinity::set_for_current(core_affinity::CoreId { id }))
+    {
+        return Err(io::Error::other(format!("cannot pin a thread to CPU {id}")));
+    }
     let udp = UdpIo::new(socket, spec.pinned_bytes);
     let wait = Wait::new(spec.spin, spec.waker.open_event()?);
     Ok(CoreIo { index: spec.index, udp, clock: spec.clock, waker: spec.waker, wait })

@@ -1,22 +1,25 @@
 //! A volume's executor for bulk reads and writes, such as those of the scrub and of copies between volumes.
 //! Scope: one unpinned thread per volume, shared by all cores.
-//! Owns: a glommio task queue for each [`BulkJob`].
+//! Owns: a glommio task queue for each [`BulkJob`], and the executor's [`Watchdog`].
 //! Invariants: every accepted transfer ends with one call of its callback; a drive that hangs blocks no other executor.
 //! Not here: which bytes to transfer, and how fast (the state machines of the cores).
 
 use std::fs::File;
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Once, mpsc};
+use std::task::Poll;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use glommio::io::{DmaFile, DmaStreamReaderBuilder, OpenOptions};
-use glommio::{GlommioError, Latency, LocalExecutorBuilder, Placement, Shares};
+use glommio::{GlommioError, Latency, Shares};
 
-use super::{IO_MEMORY_BYTES, START_DEADLINE};
+use super::watchdog::{Watch, Watchdog};
+use super::{START_DEADLINE, dma_probe, executor_builder};
 use crate::file::{BLOCK_BYTES, BulkJob};
 
 /// An operator waits for a copy, whereas the scrub has days.
@@ -33,7 +36,8 @@ const REQUESTS_MAX: usize = 8;
 #[derive(Debug, Clone)]
 pub struct Background {
     // Each core bounds its own operations in flight.
-    transfers: UnboundedSender<Transfer>,
+    transfers: UnboundedSender<(Transfer, Watch)>,
+    watchdog: Watchdog,
 }
 
 /// One bulk read or write of a file that is open for direct I/O.
@@ -56,31 +60,35 @@ impl Background {
         crate::probe::executor_fits(executors).then_some(())?;
         let (transfers, waiting) = unbounded();
         let (started, starting) = mpsc::channel();
-        let builder = LocalExecutorBuilder::new(Placement::Unbound).name("felix-volume");
         let run = move || async move {
             // On Linux, this changes only the calling thread. A failure leaves the priority as it is.
             let _ = rustix::process::nice(NICENESS);
-            let _ = started.send(());
+            let _ = started.send(poll_fn(|context| Poll::Ready(context.waker().clone())).await);
             serve(waiting).await;
         };
-        drop(builder.io_memory(IO_MEMORY_BYTES).spawn(run).ok()?);
-        starting.recv_timeout(START_DEADLINE).ok().map(|()| Background { transfers })
+        drop(executor_builder("felix-volume").spawn(run).ok()?);
+        let watchdog = Watchdog::start(starting.recv_timeout(START_DEADLINE).ok()?).ok()?;
+        Some(Background { transfers, watchdog })
     }
 
     pub(crate) fn submit(&self, transfer: Transfer) {
-        let sent = self.transfers.unbounded_send(transfer);
+        let sent = self.transfers.unbounded_send((transfer, self.watchdog.watch()));
         assert!(sent.is_ok(), "an executor runs as long as it has a handle");
     }
 }
 
-async fn serve(mut waiting: UnboundedReceiver<Transfer>) {
+async fn serve(mut waiting: UnboundedReceiver<(Transfer, Watch)>) {
     let queue = |shares, name| {
         glommio::executor().create_task_queue(Shares::Static(shares), Latency::NotImportant, name)
     };
     let (copies, scrubs) = (queue(COPY_SHARES, "copy"), queue(SCRUB_SHARES, "scrub"));
-    while let Some(transfer) = waiting.next().await {
+    while let Some((transfer, watch)) = waiting.next().await {
         let queue = if transfer.job == BulkJob::Copy { copies } else { scrubs };
-        drop(glommio::spawn_local_into(transfer.run(), queue).expect("the queue is never removed").detach());
+        let task = async move {
+            transfer.run().await;
+            drop(watch);
+        };
+        drop(glommio::spawn_local_into(task, queue).expect("the queue is never removed").detach());
     }
 }
 
@@ -113,13 +121,12 @@ impl Transfer {
 /// Opens the file by its descriptor, because its name may be gone, and glommio panics if a name disappears during an open.
 async fn reopen(file: &File, writes: bool) -> Option<DmaFile> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let dma_file = OpenOptions::new().read(true).write(writes).dma_open(path).await.ok()?;
-    // If the drive has poll queues, glommio spins for as long as a request is in flight. Only `Debug` reveals that.
-    if format!("{dma_file:?}").contains("NonPollable") {
-        return Some(dma_file);
+    if let Err(reason) = dma_probe::check(path.as_ref()) {
+        static LOGGED: Once = Once::new();
+        LOGGED.call_once(|| tracing::info!(%reason, "the scrub and copies between volumes use plain calls"));
+        return None;
     }
-    let _ = dma_file.close().await;
-    None
+    OpenOptions::new().read(true).write(writes).dma_open(path).await.ok()
 }
 
 async fn read_stream(file: DmaFile, at: u64, len: usize) -> Result<Bytes, GlommioError<()>> {
@@ -193,7 +200,7 @@ mod tests {
         let expected = |at: usize, len: usize| bytes.slice(at.min(bytes.len())..(at + len).min(bytes.len()));
         write_plain(&file, 0, &bytes[..BLOCK_BYTES]).unwrap();
         if crate::probe::executor_fits(0) {
-            glommio::LocalExecutor::default().run(async {
+            executor_builder("test").make().unwrap().run(async {
                 let Some(writer) = reopen(&file, true).await else { return };
                 write_requests(writer, BLOCK_BYTES as u64, &bytes[BLOCK_BYTES..]).await.unwrap();
                 for (at, len) in ranges {

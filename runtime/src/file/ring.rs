@@ -182,7 +182,9 @@ impl<T> fmt::Debug for Ring<T> {
 /// Opens a ring whose completions do not interrupt a running core. Before Linux 5.19, opens an ordinary ring.
 pub(crate) fn open_cooperative(entries: u32) -> io::Result<IoUring> {
     let ring = IoUring::builder().setup_coop_taskrun().setup_taskrun_flag().build(entries);
-    ring.or_else(|_| IoUring::new(entries)).map_err(crate::probe::explain_ring_error)
+    let ring = ring.or_else(|_| IoUring::new(entries)).map_err(crate::probe::explain_ring_error)?;
+    // A sandbox may allow creating a ring but not entering it.
+    ring.submit().map(|_| ring)
 }
 
 fn entry(work: &Work) -> squeue::Entry {

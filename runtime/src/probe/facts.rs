@@ -106,19 +106,22 @@ pub(super) fn page_bytes() -> u64 {
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4_096)
 }
 
-/// Creates a small ring and closes it.
+/// Creates a small ring, enters it and closes it.
 pub(super) fn try_io_uring() -> Result<(), i32> {
     const ENTRIES: libc::c_long = 4;
     // struct io_uring_params: 120 bytes, all zero for a plain ring.
     let mut params = [0u64; 15];
     // SAFETY: the pointer is to 120 writable bytes, the size of io_uring_params; the kernel writes no more.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, ENTRIES, params.as_mut_ptr()) };
+    let errno = || std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO);
     match RawFd::try_from(fd) {
         Ok(fd) if fd >= 0 => {
             // SAFETY: the kernel just gave us this descriptor; nobody else has it.
-            drop(unsafe { OwnedFd::from_raw_fd(fd) });
-            Ok(())
+            let _ring = unsafe { OwnedFd::from_raw_fd(fd) };
+            // SAFETY: nothing is submitted or awaited, and the only pointer is null.
+            let entered = unsafe { libc::syscall(libc::SYS_io_uring_enter, fd, 0, 0, 0, 0_usize, 0_usize) };
+            if entered < 0 { Err(errno()) } else { Ok(()) }
         }
-        Ok(_) | Err(_) => Err(std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)),
+        Ok(_) | Err(_) => Err(errno()),
     }
 }
