@@ -1,6 +1,7 @@
 """Runs `felix doctor`, and builds the library that imitates other hosts."""
 
 import json
+import pathlib
 import subprocess
 
 import pytest
@@ -8,12 +9,16 @@ import pytest
 from processes import ROOT, program
 
 
-@pytest.fixture(scope="module")
-def shim(tmp_path_factory):
-    library = tmp_path_factory.mktemp("shim") / "host_shim.so"
+def build_shim(directory: pathlib.Path) -> pathlib.Path:
+    library = directory / "host_shim.so"
     source = ROOT / "bench/tests/python/host_shim.c"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     return library
+
+
+@pytest.fixture(scope="module")
+def shim(tmp_path_factory):
+    return build_shim(tmp_path_factory.mktemp("shim"))
 
 
 def doctor(*flags, env=()):

@@ -4,12 +4,19 @@ import contextlib
 import functools
 import hashlib
 import json
+import os
 import pathlib
 import re
 import subprocess
+import tarfile
+import tempfile
+import time
 import urllib.request
+from collections.abc import Iterator
+from unittest import mock
 
 from dev import Dev
+from doctors import build_shim
 from health_watch import RISKS
 from processes import end, http, program
 
@@ -19,22 +26,41 @@ SMALL_FILES = ["--set=segment_bytes=1MiB", "--set=commit_slot_bytes=16MiB"]
 LINES = "".join(f"key-{n % 7}\t{n} {'x' * (n if n < 25 else 120_000)}\n" for n in range(40))
 # Prose, timings and opaque counters: only their type is promised.
 OPAQUE = re.compile(r"message|generation|incarnation|.*_age_ms|.*_at|.*_at_millis|seconds|expires.*|.*_per_s.*|core")
+# A new fleet feature or setting adds a row to these commands' results. The value is the field that names a row.
+GROWING_TABLES = {"cluster upgrade -o json": "feature", "cluster settings -o json": "key"}
+
+
+@contextlib.contextmanager
+def clock_of(archive: pathlib.Path) -> Iterator[None]:
+    """Sets the clock of every process that is started meanwhile to a minute after the archive was recorded.
+
+    Stored data has Kafka offsets, TTLs, delays, keys and certificates, which would otherwise expire one after another.
+    """
+    with tarfile.open(archive) as members:
+        recorded_at = max(member.mtime for member in members)
+    with tempfile.TemporaryDirectory() as host:
+        libraries = f"{build_shim(pathlib.Path(host))} {os.environ.get('LD_PRELOAD', '')}"
+        pathlib.Path(host, "clock").write_text(str(round(recorded_at + 60 - time.time())))
+        with mock.patch.dict(os.environ, LD_PRELOAD=libraries, FAKE_HOST=host):
+            yield
 
 
 @contextlib.contextmanager
 def cluster(directory, *options, stored=None):
-    if stored:
-        subprocess.run(["tar", "-xf", COMPAT / f"{stored}.tar.xz", "--no-same-owner", "-C", directory], check=True)
-    dev = Dev(directory, *SMALL_FILES, *options)
-    try:
+    with contextlib.ExitStack() as stack:
+        if stored:
+            archive = COMPAT / f"{stored}.tar.xz"
+            subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", directory], check=True)
+            stack.enter_context(clock_of(archive))
+        dev = Dev(directory, *SMALL_FILES, *options)
+        stack.callback(end, dev.process)
         yield dev
-    finally:
-        end(dev.process)
 
 
 def run(binary, *arguments, stdin=""):
     command = [program(binary), *arguments]
-    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=90, env={}, check=False)
+    clock = {name: value for name, value in os.environ.items() if name.startswith(("LD_PRELOAD", "FAKE"))}
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=90, env=clock, check=False)
 
 
 def command(dev, line):
@@ -121,10 +147,9 @@ def differences(released, current, path=""):
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
     elif path.endswith("/status/features"):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
-    elif path.endswith(": cluster upgrade -o json") and len(current) > len(released):
-        # A new fleet feature adds a row.
-        known = {row["feature"] for row in released}
-        yield from differences(released, [row for row in current if row["feature"] in known], path)
+    elif (name := GROWING_TABLES.get(path.partition(": ")[2])) and len(current) > len(released):
+        known = {row[name] for row in released}
+        yield from differences(released, [row for row in current if row[name] in known], path)
     elif path.endswith("/findings") and (added := (codes(current) - codes(released)) & set(RISKS)):
         # A new kind of finding adds a row.
         yield from differences(released, [found for found in current if found["code"] not in added], path)

@@ -1,8 +1,9 @@
 """Compatibility with the releases from cb1a8af on: a cluster's stored data, commands, HTTP APIs, settings and metrics.
 
 `compat/COMMIT/` holds the scripts and what that release did with them. Results may only gain fields.
-To record a release, run this file with its commit as the argument and FELIX_BIN_DIR pointing at its binaries. A bridge
-stores the host's name, so do that under `unshare -ru`, after `hostname felix`.
+To record a release, run this file with its commit as the argument and FELIX_BIN_DIR pointing at its binaries. The data
+has the host's name and boot id, so do that under `unshare -rum`, after `hostname felix` and after mounting a file with
+another id over /proc/sys/kernel/random/boot_id.
 """
 
 import contextlib
@@ -20,7 +21,6 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 
 import pytest
 
@@ -30,12 +30,14 @@ from kafka_dev import take
 from ports import free_block
 from processes import ROOT, end, program
 from production import Production
-from recordings import LINES, differences, flags, kind, metrics, observe, stable
+from recordings import LINES, clock_of, differences, flags, kind, metrics, observe, stable
 from waiting import in_time, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
-HOSTS, PORT = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2"}, 9443
+HOSTS, PORT = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3"}, 9443
+# OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export.
+IGNORE_DATES = 0x200000
 # These are prose, or depend on elections, timing or the directory, even where several runs happen to agree.
 OPAQUE = re.compile(
     r"leader|replicas|node_id|owner|term|tail|end|offset|version|lag|(?!max_).*bytes|commit|rows|location|start"
@@ -44,12 +46,26 @@ OPAQUE = re.compile(
 )
 
 
-class Stored(Production):
-    recorded_at = None
+class Backdated(Production):
+    """A cluster that runs under `clock_of`. This process keeps today's date, so its clients ignore expiry."""
 
+    def __init__(self, directory, store="raft"):
+        super().__init__(directory, store)
+        self.trust_ca()
+
+    def trust_ca(self):
+        self._tls = ssl.create_default_context(cafile=self.files / "controlplane-ca.pem")
+        self._tls.verify_flags |= IGNORE_DATES
+
+    def config(self, settings=None):
+        # librdkafka cannot ignore only the dates. The `felix` commands verify the same certificates.
+        return super().config({"enable.ssl.certificate.verification": False} | (settings or {}))
+
+
+class Stored(Backdated):
     def __init__(self, directory, release):
         self.release = release
-        super().__init__(directory, "raft")
+        super().__init__(directory)
 
     def run(self, *arguments, **more):
         if arguments[0] == "init":
@@ -58,38 +74,27 @@ class Stored(Production):
             self.url = f"https://{HOSTS[self.release]}:{PORT}"
         return super().run(*arguments, **more)
 
-    def node(self, name, *flags):
-        """Once the release is recorded, brokers run at the time of the recording, because Kafka offsets last 7 days."""
-        node = super().node(name, *flags)
-        if self.recorded_at:
-            offset = self.directory / "clock-offset"
-            offset.write_text(str(round((self.recorded_at + 60 - time.time()) * 1000)))
-            node.env["FELIX_FAILPOINT_CLOCK"] = str(offset)
-        return node
-
     def pack(self):
-        with tarfile.open(COMPAT / self.release / "cluster.tar.xz", "w:xz", preset=6) as archive:
+        with tarfile.open(archive_of(self.release), "w:xz", preset=6) as archive:
             for path in sorted(self.files.iterdir()):
                 if path.suffix != ".toml" and not path.name.startswith("admin.key."):
                     archive.add(path, path.name)
             archive.add(self.directory / "catalog.json", "catalog.json")
 
 
-def recorded_at(release):
-    with tarfile.open(COMPAT / release / "cluster.tar.xz") as archive:
-        return archive.getmember("catalog.json").mtime
+def archive_of(release):
+    return COMPAT / release / "cluster.tar.xz"
 
 
 def extract(cluster, release, *parts):
-    archive = COMPAT / release / "cluster.tar.xz"
-    subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", cluster.files, *parts], check=True)
+    subprocess.run(["tar", "-xf", archive_of(release), "--no-same-owner", "-C", cluster.files, *parts], check=True)
 
 
 def unpack(cluster, release, *parts):
     """Replaces a new cluster's files with the stored ones. Its configuration has the right paths already."""
     shutil.rmtree(cluster.files / "ctrl")
     extract(cluster, release, *parts)
-    cluster._tls = ssl.create_default_context(cafile=cluster.files / "controlplane-ca.pem")
+    cluster.trust_ca()
 
 
 def start(cluster):
@@ -104,6 +109,15 @@ def consume(cluster, group, topic, count):
         found = take(consumer, int(count))
         consumer.commit(found[-1], asynchronous=False)
     return [repr([each.key(), each.value(), each.headers()]) for each in found]
+
+
+def move_leader(cluster, stream):
+    def leader():
+        return cluster.json("shard", "ls", "--name", stream)[0]["leader"]
+
+    target = min(set(cluster.nodes) - {leader()})
+    cluster.run("shard", "move", stream, "0", f"--to={target}")
+    return until("the shard has moved", lambda: leader() == target, WAIT_S)
 
 
 def run_bridge(cluster, source, destination, group):
@@ -131,10 +145,10 @@ def run_bridge(cluster, source, destination, group):
 
 
 class Script:
-    """Runs the lines of a script. `compat/304fdf1e/write.txt` describes them."""
+    """Runs the lines of a script. Each release's `write.txt` describes those that it added."""
 
     def __init__(self, cluster):
-        self.cluster, self.variables = cluster, {}
+        self.cluster, self.variables = cluster, {"long": "k" * 1_000, "large": "v" * 50_000}
 
     @functools.cached_property
     def gateway(self):
@@ -151,6 +165,13 @@ class Script:
                 return until(line, lambda: len(cluster.replay(stream).splitlines()) == int(count), WAIT_S)
             case ["KAFKA", *arguments]:
                 return consume(cluster, *arguments)
+            case ["PRODUCE", topic, codec]:
+                records = [{"key": codec, "value": f"{codec} {number} " * 20} for number in range(3)]
+                return cluster.produce(topic, records, {"compression.type": codec, "linger.ms": 10_000})
+            case ["MOVE", stream]:
+                return move_leader(cluster, stream)
+            case ["REPEAT", count, *words]:
+                return [self.step(f"{' '.join(words)} <<< {data}") for _ in range(int(count))][-1]
             case ["BRIDGE", *arguments]:
                 return run_bridge(cluster, *arguments)
             case ["GATEWAY-METRICS"]:
@@ -176,8 +197,15 @@ class Script:
         return [reply.status, reply.headers["etag"], reply.json if is_json else reply.body.decode()]
 
 
+def lines_of(release, name):
+    for line in (COMPAT / release / f"{name}.txt").read_text().splitlines():
+        if line.startswith("INCLUDE "):
+            yield from lines_of(line.split()[1], name)
+        elif not line.startswith("#"):
+            yield line
+
+
 def play(cluster, release, name):
-    lines = [line for line in (COMPAT / release / f"{name}.txt").read_text().splitlines() if not line.startswith("#")]
     script = Script(cluster)
 
     def step(line):
@@ -186,7 +214,7 @@ def play(cluster, release, name):
             until("the stream is tiered", lambda: cluster.json("stream", "info", "events").get("tier", {}).get("id"))
         return script.step(line)
 
-    return {f"{n}: {line}": step(line) for n, line in enumerate(lines)}
+    return {f"{n}: {line}": step(line) for n, line in enumerate(lines_of(release, name))}
 
 
 def promises(value, path=""):
@@ -204,10 +232,12 @@ def promises(value, path=""):
 def observe_cluster(release, case, directory, expected=()):
     if case == "flags":
         return observe(case, directory)
-    with Stored(directory, release) if case == "read" else Production(directory, "raft") as cluster:
+    with (
+        clock_of(archive_of(release)),
+        Stored(directory, release) if case == "read" else Backdated(directory) as cluster,
+    ):
         if case == "read":
             unpack(cluster, release)
-            cluster.recorded_at = recorded_at(release)
         if case == "restore":
             extract(cluster, release, "history")
         found = play(start(cluster), release, case)
@@ -232,9 +262,6 @@ def recorded(pattern):
 @pytest.mark.parametrize(("release", "case"), recorded("*.json"))
 def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
     released = json.loads((COMPAT / release / f"{case}.json").read_text())
-    if case == "restore" and time.time() > recorded_at(release) + 7 * 86_400 - 3_600:
-        # A restore leaves out the Kafka offsets that have expired. The case `read` still opens them.
-        released = {line: result for line, result in released.items() if "KAFKA" not in line}
     broken = list(differences(released, observe_cluster(release, case, tmp_path, released)))
     assert not broken, "\n".join(broken)
 
@@ -247,7 +274,7 @@ def test_the_released_rest_api_is_still_described(release, api):
 
 @pytest.mark.parametrize("release", HOSTS)
 def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(release, tmp_path):
-    with Production(tmp_path) as cluster:
+    with clock_of(archive_of(release)), Backdated(tmp_path, "sled") as cluster:
         (cluster.files / "broker.toml").unlink()
         unpack(cluster, release, "catalog.json", "history", "store.key", "admin.key", "ca.pem", "controlplane-ca.pem")
         config = f"--config={cluster.files / 'ctrl.toml'}"
