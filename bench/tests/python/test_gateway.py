@@ -18,7 +18,7 @@ from gateways import WAIT_S, Gateway, broker_connections, finish
 from measure_polls import POLL, Poller
 from monitoring import FILES, prometheus_program
 from processes import ROOT, program
-from releases import RELEASED
+from releases import RELEASED, released_version
 from secured import PUBLISH, SUBSCRIBE, Secured, granting
 from waiting import suspend, until
 
@@ -618,8 +618,11 @@ def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path)
 
         with gateway.events(path) as events:
             next(events)
-            assert weight_of_new_callers(events) == 2 * 25
-            assert broker_connections(broker) >= 3
+            if released_version() >= (0, 1, 2):
+                assert weight_of_new_callers(events) == 2
+            else:
+                assert weight_of_new_callers(events) == 2 * 25
+                assert broker_connections(broker) >= 3
             broker.stop()
             broker.arguments[0] = program("felix-broker")
             broker.start()

@@ -10,7 +10,7 @@ from gateways import Gateway
 from instances import STREAMS, WAIT_S
 from processes import program
 from production import Production
-from releases import RELEASED
+from releases import RELEASED, released_version
 from waiting import Job, in_time, until
 
 KEYS = [f"key-{number}" for number in range(100)]
@@ -153,12 +153,12 @@ def test_ids_hold_across_added_shards(cluster, gateway):
 @pytest.mark.long
 @pytest.mark.upgrade
 def test_consumers_wait_for_whole_shards_until_the_upgrade_is_finished(tmp_path, monkeypatch):
+    if released_version() != (0, 1, 1):
+        pytest.skip("only 0.1.1 adds shards without handing their keys over")
     monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
     with deployment.Deployment(tmp_path) as old:
         servers = [old.ctrl(), old.broker()]
         monkeypatch.undo()
-        if not any(row["feature"] == "shard_scaling" for row in old.json("cluster", "upgrade")):
-            pytest.skip("this release cannot add shards")
         old.run("stream", "create", "jobs", "--durable", "--shards=1")
         old.run("group", "create", "jobs", "g", "--ordered")
         old.run("pub", "jobs", "--delay=24h", stdin="no key\n")

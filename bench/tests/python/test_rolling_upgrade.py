@@ -4,6 +4,7 @@ It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` 
 """
 
 import itertools
+import json
 import pathlib
 import subprocess
 import threading
@@ -73,6 +74,19 @@ def use_queue(cluster, number):
     assert cluster.run("group", "poll", "jobs", "workers", "--ack", "--count=1").stdout == jobs[-1]
 
 
+def use_packed_stream(cluster, number):
+    """Adds a compressed batch and a dead letter with a reason, changes a cluster-wide setting, and reads all back."""
+    clicks = [f"click {step} {'x' * 2_000}\n" for step in range(number + 1)]
+    cluster.run("pub", "clicks", stdin=clicks[-1])
+    assert cluster.replay("clicks") == "".join(clicks)
+    (job,) = cluster.run("group", "poll", "clicks", "counters", "--max=1", "--output=json").stdout.splitlines()
+    cluster.run("group", "dead", "add", "clicks", "counters", f"0/{json.loads(job)['offset']}", f"--reason={number}")
+    dead = cluster.json("group", "dead", "ls", "clicks", "counters")
+    assert [row["reason"] for row in dead] == [str(step) for step in range(number + 1)]
+    assert number == 0 or f"eu>r{number - 1}" in cluster.run("cluster", "settings").stdout
+    cluster.run("cluster", "set", f"region_bridges=eu>r{number}")
+
+
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path, monkeypatch):
     monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
@@ -91,6 +105,9 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
             use_queue(cluster, 0)
         if has_compaction := "compaction" in released_features:
             cluster.run("stream", "create", "prices", "--compact", "--compact-max-lag=200ms")
+        if has_packed_batches := "packed_batches" in released_features:
+            cluster.run("stream", "create", "clicks", "--durable", "--compression=zstd")
+            use_packed_stream(cluster, 0)
         load = Load(cluster)
         try:
             load.until_progress()
@@ -109,6 +126,8 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
                     use_queue(cluster, number + 1)
                 if has_compaction:
                     cluster.run("pub", "prices", "--key=tea", stdin=f"superseded\n{number}\n")
+                if has_packed_batches:
+                    use_packed_stream(cluster, number + 1)
             added = features(cluster) - released_features
             assert not added & features(cluster, "enabled", "automatic"), "the release can still come back"
             cluster.run("cluster", "upgrade", "finish")
@@ -119,6 +138,8 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
 
         monkeypatch.undo()
         cluster.until_findings()
+        if has_packed_batches:
+            use_packed_stream(cluster, number + 2)
         assert by_key(cluster.replay("orders").splitlines()) == by_key(load.sent)
         if has_compaction:
             until("only the last price remains", lambda: cluster.replay("prices") == f"{number}\n", WAIT_S)
