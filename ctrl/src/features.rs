@@ -4,9 +4,9 @@
 
 use felix_wire::control::{
     BATCH_REPAIR_FEATURE, CACHE_VERSIONS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures,
-    JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE,
-    QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE, SAVED_IDS_FEATURE, SHARD_SCALING_FEATURE,
-    TIERING_FEATURE,
+    HISTORY_COMPACTION_FEATURE, JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE,
+    PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
+    SAVED_IDS_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -46,6 +46,8 @@ pub enum Feature {
     CacheVersions,
     /// A new cluster enables it when its first broker registers.
     SavedIds,
+    /// A new cluster enables it when its first broker registers.
+    HistoryCompaction,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -65,7 +67,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 15] = [
+    pub const ALL: [Feature; 16] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -81,6 +83,7 @@ impl Feature {
         Feature::JobState,
         Feature::CacheVersions,
         Feature::SavedIds,
+        Feature::HistoryCompaction,
     ];
 
     pub fn name(self) -> &'static str {
@@ -99,6 +102,7 @@ impl Feature {
             Feature::JobState => JOB_STATE_FEATURE,
             Feature::CacheVersions => CACHE_VERSIONS_FEATURE,
             Feature::SavedIds => SAVED_IDS_FEATURE,
+            Feature::HistoryCompaction => HISTORY_COMPACTION_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -156,7 +160,9 @@ impl Feature {
             Feature::BatchRepair | Feature::PackedBatches | Feature::KeyHandover | Feature::JobState => {
                 row::automatic_repair_features()
             }
-            Feature::CacheVersions | Feature::SavedIds => row::automatic_0_1_3_features(),
+            Feature::CacheVersions | Feature::SavedIds | Feature::HistoryCompaction => {
+                row::automatic_0_1_3_features()
+            }
             _ => row::automatic_features(),
         }
     }

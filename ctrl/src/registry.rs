@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 10] = [
+const FIRST_FEATURES: [Feature; 11] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
@@ -126,6 +126,7 @@ const FIRST_FEATURES: [Feature; 10] = [
     Feature::JobState,
     Feature::CacheVersions,
     Feature::SavedIds,
+    Feature::HistoryCompaction,
 ];
 
 /// Marks a serving node as draining.

@@ -123,10 +123,11 @@ pub use snapshot::{
 };
 pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
-    CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreHistory,
-    RestoreProgress, RestoreSource, StoreAction, StoreCheck, StoreFailure, StoreFailureKind, StoreInfo,
-    StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE,
-    Tier, TierMove, TierOrders, TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
+    CopyProgress, DEFAULT_STORE, HISTORY_COMPACTION_FEATURE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX,
+    RestoreGap, RestoreHistory, RestoreProgress, RestoreSource, StoreAction, StoreCheck, StoreFailure,
+    StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX,
+    TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders, TierProblem, TierRef, TierReport, TierTotals,
+    VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -77,6 +77,10 @@ pub struct Cluster {
     pub replica_sets: BTreeMap<ShardId, Arc<[NodeId]>>,
     /// The streams that keep their history in an object store, or are about to.
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
+    /// Every broker can move and clean a history whose objects compaction has replaced.
+    pub history_compaction: bool,
+    /// This broker tiers every durable stream that has no tier of its own.
+    pub default_store: bool,
     /// Which regions may have the data of which others.
     pub bridges: RegionBridges,
 }

@@ -239,6 +239,8 @@ impl RouteMaker {
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
+            history_compaction: catalog.has_feature(control::HISTORY_COMPACTION_FEATURE),
+            default_store: self.default_store,
             bridges: catalog.bridges().clone(),
             ..Cluster::default()
         }
