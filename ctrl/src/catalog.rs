@@ -10,13 +10,15 @@ mod growth;
 mod orphan;
 mod stream;
 mod tier;
+pub(crate) mod topic;
 
 pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
 pub use growth::{advance_growth, check_growth};
 pub use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
 pub use tier::{
-    NextHistory, abandon_history, attach_directory, is_directory_id, move_history, with_directory,
+    NextHistory, abandon_history, attach_directory, is_directory_id, move_history,
+    stop_default_tier, with_directory,
 };
 
 use felix_wire::control::{

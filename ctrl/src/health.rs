@@ -191,7 +191,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     };
     for resource in &facts.resources {
         shards::check(supervisor, resource, now, &mut health);
-        health.findings.extend(kafka::check(resource));
+        kafka::check(resource, &mut health.findings);
     }
     conclude(&mut health);
     health

@@ -37,6 +37,7 @@ mod settings;
 mod snapshot;
 mod tier;
 mod token;
+mod topic_retention;
 
 pub use access::{
     Allowance, AuditEntry, AuthSnapshot, DelegateRequest, DelegatedToken, ExchangeRequest, IssuedToken,
@@ -133,6 +134,7 @@ pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,
     DevTokenRequest, GroupingRule, IdpIssuer, Jwk, Jwks, PolicyRule, TOKEN_ISSUER,
 };
+pub use topic_retention::{KAFKA_REMOTE_COPY_DISABLE, KAFKA_REMOTE_STORAGE, TopicLimit};
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

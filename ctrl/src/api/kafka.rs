@@ -19,7 +19,8 @@ use super::author::Author;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
-use crate::catalog::{self, CatalogError, Creation};
+use super::tiers::{Stores, has_default_store};
+use crate::catalog::{self, CatalogError, Creation, topic};
 use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::KAFKA_REPLICAS;
@@ -99,14 +100,15 @@ async fn topics(
     {
         super::growth::check(&plane, stream, &growth(shards)).await?;
     }
+    let tiering = Tiering::read(&plane, &body).await?;
     let outcome = if body.validate_only {
         plane.ledger.view(|tx| {
-            let stream = apply(tx, &body)?;
+            let stream = apply(tx, &body, &tiering)?;
             quota::check(tx, &body.tenant_id)?;
             Ok(stream)
         })
     } else {
-        author.write(&plane, move |tx| apply(tx, &body)).await.inspect(|_| plane.wake_placement())
+        author.write(&plane, move |tx| apply(tx, &body, &tiering)).await.inspect(|_| plane.wake_placement())
     };
     let Stream { shards, replication_factor, incarnation, .. } =
         outcome.map_err(|error| match error.code {
@@ -134,7 +136,43 @@ fn authorize(plane: &Plane, broker: &Author, body: &TopicRequest) -> Result<Auth
     Ok(author)
 }
 
-fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
+/// The stores that a topic's configs may need.
+struct Tiering {
+    has_default_store: bool,
+    stores: Stores,
+}
+
+impl Tiering {
+    async fn read(plane: &Plane, body: &TopicRequest) -> Result<Tiering, ApiError> {
+        let stream = plane.ledger.get(row::stream(&body.tenant_id, &body.namespace, &body.stream))?;
+        let wanted = topic::enables_remote_storage(body).then(|| topic::store_of(stream.as_ref()));
+        let stores = Stores::read(plane, wanted.as_slice()).await?;
+        Ok(Tiering { has_default_store: has_default_store(plane)?, stores })
+    }
+}
+
+/// Applies the configs of a request to a topic that exists.
+fn configure(
+    tx: &mut Tx<'_>,
+    found: &Stream,
+    body: &TopicRequest,
+    tiering: &Tiering,
+) -> Result<Stream, ApiError> {
+    let refusal = |error: ApiError| ApiError::invalid(error.message);
+    let patch = topic::alteration(tx, found, body).map_err(|error| match error {
+        CatalogError::Conflict(why) => ApiError::invalid(why),
+        error => error.into(),
+    })?;
+    let compression = Some(Compression::of(compression(tx, body, found.compression)?));
+    let patch = StreamPatch { compression, ..patch };
+    let stream = catalog::patch_stream(tx, &body.tenant_id, &body.namespace, &body.stream, &patch)?;
+    if found.active_tier().is_none() && stream.active_tier().is_some() {
+        tiering.stores.admit(tx, &stream).map_err(refusal)?;
+    }
+    Ok(if tiering.has_default_store { catalog::stop_default_tier(tx, stream)? } else { stream })
+}
+
+fn apply(tx: &mut Tx<'_>, body: &TopicRequest, tiering: &Tiering) -> Result<Stream, ApiError> {
     let TopicRequest { tenant_id: tenant, namespace, stream: name, .. } = body;
     let existing = tx.get::<Stream>(&row::stream(tenant, namespace, name))?;
     match (
@@ -146,45 +184,19 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
             false => "an in-memory stream already has this name",
         })),
         (&TopicChange::Create { shards, replication_factor, retention }, None) => {
-            create(tx, body, shards, replication_factor, retention)
+            let stream = create(tx, body, shards, replication_factor, retention)?;
+            configure(tx, &stream, body, tiering)
         }
         (TopicChange::Delete, Some(stream)) if stream.durable => {
             catalog::delete_stream(tx, tenant, namespace, name)?;
             Ok(stream)
         }
-        (&TopicChange::Alter { retention: new, sets_age, sets_size }, Some(stream)) if stream.durable => {
-            let old = stream.retention;
-            let retention = Some(Retention {
-                max_age_seconds: if sets_age { new.max_age_seconds } else { old.max_age_seconds },
-                max_size_bytes: if sets_size { new.max_size_bytes } else { old.max_size_bytes },
-            });
-            let settings = Settings { cleanup: stream.cleanup, kafka_configs: stream.kafka_configs };
-            let Settings { cleanup, kafka_configs } = settings.with(body)?;
-            let (cleanup, kafka_configs) = (Some(cleanup), Some(kafka_configs));
-            let compression = Some(Compression::of(compression(tx, body, stream.compression)?));
-            let patch =
-                StreamPatch { retention, cleanup, kafka_configs, compression, ..StreamPatch::default() };
-            Ok(catalog::patch_stream(tx, tenant, namespace, name, &patch)?)
-        }
+        (TopicChange::Alter { .. }, Some(stream)) if stream.durable => configure(tx, &stream, body, tiering),
         (&TopicChange::Grow { shards }, Some(stream)) if stream.durable => match shards > stream.shards {
             true => Ok(catalog::patch_stream(tx, tenant, namespace, name, &growth(shards))?),
             false => Err(ApiError::conflict(format!("the topic already has {} partitions", stream.shards))),
         },
         _ => Err(ApiError::not_found("the topic does not exist")),
-    }
-}
-
-/// The settings that a topic's configs decide, apart from retention.
-#[derive(Default)]
-struct Settings {
-    cleanup: Cleanup,
-    kafka_configs: BTreeMap<String, String>,
-}
-
-impl Settings {
-    fn with(mut self, body: &TopicRequest) -> Result<Settings, ApiError> {
-        let is_valid = body.apply_configs(&mut self.cleanup, &mut self.kafka_configs);
-        is_valid.then_some(self).ok_or_else(|| ApiError::invalid("a config has an invalid value"))
     }
 }
 
@@ -209,7 +221,10 @@ fn create(
     let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
     // Two replicas would be less available than one.
     let replicated = brokers >= KAFKA_REPLICAS as usize && Feature::Replication.state(tx)?.is_usable();
-    let Settings { cleanup, kafka_configs } = Settings::default().with(body)?;
+    let (mut cleanup, mut kafka_configs) = (Cleanup::default(), BTreeMap::new());
+    if !body.apply_configs(&mut cleanup, &mut kafka_configs) {
+        return Err(ApiError::invalid("a config has an invalid value"));
+    }
     let stream = StreamCreate {
         cleanup,
         kafka_configs,

@@ -6,8 +6,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
-    Action, DEFAULT_STORE, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch,
-    StreamView, Tier,
+    Action, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch, StreamView,
+    Tier,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -22,8 +22,8 @@ use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::recovery::Hold;
+use crate::row;
 use crate::tiers::takes_default_tier;
-use crate::{clock, row};
 
 type StreamPath = Path<(String, String, String)>;
 
@@ -172,10 +172,8 @@ fn readable(
 
 /// Adds the tier that the stream is about to get, without which its retention would seem to apply to the whole log.
 fn with_default_tier(plane: &Plane, mut stream: Stream) -> Result<Stream, ApiError> {
-    if takes_default_tier(&stream) {
-        let has_store = plane.cluster_settings()?.stores.contains_key(DEFAULT_STORE)
-            || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE);
-        stream.tier = has_store.then(|| Tier { store: DEFAULT_STORE.to_owned(), ..Tier::default() });
+    if takes_default_tier(&stream) && super::tiers::has_default_store(plane)? {
+        stream.take_default_tier();
     }
     Ok(stream)
 }

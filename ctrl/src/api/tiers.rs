@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult, StoreView, Stream,
-    StreamCreate, StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef, TierReport,
-    check_name,
+    Action, DEFAULT_STORE, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult,
+    StoreView, Stream, StreamCreate, StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef,
+    TierReport, check_name,
 };
 use serde::Serialize;
 
@@ -146,6 +146,12 @@ impl Stores {
         let admitted = tiers::admit(tx, stream, &self.known, &self.bridges)?;
         admitted.map_err(|why| ApiError::against_policy("store_not_allowed", why))
     }
+}
+
+/// Whether the cluster or a running broker defines the store that tiers every durable stream.
+pub fn has_default_store(plane: &Plane) -> Result<bool, ApiError> {
+    Ok(plane.cluster_settings()?.stores.contains_key(DEFAULT_STORE)
+        || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE))
 }
 
 /// For requests that brokers of an older release would ignore.

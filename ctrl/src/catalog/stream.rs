@@ -2,7 +2,8 @@
 
 use felix_wire::control::{
     Assignment, CatalogOp, Compression, KAFKA_COMPRESSION_TYPE, KeyRouting, NameKind, ResourceKind,
-    Retention, Revision, Stream, StreamChange, StreamCreate, StreamPatch, Tier, check_name, incarnation_id,
+    Retention, Revision, Stream, StreamChange, StreamCreate, StreamPatch, Tier, TopicLimit, check_name,
+    incarnation_id,
 };
 
 use super::{
@@ -31,8 +32,11 @@ pub fn create_stream(
     let key = row::stream(tenant, namespace, &body.stream);
     if let Some(found) = tx.get::<Stream>(&key)? {
         let routing = body.routing.map_or(found.routing, stored_routing);
-        let wanted = stream_of(tenant, namespace, body, routing, found.incarnation);
+        let mut wanted = stream_of(tenant, namespace, body, routing, found.incarnation);
         tier::check(&wanted)?;
+        if wanted.tier.is_none() && found.tier.is_some() {
+            wanted.take_default_tier();
+        }
         let same_tier = tier::is_same(wanted.tier.as_ref(), found.tier.as_ref());
         return match same_tier
             && (Stream { tier: found.tier.clone(), growth: found.growth.clone(), ..wanted }) == found
@@ -84,10 +88,15 @@ pub fn patch_stream(
         compression: patch.compression.map_or(found.compression, Compression::codec),
         ..found.clone()
     };
+    if found.active_tier().is_none() {
+        patched.split_retention(if patch.kafka_configs.is_some() {
+            patched.retention
+        } else {
+            found.retention
+        });
+    }
     if patch.kafka_configs.is_none() {
-        patched
-            .kafka_configs
-            .retain(|name, value| patched.cleanup.agrees_with(patched.retention, name, value));
+        drop_outdated_configs(&mut patched, &found);
         if patched.compression != found.compression {
             patched.kafka_configs.remove(KAFKA_COMPRESSION_TYPE);
         }
@@ -115,6 +124,19 @@ pub fn patch_stream(
         announce(tx, CatalogOp::Updated, &patched)?;
     }
     Ok(patched)
+}
+
+/// Drops the Kafka configs that a change has overruled. One that already had no effect stays until its limit changes,
+/// so that health keeps reporting it.
+pub(super) fn drop_outdated_configs(stream: &mut Stream, before: &Stream) {
+    let mut configs = std::mem::take(&mut stream.kafka_configs);
+    let (old, new) = (before.topic_retention(), stream.topic_retention());
+    configs.retain(|name, value| {
+        let has_changed = |limit: &TopicLimit| limit.whole == name && limit.get(old) != limit.get(new);
+        stream.agrees_with(name, value)
+            || !before.agrees_with(name, value) && !TopicLimit::ALL.iter().any(has_changed)
+    });
+    stream.kafka_configs = configs;
 }
 
 /// Deletes the stream and its assignments.

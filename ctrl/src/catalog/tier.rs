@@ -5,17 +5,18 @@
 //! Not here: which stores exist (`tiers`).
 
 use felix_wire::control::{
-    CatalogOp, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreSource, Stream,
-    StreamKey, Tier, TierMove, TierRef, check_name,
+    CatalogOp, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreSource,
+    Stream, StreamKey, Tier, TierMove, TierRef, TopicLimit, check_name,
 };
 
 use super::CatalogError;
 use super::stream::{announce, check_retention};
 use crate::audit::TenantDeletion;
+use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::recovery::Hold;
-use crate::row;
 use crate::store::StoreError;
+use crate::{clock, row};
 
 /// The stream with the id of a directory that a broker has prepared, or `None` if the stream does not need it.
 pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stream>, StoreError> {
@@ -27,7 +28,19 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
     if stream.cleanup.policy.compacts() && stream.tier.is_none() {
         return Ok(None);
     }
-    let tier = stream.tier.get_or_insert_with(default_tier);
+    if stream.tier.is_none() {
+        stream.take_default_tier();
+        if let Some(tier) = stream.tier.as_mut().filter(|tier| tier.stopped) {
+            if !Feature::StorageMoves.enable_if_usable(tx)? {
+                return Ok(None);
+            }
+            // Brokers do not read Kafka's configs, so they have prepared a directory that the topic must not use.
+            tx.put(row::tier_deletion(store, id), prepared);
+            tier.next_id = Some(unused_id(tx, *incarnation, clock::wall_millis())?);
+            return Ok(Some(stream));
+        }
+    }
+    let Some(tier) = &mut stream.tier else { return Ok(None) };
     if tier.moving.take_if(|to| to.store == *store && to.id == *id).is_some() {
         (tier.store, tier.id, tier.restore) = (store.clone(), Some(id.clone()), None);
         return Ok(Some(stream));
@@ -48,6 +61,36 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
 pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), stream);
     announce(tx, CatalogOp::Updated, stream)
+}
+
+/// Keeps a default store from tiering a topic whose configs forbid uploads, without waiting for a broker to reach that store.
+pub fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
+    if crate::tiers::takes_default_tier(&stream)
+        && stream.forbids_uploads()
+        && Feature::StorageMoves.enable_if_usable(tx)?
+    {
+        stream.take_default_tier();
+        attach_directory(tx, &stream)?;
+    }
+    Ok(stream)
+}
+
+/// Stops tiering, and has the history deleted. The limits of the whole log then apply to the local records.
+pub(super) fn delete_history(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
+    if !Feature::StorageMoves.enable_if_usable(tx)? {
+        return Err(CatalogError::Invalid("upgrade all brokers, then run `felix cluster upgrade finish`"));
+    }
+    order_deletion(tx, &stream)?;
+    let mut retention = stream.topic_retention();
+    for limit in TopicLimit::ALL {
+        let unapplied = limit.configured(&stream).filter(|value| Some(*value) == limit.get(stream.retention));
+        let whole = limit.get(retention).or(unapplied);
+        limit.set(&mut retention, whole);
+    }
+    stream.retention = retention;
+    stream.tier.iter_mut().for_each(|tier| tier.retention = retention);
+    tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), &stream);
+    abandon_history(tx, &stream.key(), NextHistory::None, clock::wall_millis())
 }
 
 /// What follows an abandoned history.
@@ -108,8 +151,7 @@ fn change_history(
     let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
     let mut stream = found.ok_or(CatalogError::NotFound("the stream"))?;
     let is_held = Hold::read(tx)?.is_some_and(|hold| hold.covers(&stream));
-    // The time keeps it apart from the directories of a cluster that was restored from the same catalog.
-    let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
+    let before = stream.clone();
     let stamp = now_millis.max(stream.tier.as_ref().map_or(0, |tier| tier.move_number + 1));
     let changed = match &mut stream.tier {
         None => Err("has no tier, and so no history"),
@@ -119,13 +161,27 @@ fn change_history(
         Some(_) if is_held => {
             Err("has a read-only history, because the catalog was restored; see `felix cluster health`")
         }
-        Some(tier) => change(tier, format!("{cluster_id}.{stamp}-{}", stream.incarnation)),
+        Some(tier) => change(tier, unused_id(tx, stream.incarnation, stamp)?),
     };
     changed.map_err(|why| CatalogError::Conflict(format!("`{}` {why}", key.stream)))?;
+    if before.active_tier().is_none() {
+        stream.split_retention(before.retention);
+    } else if let Some(tier) = stream.tier.as_mut().filter(|tier| tier.stopped) {
+        let mut joined = before.clone();
+        joined.join_retention();
+        (stream.retention, tier.retention) = (joined.retention, joined.tier.unwrap_or_default().retention);
+    }
+    super::stream::drop_outdated_configs(&mut stream, &before);
     check(&stream)?;
     super::cleanup::check(tx, &stream)?;
     attach_directory(tx, &stream)?;
     Ok(stream)
+}
+
+/// The time keeps it apart from the directories of a cluster that was restored from the same catalog.
+fn unused_id(tx: &mut Tx<'_>, incarnation: u64, now_millis: u64) -> Result<String, StoreError> {
+    let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
+    Ok(format!("{cluster_id}.{now_millis}-{incarnation}"))
 }
 
 /// Whether `id` can name the directory of this incarnation.
@@ -189,10 +245,7 @@ pub(super) fn requested(tier: &Tier) -> Tier {
 
 /// Whether a repeated creation asks for the tier that the stream has, apart from what the control plane added.
 pub(super) fn is_same(wanted: Option<&Tier>, found: Option<&Tier>) -> bool {
-    match found {
-        Some(found) => requested(found) == wanted.cloned().unwrap_or_else(default_tier),
-        None => wanted.is_none(),
-    }
+    found.map(requested) == wanted.map(requested)
 }
 
 pub(super) fn patched(stream: &Stream, patch: Option<&Tier>) -> Result<Option<Tier>, CatalogError> {
@@ -233,8 +286,4 @@ pub(super) fn order_deletion(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), Sto
         tx.put(row::tier_deletion(&store, &id), &TierRef { key: key.clone(), incarnation, store, id });
     }
     Ok(())
-}
-
-fn default_tier() -> Tier {
-    Tier { store: DEFAULT_STORE.to_owned(), ..Tier::default() }
 }

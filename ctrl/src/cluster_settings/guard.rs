@@ -115,8 +115,12 @@ fn lifted_retention(tx: &mut Tx<'_>, streams: &[Stream]) -> Result<Option<String
         defaults.extend(tx.get::<Retention>(&row::node_retention(&node.node_id))?);
     }
     let expires = |stream: &&Stream| {
+        let mut tiered = (*stream).clone();
+        tiered.take_default_tier();
+        let kept = tiered.topic_retention().effective(Retention::default());
         takes_default_tier(stream)
-            && defaults.iter().any(|default| stream.retention.effective(*default) != Retention::default())
+            && tiered.active_tier().is_some()
+            && defaults.iter().any(|default| stream.retention.effective(*default) != kept)
     };
     let mut limited = streams.iter().filter(expires);
     Ok(limited.next().map(|first| {

@@ -2,7 +2,10 @@
 //! Invariants: a config is refused if it is unknown, or promises something that Felix does not do; a description has the
 //! values that were set, and otherwise those in effect.
 
-use felix_wire::control::{Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, Retention};
+use felix_wire::control::{
+    Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, KAFKA_REMOTE_COPY_DISABLE,
+    KAFKA_REMOTE_STORAGE, Retention, Stream, TopicLimit,
+};
 use felix_wire::input::excerpt;
 use felix_wire::kafka::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -43,18 +46,19 @@ pub(super) const TIME_DIFFERENCE_MAX: &str = "message.timestamp.difference.max.m
 const TIME_BOUNDS: [&str; 3] = [TIME_AFTER_MAX, TIME_BEFORE_MAX, TIME_DIFFERENCE_MAX];
 const NOT_UPGRADED: &str = "upgrade all brokers, then run `felix cluster upgrade finish`";
 
+/// The default of `local.retention.*`.
+const SAME_AS_RETENTION: i64 = -2;
+
 /// The longest value that is stored.
 const VALUE_BYTES_MAX: usize = 256;
 
 /// Numbers that only tune Kafka's storage.
-const TUNING: [&str; 10] = [
+const TUNING: [&str; 8] = [
     "compression.gzip.level",
     "compression.lz4.level",
     "compression.zstd.level",
     "file.delete.delay.ms",
     "index.interval.bytes",
-    "local.retention.bytes",
-    "local.retention.ms",
     "segment.bytes",
     "segment.index.bytes",
     "segment.jitter.ms",
@@ -76,10 +80,9 @@ const CHOICES: [Choice; 10] = [
     Choice { name: "message.downconversion.enable", values: &["false", "true"] },
     Choice { name: TIME_TYPE, values: &[CREATE_TIME, APPEND_TIME] },
     Choice { name: "preallocate", values: &["true", "false"] },
-    // These two have no effect without `remote.storage.enable`.
-    Choice { name: "remote.log.copy.disable", values: &["false", "true"] },
+    Choice { name: KAFKA_REMOTE_COPY_DISABLE, values: &["false", "true"] },
     Choice { name: "remote.log.delete.on.disable", values: &["false", "true"] },
-    Choice { name: "remote.storage.enable", values: &["false"] },
+    Choice { name: KAFKA_REMOTE_STORAGE, values: &["false", "true"] },
     Choice { name: "unclean.leader.election.enable", values: &["false", "true"] },
 ];
 
@@ -123,6 +126,12 @@ pub(super) fn apply(
         }
         "retention.ms" => retention.max_age_seconds = limit(1_000)?,
         "retention.bytes" => retention.max_size_bytes = limit(1)?,
+        "local.retention.ms" | "local.retention.bytes" => at_least(SAME_AS_RETENTION)?,
+        KAFKA_REMOTE_STORAGE
+            if !can_store && value.is_some_and(|value| value.eq_ignore_ascii_case("true")) =>
+        {
+            return Err(refusal(NOT_UPGRADED));
+        }
         "cleanup.policy" => match CleanupPolicy::from_kafka(value.unwrap_or("delete")) {
             None => return Err(refusal("expected delete, compact or both")),
             Some(policy) if policy.compacts() && !can_store => return Err(refusal(NOT_UPGRADED)),
@@ -160,14 +169,25 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// A topic's settings as this broker knows them.
+/// A topic's settings as this broker knows them. The limits are those of the whole log.
 pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
-    cx.core.env.routes.cluster.topics.get(&route.uid).cloned().unwrap_or_else(|| {
+    let settings = cx.core.env.routes.cluster.topics.get(&route.uid).cloned().unwrap_or_else(|| {
         let own = route.log.unwrap_or_default();
         let retention =
             Retention { max_age_seconds: own.age_ms.map(|ms| ms / 1_000), max_size_bytes: own.bytes };
         TopicSettings { retention, ..TopicSettings::default() }
-    })
+    });
+    let retention = tiered(route.uid, cx).map_or(settings.retention, |stream| stream.topic_retention());
+    TopicSettings { retention, ..settings }
+}
+
+/// The definition of a topic that has a tier, or is about to get the default one.
+pub(super) fn tiered(topic: StreamUid, cx: &Cx<'_>) -> Option<Stream> {
+    let mut stream = cx.core.env.routes.cluster.tiers.get(&topic)?.stream.clone();
+    if stream.tier.is_none() {
+        stream.take_default_tier();
+    }
+    stream.active_tier().is_some().then_some(stream)
 }
 
 fn stored<'a>(stream: StreamUid, name: &str, env: &'a Env) -> Option<&'a str> {
@@ -218,9 +238,10 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
         let configs = match resource.resource_type {
             TOPIC => client.topic(name, None, cx).map(|route| {
                 let replicas = metadata::replicas(Some(route.get()), cx);
-                let configs = of_topic(&settings_of(route.get(), cx), replicas, cx);
+                let tiered = tiered(route.get().uid, cx);
+                let configs = of_topic(&settings_of(route.get(), cx), tiered.as_ref(), replicas, cx);
                 match request.include_synonyms {
-                    true => with_synonyms(configs, &of_topic(&TopicSettings::default(), replicas, cx)),
+                    true => with_synonyms(configs, &of_topic(&TopicSettings::default(), None, replicas, cx)),
                     false => configs,
                 }
             }),
@@ -263,17 +284,23 @@ fn with_synonyms(
 /// The configs of a topic, by name.
 pub(super) fn of_topic(
     own: &TopicSettings,
+    tiered: Option<&Stream>,
     replicas: u32,
     cx: &Cx<'_>,
 ) -> Vec<DescribeConfigsResourceResult> {
     let TopicSettings { cleanup, retention, kafka_configs, compression, .. } = own;
-    let default = cx.core.env.limits.kafka.retention;
+    // The broker's default limits apply only to the local records of a tiered topic.
+    let local_default = cx.core.env.limits.kafka.retention;
+    let default = if tiered.is_some() { Default::default() } else { local_default };
     let source = |is_own: bool| if is_own { FROM_TOPIC } else { FROM_DEFAULT };
     let time = |name, own: Option<u64>, default: u64| {
         let ms = Some(own.unwrap_or(default)).filter(|ms| *ms < Retention::UNLIMITED);
         config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(own.is_some()))
     };
-    let stored = kafka_configs.iter().filter(|(name, value)| cleanup.agrees_with(*retention, name, value));
+    let stored = kafka_configs.iter().filter(|(name, value)| match tiered {
+        Some(stream) => stream.agrees_with(name, value),
+        None => cleanup.agrees_with(*retention, name, value),
+    });
     let mut all =
         Vec::from_iter(stored.map(|(name, value)| config(name, value).with_config_source(FROM_TOPIC)));
     all.extend([
@@ -285,6 +312,10 @@ pub(super) fn of_topic(
         limit("retention.bytes", retention.max_size_bytes, default.bytes),
         limit("retention.ms", retention.max_age_seconds.map(|own| own.saturating_mul(1_000)), default.age_ms),
     ]);
+    let uploading = tiered.filter(|_| !cleanup.policy.compacts());
+    all.push(local_limit(TopicLimit::AGE, uploading, local_default.age_ms));
+    all.push(local_limit(TopicLimit::SIZE, uploading, local_default.bytes));
+    all.extend(tiered.map(|_| config(KAFKA_REMOTE_STORAGE, true)));
     all.extend(compression.map(|codec| config(KAFKA_COMPRESSION_TYPE, codec).with_config_source(FROM_TOPIC)));
     all.extend(CHOICES.iter().map(|choice| config(choice.name, choice.values[0])));
     all.extend(TIME_BOUNDS.map(|name| config(name, NEVER)));
@@ -302,14 +333,18 @@ pub(super) fn of_topic(
 
 fn of_broker(cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
     let (limits, replicas) = (&cx.core.env.limits.kafka, metadata::replicas(None, cx));
+    let (local, none) = (limits.retention, Default::default());
+    let whole = if cx.core.env.routes.cluster.default_store { none } else { local };
     let all = [
         config("auto.create.topics.enable", limits.auto_create_topics),
         config("default.replication.factor", replicas),
         config("group.initial.rebalance.delay.ms", limits.initial_rebalance_delay.as_millis()),
         config("log.cleanup.policy", "delete"),
+        config("log.local.retention.bytes", local.bytes.map_or(SAME_AS_RETENTION, u64::cast_signed)),
+        config("log.local.retention.ms", local.age_ms.map_or(SAME_AS_RETENTION, u64::cast_signed)),
         config("log.message.timestamp.type", CREATE_TIME),
-        limit("log.retention.bytes", None, limits.retention.bytes),
-        limit("log.retention.ms", None, limits.retention.age_ms),
+        limit("log.retention.bytes", None, whole.bytes),
+        limit("log.retention.ms", None, whole.age_ms),
         config("message.max.bytes", BATCH_BYTES_MAX),
         config("min.insync.replicas", majority(replicas)),
         config("num.partitions", limits.default_partitions),
@@ -336,6 +371,21 @@ fn config(name: &str, value: impl ToString) -> DescribeConfigsResourceResult {
 fn limit(name: &'static str, own: Option<u64>, default: Option<u64>) -> DescribeConfigsResourceResult {
     config(name, own.or(default).filter(|value| *value < Retention::UNLIMITED).map_or(-1, u64::cast_signed))
         .with_config_source(if own.is_some() { FROM_TOPIC } else { FROM_DEFAULT })
+}
+
+/// `local.retention.*`, which differs from `retention.*` only if the topic uploads its records.
+fn local_limit(
+    of: TopicLimit,
+    uploading: Option<&Stream>,
+    default: Option<u64>,
+) -> DescribeConfigsResourceResult {
+    match uploading.map(|stream| (of.get(stream.retention), of.get(stream.topic_retention()))) {
+        Some((Some(local), whole)) if Some(local) != whole => {
+            limit(of.local, Some(local.saturating_mul(of.unit)), None)
+        }
+        Some((None, _)) if default.is_some() => limit(of.local, None, default),
+        _ => config(of.local, SAME_AS_RETENTION),
+    }
 }
 
 /// A shard has at most five voters.

@@ -101,15 +101,22 @@ fn created(topic: Topic, cx: &Cx<'_>) -> CreatableTopicResult {
         .with_error_code(code)
         .with_error_message(message);
     let (Ok(request), Ok(created)) = (topic.request, topic.outcome) else { return result };
-    let configs =
-        configs::of_topic(&changed(TopicSettings::default(), &request), created.replication_factor, cx)
-            .into_iter()
-            .map(|own| {
-                CreatableTopicConfigs::default()
-                    .with_name(own.name)
-                    .with_value(own.value)
-                    .with_config_source(own.config_source)
-            });
+    let name = (&*request.tenant_id, &*request.namespace, &*request.stream);
+    let uid = cx.core.env.routes.stream(name, &mut String::new()).map(|route| route.uid);
+    let tiered = uid.and_then(|uid| configs::tiered(uid, cx));
+    let configs = configs::of_topic(
+        &changed(TopicSettings::default(), &request),
+        tiered.as_ref(),
+        created.replication_factor,
+        cx,
+    )
+    .into_iter()
+    .map(|own| {
+        CreatableTopicConfigs::default()
+            .with_name(own.name)
+            .with_value(own.value)
+            .with_config_source(own.config_source)
+    });
     let id = metadata::topic_id(created.incarnation, &cx.core.env.routes.cluster);
     result
         .with_topic_id(if request.validate_only { Uuid::nil() } else { id })
