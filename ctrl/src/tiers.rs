@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{
-    Node, RegionBridges, StoreFailure, StoreInfo, StoreView, Stream, StreamKey, StreamView, TIER_REVISION,
-    TierReport,
+    Node, RegionBridges, StoreCheck, StoreFailure, StoreInfo, StoreView, Stream, StreamKey, StreamView,
+    TIER_REVISION, TierReport,
 };
 
 use crate::features::Feature;
@@ -23,6 +23,10 @@ use crate::supervisor::Supervisor;
 const REPORT_TTL: Duration = Duration::from_secs(6);
 /// How long after its registration, or the start of this instance, a broker's first report may take.
 const FIRST_REPORT_WAIT_MS: u64 = 5_000;
+
+/// A broker has lost a store once it has failed there for this long, while another broker has succeeded. That is longer than
+/// brokers differ in noticing the start or the end of an outage.
+const LOST_AFTER_SECONDS: u64 = 10;
 
 /// The latest tier report of each broker.
 #[derive(Debug)]
@@ -113,14 +117,31 @@ impl Tiers {
                         && report.checks.get(store).is_none_or(|check| check.problem.is_none())
                 })
             };
-            brokers.clear();
+            let before = std::mem::take(brokers);
+            let is_steady = |check: &StoreCheck| check.steady_seconds >= LOST_AFTER_SECONDS;
+            let works_elsewhere = self.current(now).any(|(node_id, Reported { report, .. })| {
+                report.checks.get(store).is_some_and(|check| check.problem.is_none() && is_steady(check))
+                    && supervisor.is_up(node_id, now)
+            });
+            let may_be_outage = |node: &Node| {
+                !before.contains(&node.node_id)
+                    && self
+                        .check(&node.node_id, store)
+                        .is_some_and(|check| check.passed && !(works_elsewhere && is_steady(check)))
+            };
             if supervisor.nodes().any(|node| can_use(node) && supervisor.is_up(&node.node_id, now)) {
-                let lacking =
-                    supervisor.nodes().filter(|node| !can_use(node) && !self.awaits(node, now_millis));
+                let lacking = supervisor
+                    .nodes()
+                    .filter(|node| !can_use(node) && !may_be_outage(node) && !self.awaits(node, now_millis));
                 brokers.extend(lacking.map(|node| node.node_id.clone()));
             }
         }
         supervisor.storeless = storeless;
+    }
+
+    /// A broker's latest check of a store, however old.
+    pub(crate) fn check(&self, node_id: &str, store: &str) -> Option<&StoreCheck> {
+        self.brokers.get(node_id)?.report.checks.get(store)
     }
 
     /// Whether a broker has applied this revision of the cluster's stores, and has a result for each.

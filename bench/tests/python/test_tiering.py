@@ -472,6 +472,44 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
     check_follower(stream, follower)
 
 
+@pytest.mark.slow
+def test_a_leader_that_loses_the_store_hands_over_or_health_names_the_move(cluster):
+    if not isinstance(cluster.store, Directory):
+        pytest.skip("needs a directory")
+    stream = Stream.create(cluster, "cut")
+    single = Stream.create(cluster, "single", "--tier archive --replication-factor 1")
+
+    def leader(name):
+        return cluster.json(f"shard ls --name {name}")[0]["leader"]
+
+    stream.offload(4 * MIB)
+    single.offload(100)
+    cluster.run("placement pause")
+    # This broker sees the store through links, which stand for its mount.
+    node, mount = leader("single"), cluster.folder / "mount"
+    mount.mkdir()
+    for entry in ["felix-store-id", "streams"]:
+        (mount / entry).symlink_to(cluster.store.root / entry)
+    member = cluster.members[NODES.index(node)]
+    Broker.kill(member)
+    define(cluster.folder, {"directory": str(mount)})
+    Broker.start(member)
+    move = f"shard move cut 0 --to {node}"
+    until(f"{node} leads", lambda: "already leads" in cluster.run(move, check=False).stderr)
+    for own in [stream, single]:
+        own.offload(100)
+
+    for link in list(mount.iterdir()):
+        link.unlink()
+    until(f"{node} hands over", lambda: leader("cut") != node, RECOVERY_S)
+    stream.check()
+    move = until("health names a move", lambda: re.search("`felix (shard move [^`]+)`", str(cluster.problem(single))))
+    assert "store_unusable" in cluster.run("cluster health", check=False).stdout
+    cluster.run(move[1])
+    until_no_problem(single)
+    single.check()
+
+
 def survive(cluster, failpoint, action, stream):
     """Runs `action` on brokers that each die at `failpoint`.
 

@@ -53,6 +53,11 @@ const UNAVAILABLE: Kind = Kind {
     action: "restore access to the store on {nodes}; local records are kept until they are uploaded. If the store is \
              gone for good, run `felix stream abandon-history {stream} --tier OTHER`",
 };
+const CUT_OFF: Kind = Kind {
+    action: "other brokers can use the store; restore access to it on {nodes}, or run `felix shard move {stream} {move}`, \
+             and likewise for the stream's other shards there",
+    ..UNAVAILABLE
+};
 const MOVE_STUCK: Kind = Kind {
     action: "the history is being moved; restore access to both stores on {nodes}, or cancel \
              with `felix stream move-history {stream} --tier {store}`",
@@ -83,6 +88,11 @@ const STORE_UNUSABLE: Kind = Kind {
     problem: "{nodes} cannot use the cluster's store: ",
     action: "fix access to the store on {nodes}, or correct it with `felix cluster set`. Under systemd, a directory \
              outside /mnt and /srv must be in ReadWritePaths",
+};
+const OWN_STORE_UNUSABLE: Kind = Kind {
+    problem: "{nodes} cannot use the store, although other brokers can: ",
+    action: "restore access to the store on {nodes}; until then, it hands over the replicated shards that are tiered there",
+    ..STORE_UNUSABLE
 };
 const STORE_DIFFERS: Kind = Kind {
     severity: WARNING,
@@ -128,6 +138,16 @@ pub fn check_tiers(
         if !lacking.is_empty() {
             health.findings.push(STORE_MISSING.finding(&subject, "", &lacking.join(", ")));
         }
+        for node_id in supervisor.storeless.get(*store).into_iter().flatten() {
+            let check = tiers
+                .check(node_id, store)
+                .filter(|check| !check.inherited && supervisor.is_up(node_id, now));
+            if let Some(why) = check.and_then(|check| check.problem.as_ref()) {
+                let mut finding = OWN_STORE_UNUSABLE.finding(&subject, "", node_id);
+                finding.problem += why;
+                health.findings.push(finding);
+            }
+        }
         if stores.iter().filter(|own| own.name == *store).count() > 1 {
             health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
         }
@@ -143,7 +163,7 @@ pub fn check_tiers(
         finding.problem += &problem.message;
         health.findings.push(finding);
     }
-    let totals = check_streams(tiers, &restoring, &moving, now, health);
+    let totals = check_streams(supervisor, tiers, &restoring, &moving, now, health);
     health.tier = (!used.is_empty()).then_some(totals);
     super::conclude(health);
 }
@@ -151,6 +171,7 @@ pub fn check_tiers(
 /// Adds what the brokers report about streams, and returns their totals. `restoring` has incarnations, and
 /// `moving` the store that each one leaves.
 fn check_streams(
+    supervisor: &Supervisor,
     tiers: &Tiers,
     restoring: &BTreeSet<u64>,
     moving: &BTreeMap<u64, String>,
@@ -158,7 +179,7 @@ fn check_streams(
     health: &mut ClusterHealth,
 ) -> TierTotals {
     let (mut totals, mut problems) = (TierTotals::default(), BTreeMap::new());
-    let mut old_stores = BTreeMap::new();
+    let (mut old_stores, mut moves) = (BTreeMap::new(), BTreeMap::new());
     for (node_id, Reported { report, refused, .. }) in tiers.current(now) {
         totals.add(report.totals);
         if report.totals.lag_seconds > LAG_SECONDS_MAX {
@@ -175,7 +196,15 @@ fn check_streams(
                 StoreFailureKind::LogDamaged => LOG_DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
                 StoreFailureKind::Unavailable if moving.contains_key(&problem.incarnation) => MOVE_STUCK,
-                StoreFailureKind::Unavailable => UNAVAILABLE,
+                StoreFailureKind::Unavailable => {
+                    match useful_move(supervisor, problem.incarnation, node_id, now) {
+                        Some(arguments) => {
+                            moves.insert(&problem.key, arguments);
+                            CUT_OFF
+                        }
+                        None => UNAVAILABLE,
+                    }
+                }
             };
             problems.insert((&problem.key, kind), (&problem.error.message, node_id));
             old_stores.extend(moving.get(&problem.incarnation).map(|store| (&problem.key, store.as_str())));
@@ -188,8 +217,18 @@ fn check_streams(
         finding.action = finding
             .action
             .replace("{stream}", &arguments)
+            .replace("{move}", moves.get(key).map_or("", String::as_str))
             .replace("{store}", old_stores.get(key).unwrap_or(&""));
         health.findings.push(finding);
     }
     totals
+}
+
+/// The arguments that move a shard of the stream from a leader without its store to a broker that has the store.
+fn useful_move(supervisor: &Supervisor, incarnation: u64, leader: &str, now: Duration) -> Option<String> {
+    let lacking = supervisor.without_store(incarnation).filter(|brokers| brokers.contains(leader))?;
+    let row = supervisor.rows().find(|row| row.incarnation == incarnation && row.leader == leader)?;
+    let others = supervisor.nodes().map(|node| &node.node_id).filter(|node_id| !lacking.contains(*node_id));
+    let accepted = others.filter(|node_id| supervisor.start_move(row.shard_ref(), node_id, now).is_ok());
+    Some(format!("{} --to {}", row.key.shard, accepted.min_by_key(|node_id| !row.has_member(node_id))?))
 }

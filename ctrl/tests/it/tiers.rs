@@ -398,3 +398,31 @@ async fn a_cluster_from_the_last_release_gets_its_new_features_only_on_request()
         assert_eq!(balance.status == 409, !is_new);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_has_lost_a_store_only_if_it_keeps_failing_while_another_succeeds() {
+    let world = World::with_stores().await;
+    world.add_broker("b", 7001).await;
+    assert_eq!(world.create_stream(tiered("s", &json!({"store": "far"}))).await.status, 201);
+    let lacking = async |a: (bool, u64), b: (bool, u64)| {
+        let report = |(works, seconds): (bool, u64)| {
+            let problem = (!works).then_some("it is not responding");
+            json!({"checks": {"far": {"passed": true, "problem": problem, "steady_seconds": seconds}}})
+        };
+        for node_id in ["a", "b"] {
+            world.post(&format!("/v1/nodes/{node_id}/heartbeat"), json!({"incarnation": 1})).await;
+        }
+        tokio::join!(world.poll("a", report(a)), world.poll("b", report(b)));
+        world.plane.supervise(|supervisor, _| Vec::from_iter(supervisor.storeless["far"].clone())).unwrap()
+    };
+    let none: [&str; 0] = [];
+    // The brokers notice the start and the end of an outage at different times.
+    assert_eq!(lacking((false, 4), (true, 600)).await, none);
+    assert_eq!(lacking((false, 60), (false, 55)).await, none);
+    assert_eq!(lacking((false, 65), (true, 3)).await, none);
+
+    assert_eq!(lacking((false, 10), (true, 12)).await, ["a"]);
+    assert_eq!(lacking((false, 12), (true, 0)).await, ["a"], "one late check does not bring leaders back");
+    assert!(world.tier_findings().await.contains(&"store_unusable".to_owned()));
+    assert_eq!(lacking((true, 0), (true, 3)).await, none);
+}

@@ -5,9 +5,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use felix_wire::control::{ClusterStores, StoreCheck, StoreDefinition};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::bucket::Bucket;
 use super::config::StoreConfig;
@@ -15,6 +17,11 @@ use super::error::Error;
 use super::supervisor::Running;
 use super::{Backoff, Tier, UploadSettings};
 use crate::snapshot::Routes;
+
+/// How often a store that has histories is checked again.
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+/// An older check says nothing about a store.
+const CHECK_LASTS: Duration = Duration::from_secs(5);
 
 /// The definitions in use.
 pub struct Stores {
@@ -39,6 +46,10 @@ struct Defined {
 struct Check {
     passed: Cell<bool>,
     failure: RefCell<Option<Error>>,
+    /// The first and the last of the checks that have passed in a row.
+    streak: Cell<Option<(Instant, Instant)>>,
+    /// When the current problem was first reported.
+    failing_since: Cell<Option<Instant>>,
 }
 
 impl Stores {
@@ -107,13 +118,17 @@ impl Stores {
     /// The state of every store, for the control plane.
     pub fn checks(&self) -> BTreeMap<String, StoreCheck> {
         let of_defined = self.defined.iter().map(|(name, Defined { inherited, check })| {
-            let passed = check.state.passed.get();
             let failure = check.state.failure.borrow().clone().or_else(|| self.tier.find(name)?.stall());
-            let problem = failure.filter(|_| !passed).map(|error| error.to_string());
-            (name.clone(), StoreCheck { inherited: inherited.is_some(), passed, problem })
+            let (passed, steady_seconds) =
+                (check.state.passed.get(), check.state.steady_for(failure.is_some()).as_secs());
+            let problem = failure.map(|error| error.to_string());
+            (name.clone(), StoreCheck { inherited: inherited.is_some(), passed, problem, steady_seconds })
         });
         let of_rejected = self.rejected.iter().map(|(name, why)| {
-            (name.clone(), StoreCheck { inherited: true, passed: false, problem: Some(why.clone()) })
+            (
+                name.clone(),
+                StoreCheck { inherited: true, problem: Some(why.clone()), ..StoreCheck::default() },
+            )
         });
         of_defined.chain(of_rejected).collect()
     }
@@ -144,14 +159,41 @@ impl Stores {
 }
 
 impl Check {
-    /// Finds a wrong store when it is defined, rather than at its first use.
+    /// Finds a wrong store when it is defined, rather than at its first use, and a lost one even if this broker only follows.
     async fn run(self: Rc<Self>, tier: Rc<Tier>, name: String) {
         let mut backoff = Backoff::default();
-        while let Err(error) = tier.checked_bucket(&name).await {
-            backoff.failed(&self.failure, &name, error).await;
+        loop {
+            while let Err(error) = tier.checked_bucket(&name).await {
+                self.streak.take();
+                backoff.failed(&self.failure, &name, error).await;
+            }
+            backoff.succeeded(&self.failure, &name);
+            let now = Instant::now();
+            self.streak.set(Some((self.current_streak().map_or(now, |(first, _)| first), now)));
+            if !self.passed.replace(true) {
+                tier.changed.notify_one();
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+            while !is_due(&tier, &name) {
+                tokio::time::sleep(CHECK_EVERY / 3).await;
+            }
         }
-        backoff.succeeded(&self.failure, &name);
-        self.passed.set(true);
-        tier.changed.notify_one();
     }
+
+    fn current_streak(&self) -> Option<(Instant, Instant)> {
+        self.streak.get().filter(|(_, last)| last.elapsed() < CHECK_LASTS)
+    }
+
+    /// How long the store has been failing, or else working. It is as exact as the calls are frequent.
+    fn steady_for(&self, is_failing: bool) -> Duration {
+        self.failing_since.update(|since| is_failing.then(|| since.unwrap_or_else(Instant::now)));
+        let working = || self.current_streak().map_or(Duration::ZERO, |(first, last)| last - first);
+        self.failing_since.get().map_or_else(working, |since| since.elapsed())
+    }
+}
+
+/// Whether to check a store again. A check that passes would hide that other requests hang.
+fn is_due(tier: &Tier, store: &str) -> bool {
+    tier.routes.borrow().cluster.tiers.values().any(|route| route.tier.store == store)
+        && tier.find(store).is_some_and(|bucket| !bucket.is_silent_for(CHECK_EVERY / 2))
 }

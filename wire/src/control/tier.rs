@@ -269,6 +269,10 @@ pub struct StoreCheck {
     pub passed: bool,
     /// Why the check keeps failing.
     pub problem: Option<String>,
+    /// For how long the store has had the `problem`, or else has passed every check. Brokers repeat the check while a
+    /// stream is tiered there.
+    #[serde(skip_serializing_if = "super::is_default")]
+    pub steady_seconds: u64,
 }
 
 /// Sizes of tiered shards.
