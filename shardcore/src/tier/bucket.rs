@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::config::StoreConfig;
 use super::error::{Error, Result};
+use super::identity::ID_FILE;
 use super::uploads::{Slot, UploadSettings, Uploads};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -51,6 +52,8 @@ pub struct Bucket {
     client: RefCell<Option<Arc<dyn ObjectStore>>>,
     /// The id in the store, if the control plane knew none.
     pub found_id: RefCell<Option<String>>,
+    /// The store has been seen with the cluster's id.
+    pub has_id: Cell<bool>,
     /// A missing directory is an error, rather than being created.
     pub must_exist: bool,
     pub uploads: Uploads,
@@ -78,6 +81,7 @@ impl Bucket {
             directory: definition.directory,
             client: RefCell::new(client),
             found_id: RefCell::default(),
+            has_id: Cell::new(false),
             must_exist: false,
             uploads: Uploads::new(uploads),
             downloads: Semaphore::new(DOWNLOADS_MAX),
@@ -148,6 +152,7 @@ impl Bucket {
     /// Returns false if `mode` is `Create` and the object exists.
     pub async fn put(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
         let len = bytes.len() as u64;
+        self.require_mounted().await?;
         let written = self
             .run(async |client| match client.put_opts(path, bytes.into(), mode.into()).await {
                 Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
@@ -155,7 +160,19 @@ impl Bucket {
             })
             .await?;
         self.written_bytes.update(|sum| sum + len);
-        Ok(written)
+        self.require_mounted().await.map(|()| written)
+    }
+
+    /// A write into an empty mount point succeeds, and its file vanishes when the share is mounted again.
+    async fn require_mounted(&self) -> Result<()> {
+        if self.directory.is_none() || !self.has_id.get() {
+            return Ok(());
+        }
+        let check = |id_file: PathBuf| match id_file.try_exists()? {
+            true => Ok(()),
+            false => Err(std::io::Error::other(format!("{ID_FILE} is gone; mount the shared directory"))),
+        };
+        self.run_unqueued(async |_| Ok(self.on_directory(&Path::from(ID_FILE), check).await)).await?
     }
 
     /// Checks that the store can fence writers and delete, on a scratch object. Every call checks until one has passed.
@@ -200,6 +217,7 @@ impl Bucket {
     /// Calls `free` once it holds no copy of the object any more.
     async fn write_and_compare(&self, path: &Path, bytes: Bytes, free: impl FnOnce()) -> Result<()> {
         let (len, crc) = (bytes.len() as u64, crc32c::crc32c(&bytes));
+        self.require_mounted().await?;
         self.run_unqueued(async |client| client.put(path, bytes.into()).await).await?;
         self.written_bytes.update(|sum| sum + len);
         failpoint::hit("tier.written");
@@ -221,7 +239,7 @@ impl Bucket {
             return Err(self.unavailable(format!("{path} reads back differently than it was written")));
         }
         self.read_bytes.update(|sum| sum + len);
-        Ok(())
+        self.require_mounted().await
     }
 
     /// Reads a document that [`to_document`] encoded.

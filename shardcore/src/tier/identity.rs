@@ -13,7 +13,7 @@ use super::bucket::Bucket;
 use super::error::Result;
 
 /// Holds the id as text, at the top of the store.
-const ID_FILE: &str = "felix-store-id";
+pub const ID_FILE: &str = "felix-store-id";
 
 /// By the name of the store.
 pub type StoreIds = BTreeMap<String, String>;
@@ -35,6 +35,7 @@ impl Tier {
         let (mut expected, mut found) = (recorded(false).await, read().await?);
         if expected.is_none() {
             if found.is_none() {
+                bucket.has_id.set(false);
                 bucket
                     .put(&path, format!("{:032x}\n", rand::random::<u128>()).into(), PutMode::Create)
                     .await?;
@@ -48,6 +49,7 @@ impl Tier {
             expected = recorded(true).await;
         }
         if found == expected {
+            bucket.has_id.set(true);
             return Ok(bucket);
         }
         Err(bucket.unavailable(format!(

@@ -230,6 +230,24 @@ fn an_object_that_reads_back_differently_is_not_committed() {
     });
 }
 
+#[tokio::test]
+async fn nothing_is_written_into_an_empty_mount_point() {
+    let parent = tempfile::tempdir().unwrap();
+    let root = parent.path().join("store");
+    let world =
+        World::over(StoreDefinition { directory: Some(root.clone()), ..StoreDefinition::default() }, None);
+    let (bucket, path) = (&world.bucket, Path::from("object"));
+    bucket.put(&Path::from(crate::tier::identity::ID_FILE), "id".into(), PutMode::Create).await.unwrap();
+    bucket.has_id.set(true);
+    bucket.put_verified(&path, "records".into()).await.unwrap();
+
+    std::fs::rename(&root, parent.path().join("unmounted")).unwrap();
+    std::fs::create_dir(&root).unwrap();
+    assert!(bucket.put_verified(&path, "records".into()).await.is_err());
+    assert!(bucket.put(&path, "manifest".into(), PutMode::Create).await.is_err());
+    assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
+}
+
 #[test]
 fn searches_by_time_agree_with_a_scan() {
     run(async {
