@@ -17,7 +17,7 @@ pub use growth::{advance_growth, check_growth};
 pub use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
 pub use tier::{
-    NextHistory, abandon_history, attach_directory, is_directory_id, move_history,
+    NextHistory, abandon_history, attach_directory, is_directory_id, mark_salvaged, move_history,
     stop_default_tier, with_directory,
 };
 

@@ -193,7 +193,14 @@ async fn promote(
     caller.require(Action::NodeManage, Object::Cluster)?;
     let key = key_of(path, &params)?;
     wait_for_reports(&plane, &key).await?;
-    carry_out(&plane, &caller, &key, params.switch("dry_run")?, Supervisor::promote).await
+    let planned = carry_out(&plane, &caller, &key, true, Supervisor::promote).await?;
+    if params.switch("dry_run")? {
+        return Ok(planned);
+    }
+    // First, so that the new leader knows when it opens the shard.
+    let shard = key.clone();
+    plane.ledger.write(move |tx| crate::catalog::mark_salvaged(tx, &shard)).await?;
+    carry_out(&plane, &caller, &key, false, Supervisor::promote).await
 }
 
 async fn discard(

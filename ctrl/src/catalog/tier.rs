@@ -5,7 +5,7 @@
 //! Not here: which stores exist (`tiers`).
 
 use felix_wire::control::{
-    CatalogOp, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreSource,
+    AssignmentKey, CatalogOp, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, ResourceKind, RestoreSource,
     Stream, StreamKey, Tier, TierMove, TierRef, TopicLimit, check_name,
 };
 
@@ -91,6 +91,17 @@ pub(super) fn delete_history(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stre
     stream.tier.iter_mut().for_each(|tier| tier.retention = retention);
     tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), &stream);
     abandon_history(tx, &stream.key(), NextHistory::None, clock::wall_millis())
+}
+
+/// Records that a shard of the stream is about to be promoted by force.
+pub fn mark_salvaged(tx: &mut Tx<'_>, key: &AssignmentKey) -> Result<(), CatalogError> {
+    let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
+    let Some(mut stream) = found.filter(|_| key.kind == ResourceKind::Stream) else { return Ok(()) };
+    let Some(tier) = stream.tier.as_mut().filter(|tier| tier.id.is_some() && !tier.salvaged) else {
+        return Ok(());
+    };
+    tier.salvaged = true;
+    attach_directory(tx, &stream)
 }
 
 /// What follows an abandoned history.

@@ -53,6 +53,9 @@ pub struct Tier {
     /// The stream has no history and offloads nothing, not even to the default store. Requests cannot set it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// A shard was promoted by force, so its log may lack records that the store has. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub salvaged: bool,
     /// When the previous tenant of this name was deleted, which tells their histories apart. Requests cannot set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant_since_millis: Option<u64>,
