@@ -422,7 +422,7 @@ impl Leader {
     /// Learners count too: one may have copied a record that the others have removed since.
     fn share_cleaned(&mut self, storage: &mut Storage) {
         let lowest = self.peers.iter().map(|peer| peer.cleaned).fold(storage.cleaned, Offset::min);
-        let end = lowest.max(storage.cleaned_everywhere);
+        let end = lowest.min(storage.cleaned_max).max(storage.cleaned_everywhere);
         storage.cleaned_everywhere = end;
         for peer in self.peers.iter_mut().filter(|peer| peer.status.is_some() && peer.cleaned_sent < end) {
             peer.cleaned_sent = end;

@@ -300,6 +300,12 @@ impl Replica {
         std::mem::replace(&mut self.storage.cleaned, end) != end
     }
 
+    /// Reports how far a copy that no member holds is compacted. It limits [`Replica::cleaned_everywhere`] while this
+    /// replica leads. Returns whether that is new.
+    pub fn limit_cleaned(&mut self, end: Offset) -> bool {
+        std::mem::replace(&mut self.storage.cleaned_max, end) != end
+    }
+
     /// The highest offset that every member has passed to [`Replica::set_cleaned`]. It stays true for later members,
     /// which copy their logs from these.
     pub fn cleaned_everywhere(&self) -> Offset {

@@ -43,6 +43,8 @@ pub struct Storage {
     /// How far the first log is compacted here, and on every member.
     pub cleaned: Offset,
     pub cleaned_everywhere: Offset,
+    /// A leader raises `cleaned_everywhere` no further.
+    pub cleaned_max: Offset,
     /// The latest time of any leader.
     pub time_ms: u64,
     /// The latest confirmation round and session number. Both keep rising across terms.
@@ -80,6 +82,7 @@ impl Storage {
             full: false,
             cleaned: Offset(0),
             cleaned_everywhere: Offset(0),
+            cleaned_max: Offset(u64::MAX),
             time_ms: 0,
             round: 0,
             sessions: 0,

@@ -1,6 +1,7 @@
 """Compacted streams on three brokers, for Kafka clients and the CLI."""
 
 import json
+import pathlib
 import random
 
 import pytest
@@ -187,24 +188,26 @@ def test_a_backup_of_a_compacted_stream_restores_its_table(cluster):
 
 def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluster):
     cluster.run("stream", "create", "original", *SOON)
-    restored = write(cluster, "original", [("kept", "old"), ("deleted", "old"), ("changed", "old")])
+    written = write(cluster, "original", [("kept", "old"), ("deleted", "secret"), ("changed", "old")])
     cluster.run("stream", "backup", "original")
+    backup = {path: pathlib.Path(path).read_bytes() for path in cluster.paths() if "/original/" in path}
     assert "warning" not in cluster.run("stream", "restore", "original", "--as=restored").stderr
     original, copy = (cluster.json("stream", "show", name) for name in ["original", "restored"])
     assert (copy["cleanup"], copy["retention"]) == (original["cleanup"], original["retention"])
 
-    written = []
     for updates in [[("deleted", None)], []]:
         updates += [("changed", str(number)) for number in range(500)]
         written += write(cluster, "restored", updates)
-        expected = restored + latest(written)
-        until("new records are compacted", lambda kept=expected: records(cluster, "restored") == kept, WAIT_S)
-        # The same tombstone expires in the original, which has no history.
-        write(cluster, "original", updates)
-        until("a tombstone expires", lambda: len(records(cluster, "original") or []) == 2, WAIT_S)
+        expected = until_compacted(cluster, "restored", written)
+    stats = cluster.json("stream", "stats", "restored")["total"]
+    assert (stats["records"], stats["upload_lag_bytes"]) == (2, 0)
+    objects = [path for path in cluster.paths() if "/restored/" in path and path.endswith(".batches")]
+    assert objects and not any(b"secret" in pathlib.Path(path).read_bytes() for path in objects)
+    assert {path: pathlib.Path(path).read_bytes() for path in backup} == backup
+    assert any(b"secret" in body for body in backup.values())
     node = cluster.nodes[leader(cluster, "restored")]
     node.kill()
-    assert latest(until("a failover", lambda: records(cluster, "restored"), WAIT_S)) == latest(expected)
+    assert until("a failover", lambda: records(cluster, "restored"), WAIT_S) == expected
     node.start()
     cluster.until_findings()
 
@@ -213,6 +216,28 @@ def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluste
     assert latest(until("it is served", lambda: records(cluster, "restored-twice"))) == latest(expected)
     cluster.run("stream", "set", "restored", "--tier-retention-age=1s", "--yes")
     until("restored and new records expire", lambda: records(cluster, "restored") == [], WAIT_S)
+
+
+def test_tombstones_stay_on_every_replica_while_the_store_has_the_deleted_values(cluster):
+    cluster.run("stream", "create", "guarded", *SOON)
+    written = write(cluster, "guarded", [("deleted", "old"), ("kept", "old")])
+    cluster.run("stream", "backup", "guarded")
+    cluster.run("stream", "restore", "guarded", "--as=guarded-copy")
+    (stored,) = (pathlib.Path(own) for own in cluster.paths() if "/guarded-copy/" in own and own.endswith(".batches"))
+    hidden = stored.rename(cluster.files / "hidden")
+    # The next leader has not cached the object.
+    node = cluster.nodes[leader(cluster, "guarded-copy")]
+    node.kill()
+    node.start()
+    updates = [("deleted", None), ("last", "old"), ("last", "new")]
+    written += write(cluster, "guarded-copy", updates)
+    until("the pass fails", lambda: "tier_damaged" in cluster.findings(), WAIT_S)
+    # The same tombstone expires in the original meanwhile.
+    write(cluster, "guarded", updates)
+    until("a tombstone expires", lambda: len(records(cluster, "guarded") or []) == 2, WAIT_S)
+    hidden.rename(stored)
+    until_compacted(cluster, "guarded-copy", written)
+    cluster.until_findings()
 
 
 def test_superseded_records_in_a_backup_do_not_count_towards_the_size_limit(cluster):

@@ -12,7 +12,7 @@ from object_stores import Directory, LimitedS3
 from processes import program
 from production import NAMES, Production
 from tier_checks import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
-from tiered import MIB, RECOVERY_S, Stream, TieredBroker
+from tiered import MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster
 from waiting import until
 
 USAGE = 2
@@ -303,9 +303,9 @@ def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("restarts", [0, 1])
-def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, restarts):
-    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+@pytest.mark.parametrize("restarts, fsync", [(0, "on_commit"), (1, "periodic"), (0, "periodic")])
+def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, restarts, fsync):
+    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store"), fsync=fsync) as broker:
         stream = stop_and_lose_records(broker, "tail", "truncated")
         with broker.store.outage():
             broker.start()
@@ -317,6 +317,33 @@ def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, res
             reader = broker.spawn("sub tail --from earliest --until-end --show-offsets")
             first_warning(reader)
         check_follower(stream, reader)
+
+
+@pytest.mark.slow
+def test_no_reader_passes_the_gap_of_a_forced_promotion_while_the_store_is_down(make_folder):
+    with running(make_folder, TieredCluster, Directory(make_folder("store") / "store")) as cluster:
+        stream = Stream.create(cluster, "salvaged", "--tier archive")
+        stream.offload(3 * MIB)
+        offset, payload = stream.read()[0][-1]
+        cluster.stop()
+        for log in (member.folder / "data/log" for member in cluster.members):
+            segments = max((sorted(own.glob("*.seg")) for own in log.glob("shards/*")), key=len)
+            for segment in segments[len(segments) // 2 :]:
+                segment.unlink()
+            subprocess.run([program("felix-broker"), "repair", "log", log], check=True)
+        cluster.start()
+        promote = "shard promote salvaged 0 --accept-loss"
+        until("it is offered", lambda: "repaired log" in cluster.run(f"{promote} --dry-run", check=False).stderr)
+        cluster.run(f"{promote} --yes")
+        stream.offload(100)
+        until("every replica has the gap", cluster.is_replicated, RECOVERY_S)
+        cluster.stop()
+        with cluster.store.outage():
+            cluster.start()
+            until_problem(stream, "store_unavailable")
+            reader = cluster.spawn(f"sub salvaged --from {offset} --count 1")
+            assert "store_unavailable" in first_warning(reader)
+        assert reader.communicate(timeout=RECOVERY_S)[0] == f"{payload}\n"
 
 
 @pytest.mark.slow

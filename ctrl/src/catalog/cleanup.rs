@@ -30,7 +30,7 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
     }
     if stream.compacted_tier().is_some() && !has_restored_history(tx, stream)? {
         return Err(CatalogError::Invalid(
-            "a stream cannot be both compacted and tiered, because objects in a store are never rewritten; \
+            "a stream cannot be both compacted and tiered, because a compacted stream offloads nothing; \
              `felix stream abandon-history --stop` ends tiering, but gives up the records that only the store has",
         ));
     }

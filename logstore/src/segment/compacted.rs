@@ -149,16 +149,21 @@ impl Rewriter {
     /// Starts a segment that begins where `first` does. `epoch` must be unused.
     #[must_use]
     pub fn new(first: &Sealed, epoch: Epoch) -> Rewriter {
+        let empty = Rewriter::without_segment(first.base, epoch);
         Rewriter {
             first: first.original(),
+            end: SegmentEnd { segment: first.seq, byte: BLOCK, ..empty.end },
+            ..empty
+        }
+    }
+
+    /// Starts batches at `base` that go to no segment. End them with [`Rewriter::into_batches`].
+    #[must_use]
+    pub fn without_segment(base: Offset, epoch: Epoch) -> Rewriter {
+        Rewriter {
+            first: Original { seq: SegmentSeq(0), epoch },
             epoch,
-            end: SegmentEnd {
-                segment: first.seq,
-                offset: first.base,
-                byte: BLOCK,
-                newest_ms: 0,
-                checksum: 0,
-            },
+            end: SegmentEnd { segment: SegmentSeq(0), offset: base, byte: 0, newest_ms: 0, checksum: 0 },
             removed: 0,
             index: Index::complete(),
             codec: None,
@@ -206,6 +211,12 @@ impl Rewriter {
             let (at, rest) = (self.unwritten_at(), self.unwritten.split_off(whole));
             Blocks { at, bytes: std::mem::replace(&mut self.unwritten, rest) }
         })
+    }
+
+    /// The encoded batches that have not been taken.
+    #[must_use]
+    pub fn into_batches(self) -> Vec<u8> {
+        self.unwritten
     }
 
     /// Ends the segment where `last` ends. `cleaned` describes the log once the segment is in place.

@@ -120,11 +120,7 @@ impl Cluster {
         let TopicSettings { cleanup, kafka_configs, unconfirmed, .. } = self.topics.get(&stream)?;
         let config = |name| kafka_configs.get(name).and_then(|value| value.parse::<f64>().ok());
         (cleanup.policy.compacts() && !unconfirmed).then(|| Rules {
-            tombstone_ms: match self.tiers.contains_key(&stream) {
-                // Objects are never rewritten, so the history may still have a deleted key's value.
-                true => Retention::UNLIMITED,
-                false => cleanup.tombstone_retention_ms.unwrap_or(Cleanup::DAY_MS),
-            },
+            tombstone_ms: cleanup.tombstone_retention_ms.unwrap_or(Cleanup::DAY_MS),
             min_lag_ms: cleanup.min_lag_ms.unwrap_or(0),
             max_lag_ms: cleanup.max_lag_ms.unwrap_or(Cleanup::DAY_MS),
             segment_ms: config("segment.ms").map_or(SEGMENT_MS, |ms| ms as u64),

@@ -4,9 +4,10 @@
 //! successor's; what it appends is committed, and therefore the same as on every replica. An archive never adopts another
 //! writer's manifest: its user opens a new archive, and checks that against the shard.
 //! Not here: reading (`archive::read`), deleting (`archive::clean`), damage (`archive::repair`), moves
-//! (`archive::relocate`), what to append and when (`offload`, `backup`).
+//! (`archive::relocate`), compaction (`archive::compact`), what to append and when (`offload`, `backup`).
 
 mod clean;
+mod compact;
 mod read;
 mod relocate;
 mod repair;
@@ -36,6 +37,7 @@ use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 use super::uploads::UploadSettings;
 use crate::store::history::Filter;
+pub use compact::Rewrite;
 pub use relocate::Destination;
 pub use repair::{Salvaged, gap};
 
@@ -125,17 +127,28 @@ impl Archive {
 
     /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
     pub async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
+        self.append_since(u64::MAX, source, until).await
+    }
+
+    /// [`Archive::append`] for a backup. It fails if compaction has removed tombstones for values that the backup has.
+    pub async fn append_to_backup(&self, source: &impl Source, until: u64) -> Result<()> {
+        self.append_since(self.manifest().began_ms, source, until).await
+    }
+
+    async fn append_since(&self, began_ms: u64, source: &impl Source, until: u64) -> Result<()> {
         self.bucket.check_writes().await?;
         let base = self.manifest();
         let was_tidy = self.tidy.replace(false);
         let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
         let (mut next, mut end, mut failure) = ((*base).clone(), base.end, None);
+        // A stream that is compacted again later must look at these records too.
+        next.cleaned = None;
         let (began, limits) = (Instant::now(), &self.bucket.uploads);
         let duration = || (APPEND_ROUNDS * limits.latency()).clamp(*APPEND_FOR.start(), *APPEND_FOR.end());
         while end < until && failure.is_none() && (end == base.end || began.elapsed() < duration()) {
             let slot = limits.slot().await;
             let mut object = Packed::at(end, next.records_end);
-            object.continues_ms = (end > next.start).then_some(next.began_ms);
+            object.continues_ms = (end > next.start).then_some(began_ms);
             // What was read before a failure is still worth committing.
             failure = object.fill(source, until, limits.settings).await.err();
             let Packed { mut extent, bytes, .. } = object;
@@ -221,8 +234,7 @@ impl Archive {
 
     /// Gives a new object its name and checksum.
     fn name(&self, extent: &mut Extent, bytes: &[u8]) -> Path {
-        let kind = if extent.level == 0 { "batches" } else { "index" };
-        extent.name = format!("{}-{:016x}.{kind}", sortable(extent.end), rand::random::<u64>());
+        extent.name = format!("{}-{:016x}.{}", sortable(extent.end), rand::random::<u64>(), extent.kind());
         extent.crc32c = crc32c::crc32c(bytes);
         self.path(&extent.name)
     }

@@ -211,7 +211,7 @@ impl Leader {
         let until = || until.unwrap_or(held.end).min(held.end).max(archive.manifest().needs_end);
         // Cleaning first lets the append record that it is done, so the next step lists only new objects.
         archive.clean().await?;
-        match archive.append(&source, until().min(held.end)).await {
+        match archive.append_to_backup(&source, until().min(held.end)).await {
             // The next step starts at the new start, or reports the gap.
             Err(Error::TooOld(_)) if archive.manifest().extents.is_empty() => {}
             Err(gap @ Error::TooOld(_)) => {

@@ -1,6 +1,6 @@
 //! The list of a shard's objects. Sans-io. Scope: values.
 //! Invariants: the extents cover `start..end` without a gap; neither offset ever decreases; an object's name begins with
-//! the end of the manifest that first listed it.
+//! the end of the manifest that first listed it, or with `r` and that manifest's version if compaction wrote it.
 //! Not here: storing it (`archive`).
 //!
 //! It is stored as the JSON of [`Manifest`]. `last` reveals a shard that has reused offsets, and `holes` is a hint for counts
@@ -12,9 +12,11 @@ use std::ops::Range;
 
 use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::segment::compacted::{Checkpoint, Cleaned};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 
+use crate::projection::compact::HistoryCleaned;
 use crate::store::history::Summary;
 
 pub const FORMAT: u32 = 1;
@@ -51,6 +53,12 @@ pub struct Manifest {
     /// Compaction has removed records from these offsets for later ones, which lie below this offset.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub needs_end: u64,
+    /// The last version in which compaction replaced objects.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub rewritten: u64,
+    /// How far the history of a compacted stream is compacted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cleaned: Option<StoredCleaned>,
     pub extents: Vec<Extent>,
     /// Dropped, and perhaps not deleted yet.
     pub garbage: Vec<Extent>,
@@ -74,6 +82,30 @@ pub struct Extent {
     pub commits: bool,
 }
 
+/// The stored form of [`HistoryCleaned`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredCleaned {
+    /// Offsets with their times.
+    checkpoints: [(u64, u64); 3],
+    tombstone_end: u64,
+    overdue_end: u64,
+}
+
+impl From<HistoryCleaned> for StoredCleaned {
+    fn from(HistoryCleaned { cleaned, overdue_end }: HistoryCleaned) -> StoredCleaned {
+        let checkpoints = cleaned.checkpoints.map(|checkpoint| (checkpoint.end.0, checkpoint.at_ms));
+        StoredCleaned { checkpoints, tombstone_end: cleaned.tombstone_end.0, overdue_end: overdue_end.0 }
+    }
+}
+
+impl From<StoredCleaned> for HistoryCleaned {
+    fn from(stored: StoredCleaned) -> HistoryCleaned {
+        let checkpoints = stored.checkpoints.map(|(end, at_ms)| Checkpoint { end: Offset(end), at_ms });
+        let cleaned = Cleaned { checkpoints, tombstone_end: Offset(stored.tombstone_end) };
+        HistoryCleaned { cleaned, overdue_end: Offset(stored.overdue_end) }
+    }
+}
+
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
@@ -84,7 +116,7 @@ impl Manifest {
     }
 
     pub fn summary(&self) -> Summary {
-        let Extent { bytes, records, .. } = Extent::over(&self.extents);
+        let Extent { bytes, records, newest_ms, .. } = Extent::over(&self.extents);
         Summary {
             start: (self.version > 0).then_some(Offset(self.start)),
             end: Offset(self.end),
@@ -92,6 +124,9 @@ impl Manifest {
             bytes,
             records,
             doubted: false,
+            newest_ms,
+            is_sparse: self.needs_end > 0,
+            cleaned: self.cleaned.map(Into::into).unwrap_or_default(),
         }
     }
 
@@ -172,6 +207,11 @@ impl Extent {
         Extent { base, end: base, ..Extent::default() }
     }
 
+    /// The suffix of its object's name.
+    pub fn kind(&self) -> &'static str {
+        if self.level == 0 { "batches" } else { "index" }
+    }
+
     /// The totals of consecutive extents, one level above them.
     pub fn over(extents: &[Extent]) -> Extent {
         extents.iter().fold(Extent::at(extents.first().map_or(0, |first| first.base)), |sum, extent| Extent {
@@ -191,7 +231,7 @@ impl Extent {
         let head = batch.head();
         if head.base.0 >= self.end && batch.compressed().is_some() {
             let newest = batch.newest();
-            self.records += u64::from(head.count);
+            self.records += u64::from(head.record_count());
             self.newest_ms = self.newest_ms.max(newest.appended_ms);
             self.newest_event_ms = self.newest_event_ms.max(newest.event_ms);
         } else if has_records(batch) {
@@ -222,6 +262,16 @@ pub fn fingerprint(batch: &Batch, offset: u64) -> Option<u32> {
 /// A number in a form that sorts.
 pub fn sortable(number: u64) -> String {
     format!("{number:020}")
+}
+
+/// The name of an object with which compaction replaces others in the manifest of this version.
+pub fn replacement_name(version: u64, extent: &Extent) -> String {
+    format!("r{}-{:016x}.{}", sortable(version), rand::random::<u64>(), extent.kind())
+}
+
+/// The version in a [`replacement_name`].
+pub fn replacing_version(name: &str) -> Option<u64> {
+    number_of(name.strip_prefix('r')?)
 }
 
 /// The number that a name begins with.

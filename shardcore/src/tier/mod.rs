@@ -11,6 +11,7 @@ mod archive;
 mod backup;
 mod bucket;
 mod cache;
+mod compaction;
 pub mod config;
 mod error;
 mod identity;
@@ -33,7 +34,7 @@ use felix_logstore::record::Batch;
 use felix_runtime::mailbox::{AsyncReceiver, LaneError, LaneSender};
 use felix_wire::control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
 use felix_wire::id::{CoreId, Offset};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use crate::host::tier::{FromTier, ShardPage, ToTier};
 use crate::id::ShardId;
@@ -124,6 +125,8 @@ struct Tier {
     next_token: Cell<u64>,
     /// The overview should be updated now.
     changed: Notify,
+    /// Its one permit is the right to compact a history, which takes memory for keys.
+    compaction_turns: Arc<Semaphore>,
 }
 
 impl Tier {

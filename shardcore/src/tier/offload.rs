@@ -14,12 +14,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::archive::Archive;
+use super::compaction::Compactor;
 use super::error::{Error, Result};
 use super::streams::absent_history;
 use super::{Backoff, Tier, key_of, layout};
 use crate::cluster::TierRoute;
 use crate::host::tier::{FromTier, Status};
 use crate::id::ShardId;
+use crate::projection::compact::HistoryCleaned;
 use crate::store::history::{Filter, Query, Summary};
 
 /// A reader gets a retryable error after this long.
@@ -53,6 +55,9 @@ pub struct Offload {
     audit_due: Cell<bool>,
     /// The last comparison found the manifest missing or different.
     doubted: Cell<bool>,
+    /// The shard's end when it opened, or the end of a later pass. If the manifest is compacted beyond it, the log has lost
+    /// records, and their offsets may get other keys.
+    surveyed_max: Cell<Offset>,
 }
 
 /// What the worker remembers between rounds.
@@ -65,6 +70,7 @@ struct Progress {
     ordered_start: u64,
     /// The end up to which the stored commit state is current.
     state_end: u64,
+    compactor: Compactor,
 }
 
 impl Offload {
@@ -81,12 +87,17 @@ impl Offload {
             probe_due: Cell::new(false),
             audit_due: Cell::new(false),
             doubted: Cell::new(false),
+            surveyed_max: Cell::new(status.end),
         }
     }
 
     pub fn summary(&self) -> Summary {
         match &*self.load.borrow() {
-            Load::Open(archive) => Summary { doubted: self.doubted.get(), ..archive.manifest().summary() },
+            Load::Open(archive) => {
+                let all = archive.manifest().summary();
+                let cleaned = Some(all.cleaned).filter(|own| own.cleaned.end() <= self.surveyed_max.get());
+                Summary { doubted: self.doubted.get(), cleaned: cleaned.unwrap_or_default(), ..all }
+            }
             Load::Forked(archive, end) => {
                 let (all, end) = (archive.manifest().summary(), *end);
                 let start = all.start.map(|start| start.min(end));
@@ -96,6 +107,7 @@ impl Offload {
                     records_end: all.records_end.min(end),
                     records: u64::MAX,
                     doubted: true,
+                    cleaned: HistoryCleaned::default(),
                     ..all
                 }
             }
@@ -147,6 +159,7 @@ impl Offload {
                 }
                 () = work => {}
             }
+            progress.compactor.interrupt();
         }
     }
 
@@ -170,6 +183,7 @@ impl Offload {
                 }
                 Err(error) => {
                     self.audit_due.set(true);
+                    progress.compactor.interrupt();
                     if matches!(*self.load.borrow(), Load::Pending | Load::Absent) {
                         self.load.send_replace(Load::Failed);
                         self.send(None, tier).await;
@@ -236,9 +250,22 @@ impl Offload {
             archive.clean().await?;
             self.save_state(&archive, progress).await?;
             self.probe(&archive).await;
-            return start.map(|_| false);
+            return Ok(self.compact(&archive, progress, tier).await? || start.map(|_| false)?);
         }
         Ok(true)
+    }
+
+    /// Takes a step in compacting the history. Returns false if there is none to take.
+    async fn compact(&self, archive: &Archive, progress: &mut Progress, tier: &Tier) -> Result<bool> {
+        // The core may not have heard of the last pass yet.
+        let due = self.status.borrow().compaction.filter(|due| due.plan.before == self.summary().cleaned);
+        let before = archive.manifest().cleaned;
+        let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
+        let stepped = progress.compactor.step(archive, due, &tier.compaction_turns, &source).await?;
+        if let Some(own) = archive.manifest().cleaned.filter(|own| Some(*own) != before) {
+            self.surveyed_max.update(|end| end.max(HistoryCleaned::from(own).cleaned.end()));
+        }
+        Ok(stepped)
     }
 
     /// Loads the store's manifest, and adopts it if the shard continues it. Otherwise the known one stays.

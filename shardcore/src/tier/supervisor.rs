@@ -12,7 +12,7 @@ use felix_wire::control::{
     TierTotals,
 };
 use felix_wire::id::CoreId;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -75,6 +75,7 @@ pub async fn run(args: TierArgs) {
         pages: RefCell::default(),
         next_token: Cell::new(0),
         changed: Notify::new(),
+        compaction_turns: Arc::new(Semaphore::new(1)),
     });
     let mut own = Supervisor {
         tier: Rc::clone(&tier),
@@ -115,8 +116,8 @@ impl Supervisor {
         match message {
             ToTier::Status { session, shard, status } => {
                 let start =
-                    || Running::start(Offload::new(core, session, shard, status), |own| own.run(tier));
-                self.shards.entry((core, session)).or_insert_with(start).state.status.send_replace(status);
+                    || Running::start(Offload::new(core, session, shard, *status), |own| own.run(tier));
+                self.shards.entry((core, session)).or_insert_with(start).state.status.send_replace(*status);
             }
             ToTier::Close { session } => _ = self.shards.remove(&(core, session)),
             ToTier::Read(RemoteRead { token, session, query }) => {

@@ -99,7 +99,9 @@ pub(super) fn records_beyond(stats: &ShardStats, kept_bytes: u64) -> u64 {
 
 /// The size of a shard, including its offloaded history.
 pub(super) fn stream_bytes(stats: &ShardStats) -> u64 {
-    stats.remote_bytes.map_or(stats.bytes, |remote| remote + stats.upload_lag_bytes.unwrap_or(0))
+    stats
+        .remote_bytes
+        .map_or(stats.bytes, |remote| stats.bytes.max(remote + stats.upload_lag_bytes.unwrap_or(0)))
 }
 
 fn total(loads: &[StreamLoad]) -> String {

@@ -609,11 +609,7 @@ fn details(format: Format, view: &StreamView) -> Value {
         document["copies"] = copies(view.copies, view.stream.replication_factor).into();
         document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
         if view.stream.cleanup != Cleanup::default() {
-            let mut cleanup = view.stream.cleanup;
-            if view.stream.compacted_tier().is_some() {
-                cleanup.tombstone_retention_ms = Some(Retention::UNLIMITED);
-            }
-            document["cleanup"] = compaction::describe(cleanup).into();
+            document["cleanup"] = compaction::describe(view.stream.cleanup).into();
         }
         if !view.stream.growth.is_empty() {
             document["growth"] = grow::describe(&view.stream).into();

@@ -80,6 +80,7 @@ struct Candidate {
     rules: Rules,
     /// The slot of its replica.
     replica: Option<usize>,
+    is_tiered: bool,
 }
 
 impl Cleaner {
@@ -214,15 +215,21 @@ impl Hosts {
         };
         let log = store.log(at).filter(|log| log.stopped().is_none())?;
         let is_moving = self.frozen.contains(&shard) || self.transfers.contains_key(&log.key());
-        (!is_moving && self.may_compact()).then_some(Candidate { at, rules, replica })
+        let is_tiered = cluster.tiers.contains_key(&shard.stream);
+        (!is_moving && self.may_compact()).then_some(Candidate { at, rules, replica, is_tiered })
     }
 
     fn plan_pass(&mut self, candidate: &Candidate, schedule: &mut Schedule, env: &Env) -> Option<Plan> {
-        let Candidate { at, rules, replica } = *candidate;
+        let Candidate { at, rules, replica, is_tiered } = *candidate;
         let store = self.shared.store.as_mut()?;
         let (log, now_ms) = (store.log(at)?, env.steady_ms);
         let cleaned = log.cleaned().end_at(rules.horizon_ms(now_ms));
-        let mut standing = Standing { committed: committed_in(log).end, cleaned_everywhere: cleaned, now_ms };
+        // The store may still have a deleted key's value. Only the leader knows how far it is compacted.
+        let stored =
+            store.history(at).and_then(|history| history.summary).unwrap_or_default().cleaned.cleaned;
+        let limit = if is_tiered { stored.end_at(rules.horizon_ms(now_ms)) } else { Offset(u64::MAX) };
+        let mut standing =
+            Standing { committed: committed_in(log).end, cleaned_everywhere: cleaned.min(limit), now_ms };
         if let Some(slot) = replica {
             let protocol = self.replicas.all[slot].protocol.as_mut()?;
             if !planted::is(Defect::UncommittedCompacted) {
@@ -231,7 +238,7 @@ impl Hosts {
             if !planted::is(Defect::TombstonesPurgedAlone) {
                 standing.cleaned_everywhere = protocol.cleaned_everywhere();
             }
-            if protocol.set_cleaned(cleaned) {
+            if protocol.limit_cleaned(limit) | protocol.set_cleaned(cleaned) {
                 self.replicas.wake(slot);
             }
         }

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use felix_logstore::engine::Snapshot;
 use felix_logstore::holes::Holes;
-use felix_logstore::id::Fsync;
 use felix_logstore::log::Log;
 use felix_logstore::names;
 use felix_logstore::record::Batch;
 use felix_replica::Replica;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{DiskPath, VolumeId};
+use felix_wire::control::Retention;
 use felix_wire::id::Offset;
 
 use super::commit::{committed_by, committed_in};
@@ -24,6 +24,7 @@ use super::{Host, Hosts, Machine, Shared};
 use crate::cluster::TierRoute;
 use crate::env::Env;
 use crate::id::ShardId;
+use crate::projection::compact::{self, HistoryPlan};
 use crate::shard::Shard;
 use crate::shard::mail::{PageLoss, ShardInput, Start};
 use crate::shard::request::{Request, StreamRequest};
@@ -46,7 +47,7 @@ pub enum ToTier {
     Status {
         session: u64,
         shard: ShardId,
-        status: Status,
+        status: Box<Status>,
     },
     Close {
         session: u64,
@@ -75,6 +76,19 @@ pub struct Status {
     pub lag_from: Offset,
     /// The time of the last retention check, set back so that no step of the clock expires a record early.
     pub retention_ms: u64,
+    /// The pass that the history of a compacted stream needs.
+    pub compaction: Option<Compaction>,
+}
+
+/// An order to compact a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compaction {
+    pub plan: HistoryPlan,
+    pub bytes_per_sec: u64,
+    /// The shard's last record lies beyond the history.
+    pub has_local_records: bool,
+    /// The history has no age limit, so objects of different ages may be merged.
+    pub merges: bool,
 }
 
 /// Committed batches of a shard.
@@ -152,17 +166,18 @@ enum Until {
 
 impl Loading {
     /// A log that ends in a gap may have lost its last records, and the store may still have them.
-    fn new(records: &Shard, log: &Log, is_only_copy: bool, now: Tick) -> Loading {
+    fn new(records: &Shard, log: &Log, is_only_copy: bool, salvaged: bool, now: Tick) -> Loading {
         // A new term takes one offset.
         let gap = (records.end().0 - records.records_end().0).saturating_sub(log.is_replicated().into());
-        if gap == 0 || !is_only_copy {
+        if gap == 0 || !is_only_copy && !salvaged {
             return Loading { below: log.start(), until: Until::Deadline(now + LOAD_WAIT) };
         }
-        // Power losses and elections leave gaps too, and must not make local reads depend on the store.
-        let was_repaired = log.config().policy == Fsync::OnCommit && !log.is_replicated();
+        // The gap of a power loss looks like that of a repair. Elections leave gaps too, but a repaired replica leads
+        // only after a forced promotion.
+        let may_be_repaired = salvaged || !log.is_replicated();
         Loading {
             below: records.end(),
-            until: if was_repaired { Until::Loaded } else { Until::FirstFailure },
+            until: if may_be_repaired { Until::Loaded } else { Until::FirstFailure },
         }
     }
 }
@@ -210,12 +225,17 @@ impl Host {
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
             let replica = env.routes.cluster.replicas.get(&self.id);
             let is_only_copy = replica.is_none_or(|replica| replica.assignment.voters.len() == 1);
-            let loading = store.log(at).map(|log| Loading::new(records, log, is_only_copy, env.now));
+            let loading = store
+                .log(at)
+                .map(|log| Loading::new(records, log, is_only_copy, route.tier.salvaged, env.now));
             Box::new(Tiered { blank, loading, ..Tiered::default() })
         });
-        if store.history(at).is_none() {
+        let is_new = store.history(at).is_none();
+        if is_new {
             store.open_history(at, tiered.packed.take().unwrap_or_default());
-        } else if tiered.directory == route.id && tiered.read_only == route.tier.read_only {
+        }
+        store.describe_history(at, route.stream.cleanup.policy.compacts(), route.tier.salvaged);
+        if !is_new && tiered.directory == route.id && tiered.read_only == route.tier.read_only {
             return;
         }
         if tiered.directory != route.id || tiered.read_only != route.tier.read_only {
@@ -321,16 +341,45 @@ impl Host {
                 let age_ms = seconds.saturating_mul(1_000);
                 env.timeline.cutoff_ms(age_ms, shared.retention_ms).saturating_add(age_ms)
             }),
+            compaction: compaction(self.id, route, (at, store), records.records_end().min(safe), safe, env),
         };
         if log.durable_end() < tiered.flush_to.max(history.trim_to) {
             store.make_durable(at);
         }
         tiered.reported = Some((status, env.now));
         if before != Some(status) {
-            shared.to_tier.push_back(ToTier::Status { session: history.session, shard: self.id, status });
+            shared.to_tier.push_back(ToTier::Status {
+                session: history.session,
+                shard: self.id,
+                status: Box::new(status),
+            });
         }
         Some(())
     }
+}
+
+/// The pass that the shard's history needs now. The shard's records are committed and durable up to `safe`.
+fn compaction(
+    id: ShardId,
+    route: &TierRoute,
+    (at, store): (LogAt, &Store),
+    records_end: Offset,
+    safe: Offset,
+    env: &Env,
+) -> Option<Compaction> {
+    let (cluster, settings) = (&env.routes.cluster, store.settings());
+    let is_allowed =
+        cluster.history_compaction && route.tier.moving.is_none() && settings.compact_bytes_per_sec > 0;
+    let rules = cluster.compaction(id.stream, settings.compact_keys_max).filter(|_| is_allowed)?;
+    let Summary { start, end, records, bytes, newest_ms, cleaned, .. } =
+        store.history(at)?.summary.filter(|summary| !summary.doubted)?;
+    let history = compact::History { start: start?, end, records, bytes, newest_ms, cleaned };
+    Some(Compaction {
+        plan: history.due(store.log(at)?.cleaned().end().min(safe), rules, &env.timeline, env.steady_ms)?,
+        bytes_per_sec: settings.compact_bytes_per_sec,
+        has_local_records: records_end > end,
+        merges: route.tier.retention.effective(Retention::default()).max_age_seconds.is_none(),
+    })
 }
 
 /// Only uploaded records can expire, so a short age limit shortens the wait.

@@ -18,6 +18,7 @@ use felix_wire::id::{Generation, Offset};
 use slab::Slab;
 
 use super::{LogAt, PageFor, PageReader, PageWanted, Store, Wanted};
+use crate::projection::compact::HistoryCleaned;
 
 /// Remote reads of one core in flight.
 const REMOTE_READS_MAX: usize = 32;
@@ -35,6 +36,11 @@ pub struct Summary {
     pub records: u64,
     /// The store may lack what the manifest lists, so local retention must wait.
     pub doubted: bool,
+    /// The newest append time of its records.
+    pub newest_ms: u64,
+    /// Compaction has removed records, so it has fewer than its holes suggest.
+    pub is_sparse: bool,
+    pub cleaned: HistoryCleaned,
 }
 
 /// The remote part of one log, while its shard is served.
@@ -48,6 +54,10 @@ pub struct History {
     pub trim_to: Offset,
     /// The store's part cannot be trimmed.
     pub read_only: bool,
+    /// The stream is compacted, so its new records are never uploaded.
+    pub stays_local: bool,
+    /// A forced promotion may have left gaps in the replicated log where the store has records.
+    pub salvaged: bool,
 }
 
 /// Which batches a remote read wants. All but `All` return at most one batch.
@@ -133,6 +143,13 @@ impl Store {
         self.remote.histories.entry(at).and_modify(reset);
     }
 
+    /// Takes what the stream's settings say about its history.
+    pub(crate) fn describe_history(&mut self, at: LogAt, stays_local: bool, salvaged: bool) {
+        let describe =
+            |history: &mut History| (history.stays_local, history.salvaged) = (stays_local, salvaged);
+        self.remote.histories.entry(at).and_modify(describe);
+    }
+
     /// Takes a newer manifest.
     pub fn set_summary(&mut self, at: LogAt, summary: Summary, holes: Holes) {
         if let Some(history) = self.remote.histories.get_mut(&at) {
@@ -147,7 +164,9 @@ impl Store {
         let Some(history) = self.history(at) else { return Cow::Borrowed(log.holes()) };
         // A restored log skips the offsets of its history, and a repaired one may skip uploaded records. An older
         // manifest lists no holes, so it is preferred only if its holes add up.
-        let exact = history.summary.filter(|own| self.count_offloaded(at, Offset(0)..own.end) == own.records);
+        let exact = history
+            .summary
+            .filter(|own| own.is_sparse || self.count_offloaded(at, Offset(0)..own.end) == own.records);
         let split = exact.map_or(log.start(), |summary| summary.end.max(log.start()));
         let remote = self.remote.holes.get(&at).into_iter().flat_map(|holes| holes.within(Offset(0)..split));
         Cow::Owned(remote.chain(log.holes().within(split..log.claimed_end())).collect())
@@ -228,10 +247,11 @@ impl Store {
             self.divertible(read).filter(|wanted| !matches!(wanted.page.reader, PageReader::Rewrite(_)));
         let Some(PageWanted { at, page, .. }) = wanted else { return Checked::Local(batches) };
         let unknown = self.awaits_manifest(read);
+        let salvaged = self.history(at).is_some_and(|history| history.salvaged);
         let may_be_filled = |batch: &Batch| {
             let head = batch.head();
             head.kind == BatchKind::Skip
-                && (unknown && head.generation == Generation(0)
+                && (unknown && (salvaged || head.generation == Generation(0))
                     || self.count_offloaded(at, head.base.max(page.from)..head.end()) > 0)
         };
         let past_end = self.log(at).is_some_and(|log| log.durable_end() <= page.from);

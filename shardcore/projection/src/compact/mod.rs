@@ -8,6 +8,7 @@
 //! only then starts to rewrite it. A replica that was rolled back to before a removed tombstone is rebuilt.
 
 mod filter;
+mod history;
 mod schedule;
 mod survey;
 
@@ -21,6 +22,7 @@ use felix_logstore::segment::compacted::{Checkpoint, Rewriter};
 use felix_wire::id::Offset;
 
 use filter::Filter;
+pub use history::{History, HistoryCleaned, HistoryFilter, HistoryPlan, HistorySurvey};
 pub use schedule::{Due, Rules, Schedule, Standing};
 use survey::Survey;
 pub use survey::{Surveyed, keys_in};

@@ -9,7 +9,7 @@ use felix_wire::id::Offset;
 use super::Plan;
 
 /// Less new data than this waits for `Rules::segment_ms`, so that a consumer of a small stream sees every update.
-const DIRTY_BYTES_MIN: u64 = 16 << 20;
+pub(super) const DIRTY_BYTES_MIN: u64 = 16 << 20;
 /// Compaction is behind once a log has needed a pass for this long, and its backlog has grown to this multiple of its lowest
 /// in that time. A backlog that is steady varies by a factor of two, because a pass takes it all at once.
 const BEHIND_AFTER_MS: u64 = 15 * 60_000;

@@ -1,6 +1,7 @@
 //! Finds what retention drops from an archive, and deletes objects. Scope: part of [`Archive`].
 //! Invariants: an unlisted object is deleted only if it ends within a committed manifest. No later version can list it,
-//! because a commit adds only objects that end beyond the previous end.
+//! because a commit adds only objects that end beyond the previous end. Compaction's objects are deleted only once the
+//! version in their name exists.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use felix_wire::id::Offset;
 
 use super::Archive;
 use crate::tier::error::{Error, Result};
-use crate::tier::manifest::{Extent, number_of, sortable};
+use crate::tier::manifest::{Extent, number_of, replacing_version, sortable};
 
 impl Archive {
     /// The start that `limits` call for, if the shard has `lag_bytes` beyond the archive.
@@ -46,16 +47,20 @@ impl Archive {
         let dir = self.dir.clone().join("data");
         let stored = self.bucket.list(&dir, &sortable(manifest.swept.saturating_add(1))).await?;
         let mut listed = BTreeSet::new();
-        match self.collect_names(&manifest.extents, manifest.swept, &mut listed).await {
+        let after =
+            if stored.iter().any(|name| replacing_version(name).is_some()) { 0 } else { manifest.swept };
+        match self.collect_names(&manifest.extents, after, &mut listed).await {
             // What a damaged index lists is unknown, so nothing can be deleted.
             Err(Error::Damaged { .. }) => listed.extend(stored.iter().cloned()),
             result => result?,
         }
-        let ends = stored
-            .iter()
-            .filter(|name| !listed.contains(*name))
-            .filter_map(|name| Some((name, number_of(name)?)));
-        let (orphans, ahead): (Vec<_>, Vec<_>) = ends.partition(|(_, end)| *end <= manifest.end);
+        let is_orphan = |name: &str| match replacing_version(name) {
+            Some(version) => Some(version <= manifest.version),
+            None => Some(number_of(name)? <= manifest.end),
+        };
+        let unlisted = stored.iter().filter(|name| !listed.contains(*name));
+        let (orphans, ahead): (Vec<_>, Vec<_>) =
+            unlisted.filter_map(|name| Some((name, is_orphan(name)?))).partition(|(_, is_orphan)| *is_orphan);
         self.bucket.delete(orphans.into_iter().map(|(name, _)| self.path(name)).collect()).await?;
         for dir in ["data", "manifest", "state"] {
             self.bucket.delete_partial(&self.dir.clone().join(dir)).await?;
@@ -80,7 +85,7 @@ impl Archive {
         self.bucket.delete(paths).await
     }
 
-    async fn collect_names(
+    pub(super) async fn collect_names(
         &self,
         extents: &[Extent],
         after: u64,

@@ -32,15 +32,19 @@ impl Destination<'_> {
         Ok(!versions(self.bucket, &self.dir, 0).await?.is_empty())
     }
 
-    fn progress_path(&self) -> Path {
-        self.dir.clone().join(PROGRESS_FILE)
+    /// Progress counts only until compaction replaces objects.
+    fn progress_path(&self, manifest: &Manifest) -> Path {
+        match manifest.rewritten {
+            0 => self.dir.clone().join(PROGRESS_FILE),
+            version => self.dir.clone().join(format!("r{version}-{PROGRESS_FILE}")),
+        }
     }
 }
 
 impl Archive {
     /// Copies the objects that `to` lacks.
     pub async fn copy_objects(&self, to: &Destination<'_>) -> Result<()> {
-        let copied = match to.bucket.get_document(&to.progress_path()).await {
+        let copied = match to.bucket.get_document(&to.progress_path(&self.manifest())).await {
             Err(Error::Corrupt(_)) => None,
             found => found?,
         };
@@ -50,7 +54,10 @@ impl Archive {
             self.expect_version(manifest.version).await?;
             return Err(error);
         }
-        to.bucket.put(&to.progress_path(), to_document(&manifest.end), PutMode::Overwrite).await.map(drop)
+        to.bucket
+            .put(&to.progress_path(&self.manifest()), to_document(&manifest.end), PutMode::Overwrite)
+            .await
+            .map(drop)
     }
 
     /// Stops the shard's leader from changing the archive during the move with this number.
@@ -89,7 +96,7 @@ impl Archive {
             return Err(to.bucket.unavailable(format!("{path} reads back differently than it was written")));
         }
         failpoint::hit("tier.copied");
-        to.bucket.delete(vec![to.progress_path()]).await
+        to.bucket.delete(vec![to.progress_path(&self.manifest())]).await
     }
 
     /// Copies an index after its entries, so that progress is one offset.
@@ -101,7 +108,9 @@ impl Archive {
             if first.level > 0 {
                 Box::pin(self.copy_trees(&self.load(first).await?.entries, copied, to)).await?;
             } else if first.base > copied {
-                to.bucket.put(&to.progress_path(), to_document(&first.base), PutMode::Overwrite).await?;
+                to.bucket
+                    .put(&to.progress_path(&self.manifest()), to_document(&first.base), PutMode::Overwrite)
+                    .await?;
             }
             // An extent without a name stands for lost records.
             let named = run.iter().filter(|extent| !extent.name.is_empty());

@@ -1,3 +1,5 @@
+mod compaction;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

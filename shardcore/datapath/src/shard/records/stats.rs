@@ -49,7 +49,10 @@ impl Shard {
                 .and_then(|log| if bytes == 0 { Some(0) } else { log.uncompressed_bytes() }),
             disk_bytes: log.map(Log::disk_bytes),
             remote_bytes: remote.map(|remote| remote.bytes),
-            upload_lag_bytes: tiered.and_then(|(at, store)| store.upload_lag_bytes(at)),
+            upload_lag_bytes: tiered.and_then(|(at, store)| match store.history(at)?.stays_local {
+                true => Some(0),
+                false => store.upload_lag_bytes(at),
+            }),
             remaining: self.count_from(from, cx.store.as_deref()),
             records: 0,
             next: from,
