@@ -2,15 +2,17 @@
 
 use crate::fake;
 
-use std::net::Ipv6Addr;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, TOKEN};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_sdk::{Client, Deadlines, Error, ErrorCode, KeyMapping, Start, StreamShards};
+use tokio::net::UdpSocket;
 
 fn short() -> Deadlines {
     Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() }
@@ -293,4 +295,42 @@ async fn a_broker_may_send_datagrams_larger_than_an_ethernet_frame() {
         }
     };
     tokio::time::timeout(DEADLINE, discovered).await.expect("the client accepts only small datagrams");
+}
+
+/// Forwards datagrams to `broker`, except those from the `dead` source addresses. Adds every source to `seen`.
+async fn relay(front: UdpSocket, broker: SocketAddr, [seen, dead]: [Arc<Mutex<HashSet<SocketAddr>>>; 2]) {
+    let (front, mut flows, mut datagram) = (Arc::new(front), HashMap::new(), vec![0; 1 << 16]);
+    while let Ok((length, source)) = front.recv_from(&mut datagram).await {
+        if seen.lock().unwrap().insert(source) {
+            let (front, back) = (front.clone(), Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
+            flows.insert(source, back.clone());
+            tokio::spawn(async move {
+                let mut datagram = vec![0; 1 << 16];
+                while let Ok(length) = back.recv(&mut datagram).await {
+                    drop(front.send_to(&datagram[..length], source).await);
+                }
+            });
+        }
+        if !dead.lock().unwrap().contains(&source) {
+            drop(flows[&source].send_to(&datagram[..length], broker).await);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unanswered_handshake_is_repeated_from_a_new_port() {
+    let broker = FakeBroker::start(1).await;
+    let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let builder = Client::builder().broker(front.local_addr().unwrap().to_string());
+    let users = builder.ca_pem(broker.ca_pem()).tenant(fake::TENANT).share_connections();
+    let [seen, dead] = [Arc::default(), Arc::default()];
+    tokio::spawn(relay(front, broker.addr, [Arc::clone(&seen), Arc::clone(&dead)]));
+    // The broker gives each identity its own connection. They end up using every socket that the runtime may open.
+    let mut clients = Vec::new();
+    while seen.lock().unwrap().len() >= clients.len() {
+        clients.push(users.identity().token(TOKEN).connect().await.unwrap());
+    }
+    // A NAT table keeps a dead entry for as long as packets arrive on it.
+    dead.lock().unwrap().clone_from(&seen.lock().unwrap());
+    users.identity().token(TOKEN).connect().await.unwrap();
 }

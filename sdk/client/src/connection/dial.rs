@@ -2,7 +2,7 @@
 //! Owns: the order in which a host's addresses are tried.
 //! Invariants: the first address to complete the handshake wins and the other attempts are cancelled; the whole dial
 //! has a deadline. A silent address gets a new handshake every second, because a single handshake backs off and would
-//! be slow to notice that the broker is back.
+//! be slow to notice that the broker is back. Those come from new source ports.
 //! Not here: authentication and everything after it.
 
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::address::HostPort;
 use crate::connection::Identity;
-use crate::connection::socket::Flow;
+use crate::connection::socket::{Flow, Port};
 use crate::error::Error;
 use crate::limits::{DIAL_AGAIN, DIAL_STAGGER};
 
@@ -80,7 +80,8 @@ async fn race(
             break;
         }
         let name = server_name.map_or_else(|| address.ip().to_string(), str::to_owned);
-        attempts.spawn(handshake(*address, name, config.clone()));
+        let port = if all_tried { Port::New } else { Port::Any };
+        attempts.spawn(handshake(*address, port, name, config.clone()));
         let more = round + 1 < ordered.len();
         let stagger = if more { DIAL_STAGGER } else { DIAL_AGAIN };
         let attempt = tokio::select! {
@@ -99,10 +100,11 @@ async fn race(
 
 async fn handshake(
     address: SocketAddr,
+    port: Port,
     server_name: String,
     config: ClientConfig,
 ) -> Result<Dialled, String> {
-    let flow = Flow::to(address).map_err(|e| format!("{address}: {e}"))?;
+    let flow = Flow::to(address, port).map_err(|e| format!("{address}: {e}"))?;
     let connecting = flow.connect(config, &server_name).map_err(|e| format!("{address}: {e}"))?;
     connecting.await.map(|connection| Dialled { connection, flow }).map_err(|error| {
         let message = format!("{address}: {error}");

@@ -1,7 +1,8 @@
 //! The UDP sockets that connections share. Scope: per tokio runtime and address family.
 //! Owns: the sockets with their receive buffers, and which peers each one talks to.
 //! Invariants: a connection gets a socket of its own while there are few; after that, the connections to one broker are
-//! spread over all sockets, because NICs choose a queue by address and port; a socket closes after its last connection.
+//! spread over all sockets, because NICs choose a queue by address and port; a socket closes after its last connection;
+//! however many handshakes go unanswered, they add at most two sockets a second.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,6 +10,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{
@@ -18,7 +20,7 @@ use socket2::SockRef;
 use tokio::runtime::{Handle, Id};
 
 use super::lock;
-use crate::limits::{MTU_UPPER_BOUND, SOCKETS_MAX, SOCKETS_MIN, UDP_BUFFER_BYTES};
+use crate::limits::{DIAL_AGAIN, MTU_UPPER_BOUND, SOCKETS_MAX, SOCKETS_MIN, UDP_BUFFER_BYTES};
 
 static SOCKETS: Mutex<Vec<Weak<Socket>>> = Mutex::new(Vec::new());
 /// One task reads each socket, so every CPU can have one.
@@ -31,10 +33,21 @@ struct Socket {
     /// The runtime that reads it. Another runtime cannot rely on that one to keep running.
     runtime: Id,
     is_ipv6: bool,
+    /// When it was bound, if that was for a [`Port::New`]. No other connection uses such a socket, so that it closes again.
+    extra_since: Option<Instant>,
     /// Its reader has ended, after an I/O error.
     broken: AtomicBool,
     /// One entry per connection.
     peers: Mutex<Vec<SocketAddr>>,
+}
+
+/// The source port that a handshake needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Port {
+    Any,
+    /// An earlier handshake got no response. A NAT table or a load balancer may send that flow to a host that is gone,
+    /// for as long as packets keep its entry alive.
+    New,
 }
 
 /// One connection's use of a socket.
@@ -45,7 +58,7 @@ pub(super) struct Flow {
 
 impl Flow {
     /// Chooses or binds a socket for a connection to `peer`.
-    pub(super) fn to(peer: SocketAddr) -> io::Result<Flow> {
+    pub(super) fn to(peer: SocketAddr, port: Port) -> io::Result<Flow> {
         let runtime = Handle::try_current().map_err(io::Error::other)?.id();
         let mut sockets = lock(&SOCKETS);
         sockets.retain(|socket| socket.strong_count() > 0);
@@ -53,16 +66,21 @@ impl Flow {
             socket.runtime == runtime
                 && socket.is_ipv6 == peer.is_ipv6()
                 && !socket.broken.load(Ordering::Relaxed)
+                && match port {
+                    Port::Any => socket.extra_since.is_none(),
+                    Port::New => socket.extra_since.is_some_and(|since| since.elapsed() < DIAL_AGAIN / 2),
+                }
         }));
         let load = |socket: &&Arc<Socket>| {
             let peers = lock(&socket.peers);
             (peers.iter().filter(|other| **other == peer).count(), peers.len())
         };
         let socket = match usable.iter().min_by_key(load) {
-            Some(socket) if usable.len() >= *SOCKETS_WANTED => socket.clone(),
+            Some(socket) if port == Port::New || usable.len() >= *SOCKETS_WANTED => socket.clone(),
             _ => {
                 let (is_ipv6, broken, peers) = (peer.is_ipv6(), AtomicBool::new(false), Mutex::default());
-                let socket = Arc::new(Socket { endpoint: bind(is_ipv6)?, runtime, is_ipv6, broken, peers });
+                let (endpoint, extra_since) = (bind(is_ipv6)?, (port == Port::New).then(Instant::now));
+                let socket = Arc::new(Socket { endpoint, runtime, is_ipv6, extra_since, broken, peers });
                 sockets.push(Arc::downgrade(&socket));
                 socket
             }
@@ -162,13 +180,14 @@ mod tests {
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (wanted, first, second) = (*SOCKETS_WANTED, runtime(), runtime());
         let peer = |number: usize| SocketAddr::from((Ipv4Addr::LOCALHOST, 1 + (number % wanted) as u16));
-        let flows = first
-            .block_on(async { Vec::from_iter((0..wanted * wanted).map(|n| Flow::to(peer(n)).unwrap())) });
+        let flows = first.block_on(async {
+            Vec::from_iter((0..wanted * wanted).map(|n| Flow::to(peer(n), Port::Any).unwrap()))
+        });
         assert_eq!(ports(&flows).len(), wanted);
         for broker in (0..wanted).map(peer) {
             assert_eq!(ports(flows.iter().filter(|flow| flow.peer == broker)).len(), wanted);
         }
-        let elsewhere = second.block_on(async { Flow::to(peer(0)).unwrap() });
+        let elsewhere = second.block_on(async { Flow::to(peer(0), Port::Any).unwrap() });
         assert!(ports([&elsewhere]).is_disjoint(&ports(&flows)));
     }
 }
