@@ -146,7 +146,7 @@ async fn a_slow_or_greedy_identity_holds_up_no_other() {
     let mut events = follow(&good, "good").await;
 
     // It reads nothing, so its own publishes fill the flow-control windows in both directions.
-    let _unread = slow.subscribe("s").buffer_bytes(1).open().await.unwrap();
+    let _unread = slow.subscribe("s").open().await.unwrap();
     let open = async || slow.publisher("s").ack(AckMode::None).open().await.unwrap();
     let stalled = [open().await, open().await];
     tokio::join!(fill(&stalled[0]), fill(&stalled[1]));

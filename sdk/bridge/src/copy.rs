@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_sdk_client::internal::{Backoff, jitter_seed};
+use felix_sdk_client::limits::STREAM_WINDOW_BYTES;
 use felix_sdk_client::{ConditionError, Item, Log, Notice, RequestError, Shards, Start, Subscription};
 use felix_wire::client::{Entry, Headers, Records, RecordsBuilder};
 use felix_wire::error_code::ErrorCode;
@@ -27,6 +28,8 @@ use super::state::Store;
 use super::{Failure, Kind, LOOKUPS_AT_ONCE, Outcome, STEP_TIMEOUT, step, stopped};
 
 const BATCH_BYTES: usize = 1 << 20;
+/// The smallest buffer that gives a shard the full receive window, which a distant source needs.
+const READ_BUFFER_BYTES: u32 = 3 * STREAM_WINDOW_BYTES;
 /// The least time between two batches of a shard that are not full. It limits the growth of the audit stream.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Per shard, the batches that wait for their intents, and those in flight.
@@ -207,7 +210,7 @@ impl Copier {
         let Link { pair, source, .. } = &*self.link;
         let options = source.cluster.bulk.subscribe(&pair.source).shards(Shards::One(self.shard));
         let options = options.from(Start::Offset(Offset(from))).incarnation(Some(source.stream.incarnation));
-        let subscription = step(SOURCE, options.buffer_bytes(BATCH_BYTES as u32).open()).await?;
+        let subscription = step(SOURCE, options.buffer_bytes(READ_BUFFER_BYTES).open()).await?;
         Ok(Reader { subscription, held: None, due: Instant::now(), capacity: 0 })
     }
 

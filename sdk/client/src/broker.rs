@@ -1,5 +1,5 @@
 //! The connections to one broker: a general one, plus one for each core in use. More are opened when a connection
-//! reaches its stream limit. Scope: per broker address.
+//! reaches its stream limit, or for event streams with a narrow window. Scope: per broker address.
 //! Owns: live links, and when a lost link may be redialled.
 //! Invariants: each slot has at most one attempt at a time, with backoff after a failure; once a connection lands on
 //! the wrong core, cores are no longer targeted, because the network path does not preserve the choice.
@@ -127,7 +127,8 @@ impl Broker {
 
     /// Boxed, so that the tasks that may have to reconnect stay small.
     async fn connect(&self, core: Option<u8>, what: Use) -> Result<(Link, Seat), Error> {
-        let target = Target { broker: &self.address, server_name: self.server_name.as_deref(), core };
+        let (server_name, narrow_window) = (self.server_name.as_deref(), what.narrow_window());
+        let target = Target { broker: &self.address, server_name, core, narrow_window };
         match &self.hub {
             Some(hub) => Box::pin(hub.connect(&self.identity, target, what)).await,
             None => Box::pin(Link::connect(&self.identity, target, what)).await,
@@ -139,7 +140,7 @@ impl Broker {
     }
 }
 
-/// The links to one core. A second is opened only when the first runs out of streams.
+/// The links to one core. A second is opened only when the first runs out of streams, or has another window.
 #[derive(Default)]
 struct LinkSlot {
     /// Held for a whole attempt, so that attempts never overlap.
@@ -175,8 +176,9 @@ impl LinkSlot {
 
     /// The number of links, if no other may be added. Other identities may have filled a shared connection, so there only
     /// this identity's streams count.
-    fn exhausted(&self) -> Option<usize> {
-        let (links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
+    fn exhausted(&self, what: Use) -> Option<usize> {
+        let (mut links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
+        links.retain(|link| link.suits(what));
         let used: usize =
             links.iter().map(|link| if link.is_shared() { link.seat_count() } else { whole }).sum();
         (used >= CONNECTIONS_PER_CORE * whole).then_some(links.len())
@@ -199,7 +201,7 @@ impl LinkSlot {
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
         }
-        if let Some(links) = self.exhausted() {
+        if let Some(links) = self.exhausted(what) {
             let message =
                 format!("all {links} connections have reached their limit of publish or event streams");
             return Err(Error::NoStream { message });

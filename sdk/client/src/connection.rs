@@ -32,6 +32,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use crate::address::HostPort;
 use crate::error::{Error, Refusal};
 use crate::limits::{DIAL_STAGGER, SHARED_OWN_STREAMS};
+use crate::read_buffer::ReadBuffer;
 use crate::request::{Pools, Writers};
 use crate::retry::{OnRetry, Retry};
 use crate::tls::Transport;
@@ -162,8 +163,18 @@ pub(crate) enum Use {
     Waiting,
     /// A stream of publishes that stays open.
     Lane,
-    /// An event stream.
-    Events,
+    /// An event stream, which may need a smaller receive window than ordinary connections have.
+    Events { narrow_window: Option<u32> },
+}
+
+impl Use {
+    fn is_events(self) -> bool {
+        matches!(self, Use::Events { .. })
+    }
+
+    pub(crate) fn narrow_window(self) -> Option<u32> {
+        if let Use::Events { narrow_window } = self { narrow_window } else { None }
+    }
 }
 
 /// Where a connection goes.
@@ -173,6 +184,8 @@ pub(crate) struct Target<'a> {
     /// The name that the certificate must be for, by default the broker's host.
     pub(crate) server_name: Option<&'a str>,
     pub(crate) core: Option<u8>,
+    /// Set for a connection that carries only event streams with this window.
+    pub(crate) narrow_window: Option<u32>,
 }
 
 /// One identity's use of a live connection. Dropping the last reference ends its streams.
@@ -260,6 +273,11 @@ impl Link {
         self.member.is_some()
     }
 
+    /// Whether the connection has the window for this kind of stream.
+    pub(crate) fn suits(&self, what: Use) -> bool {
+        self.conn.suits(what)
+    }
+
     pub fn granted(&self) -> &Granted {
         &self.granted
     }
@@ -283,11 +301,17 @@ impl Link {
         async move { Error::lost_by(connection.closed().await) }
     }
 
-    /// The event stream of subscription `id`.
+    /// The event stream of subscription `id`, whose frames count towards `buffer`.
     ///
     /// # Errors [`Error::Lost`] when the connection ends first, [`Error::TimedOut`] when the stream does not come.
-    pub(crate) async fn events(&self, id: SubscriptionId) -> Result<FrameRecv, Error> {
-        Ok(self.bind(self.conn.router.claim(id).await?))
+    pub(crate) async fn events(
+        &self,
+        id: SubscriptionId,
+        buffer: &Arc<ReadBuffer>,
+    ) -> Result<FrameRecv, Error> {
+        let mut stream = self.bind(self.conn.router.claim(id).await?);
+        stream.buffer = Some(buffer.clone());
+        Ok(stream)
     }
 
     /// Changes whenever the broker reports new leaders, and once at the start.

@@ -354,7 +354,7 @@ pub enum CursorReason {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscribeError {
-    /// The requested offset is out of range. Delivery from this shard ends.
+    /// The requested offset is out of range. The subscription ends.
     #[error("shard {shard}: offset {requested} is {reason} {available}")]
     Cursor {
         /// The shard.
@@ -366,10 +366,10 @@ pub enum SubscribeError {
         /// The oldest available offset, or the tail.
         available: u64,
     },
-    /// The subscription missed some records. Delivery from this shard continues.
+    /// The subscription missed some records. It continues.
     #[error("shard {}: records are missing", .0.shard)]
     Gap(Gap),
-    /// The stream was deleted. Delivery from this shard ends.
+    /// The stream was deleted. The subscription ends.
     #[error("shard {shard}: the stream was deleted")]
     StreamDeleted {
         /// The shard.
@@ -386,7 +386,7 @@ pub enum SubscribeError {
         /// The stream's shard count.
         shards: u32,
     },
-    /// The broker refused or ended the subscription, or was unreachable. Delivery from this shard ends.
+    /// The broker refused or ended the subscription, or was unreachable. The subscription ends.
     #[error("shard {shard}: {error}")]
     Failed {
         /// The shard.
@@ -401,7 +401,7 @@ pub enum SubscribeError {
 }
 
 impl SubscribeError {
-    /// Whether this error ends delivery from its shard.
+    /// Whether this error ends delivery from its shard, and with it the whole subscription.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::Gap(_))
     }

@@ -11,6 +11,7 @@ mod holdings;
 pub(crate) mod ids;
 pub(crate) mod jobs;
 mod keeper;
+pub(crate) mod kept;
 pub(crate) mod lease;
 mod limit;
 pub(crate) mod listing;

@@ -15,11 +15,13 @@ pub use crate::connection::{Link, decode, unexpected};
 #[cfg(feature = "refresh")]
 pub use crate::credential::{CredentialError, REFUSED, UNREACHABLE};
 pub use crate::group::ids::effect_id;
+pub use crate::group::kept::KeptSettings;
 pub use crate::group::order::Order;
 pub use crate::group::{Polled, millis, time};
 #[cfg(feature = "refresh")]
 pub use crate::http::{Http, NoResponse, Response, path};
 pub use crate::learned::Learned;
+pub use crate::read_buffer::{Reservation, SharedMemory, Stage};
 pub use crate::record::check_id;
 pub use crate::tls::{CertificateFiles, default_provider};
 pub use crate::token::{TIMED_OUT, expiry_refusal, one_token};

@@ -29,6 +29,7 @@ pub mod limits;
 mod log;
 mod name;
 mod publish;
+mod read_buffer;
 mod record;
 mod request;
 mod retry;

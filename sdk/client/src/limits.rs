@@ -46,7 +46,7 @@ pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 /// Delay before starting a second handshake alongside one that got no response.
 pub const DIAL_AGAIN: Duration = Duration::from_secs(1);
 
-/// How long a running subscription keeps trying to obtain a valid token, if tokens can be renewed.
+/// How long a running subscription, watch or consumer waits for a valid token before it fails.
 pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Pause before retrying an unreachable shard owner.
@@ -85,10 +85,13 @@ pub const MTU_UPPER_BOUND: u16 = 6_500;
 /// Datagram size until the path is known; every network carries it.
 pub const MTU_INITIAL: u16 = 1_200;
 
-/// Unread bytes one stream may hold; a paused subscription holds no more than this in the transport.
+/// Unread bytes that one stream of an ordinary connection may hold.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Unread bytes of a connection without subscriptions. Each subscription adds one stream window, so
-/// all of them may be paused and one more stream still has room.
+/// The windows for subscriptions that cannot afford that much for each shard. quinn gives all streams of a connection the
+/// same window, so each size takes its own connections.
+pub(crate) const NARROW_WINDOWS: [u32; 4] = [1 << 20, 256 << 10, 64 << 10, 16 << 10];
+/// Unread bytes of a connection without subscriptions. Each subscription adds to it, so all of them may be paused and
+/// another stream still has room.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Bytes written and not yet acknowledged by the transport, per connection.
 pub const SEND_WINDOW_BYTES: u64 = 8 << 20;
@@ -188,8 +191,12 @@ pub const REROUTES_MAX: u32 = 8;
 /// How long a flush waits for the broker to finish the stream.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Event bytes a subscription holds for a reader that is busy; beyond it streams are not read.
+/// Bytes of complete frames that a subscription queues by default for a reader that is busy.
 pub const SUBSCRIPTION_BUFFER_BYTES: u32 = 4 << 20;
+/// What the windows of a subscription's shards add up to by default. Up to eight shards use ordinary connections.
+pub(crate) const DEFAULT_WINDOWS_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
+/// Bytes of frames that a subscription reads at once: eight shards' largest frames of history.
+pub(crate) const ARRIVING_BYTES_MAX: u32 = 8 << 20;
 /// Event frames a subscription holds for a reader that is busy.
 pub const SUBSCRIPTION_BUFFER_FRAMES: usize = 1_024;
 /// Chunks taken from the transport in one read.

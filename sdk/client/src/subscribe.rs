@@ -1,7 +1,7 @@
 //! Subscriptions to one or all shards of a stream. Scope: per subscription.
 //! Owns: the queue between the shards' readers and the application, and the positions handed out.
 //! Invariants: a shard's events arrive in order and at most once; a slow application pauses the readers, so nothing is
-//! dropped here; a gap is reported before the events that follow it.
+//! dropped here; a gap is reported before the events that follow it; when one shard fails, all of them end.
 //! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
 mod cursor;
@@ -21,15 +21,16 @@ use bytes::Bytes;
 use felix_wire::client::{Entry, Event as WireEvent, EventBatch, ShardKind, StartPosition};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::client::Shared;
 use crate::debug::debug_fields;
 use crate::error::{CursorReason, Error, SubscribeError};
-use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
+use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::log::Log;
 use crate::name::StreamName;
+use crate::read_buffer::{BufferOptions, Room, SharedMemory};
 use crate::record::Record;
 use crate::request::{Place, RequestError};
 use cursor::Cursor;
@@ -143,7 +144,7 @@ pub struct SubscribeBuilder {
     lookup: Option<Lookup>,
     incarnation: Option<u64>,
     shards: Shards,
-    buffer_bytes: u32,
+    buffer: BufferOptions,
 }
 
 debug_fields!(SubscribeBuilder { stream, start, shards });
@@ -157,7 +158,7 @@ impl SubscribeBuilder {
             lookup: None,
             incarnation: None,
             shards: Shards::default(),
-            buffer_bytes: SUBSCRIPTION_BUFFER_BYTES,
+            buffer: BufferOptions::default(),
         }
     }
 
@@ -200,10 +201,20 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Sets how many bytes to buffer before applying backpressure: at least 1, 4 MiB by default. One frame is always
-    /// buffered, however large.
+    /// Limits the memory for records that the application has not taken yet, including QUIC's receive windows.
+    ///
+    /// The subscription holds at most this much, or 48 KiB for each shard if that is more, plus two frames that are too
+    /// large for the buffer. The default is at most 76 MiB, for up to 2,048 shards. A third of the limit can be in flight,
+    /// so a small buffer slows down a distant reader.
     pub fn buffer_bytes(mut self, bytes: u32) -> Self {
-        self.buffer_bytes = bytes.max(1);
+        self.buffer.bytes = Some(bytes);
+        self
+    }
+
+    /// Takes the buffer from a budget that other readers share.
+    #[doc(hidden)]
+    pub fn shared_memory(mut self, memory: Arc<dyn SharedMemory>) -> Self {
+        self.buffer.shared = Some(memory);
         self
     }
 
@@ -229,19 +240,19 @@ impl SubscribeBuilder {
             Shards::One(shard) => return Err(SubscribeError::UnknownShard { shard, shards: width }),
         };
         let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
-        let budget = Arc::new(Semaphore::new(self.buffer_bytes as usize));
+        let buffer = self.buffer.open(&leaders.shared, wanted.end - wanted.start);
+        let shards = (self.shards == Shards::All).then_some(width);
         let first = route.growth.first().map_or(width, |growth| growth.from);
         let order = Order::new(if self.shards == Shards::All { first } else { width });
         let mut opening = JoinSet::new();
         let gate = Arc::new(Semaphore::new(OPENING_MAX));
         for shard in wanted {
-            let (leaders, queue, budget, order) =
-                (leaders.clone(), queue.clone(), budget.clone(), order.clone());
+            let leaders = leaders.clone();
+            let outlet =
+                Outlet { queue: queue.clone(), buffer: buffer.clone(), order: order.clone(), shards };
             let open = move |mut cursor: Cursor| {
-                let (queue, budget, order) = (queue.clone(), budget.clone(), order.clone());
-                let outlet = Outlet { queue, budget, budget_bytes: self.buffer_bytes, order };
                 cursor.enter(self.incarnation);
-                Reader::new(leaders.clone(), shard, cursor, outlet).open()
+                Reader::new(leaders.clone(), shard, cursor, outlet.clone()).open()
             };
             let (gate, log, cursor) = (gate.clone(), log.clone(), cursor_for(shard, &self.start));
             opening.spawn(async move {
@@ -259,9 +270,8 @@ impl SubscribeBuilder {
         }
         let mut subscription = Subscription::start(rx, opening).await?;
         if self.shards == Shards::All {
-            let (queue, budget_bytes, incarnation) =
-                (queue.downgrade(), self.buffer_bytes, subscription.incarnation);
-            let follower = Follower { leaders, log, order, queue, budget, budget_bytes, incarnation };
+            let (queue, incarnation) = (queue.downgrade(), subscription.incarnation);
+            let follower = Follower { leaders, log, order, queue, buffer, incarnation };
             subscription.follower.spawn(follower.run(width));
         }
         Ok(subscription)
@@ -302,7 +312,7 @@ struct Batch {
     /// The position after this batch.
     after: Option<Position>,
     /// Released once all its events are delivered.
-    budget: OwnedSemaphorePermit,
+    room: Room,
 }
 
 /// The batch being delivered.
@@ -312,11 +322,11 @@ struct Current {
     annotated: bool,
     skipped: u64,
     after: Option<Position>,
-    _budget: OwnedSemaphorePermit,
+    _room: Room,
 }
 
-/// A stream of events, which ends when every shard has ended. Use [`SubscribeError::ends_shard`] to tell whether an
-/// error is final. Dropping it unsubscribes.
+/// A stream of events. If one shard fails permanently, the whole subscription ends after that error; use
+/// [`SubscribeError::ends_shard`] to tell whether an error is final. Dropping it unsubscribes.
 ///
 /// ```no_run
 /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -367,7 +377,7 @@ impl Subscription {
         Ok(Self { rx, readers, follower: JoinSet::new(), current: None, entry: None, progress, incarnation })
     }
 
-    /// Returns the next event or error, or `None` once every shard has ended. Cancel-safe.
+    /// Returns the next event or error, or `None` after a final error. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Event, SubscribeError>> {
         poll_fn(|cx| self.poll_result(cx)).await
     }
@@ -459,9 +469,15 @@ impl Subscription {
         self.progress.get(&shard)
     }
 
-    /// Shards that have not ended.
+    /// The number of shards that are being read, which is 0 after a final error.
     pub fn live_shards(&self) -> usize {
         self.readers.len()
+    }
+
+    /// Whether an item is waiting for the application.
+    #[doc(hidden)]
+    pub fn has_waiting_item(&self) -> bool {
+        self.current.is_some() || !self.rx.is_empty()
     }
 
     fn poll_record(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(Event, Record), SubscribeError>>> {
@@ -505,6 +521,10 @@ impl Subscription {
                 }
                 Content::Error(error) => {
                     progress.into_iter().for_each(|progress| progress.failed(&error));
+                    if error.ends_shard() {
+                        (self.readers, self.follower, self.rx) =
+                            (JoinSet::new(), JoinSet::new(), mpsc::channel(1).1);
+                    }
                     return Poll::Ready(Some(Item::Error(error)));
                 }
             }
@@ -549,7 +569,7 @@ impl Current {
             annotated: batch.events.annotated,
             skipped,
             after: batch.after,
-            _budget: batch.budget,
+            _room: batch.room,
         }
     }
 }

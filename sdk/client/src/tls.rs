@@ -71,6 +71,8 @@ pub(crate) struct Transport {
     crypto: Arc<QuicClientConfig>,
     settings: Arc<TransportConfig>,
     provider: Arc<CryptoProvider>,
+    congestion: CongestionControl,
+    pub(crate) stream_window: u32,
 }
 
 impl Transport {
@@ -108,7 +110,15 @@ impl Transport {
             crypto: Arc::new(crypto),
             settings: Arc::new(transport_settings(congestion, stream_window)?),
             provider,
+            congestion,
+            stream_window,
         })
+    }
+
+    /// The same settings with another receive window for each stream.
+    pub(crate) fn with_stream_window(&self, stream_window: u32) -> Result<Self, Error> {
+        let settings = Arc::new(transport_settings(self.congestion, stream_window)?);
+        Ok(Self { settings, stream_window, ..self.clone() })
     }
 
     /// The configuration for a connection to `core` of a broker, or to whichever core it lands on.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use felix_harness::Signal;
 use felix_sdk::{
-    Client, ClientBuilder, Deadlines, Item, Offset, PageLimits, Poll, Record, Refusal, Settle, Start,
-    SubscribeError, Target, WatchError, WatchItem,
+    Client, ClientBuilder, Deadlines, GroupSettings, Item, Offset, PageLimits, Poll, Record, Refusal, Settle,
+    Start, SubscribeError, Target, WatchError, WatchItem,
 };
 
 use crate::cli::{DEADLINE, Dev, Place, wait_for};
@@ -33,10 +33,11 @@ async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
     place.run(&["cache", "create", "c"]).ok();
     let connect = async || builder(&dev).connect().await.unwrap();
     let (writer, subscriber, watcher) = (connect().await, connect().await, connect().await);
-    let mut events = subscriber.subscribe("s").buffer_bytes(1).open().await.unwrap();
-    let mut changes = watcher.cache("c").unwrap().watch("k").buffer_bytes(1).open().await.unwrap();
+    let mut events = subscriber.subscribe("s").open().await.unwrap();
+    let mut changes = watcher.cache("c").unwrap().watch("k").open().await.unwrap();
     let (publisher, cache) = (writer.publisher("s").open().await.unwrap(), writer.cache("c").unwrap());
-    let records: Vec<_> = (0..2_400).map(|n| vec![n as u8; if n % 3 == 0 { 900 } else { 20 }]).collect();
+    // The readers queue 1,024 frames, and the rest stay in their QUIC streams.
+    let records: Vec<_> = (0..3_500).map(|n| vec![n as u8; if n % 3 == 0 { 900 } else { 20 }]).collect();
     for record in &records {
         publisher.send(record.clone(), None).await.unwrap().await.unwrap();
         cache.put("k", record.clone(), None).await.unwrap();
@@ -87,6 +88,46 @@ async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
     let mut keys = [soon(changes.next()).await.unwrap().key, soon(changes.next()).await.unwrap().key];
     keys.sort();
     assert_eq!(keys, ["a", "b"]);
+}
+
+// The commands block the runtime's only thread, so the workers see the new stream only when it is complete.
+#[tokio::test]
+async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    let create = |shards| {
+        place.run(&["stream", "create", "s", "--durable", "--shards", shards]).ok();
+        place.run_with_input(&["pub", "s"], b"job").ok();
+    };
+    create("1");
+    let consume = |group| format!("group.consume:group:demo/default/s/{group}");
+    let token = place.run(&["token", "create", "--principal", "w", "--permission", &consume("plain")]).ok();
+    let client = builder(&dev).connect().await.unwrap();
+    let consumer = builder(&dev).token(token.trim()).connect().await.unwrap();
+    let settings = GroupSettings::default().ordered(true).max_attempts(20);
+    let mut workers = Vec::new();
+    for (name, own) in [("managed", &client), ("plain", &consumer)] {
+        client.group("s", name).unwrap().configure(settings).await.unwrap();
+        let (handled, mut jobs) = tokio::sync::mpsc::unbounded_channel();
+        let handler = move |_| std::future::ready(handled.send(()).map_or(Settle::DeadLetter, Settle::from));
+        let worker = own.group("s", name).unwrap().worker().wait(Duration::from_millis(100));
+        let task = tokio::spawn(worker.run(handler, std::future::pending()));
+        soon(jobs.recv()).await;
+        workers.push((task, jobs));
+    }
+    place.run(&["stream", "rm", "s", "--yes"]).ok();
+    create("2");
+
+    soon(workers[0].1.recv()).await;
+    let group = client.group("s", "managed").unwrap();
+    assert_eq!(group.settings().await.unwrap(), settings);
+    assert!(group.details(1).await.unwrap().settings.ordered);
+
+    // This worker may not manage its group.
+    let (task, mut jobs) = workers.remove(1);
+    let error = soon(async { task.await.ok() }).await.unwrap_err();
+    assert!(error.is_stream_recreated() && error.to_string().contains("settings"), "{error}");
+    assert_eq!(jobs.recv().await, None);
 }
 
 #[tokio::test]

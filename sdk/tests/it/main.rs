@@ -1,5 +1,6 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
+mod buffers;
 mod cache;
 #[cfg(feature = "cli")]
 mod cli;
@@ -34,6 +35,7 @@ mod cli_input;
 #[cfg(feature = "cli")]
 mod cli_usage;
 mod connect;
+mod coverage;
 mod fake;
 mod forms;
 mod group;

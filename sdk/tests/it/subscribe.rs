@@ -279,9 +279,9 @@ async fn a_busy_reader_stops_the_broker_and_not_the_connection_and_loses_nothing
         s.records[0] = vec![record; 600];
     });
     let client = broker.connect().await;
-    let builder = client.subscribe("s").shards(Shards::One(0)).buffer_bytes(1 << 20);
+    let builder = client.subscribe("s").shards(Shards::One(0));
     let mut slow = builder.from(Start::Earliest).open().await.unwrap();
-    // One megabyte here, a stream window and a send window in between: far from all of the 38 MB.
+    // A queue of 4 MiB, a stream window and a send window in between: far from all of the 38 MB.
     let bound = 30 << 20;
     let full = broker.state.when("a standstill", |s| (s.event_bytes_written > 2 << 20).then_some(()));
     full.await;

@@ -1,7 +1,8 @@
 //! Watches keys of a cache. Scope: per watch.
 //! Owns: the queue between the shards' readers and the application.
 //! Invariants: a shard's changes arrive in order and at most once; a slow application pauses the readers, so nothing is
-//! dropped here; if changes may be missing, an item reports that and the current values follow.
+//! dropped here; if changes may be missing, an item reports that and the current values follow; when one shard fails,
+//! all of them end.
 //! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
 mod cursor;
@@ -15,12 +16,13 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use felix_wire::id::Offset;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::debug::debug_fields;
 use crate::error::{CursorReason, Error};
-use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
+use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_FRAMES};
+use crate::read_buffer::{BufferOptions, Room, SharedMemory};
 use crate::request::{Place, RequestError};
 use cursor::Cursor;
 use reader::{Outlet, Reader};
@@ -72,7 +74,7 @@ pub enum WatchError {
         /// The shard.
         shard: u32,
     },
-    /// The requested offset is out of range. Delivery from this shard ends.
+    /// The requested offset is out of range. The watch ends.
     #[error("shard {shard}: offset {requested} is {reason} {available}")]
     Cursor {
         /// The shard.
@@ -95,7 +97,7 @@ pub enum WatchError {
         /// The cache's shard count.
         shards: u32,
     },
-    /// The broker refused or ended the watch. Delivery from this shard ends.
+    /// The broker refused or ended the watch. The watch ends.
     #[error("shard {shard}: {error}")]
     Failed {
         /// The shard.
@@ -120,7 +122,7 @@ impl WatchError {
         }
     }
 
-    /// Whether this error ends delivery from its shard.
+    /// Whether this error ends delivery from its shard, and with it the whole watch.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::BeginsAnew { .. })
     }
@@ -172,7 +174,7 @@ pub enum WatchItem {
     Change(Change),
     /// A status change.
     Notice(WatchNotice),
-    /// Changes were missed, or delivery from a shard ended.
+    /// Changes were missed, or the watch ended.
     Error(WatchError),
 }
 
@@ -183,7 +185,7 @@ pub struct WatchBuilder {
     watched: Watched,
     start: WatchStart,
     shard: Option<u32>,
-    buffer_bytes: u32,
+    buffer: BufferOptions,
 }
 
 debug_fields!(WatchBuilder { place, start, shard });
@@ -191,7 +193,7 @@ debug_fields!(WatchBuilder { place, start, shard });
 impl WatchBuilder {
     pub(crate) fn new(place: Arc<Place>, watched: Watched) -> Self {
         let start = WatchStart::default();
-        Self { place, watched, start, shard: None, buffer_bytes: SUBSCRIPTION_BUFFER_BYTES }
+        Self { place, watched, start, shard: None, buffer: BufferOptions::default() }
     }
 
     /// Where to begin; [`WatchStart::Live`] by default.
@@ -206,9 +208,17 @@ impl WatchBuilder {
         self
     }
 
-    /// Sets how many bytes to buffer before applying backpressure: at least 1, 4 MiB by default.
+    /// Limits the memory for changes that the application has not taken yet; see
+    /// [`SubscribeBuilder::buffer_bytes`](crate::SubscribeBuilder::buffer_bytes).
     pub fn buffer_bytes(mut self, bytes: u32) -> Self {
-        self.buffer_bytes = bytes.max(1);
+        self.buffer.bytes = Some(bytes);
+        self
+    }
+
+    /// Takes the buffer from a budget that other readers share.
+    #[doc(hidden)]
+    pub fn shared_memory(mut self, memory: Arc<dyn SharedMemory>) -> Self {
+        self.buffer.shared = Some(memory);
         self
     }
 
@@ -239,12 +249,13 @@ impl WatchBuilder {
             }
         };
         let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
-        let budget = Arc::new(Semaphore::new(self.buffer_bytes as usize));
+        let buffer = self.buffer.open(self.place.shared(), shards.end - shards.start);
+        let is_whole = matches!(self.watched, Watched::Prefix(_)) && self.shard.is_none();
         let gate = Arc::new(Semaphore::new(OPENING_MAX));
         let mut opening = JoinSet::new();
         for shard in shards {
-            let (queue, budget) = (queue.clone(), budget.clone());
-            let outlet = Outlet { queue, budget, budget_bytes: self.buffer_bytes };
+            let outlet =
+                Outlet { queue: queue.clone(), buffer: buffer.clone(), shards: is_whole.then_some(width) };
             let cursor = Cursor::new(self.start);
             let reader = Reader::new(self.place.clone(), self.watched.clone(), shard, cursor, outlet);
             let gate = gate.clone();
@@ -271,11 +282,11 @@ impl WatchBuilder {
 struct Parcel {
     item: WatchItem,
     /// Released when the application takes the item.
-    _budget: Option<OwnedSemaphorePermit>,
+    _room: Option<Room>,
 }
 
-/// A stream of cache changes, which ends when every shard has ended. Use [`WatchError::ends_shard`] to tell whether
-/// an error is final. Dropping it cancels the watch.
+/// A stream of cache changes. If one shard fails permanently, the whole watch ends after that error; use
+/// [`WatchError::ends_shard`] to tell whether an error is final. Dropping it cancels the watch.
 ///
 /// ```no_run
 /// # use felix_sdk_client as felix_sdk;
@@ -300,7 +311,7 @@ pub struct Watch {
 debug_fields!(Watch { readers });
 
 impl Watch {
-    /// Returns the next change or error, or `None` once every shard has ended. Cancel-safe.
+    /// Returns the next change or error, or `None` after a final error. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Change, WatchError>> {
         poll_fn(|cx| self.poll_result(cx)).await
     }
@@ -310,14 +321,18 @@ impl Watch {
         poll_fn(|cx| self.poll_item(cx)).await
     }
 
-    /// Shards that have not ended.
+    /// The number of shards that are being watched, which is 0 after a final error.
     pub fn live_shards(&self) -> usize {
         self.readers.len()
     }
 
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchItem>> {
         while let Poll::Ready(Some(_)) = self.readers.poll_join_next(cx) {}
-        Poll::Ready(ready!(self.rx.poll_recv(cx)).map(|parcel| parcel.item))
+        let item = ready!(self.rx.poll_recv(cx)).map(|parcel| parcel.item);
+        if matches!(&item, Some(WatchItem::Error(error)) if error.ends_shard()) {
+            (self.readers, self.rx) = (JoinSet::new(), mpsc::channel(1).1);
+        }
+        Poll::Ready(item)
     }
 
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Change, WatchError>>> {

@@ -34,6 +34,7 @@ pub(super) struct Conn {
     pub(super) router: EventRouter,
     /// Streams without a seat that any identity of a shared connection may use.
     pub(super) spare: Arc<Semaphore>,
+    narrow_window: Option<u32>,
     pulse: Arc<Pulse>,
     identities: AtomicU32,
     last_number: AtomicU64,
@@ -65,7 +66,8 @@ impl Conn {
         identity: &Identity,
     ) -> Result<Arc<Conn>, Error> {
         let backlog = Arc::new(Backlog::default());
-        let config = transport.client_config(target.core, &backlog);
+        let narrowed = target.narrow_window.map(|window| transport.with_stream_window(window)).transpose()?;
+        let config = narrowed.as_ref().unwrap_or(transport).client_config(target.core, &backlog);
         let Dialled { connection, flow } = dial(target.broker, target.server_name, config, identity).await?;
         let router = EventRouter::default();
         tokio::spawn(router.clone().run(connection.clone(), backlog.clone()));
@@ -74,6 +76,7 @@ impl Conn {
             backlog,
             router,
             spare: Arc::new(Semaphore::new(SHARED_SPARE_STREAMS)),
+            narrow_window: target.narrow_window,
             pulse: Pulse::start(),
             identities: AtomicU32::new(1),
             last_number: AtomicU64::new(0),
@@ -118,10 +121,15 @@ impl Conn {
         self.last_number.fetch_add(1, Relaxed) + 1
     }
 
-    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
+    pub(super) fn suits(&self, what: Use) -> bool {
+        self.narrow_window == what.narrow_window()
+    }
+
+    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit or has another window.
     pub(super) fn seat(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<Seat> {
         let most = match what {
-            Use::Events => EVENT_STREAMS_PER_CONNECTION,
+            _ if !self.suits(what) => return None,
+            Use::Events { .. } => EVENT_STREAMS_PER_CONNECTION,
             Use::Lane => self.lanes_max.load(Relaxed),
             // A lone identity's pool of such streams is bounded, but the pools of many together are not.
             Use::Waiting if is_shared => self.lanes_max.load(Relaxed),
@@ -130,7 +138,7 @@ impl Conn {
             }
         };
         let before = self.held(what).fetch_update(Relaxed, Relaxed, |n| (n < most).then_some(n + 1)).ok()?;
-        if what == Use::Events {
+        if what.is_events() {
             self.apply_window(before + 1);
         }
         Some(Seat { of: Some((what, self.clone())), counted: None })
@@ -169,13 +177,14 @@ impl Conn {
     }
 
     fn held(&self, what: Use) -> &AtomicU32 {
-        if what == Use::Events { &self.subscriptions } else { &self.lanes }
+        if what.is_events() { &self.subscriptions } else { &self.lanes }
     }
 
-    /// Sizes the receive window so that another stream has room even if every subscription is paused.
+    /// Sizes the receive window so that another stream has room even if every subscription is paused. quinn grants more
+    /// credit only once an eighth of the window has been read, so the free part must grow with the paused part.
     fn apply_window(&self, subscriptions: u32) {
-        let window =
-            u64::from(CONNECTION_WINDOW_BYTES) + u64::from(subscriptions) * u64::from(STREAM_WINDOW_BYTES);
+        let window = u64::from(CONNECTION_WINDOW_BYTES)
+            + 2 * u64::from(subscriptions) * u64::from(STREAM_WINDOW_BYTES);
         self.quic.set_receive_window(VarInt::from_u64(window).unwrap_or(VarInt::MAX));
     }
 }
@@ -183,7 +192,7 @@ impl Conn {
 impl Seat {
     /// Whether it has reserved a bidirectional stream.
     pub(super) fn is_lane(&self) -> bool {
-        self.of.as_ref().is_some_and(|(what, _)| *what != Use::Events)
+        self.of.as_ref().is_some_and(|(what, _)| !what.is_events())
     }
 
     /// Whether it has reserved anything.
@@ -196,7 +205,7 @@ impl Drop for Seat {
     fn drop(&mut self) {
         let Some((what, conn)) = &self.of else { return };
         let left = conn.held(*what).fetch_sub(1, Relaxed) - 1;
-        if *what == Use::Events {
+        if what.is_events() {
             conn.apply_window(left);
         }
     }

@@ -21,7 +21,7 @@ use crate::trace::event;
 
 enum Slot {
     Waiting(oneshot::Sender<FrameRecv>),
-    Arrived { stream: FrameRecv, at: Instant },
+    Arrived { stream: Box<FrameRecv>, at: Instant },
 }
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl EventRouter {
                 return Err(Error::lost("the connection ended"));
             }
             match slots.by_id.remove(&id) {
-                Some(Slot::Arrived { stream, .. }) => return Ok(stream),
+                Some(Slot::Arrived { stream, .. }) => return Ok(*stream),
                 Some(Slot::Waiting(_)) => {
                     return Err(Error::protocol(format!("subscription id {id} is used twice")));
                 }
@@ -102,7 +102,7 @@ impl EventRouter {
             // If the claim was cancelled, the stream is dropped here, which stops it.
             Some(Slot::Waiting(give)) => drop(give.send(stream)),
             Some(Slot::Arrived { .. }) | None => {
-                slots.by_id.insert(id, Slot::Arrived { stream, at: now });
+                slots.by_id.insert(id, Slot::Arrived { stream: Box::new(stream), at: now });
             }
         }
     }

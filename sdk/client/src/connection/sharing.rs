@@ -152,7 +152,8 @@ impl Hub {
         conns.retain(|listed| listed.conn.strong_count() > 0);
         let fits = |listed: &&Listed| target.core.is_none_or(|core| listed.core == Some(CoreId(core.into())));
         conns.iter().filter(fits).find_map(|listed| {
-            let conn = listed.conn.upgrade().filter(|conn| conn.is_live() && conn.enter())?;
+            let conn =
+                listed.conn.upgrade().filter(|conn| conn.suits(what) && conn.is_live() && conn.enter())?;
             let mut link = Link::new(conn, identity.clone());
             link.share();
             link.seat(what).map(|seat| (link, seat))

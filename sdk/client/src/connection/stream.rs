@@ -21,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::connection::{Granted, Seat};
 use crate::error::Error;
 use crate::limits::READ_CHUNKS;
+use crate::read_buffer::{ReadBuffer, Room, Stage};
 
 /// The most bytes allocated on the strength of a frame header alone. Frames up to this size are assembled in one
 /// buffer.
@@ -38,6 +39,10 @@ pub(crate) struct FrameRecv {
     busy: Option<Busy>,
     /// On a shared connection, this is closed with the stream's link.
     pub(super) open: Option<Arc<Semaphore>>,
+    /// Set for the event stream of a subscription or watch.
+    pub(super) buffer: Option<Arc<ReadBuffer>>,
+    /// Covers the frame that is arriving, and then stays until the next one is asked for.
+    room: Option<Room>,
 }
 
 impl FrameRecv {
@@ -45,7 +50,17 @@ impl FrameRecv {
         let mut reader = FrameReader::new(FRAME_PAYLOAD_MAX);
         reader.trust(TRUSTED_BYTES);
         let chunks = Box::new(std::array::from_fn(|_| Bytes::new()));
-        Self { recv, reader, chunks, backlog, carries_events: false, busy: None, open: None }
+        Self {
+            recv,
+            reader,
+            chunks,
+            backlog,
+            carries_events: false,
+            busy: None,
+            open: None,
+            buffer: None,
+            room: None,
+        }
     }
 
     /// The event stream of a subscription or watch.
@@ -65,9 +80,20 @@ impl FrameRecv {
     ///
     /// # Errors [`Error::Lost`] if the transport failed, [`Error::Protocol`] for a malformed or truncated frame.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, Error> {
+        self.room.take_if(|_| !self.reader.is_mid_frame());
         loop {
+            if let Some(buffer) = &self.buffer {
+                // A frame that has to wait for room must not be allocated yet.
+                let free = if self.room.is_some() { TRUSTED_BYTES } else { buffer.free_for_arrivals() };
+                self.reader.trust(free.min(TRUSTED_BYTES));
+            }
             if let Some(frame) = self.buffered()? {
                 return Ok(Some(frame));
+            }
+            if let Some(buffer) =
+                self.buffer.as_ref().filter(|_| self.room.is_none() && self.reader.is_mid_frame())
+            {
+                self.room = Some(buffer.room(Stage::Arriving, self.reader.missing_bytes()).await);
             }
             match self.read_chunks().await {
                 Ok(Some(count)) => {

@@ -1,7 +1,8 @@
 //! A continuous stream of a group's records, from all shards or from those leased to this consumer. Scope: per
 //! consumer.
 //! Owns: one poller per shard, and the prefetch limit.
-//! Invariants: stopping releases undelivered records; a record whose lease has ended is not delivered.
+//! Invariants: stopping releases undelivered records; a record whose lease has ended is not delivered; when one shard fails,
+//! all of them stop.
 //! Not here: polling one shard (`poller`), group membership (`keeper`), settling (the application, or `worker`).
 
 use std::future::poll_fn;
@@ -29,7 +30,7 @@ use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH, GROUP
 use crate::record::Record;
 use crate::request::RequestError;
 
-/// Polling a shard failed permanently. If a leased consumer loses its membership, delivery from every shard ends and
+/// Polling a shard failed permanently, which ends delivery from every shard. If a leased consumer loses its membership,
 /// the error names shard 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("shard {shard}: {error}")]
@@ -271,7 +272,7 @@ impl Unleased {
     }
 }
 
-/// A stream of claimed records. It ends when every shard has failed, or after one error if the stream was
+/// A stream of claimed records. It ends after one error, when any shard fails permanently or the stream was
 /// [recreated](RequestError::is_stream_recreated).
 ///
 /// [`Deliveries::stop`] releases the prefetched records. Dropping does so in the background, while the runtime lives.
@@ -294,7 +295,9 @@ pub struct Deliveries {
     failed: mpsc::Receiver<PollError>,
     /// The task that extends buffered claims.
     holder: AbortHandle,
-    recreated: bool,
+    has_failed: bool,
+    /// The first error, until the records before it have been taken.
+    failure: Option<PollError>,
     /// The task of a leased consumer. It is aborted on drop.
     keeper: JoinSet<()>,
     /// The number of shards that a consumer without leases polls.
@@ -314,7 +317,8 @@ impl Deliveries {
             buffer,
             failed,
             holder,
-            recreated: false,
+            has_failed: false,
+            failure: None,
             keeper: JoinSet::new(),
             polled: Arc::default(),
             order: None,
@@ -323,7 +327,7 @@ impl Deliveries {
         }
     }
 
-    /// Returns the next record, or `None` once every shard has ended. Cancel-safe.
+    /// Returns the next record, or `None` after an error. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Delivery, PollError>> {
         self.next_held().await.map(|item| item.map(|held| held.delivery))
     }
@@ -369,21 +373,21 @@ impl Deliveries {
     }
 
     fn poll_held(&mut self, keep: bool, cx: &mut Context<'_>) -> Polled<Option<Result<Held, PollError>>> {
-        if let Some(held) = ready!(self.buffer.pop(keep, cx)) {
-            return Polled::Ready(Some(Ok(held)));
-        }
-        while let Some(failed) = ready!(self.failed.poll_recv(cx)) {
-            if self.recreated {
-                continue;
+        // Errors come first, because the other shards may never let the buffer run empty.
+        let pollers_ended = loop {
+            match self.failed.poll_recv(cx) {
+                Polled::Ready(Some(failed)) if !std::mem::replace(&mut self.has_failed, true) => {
+                    self.failure = Some(failed);
+                    self.request_stop();
+                }
+                Polled::Ready(Some(_)) => {}
+                polled => break polled.is_ready(),
             }
-            if failed.error.is_stream_recreated() {
-                self.recreated = true;
-                self.request_stop();
-            }
-            return Polled::Ready(Some(Err(failed)));
+        };
+        match ready!(self.buffer.pop(keep, cx)).map(Ok).or_else(|| self.failure.take().map(Err)) {
+            None if !pollers_ended => Polled::Pending,
+            item => Polled::Ready(item),
         }
-        // The last poller may have added records since the first look.
-        self.buffer.pop(keep, cx).map(|held| held.map(Ok))
     }
 }
 

@@ -158,7 +158,7 @@ impl Keeper {
                     self.carry_out(over);
                 }
             }
-            if self.all_failed() {
+            if self.has_failed() {
                 break;
             }
             if self.release_drained() {
@@ -309,10 +309,13 @@ impl Keeper {
         }
     }
 
-    /// Whether polling has failed on every held shard.
-    fn all_failed(&self) -> bool {
+    /// Whether polling has failed on a shard, and the consumer is done with the others. The failure stops their pollers.
+    fn has_failed(&self) -> bool {
         let failed = |polled: &Polled| polled.ended == Some(Ended::Failed);
-        !self.polled.is_empty() && self.polled.values().all(failed)
+        let is_done =
+            |polled: &Polled| polled.ended.is_some() && self.group.unsettled.is_empty(polled.of.lease);
+        self.polled.values().any(failed)
+            && self.polled.values().all(|polled| failed(polled) || is_done(polled))
     }
 
     /// Releases the drained leases that the broker wants back. Returns whether there were any.

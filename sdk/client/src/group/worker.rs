@@ -22,6 +22,7 @@ use self::run::Handled;
 pub(super) use self::run::wait_until;
 use crate::backoff::jitter_seed;
 use crate::debug::debug_fields;
+use crate::group::kept::KeptSettings;
 use crate::group::{Delivery, Group};
 use crate::limits::{GROUP_POLL_WAIT, WORKER_CONCURRENCY, WORKER_STOP_PATIENCE, WORKER_VISIBILITY};
 use crate::record::Record;
@@ -174,8 +175,9 @@ impl WorkerBuilder {
         self
     }
 
-    /// Runs `handler` for each record until `stop` completes or every shard has failed, then releases prefetched
-    /// records and waits for running handlers. If the stream is recreated, the worker continues with the new one.
+    /// Runs `handler` for each record until `stop` completes or any shard fails permanently, then releases prefetched
+    /// records and waits for running handlers. If the stream is recreated, the worker gives the new group the old one's
+    /// settings and continues.
     ///
     /// Claims last while their handlers run, even across a change of leader. A record that may have crashed a worker runs
     /// alone on its last attempt. Dropping the future cancels the handlers and releases their records in the background.
@@ -194,7 +196,9 @@ impl WorkerBuilder {
     /// ```
     ///
     /// # Errors
-    /// Fails if the stream is unknown or unreachable at the start, or with the error of the last shard to fail.
+    /// Fails if the stream is unknown or unreachable at the start, or with the error of the first shard to fail, as
+    /// after 30 s without a valid token. Also fails if it cannot restore the settings, which needs permission to manage
+    /// the group.
     pub async fn run<H, F>(
         self,
         handler: H,
@@ -299,8 +303,11 @@ impl WorkerBuilder {
             stopping: AtomicBool::new(false),
         }));
         let (handler, mut stop) = (Arc::new(handler), std::pin::pin!(stop));
-        let mut report = WorkerReport::default();
+        let (mut report, settings) = (WorkerReport::default(), KeptSettings::new(self.group.clone()));
+        // An unknown stream fails here, instead of after the wait for its settings.
+        self.group.shard_count().await?;
         loop {
+            settings.read().await;
             let mut builder =
                 self.group.deliveries().managed().prefetch(self.concurrency.min(CLAIMS_MAX)).wait(self.wait);
             builder = builder.leased(leased).keep_order(self.concurrency == 1);
@@ -310,8 +317,13 @@ impl WorkerBuilder {
             if let Some(shards) = &self.shards {
                 builder = builder.shards(shards.clone());
             }
-            match run::run(&self, builder.open().await?, &handler, &mut stop, &mut report).await {
-                Err(error) if error.is_stream_recreated() => {}
+            let deliveries = builder.open().await?;
+            let outcome = tokio::select! {
+                outcome = run::run(&self, deliveries, &handler, &mut stop, &mut report) => outcome,
+                never = settings.follow() => match never {},
+            };
+            match outcome {
+                Err(error) if error.is_stream_recreated() => settings.restore().await?,
                 outcome => return outcome.map(|()| report),
             }
         }

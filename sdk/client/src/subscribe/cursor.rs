@@ -92,6 +92,11 @@ impl Cursor {
         self.next.map(|next| Position { next, boot: self.boot })
     }
 
+    /// The broker run that an in-memory stream's offsets belong to.
+    pub(crate) fn boot(&self) -> Option<u64> {
+        self.boot
+    }
+
     /// Records the stream's incarnation. Returns false if the position belongs to another one.
     pub(crate) fn enter(&mut self, incarnation: Option<u64>) -> bool {
         let before = std::mem::replace(&mut self.incarnation, incarnation);

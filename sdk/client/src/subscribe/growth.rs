@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::cursor::Cursor;
@@ -13,6 +13,7 @@ use super::reader::{Outlet, Reader};
 use super::{Content, Parcel};
 use crate::leaders::{Finished, Leaders};
 use crate::log::Log;
+use crate::read_buffer::ReadBuffer;
 
 /// How long a shard may stay below its boundary before its end is looked up.
 const END_CHECK: Duration = Duration::from_secs(1);
@@ -55,8 +56,7 @@ pub(crate) struct Follower {
     pub(crate) order: Arc<Order>,
     /// Weak, so that the subscription ends with its last reader.
     pub(crate) queue: mpsc::WeakSender<Parcel>,
-    pub(crate) budget: Arc<Semaphore>,
-    pub(crate) budget_bytes: u32,
+    pub(crate) buffer: Arc<ReadBuffer>,
     pub(crate) incarnation: Option<u64>,
 }
 
@@ -70,9 +70,10 @@ impl Follower {
         loop {
             let route = self.leaders.grown_from(shards).await;
             let Some(queue) = self.queue.upgrade() else { return };
+            self.buffer.set_shards(route.shards.shards);
             for shard in std::mem::replace(&mut shards, route.shards.shards)..shards {
-                let (budget, order) = (self.budget.clone(), self.order.clone());
-                let outlet = Outlet { queue: queue.clone(), budget, budget_bytes: self.budget_bytes, order };
+                let (buffer, order) = (self.buffer.clone(), self.order.clone());
+                let outlet = Outlet { queue: queue.clone(), buffer, order, shards: Some(shards) };
                 let mut cursor = Cursor::added(shard);
                 cursor.enter(self.incarnation);
                 let reader = Box::new(Reader::new(self.leaders.clone(), shard, cursor, outlet));

@@ -16,7 +16,7 @@ pub enum Item {
     Event(Event),
     /// A status change that does not itself mean lost records.
     Notice(Notice),
-    /// Missing records, or the end of a shard.
+    /// Missing records, or the end of the subscription.
     Error(SubscribeError),
 }
 

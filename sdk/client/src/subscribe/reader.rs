@@ -17,27 +17,30 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex, SubscriptionId};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::{Shared, Via};
-use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
+use crate::connection::{FrameRecv, Link, Seat, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
 use crate::leaders::Leaders;
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::read_buffer::{ReadBuffer, Room, Stage};
 use crate::request::owner_of;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::growth::Order;
 use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
 use crate::topology::ShardOwner;
 
-/// The queue to the application, with its byte budget.
+/// What the readers of one subscription share.
+#[derive(Clone)]
 pub(crate) struct Outlet {
     pub(crate) queue: mpsc::Sender<Parcel>,
-    pub(crate) budget: Arc<Semaphore>,
-    pub(crate) budget_bytes: u32,
+    pub(crate) buffer: Arc<ReadBuffer>,
     pub(crate) order: Arc<Order>,
+    /// The stream's shard count when the reader started, if the subscription is to the whole stream.
+    pub(crate) shards: Option<u32>,
 }
 
 /// The application has dropped the subscription.
@@ -77,8 +80,7 @@ enum Reply {
 /// The events of one frame.
 struct Received {
     batch: EventBatch,
-    /// The memory that they take, after any decompression.
-    bytes: usize,
+    room: Room,
 }
 
 /// Why reading from a source stopped.
@@ -146,8 +148,6 @@ impl Reader {
         if let Err(error) = self.follow(source).await {
             drop(self.report(error).await);
         }
-        // Newer shards must not wait for this one.
-        self.outlet.order.reach(self.shard, u64::MAX);
     }
 
     async fn follow(&mut self, source: Option<Source>) -> Result<(), SubscribeError> {
@@ -179,10 +179,24 @@ impl Reader {
             if owner.is_none() {
                 self.find_owner(ended).await;
             }
+            let boot = self.cursor.boot();
             source = self.join(owner, patience(&self.shared)).await?;
+            if self.cursor.boot() != boot {
+                Box::pin(self.check_shard_count()).await?;
+            }
             if let Some(since) = since {
                 self.resumed(since, source.live).await;
             }
+        }
+    }
+
+    /// An in-memory stream that has started over may have been recreated with shards that have no reader.
+    async fn check_shard_count(&self) -> Result<(), SubscribeError> {
+        let Some(shards) = self.outlet.shards else { return Ok(()) };
+        self.find_owner(Instant::now()).await;
+        match self.leaders.route().await? {
+            route if route.shards.shards == shards || route.has_grown_from(shards) => Ok(()),
+            _ => Err(SubscribeError::StreamDeleted { shard: self.shard }),
         }
     }
 
@@ -256,7 +270,8 @@ impl Reader {
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.leaders.owner(self.shard, owner);
             let attempt = async {
-                let (link, seat) = self.leaders.link_to(leader.as_ref(), Use::Events, Via::Leader).await?;
+                let what = self.outlet.buffer.connection();
+                let (link, seat) = self.leaders.link_to(leader.as_ref(), what, Via::Leader).await?;
                 self.subscribe((&link, seat), leader.as_ref().map(|leader| leader.reached_by(&link)), start)
                     .await
                     .inspect_err(|e| self.shared.note(e, &link))
@@ -310,7 +325,7 @@ impl Reader {
         match decode(&frame)? {
             Message::Subscribed(answer) => {
                 let id = answer.subscription_id;
-                let recv = link.events(id).await?;
+                let recv = link.events(id, &self.outlet.buffer).await?;
                 let (start, live) = (answer.start_offset, answer.live_offset);
                 let incarnation = Message::incarnation(&frame.payload);
                 let source =
@@ -360,7 +375,7 @@ impl Reader {
                 Ok(None) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Err(error) => return End::Lost(error),
             };
-            let Received { batch, bytes } = match self.events(&frame, source.id).await {
+            let Received { batch, room } = match self.events(&frame, source.id).await {
                 Ok(received) => received,
                 Err(end) => return end,
             };
@@ -375,7 +390,7 @@ impl Reader {
                     self.report_gap(gap).await;
                     // An empty batch may still advance the position past unused offsets.
                     let news = duplicates < batch.count() || self.cursor.position() != before;
-                    if news && self.deliver(batch, duplicates, bytes).await.is_err() {
+                    if news && self.deliver(batch, duplicates, room).await.is_err() {
                         return End::Gone;
                     }
                 }
@@ -393,14 +408,14 @@ impl Reader {
         }
     }
 
-    /// The events of a frame; any other frame ends the source.
+    /// The events of a frame, once there is room for them. Any other frame ends the source.
     async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<Received, End> {
-        let mut bytes = frame.payload.len();
+        // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
+        let envelope = compressed::open(frame).transpose().map_err(unreadable)?;
+        let bytes = envelope.as_ref().map_or(frame.payload.len(), |envelope| envelope.run_len());
+        let room = self.outlet.buffer.room(Stage::Queued, bytes).await;
         if frame.flags != 0 {
-            // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
-            let batch = if let Some(envelope) = compressed::open(frame) {
-                let envelope = envelope.map_err(unreadable)?;
-                bytes = envelope.run_len();
+            let batch = if let Some(envelope) = envelope {
                 envelope.events()
             } else if let Some(inner) = annotated::inner(frame) {
                 annotated::decode_events(&inner)
@@ -410,19 +425,17 @@ impl Reader {
             let batch = batch.map_err(unreadable)?;
             let ours = batch.subscription_id.is_none_or(|named| named == id);
             return if ours {
-                Ok(Received { batch, bytes })
+                Ok(Received { batch, room })
             } else {
                 Err(unreadable("received events for another subscription"))
             };
         }
         match decode(frame).map_err(End::Lost)? {
-            Message::Event(event) => {
-                Ok(Received { batch: json_batch(&[event.payload], event.offset), bytes })
-            }
+            Message::Event(event) => Ok(Received { batch: json_batch(&[event.payload], event.offset), room }),
             Message::EventBatch(batch) => {
                 let mut events = EventBatch::new(batch.payloads);
                 events.base_offset = batch.base_offset;
-                Ok(Received { batch: events, bytes })
+                Ok(Received { batch: events, room })
             }
             Message::ShardMoved(moved) => {
                 self.cursor.resume_from(moved.resume_from);
@@ -457,11 +470,8 @@ impl Reader {
         }
     }
 
-    /// Waits for room, then delivers the batch.
-    async fn deliver(&self, events: EventBatch, duplicates: u32, bytes: usize) -> Result<(), Gone> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
-        let budget = self.outlet.budget.clone().acquire_many_owned(bytes).await.map_err(|_| Gone)?;
-        let batch = Batch { events, duplicates, after: self.cursor.position(), budget };
+    async fn deliver(&self, events: EventBatch, duplicates: u32, room: Room) -> Result<(), Gone> {
+        let batch = Batch { events, duplicates, after: self.cursor.position(), room };
         self.hand_on(Content::Batch(batch)).await
     }
 

@@ -294,7 +294,9 @@ async fn follow(
         };
         if let Some(found) = write_found {
             if matches(&found.key) {
+                let bytes = found.value.as_ref().map_or(0, Bytes::len);
                 write(events, &event(&found.key, found.value, next)).await?;
+                state.change(|s| s.event_bytes_written += bytes);
             }
             next += 1;
             continue;

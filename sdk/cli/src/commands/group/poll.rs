@@ -8,7 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use felix_sdk_client::internal::follows_leaders;
+use felix_sdk_client::internal::{KeptSettings, follows_leaders};
 use felix_sdk_client::limits::RETRY_IDEMPOTENT;
 use felix_sdk_client::{Claim, Deliveries, Delivery, Error, Group, Poll, PollError, Record, RequestError};
 use felix_sdk_tools::connect::connect;
@@ -222,8 +222,19 @@ impl PollArgs {
             unacked: 0,
             last_ack: Ok(()),
         };
+        let settings = KeptSettings::new(group.clone());
         let outcome = loop {
-            match consumer.consume_incarnation().await {
+            settings.read().await;
+            let outcome = tokio::select! {
+                outcome = consumer.consume_incarnation() => outcome,
+                never = settings.follow() => match never {},
+            };
+            if matches!(outcome, Ok(End::Recreated))
+                && let Err(error) = settings.restore().await
+            {
+                break Err(error.into());
+            }
+            match outcome {
                 Ok(End::Recreated) => remark(&format!(
                     "warning: `{}` was deleted and recreated; continuing with the new stream",
                     self.group.stream

@@ -11,28 +11,30 @@ use std::time::{Duration, UNIX_EPOCH};
 use felix_wire::client::{
     CacheEvent, CacheWatch, CacheWatchStarted, CursorErrorReason, Message, NotLeader, SubscribeCursorError,
 };
-use felix_wire::error_code::ErrorCode;
+use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::frame::Frame;
 use felix_wire::id::ShardIndex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::cursor::{Cursor, Missed, Take, Wanted};
 use super::{Change, Parcel, WatchError, WatchItem, WatchNotice, Watched};
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Via;
-use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
+use crate::connection::{FrameRecv, Link, Seat, decode, refusal, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::read_buffer::{ReadBuffer, Stage};
 use crate::request::{Place, owner_of};
 use crate::topology::ShardOwner;
 
-/// The queue to the application, with its byte budget.
+/// What the readers of one watch share.
 pub(crate) struct Outlet {
     pub(crate) queue: mpsc::Sender<Parcel>,
-    pub(crate) budget: Arc<Semaphore>,
-    pub(crate) budget_bytes: u32,
+    pub(crate) buffer: Arc<ReadBuffer>,
+    /// The cache's shard count, if the watch covers all shards.
+    pub(crate) shards: Option<u32>,
 }
 
 /// The application has dropped the watch.
@@ -120,6 +122,7 @@ impl Reader {
                 End::Again(owner) => (owner.map(|owner| *owner), None),
                 End::Lost(error) => (None, Some((Instant::now(), error))),
             };
+            let incarnation = source.incarnation;
             drop(source);
             let mut since = None;
             if let Some((at, error)) = away {
@@ -134,10 +137,34 @@ impl Reader {
                 Ok(source) => source,
                 Err(error) => return drop(self.report(error).await),
             };
+            let since_change = if source.incarnation == incarnation { since } else { Some(Instant::now()) };
+            if let Err(error) = Box::pin(self.check_shard_count(since_change)).await {
+                return drop(self.report(error).await);
+            }
             if let Some(since) = since {
                 self.notify(WatchNotice::Back { shard: self.shard, away: since.elapsed() }).await;
             }
         }
+    }
+
+    /// The cache may have been recreated `since` then, with shards that have no reader.
+    async fn check_shard_count(&self, since: Option<Instant>) -> Result<(), WatchError> {
+        let Some((shards, since)) = self.outlet.shards.zip(since) else { return Ok(()) };
+        if self.place.leaders.refresh(since).await.is_err() {
+            self.place.look_again(Instant::now()).await;
+        }
+        let now = self.place.shard_count().await?;
+        if now == shards {
+            return Ok(());
+        }
+        let message =
+            format!("the cache was recreated with {now} shards instead of {shards}; watch it again");
+        Err(self.failed(Error::Refused(refusal(
+            Some(ErrorCode::StaleWidth),
+            RetryClass::Retry,
+            &message,
+            None,
+        ))))
     }
 
     /// Registers the watch, retrying until a broker accepts it.
@@ -188,8 +215,8 @@ impl Reader {
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.place.leaders.owner(self.shard, owner);
             let attempt = async {
-                let (link, seat) =
-                    self.place.leaders.link_to(leader.as_ref(), Use::Events, Via::Leader).await?;
+                let what = self.outlet.buffer.connection();
+                let (link, seat) = self.place.leaders.link_to(leader.as_ref(), what, Via::Leader).await?;
                 self.register((&link, seat), leader.clone(), wanted)
                     .await
                     .inspect_err(|e| shared.note(e, &link))
@@ -232,7 +259,7 @@ impl Reader {
                 if wanted.current && answer.retained_count.is_none() {
                     return Err(Error::protocol("the watch response lacks the count of current values"));
                 }
-                let recv = link.events(answer.subscription_id).await?;
+                let recv = link.events(answer.subscription_id, &self.outlet.buffer).await?;
                 let incarnation = Message::incarnation(&frame.payload);
                 Ok(Reply::Started(
                     answer,
@@ -342,20 +369,19 @@ impl Reader {
 
     /// Waits for room, then delivers the change.
     async fn deliver(&self, change: Change, bytes: usize) -> Result<(), Gone> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
-        let budget = self.outlet.budget.clone().acquire_many_owned(bytes).await.map_err(|_| Gone)?;
-        let parcel = Parcel { item: WatchItem::Change(change), _budget: Some(budget) };
+        let room = self.outlet.buffer.room(Stage::Queued, bytes).await;
+        let parcel = Parcel { item: WatchItem::Change(change), _room: Some(room) };
         self.outlet.queue.send(parcel).await.map_err(|_| Gone)
     }
 
     async fn report(&self, error: WatchError) -> Result<(), Gone> {
-        let parcel = Parcel { item: WatchItem::Error(error), _budget: None };
+        let parcel = Parcel { item: WatchItem::Error(error), _room: None };
         self.outlet.queue.send(parcel).await.map_err(|_| Gone)
     }
 
     /// If the watch was dropped, the next frame detects it.
     async fn notify(&self, notice: WatchNotice) {
-        let parcel = Parcel { item: WatchItem::Notice(notice), _budget: None };
+        let parcel = Parcel { item: WatchItem::Notice(notice), _room: None };
         drop(self.outlet.queue.send(parcel).await);
     }
 

@@ -107,7 +107,7 @@ pub enum WorkerEvent {
     ClaimLost(Claim),
     /// A record became a dead letter, on request or after its last attempt.
     DeadLettered(Claim),
-    /// A poll, heartbeat or settlement failed. The worker retries unless the error is permanent.
+    /// A poll, heartbeat or settlement failed. The worker retries, or ends if a poll has failed permanently.
     RequestFailed {
         /// The shard.
         shard: u32,

@@ -81,7 +81,7 @@ where
             }
             item = deliveries.next_held(), if takes => match item {
                 Some(Ok(held)) => work.roster.claimed(held, group.claim_time(), Instant::now()),
-                Some(Err(PollError { error, .. })) => failed = Some(*error),
+                Some(Err(PollError { error, .. })) => failed = deadline.is_none().then_some(*error),
                 None => polling = false,
             },
             () = wait_until(deadline) => {
@@ -98,7 +98,8 @@ where
     work.report.unsettled += std::mem::take(&mut work.roster).claims() as u64;
     *report = work.report;
     deliveries.leave().await;
-    failed.filter(|_| deadline.is_none()).map_or(Ok(()), Err)
+    // A worker that is stopping does not continue with a recreated stream.
+    failed.filter(|error| deadline.is_none() || !error.is_stream_recreated()).map_or(Ok(()), Err)
 }
 
 impl Work {
