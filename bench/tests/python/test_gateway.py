@@ -316,6 +316,20 @@ def test_an_ordered_group_finishes_older_shards_before_added_ones(cluster, one):
     assert sorted(new) == keys
 
 
+def test_a_polled_group_keeps_its_settings_or_fails_when_its_stream_is_recreated(cluster, one):
+    name = new_stream(cluster, "--durable")
+    consumer = cluster.token("consumer", f"group.consume:group:main/default/{name}/plain")
+    for group, secret in ("managed", None), ("plain", consumer):
+        cluster.run("group", "create", name, group, "--ordered")
+        one.ok(f"POST streams/{name}/groups/{group}/poll?wait_ms=500", None, secret)
+    cluster.run("stream", "rm", name, "--yes")
+    cluster.run("stream", "create", name, "--durable")
+    one.ok(f"POST streams/{name}/records", batch("ab", key="same"))
+    assert payloads(one.ok(f"POST streams/{name}/groups/managed/poll?max=9")) == ["a"]
+    refused = one.call(f"POST streams/{name}/groups/plain/poll?max=9", None, consumer)
+    assert refused.status == 409 and "settings" in refused.json["message"]
+
+
 def test_values_have_versions_ttls_and_watches(one, two):
     key, page = "caches/c/keys/site/index.html", b"<script>alert(1)</script>\xff"
     etag = one.call(f"PUT {key}", page, if_none_match="*", content_type="text/html").headers["etag"]

@@ -17,7 +17,8 @@ groups:
           summary: "Requests to the gateway at {{ $labels.instance }} end as {{ $labels.result }}"
           description: Read its log, and run `felix cluster health`.
       - alert: FelixGatewayFull
-        expr: felix_gateway_pool_used / felix_gateway_pool_size > 0.8
+        # Readers that find `window_bytes` full only get smaller windows.
+        expr: felix_gateway_pool_used{pool!="window_bytes"} / felix_gateway_pool_size > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:

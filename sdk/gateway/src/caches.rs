@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 
 use super::call::{BINARY, Call, Reply};
 use super::events::{self, event};
-use super::limits::READ_AHEAD_BYTES;
 use super::problem::Problem;
 use super::routes::NoQuery;
 use super::streams::unix_ms;
@@ -190,7 +189,7 @@ pub async fn watch(call: Call, query: WatchQuery) -> Reply {
 
 /// Always starts with the current values, so a client that reconnects misses no state.
 async fn follow(builder: WatchBuilder, call: Call) -> Reply {
-    let watch = builder.from(WatchStart::Current).buffer_bytes(READ_AHEAD_BYTES).open().await?;
+    let watch = builder.from(WatchStart::Current).shared_memory(call.seat.reader_memory()).open().await?;
     let encode = |change: Change| {
         let mut data = json!({"key": change.key, "current": change.current});
         if let Some(value) = &change.value {

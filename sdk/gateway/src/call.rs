@@ -24,7 +24,7 @@ use super::Gateway;
 use super::callers::{Caller, Credential};
 use super::limits::{BODY_BYTES_MAX, BODY_TIMEOUT, DOCUMENT_BYTES_MAX};
 use super::listener::Peer;
-use super::pool::Share;
+use super::pool::{Pool, Share};
 use super::problem::Problem;
 
 pub const JSON: &str = "application/json";
@@ -236,7 +236,11 @@ impl Call {
 impl Seat {
     /// Keeps the request in flight, and counts the bytes, until they have been written.
     pub fn charge(self: &Arc<Self>, bytes: Bytes) -> Bytes {
-        let share = self.gateway.body_memory.charge(&self.caller.tenant, bytes.len());
+        self.charge_to(&self.gateway.body_memory, bytes)
+    }
+
+    pub fn charge_to(self: &Arc<Self>, pool: &Arc<Pool>, bytes: Bytes) -> Bytes {
+        let share = pool.charge(&self.caller.tenant, bytes.len());
         Bytes::from_owner(Charged { bytes, _share: share, _seat: Some(self.clone()) })
     }
 }

@@ -34,6 +34,15 @@ pub fn event(name: Option<&str>, id: Option<&str>, data: &impl Serialize) -> Vec
     out
 }
 
+/// A large record counts as a read, so that slow readers of such records cannot make the gateway refuse requests.
+fn charge(seat: &Arc<Seat>, mut chunk: Vec<u8>) -> Bytes {
+    if chunk.len() <= 2 * CHUNK_BYTES {
+        return seat.charge(chunk.into());
+    }
+    chunk.shrink_to_fit();
+    seat.charge_to(&seat.gateway.read_memory.queued, chunk.into())
+}
+
 /// Sends a `start` event with this id, then the source's events, until the client leaves or the gateway shuts down.
 pub fn respond(seat: Arc<Seat>, id: Option<&str>, source: Source) -> Response {
     let start = [b"retry: 1000\n", &event(Some("start"), id, &serde_json::json!({}))[..]].concat();
@@ -48,17 +57,18 @@ pub fn respond(seat: Arc<Seat>, id: Option<&str>, source: Source) -> Response {
         let mut chunk = if next.is_none() { b":\n\n".to_vec() } else { Vec::new() };
         while let Some(item) = next {
             match item {
+                Some(Ok(event)) if chunk.is_empty() => chunk = event,
                 Some(Ok(event)) => chunk.extend(event),
                 end => {
                     chunk.extend(
                         end.and_then(Result::err).iter().flat_map(|why| event(Some("failure"), None, why)),
                     );
-                    return Some((seat.charge(chunk.into()), (seat, None)));
+                    return Some((charge(&seat, chunk), (seat, None)));
                 }
             }
             next = if chunk.len() < CHUNK_BYTES { events.next().now_or_never() } else { None };
         }
-        Some((seat.charge(chunk.into()), (seat, source)))
+        Some((charge(&seat, chunk), (seat, source)))
     });
     let body = futures::stream::iter([Bytes::from(start)]).chain(rest).map(Ok::<_, Infallible>);
     // The second header keeps nginx from buffering.

@@ -111,7 +111,9 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
     let mut queue = self::queue(&call, query.visibility_ms).await?;
     let mut claimed = queue.poll(max, deadline, interrupt.wait()).await;
     if claimed.as_ref().is_err_and(RequestError::is_stream_recreated) {
+        let restored = queue.settings.restore().await;
         call.seat.caller.forget(&call.name);
+        restored?;
         queue = self::queue(&call, query.visibility_ms).await?;
         claimed = queue.poll(max, deadline, interrupt.wait()).await;
     }

@@ -11,6 +11,7 @@ mod certificate;
 mod claims;
 mod cors;
 mod events;
+mod follow;
 mod groups;
 mod lenient;
 mod limits;
@@ -21,6 +22,7 @@ mod pool;
 mod problem;
 mod publish;
 mod queue;
+mod reads;
 mod routes;
 mod streams;
 mod turns;
@@ -44,10 +46,14 @@ use tokio::net::TcpSocket;
 use self::callers::{Callers, Cluster};
 use self::certificate::Certificate;
 pub use self::cors::origin;
-use self::limits::{BODY_BYTES_MAX, CALLERS_DEFAULT, LISTEN_BACKLOG, SHARED_CALLERS_DEFAULT, UPKEEP_PAUSE};
+use self::follow::Followers;
+use self::limits::{
+    BODY_BYTES_MAX, CALLERS_DEFAULT, LISTEN_BACKLOG, PARK_CHECK, SHARED_CALLERS_DEFAULT, UPKEEP_PAUSE,
+};
 use self::listener::Listener;
 use self::monitor::Monitor;
 use self::pool::Pool;
+use self::reads::ReadMemory;
 
 pub const DEFAULT_PORT: u16 = 8_480;
 /// Descriptors for UDP sockets, connections to the control plane and scrapes.
@@ -88,14 +94,18 @@ pub struct GatewayArgs {
     max_shared_callers: Option<u32>,
     /// Memory for the bodies of requests and responses
     #[arg(long, env = "FELIX_GATEWAY_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB",
-          value_parser = body_memory)]
+          value_parser = memory)]
     body_memory: u64,
+    /// Memory for the records of event streams and pages, which wait when it is in use
+    #[arg(long, env = "FELIX_GATEWAY_READ_MEMORY", value_name = "SIZE", default_value = "256MiB",
+          value_parser = memory)]
+    read_memory: u64,
     /// Once ready, write the gateway's URL to this JSON file
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
 
-fn body_memory(text: &str) -> Result<u64, String> {
+fn memory(text: &str) -> Result<u64, String> {
     let least = 2 * BODY_BYTES_MAX as u64;
     let size = input::size(text)?;
     if size < least { Err(format!("it must be at least {}", input::show_size(least))) } else { Ok(size) }
@@ -109,6 +119,8 @@ struct Gateway {
     /// The event streams and polls among them.
     reading_requests: Arc<Pool>,
     body_memory: Arc<Pool>,
+    read_memory: ReadMemory,
+    followers: Followers,
     origins: Vec<String>,
     monitor: Monitor,
     interrupt: Interrupt,
@@ -154,6 +166,8 @@ impl GatewayArgs {
                 .for_readers("reading_requests", "--max-connections for event streams and polls"),
             requests,
             body_memory: Pool::new("body_bytes", "--body-memory", self.body_memory),
+            read_memory: ReadMemory::new(self.read_memory),
+            followers: Followers::default(),
             origins: self.allow_origin,
             monitor: Monitor::default(),
             interrupt: interrupt::first()?,
@@ -179,6 +193,7 @@ impl GatewayArgs {
         let also =
             if self.plaintext && certificate.is_some() { ", and plain HTTP on the same port" } else { "" };
         remark(&format!("serving at {url}{also}"));
+        tokio::spawn(park_stalled_followers(gateway.clone()));
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(UPKEEP_PAUSE).await;
@@ -200,6 +215,13 @@ impl GatewayArgs {
                 "warning: only {limit} files may be open; raise that limit to {needed}, or lower --max-connections"
             ));
         }
+    }
+}
+
+async fn park_stalled_followers(gateway: Arc<Gateway>) {
+    loop {
+        tokio::time::sleep(PARK_CHECK).await;
+        gateway.followers.check(gateway.read_memory.is_contended());
     }
 }
 

@@ -14,8 +14,14 @@ pub const HEADERS_MAX: usize = 100;
 pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// A page ends once its payloads have this size.
 pub const PAGE_BYTES: u64 = 1 << 20;
-/// Unread bytes that a broker may send for one shard of an event stream, and again for the stream's own buffer.
+/// What reading a page takes: its records and their JSON.
+pub const PAGE_MEMORY_BYTES: usize = 2 * PAGE_BYTES as usize;
+/// Unread bytes that a broker may send on one QUIC stream.
 pub const READ_AHEAD_BYTES: u32 = 128 << 10;
+/// The buffer for each shard of a subscription or watch, of which the SDK gives a third to the window.
+pub const WIDE_BUFFER_BYTES: u32 = 3 * READ_AHEAD_BYTES;
+/// The same once wide buffers have used up their part of `--read-memory`. It has the SDK's smallest window.
+pub const NARROW_BUFFER_BYTES: u32 = 48 << 10;
 /// Streams, groups and caches that one caller keeps open.
 pub const HANDLES_MAX: usize = 256;
 /// The default of `--max-callers`. It is below the brokers' default `max_connections_per_ip`.
@@ -42,6 +48,10 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a publish is retried. It is shorter than the request's timeout, so that the error has a cause.
 pub const PUBLISH_RETRY: Duration = Duration::from_secs(20);
+/// How long a page waits for memory. It leaves time to read the page.
+pub const PAGE_WAIT: Duration = Duration::from_secs(20);
+/// An event stream whose client reads nothing between two such checks gives up its memory, if others wait for some.
+pub const PARK_CHECK: Duration = Duration::from_millis(500);
 /// How long an unknown name is retried, because a new stream takes a moment to reach the brokers.
 pub const NOT_FOUND_PATIENCE: Duration = Duration::from_secs(1);
 /// How long an event stream whose token was rejected waits for a new one.

@@ -20,6 +20,7 @@ use prometheus_client::registry::Registry;
 
 use super::Gateway;
 use super::pool::Pool;
+use super::reads::ReadMemory;
 
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -59,8 +60,19 @@ pub async fn serve(address: SocketAddr, gateway: &Gateway) -> Outcome {
         "Responses to API requests",
         gateway.monitor.responses.clone(),
     );
-    let Gateway { requests, reading_requests, body_memory, callers, .. } = gateway;
-    let pools = [requests, reading_requests, body_memory, &callers.pool, &callers.readers];
+    let Gateway { requests, reading_requests, body_memory, callers, read_memory, .. } = gateway;
+    let ReadMemory { windows, pages, arriving, queued } = read_memory;
+    let pools = [
+        requests,
+        reading_requests,
+        body_memory,
+        &callers.pool,
+        &callers.readers,
+        windows,
+        pages,
+        arriving,
+        queued,
+    ];
     registry.register_collector(Box::new(Pools(pools.map(Arc::clone))));
     let interrupt = gateway.interrupt.clone();
     let ready = async move || match interrupt.happened() {
@@ -71,7 +83,7 @@ pub async fn serve(address: SocketAddr, gateway: &Gateway) -> Outcome {
 }
 
 #[derive(Debug)]
-struct Pools([Arc<Pool>; 5]);
+struct Pools([Arc<Pool>; 9]);
 
 impl Collector for Pools {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {

@@ -1,8 +1,11 @@
 //! A limited resource that tenants share. Scope: per process.
-//! Invariants: as on a broker, a tenant is refused once it holds eight times what is free, so others always find room.
+//! Invariants: as on a broker, a tenant is refused once it holds eight times what is free, so others always find room;
+//! waiting requests of one tenant are served in order.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::Notify;
 
 use super::limits::RESERVED_SHARE;
 use super::problem::Problem;
@@ -15,12 +18,17 @@ pub struct Pool {
     flag: &'static str,
     pub size: u64,
     held: Mutex<Held>,
+    freed: Notify,
+    /// Each request that is waiting for `freed` holds a clone.
+    waiting: Arc<()>,
 }
 
 #[derive(Debug, Default)]
 struct Held {
     total: u64,
     by_tenant: HashMap<Arc<str>, u64>,
+    /// The request that has waited longest holds its tenant's lock.
+    lines: HashMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>,
 }
 
 /// A tenant's part of a pool, which is returned when dropped.
@@ -32,7 +40,14 @@ pub struct Share {
 
 impl Pool {
     pub fn new(name: &'static str, flag: &'static str, size: u64) -> Arc<Pool> {
-        Arc::new(Pool { name, flag, size, held: Mutex::default() })
+        Arc::new(Pool {
+            name,
+            flag,
+            size,
+            held: Mutex::default(),
+            freed: Notify::new(),
+            waiting: Arc::default(),
+        })
     }
 
     /// A smaller pool that event streams and polls draw from as well. However long they stay, they cannot exhaust this
@@ -44,6 +59,29 @@ impl Pool {
     pub fn take(self: &Arc<Self>, tenant: &Arc<str>, amount: usize) -> Result<Share, Problem> {
         let mut share = self.charge(tenant, 0);
         share.grow(amount).map(|()| share)
+    }
+
+    /// Waits until the tenant is within its share. The amount may overdraw the pool, so that a large one cannot starve.
+    /// A tenant that holds nothing does not wait. Cancel-safe.
+    pub async fn wait_for(self: &Arc<Self>, tenant: &Arc<str>, amount: usize) -> Share {
+        let (line, mut share, mut waiting) = (self.line(tenant), self.charge(tenant, 0), None);
+        let _first = line.lock().await;
+        loop {
+            let freed = self.freed.notified();
+            {
+                let mut held = self.lock();
+                if !held.by_tenant.contains_key(tenant) || self.is_within_share(&held, tenant) {
+                    share.add(&mut held, amount as u64);
+                    return share;
+                }
+            }
+            waiting.get_or_insert_with(|| self.waiting.clone());
+            freed.await;
+        }
+    }
+
+    pub fn has_waiters(&self) -> bool {
+        Arc::strong_count(&self.waiting) > 1
     }
 
     /// Takes a share even if the pool is full, for something that exists already.
@@ -59,6 +97,21 @@ impl Pool {
         self.lock().total
     }
 
+    fn is_within_share(&self, held: &Held, tenant: &str) -> bool {
+        held.by_tenant.get(tenant).copied().unwrap_or(0)
+            < self.size.saturating_sub(held.total).saturating_mul(8)
+    }
+
+    fn line(&self, tenant: &Arc<str>) -> Arc<tokio::sync::Mutex<()>> {
+        let lines = &mut self.lock().lines;
+        lines.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let line = Arc::default();
+            lines.retain(|_, line| line.strong_count() > 0);
+            lines.insert(tenant.clone(), Arc::downgrade(&line));
+            line
+        })
+    }
+
     fn lock(&self) -> MutexGuard<'_, Held> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,9 +121,8 @@ impl Share {
     pub fn grow(&mut self, amount: usize) -> Result<(), Problem> {
         let pool = self.pool.clone();
         let mut held = pool.lock();
-        let free = pool.size.saturating_sub(held.total);
-        let own = held.by_tenant.get(&self.tenant).copied().unwrap_or(0);
-        if amount as u64 > free || own >= free.saturating_mul(8) {
+        if amount as u64 > pool.size.saturating_sub(held.total) || !pool.is_within_share(&held, &self.tenant)
+        {
             return Err(Problem::overloaded(format!(
                 "this tenant has used its share of the gateway's {}",
                 pool.flag
@@ -100,12 +152,31 @@ impl Drop for Share {
             Some(own) if *own > self.amount => *own -= self.amount,
             _ => drop(held.by_tenant.remove(&self.tenant)),
         }
+        drop(held);
+        self.pool.freed.notify_waiters();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn a_tenants_requests_wait_in_order_and_hold_up_no_other_tenant() {
+        let (pool, [greedy, other]) = (Pool::new("test", "--test", 90), ["greedy", "other"].map(Arc::from));
+        let overdrawn = pool.wait_for(&greedy, 100).now_or_never().unwrap();
+        let [mut large, mut small] = [80, 1].map(|amount| pool.wait_for(&greedy, amount).boxed());
+        assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
+        assert!(pool.has_waiters() && pool.wait_for(&other, 5).now_or_never().is_some());
+        drop(overdrawn);
+        assert!((&mut small).now_or_never().is_none());
+        let large = large.now_or_never().unwrap();
+        assert!((&mut small).now_or_never().is_none());
+        drop(large);
+        assert!(small.now_or_never().is_some() && !pool.has_waiters());
+    }
 
     #[test]
     fn the_readers_of_all_tenants_leave_room_for_each_tenants_writers() {

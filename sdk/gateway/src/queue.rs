@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use felix_sdk_client::internal::{Order, Polled, jitter_seed, original_shard_count};
+use felix_sdk_client::internal::{KeptSettings, Order, Polled, jitter_seed, original_shard_count};
 use felix_sdk_client::{Claim, ClaimToken, Delivery, Group, Poll, Record, RequestError};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -29,6 +29,8 @@ pub type Claimed = Result<Vec<(Delivery, Record)>, RequestError>;
 
 pub struct Queue {
     pub group: Group,
+    pub settings: KeptSettings,
+    settings_read_at: Mutex<Option<Instant>>,
     order: Arc<Order>,
     /// The shards that `order` has allowed.
     opened: Mutex<HashSet<u32>>,
@@ -70,8 +72,18 @@ impl Queue {
     pub async fn open(group: Group) -> Result<Arc<Queue>, RequestError> {
         let order = Order::new(original_shard_count(&group).await?, false);
         let turns = Mutex::new(Turns::new(jitter_seed() as u16));
-        let (broker, watch) = Default::default();
-        Ok(Arc::new(Queue { group, order, opened: Mutex::default(), turns, broker, watch }))
+        let (settings, (settings_read_at, broker, watch)) =
+            (KeptSettings::new(group.clone()), Default::default());
+        Ok(Arc::new(Queue {
+            group,
+            settings,
+            settings_read_at,
+            order,
+            opened: Mutex::default(),
+            turns,
+            broker,
+            watch,
+        }))
     }
 
     /// Claims up to `max` records of one shard. If all are empty, waits for one record until `deadline` or `stop`.
@@ -82,6 +94,7 @@ impl Queue {
         stop: impl Future<Output = ()>,
     ) -> Claimed {
         let shards = self.group.shard_count().await?;
+        self.read_settings_if_due();
         let (mut slow, now) = (FuturesUnordered::new(), Instant::now());
         // After a shorter wait, a record that was just published might not have been reported yet.
         let order = self.turns().order(shards, deadline > now + SHARD_PATIENCE, now);
@@ -111,6 +124,16 @@ impl Queue {
     /// The token for a claim's text. Call it for every claim that leaves the gateway.
     pub fn take_token(&self, claim: Claim) -> Option<ClaimToken> {
         self.group.take_token(claim).filter(|_| self.broker().is_some_and(|broker| broker.checks_tokens))
+    }
+
+    /// In the background, because the shard with the settings may be down while the others have records.
+    fn read_settings_if_due(self: &Arc<Self>) {
+        let mut read_at = self.settings_read_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if read_at.is_none_or(|at| at.elapsed() >= STATUS_LIFE) {
+            *read_at = Some(Instant::now());
+            let this = self.clone();
+            tokio::spawn(async move { this.settings.read().await });
+        }
     }
 
     /// Notices upgraded brokers, and updates the attempt limit that [`Group::is_last_attempt`] uses.

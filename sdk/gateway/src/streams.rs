@@ -4,19 +4,23 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
 use felix_sdk_client::{
-    Offset, PageLimits, Position, Positions, Record, Shards, Start, SubscribeBuilder, SubscribeError,
-    Subscription,
+    Offset, PageLimits, Position, Positions, Record, ShardProgress, Shards, Start, SubscribeBuilder,
+    SubscribeError, Subscription,
 };
 use felix_sdk_tools::moment::{self, Point};
 use felix_sdk_tools::record::Fields;
-use futures::StreamExt;
+use futures::FutureExt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::call::{Call, JSON, Reply, encode};
-use super::events::{self, event};
-use super::limits::{PAGE_BYTES, READ_AHEAD_BYTES, RECORDS_MAX};
+use super::events;
+use super::follow::Follower;
+use super::limits::{PAGE_BYTES, RECORDS_MAX};
+use super::pool::Share;
 use super::problem::Problem;
 
 const PAGE_RECORDS: usize = 100;
@@ -83,39 +87,67 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
     }
     let resumed = call.header("last-event-id")?.filter(|id| !id.is_empty()).or(query.cursor.as_deref());
     let resumed = resumed.map(Cursor::parse).transpose()?;
-    let subscription =
-        start(&call, &query, resumed.as_ref(), follows)?.open().await.map_err(|error| match error {
-            // A cursor is past the end only if its stream was recreated or restored.
-            SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
-            SubscribeError::StreamDeleted { .. } => {
-                Problem::gone("the cursor is from another stream, or from before this one was recreated")
-            }
-            _ => error.into(),
-        })?;
+    let mut subscription = open(&call, &query, resumed.as_ref(), follows).await?;
     if follows {
         let id = cursor(subscription.incarnation(), &subscription.positions());
-        let source = follow(subscription, call.accepts(SHARD_IDS));
-        return Ok(events::respond(call.seat, Some(&id), source));
+        let (seat, has_shard_ids) = (call.seat.clone(), call.accepts(SHARD_IDS));
+        let follower = Follower { seat, name: call.name, shards: query.shards(), has_shard_ids };
+        return Ok(events::respond(call.seat, Some(&id), follower.events(subscription)));
     }
-    let page = match subscription.incarnation() {
-        Some(_) => read_log(&call, subscription, limit).await?,
-        None if resumed.is_some_and(|own| !own.is_start_of(&subscription)) => {
+    let (page, _memory) = if subscription.incarnation().is_some() {
+        read_log(&call, subscription, limit).await?
+    } else {
+        let shards = Vec::from_iter(subscription.progress().copied());
+        let memory = match memory_for(&call, &shards).now_or_never() {
+            Some(memory) => memory?,
+            None => {
+                // Its frames could take the memory that the pages before this one need.
+                drop(subscription);
+                let memory = memory_for(&call, &shards).await?;
+                subscription = open(&call, &query, resumed.as_ref(), follows).await?;
+                memory
+            }
+        };
+        if resumed.as_ref().is_some_and(|own| !own.is_start_of(&subscription)) {
             return Err(Problem::gone("the records after the cursor are no longer in memory"));
         }
-        None => read_memory(subscription, limit).await?,
+        (read_memory(subscription, limit).await?, memory)
     };
-    call.reply_to_read(JSON, encode(&page))
+    let body = call.seat.charge_to(&call.seat.gateway.read_memory.pages, encode(&page));
+    Ok(([(CONTENT_TYPE, JSON)], body).into_response())
+}
+
+impl ReadQuery {
+    fn shards(&self) -> Shards {
+        self.shard.map_or(Shards::All, Shards::One)
+    }
 }
 
 /// A subscription resolves every kind of start, and checks a cursor, for pages too.
+async fn open(
+    call: &Call,
+    query: &ReadQuery,
+    resumed: Option<&Cursor>,
+    follows: bool,
+) -> Result<Subscription, Problem> {
+    start(call, query, resumed, follows)?.open().await.map_err(|error| match error {
+        // A cursor is past the end only if its stream was recreated or restored.
+        SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
+        SubscribeError::StreamDeleted { .. } => {
+            Problem::gone("the cursor is from another stream, or from before this one was recreated")
+        }
+        _ => error.into(),
+    })
+}
+
 fn start(
     call: &Call,
     query: &ReadQuery,
     resumed: Option<&Cursor>,
     follows: bool,
 ) -> Result<SubscribeBuilder, Problem> {
-    let builder = call.seat.caller.client.subscribe(&call.name).buffer_bytes(READ_AHEAD_BYTES);
-    let builder = builder.shards(query.shard.map_or(Shards::All, Shards::One));
+    let builder = call.seat.caller.client.subscribe(&call.name).shards(query.shards());
+    let builder = builder.shared_memory(call.seat.reader_memory());
     if let Some(Cursor { incarnation, positions }) = resumed {
         return Ok(builder.from(Start::Positions(positions.clone())).incarnation(*incarnation));
     }
@@ -158,36 +190,11 @@ impl Cursor {
     }
 }
 
-fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
+pub fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
     format!("{}:{positions}", incarnation.map(|own| own.to_string()).unwrap_or_default())
 }
 
-/// The one entry of the cursor that a record of this shard has changed. The `+` keeps it from passing for a cursor.
-fn shard_id(subscription: &Subscription, shard: u32) -> Option<String> {
-    Some(format!("+{}", Positions([(shard, subscription.shard_progress(shard)?.next?)].into())))
-}
-
-fn follow(subscription: Subscription, has_shard_ids: bool) -> events::Source {
-    let next = move |mut subscription: Subscription| async move {
-        let encoded = match next_record(&mut subscription).await? {
-            Ok(record) if has_shard_ids => {
-                Ok(event(None, shard_id(&subscription, record.shard).as_deref(), &record))
-            }
-            Ok(record) => {
-                Ok(event(None, Some(&cursor(subscription.incarnation(), &subscription.positions())), &record))
-            }
-            Err(SubscribeError::Gap(gap)) => {
-                let [from, to] = [gap.from, gap.to].map(|offset| offset.map(Offset::get));
-                Ok(event(Some("gap"), None, &serde_json::json!({"shard": gap.shard, "from": from, "to": to})))
-            }
-            Err(error) => Err(error.into()),
-        };
-        Some((encoded, subscription))
-    };
-    futures::stream::unfold(subscription, next).boxed()
-}
-
-async fn next_record(subscription: &mut Subscription) -> Option<Result<StoredRecord, SubscribeError>> {
+pub async fn next_record(subscription: &mut Subscription) -> Option<Result<StoredRecord, SubscribeError>> {
     Some(subscription.next_record().await?.map(|(event, record)| StoredRecord {
         shard: event.shard,
         offset: event.offset.map(Offset::get),
@@ -196,11 +203,17 @@ async fn next_record(subscription: &mut Subscription) -> Option<Result<StoredRec
     }))
 }
 
-/// Reads the shards in order, which keeps each key's records in order when a stream has gained shards.
-async fn read_log(call: &Call, subscription: Subscription, limit: usize) -> Result<Page, Problem> {
+/// Reads the shards in order, which keeps each key's records in order when a stream has gained shards. Also returns
+/// the memory that covers the page until it is encoded.
+async fn read_log(
+    call: &Call,
+    subscription: Subscription,
+    limit: usize,
+) -> Result<(Page, Option<Share>), Problem> {
     let (incarnation, mut positions) = (subscription.incarnation(), subscription.positions());
     let shards = Vec::from_iter(subscription.progress().copied());
     drop(subscription);
+    let memory = memory_for(call, &shards).await?;
     let log = call.seat.caller.client.log(&call.name)?;
     let (mut records, mut bytes, mut more) = (Vec::new(), 0, false);
     for progress in shards {
@@ -224,7 +237,7 @@ async fn read_log(call: &Call, subscription: Subscription, limit: usize) -> Resu
             }
         }
     }
-    Ok(Page { records, cursor: cursor(incarnation, &positions), more })
+    Ok((Page { records, cursor: cursor(incarnation, &positions), more }, memory))
 }
 
 /// In-memory streams can only be subscribed to.
@@ -240,6 +253,14 @@ async fn read_memory(mut subscription: Subscription, limit: usize) -> Result<Pag
         records.push(stored);
     }
     Ok(Page { records, cursor: cursor(None, &subscription.positions()), more: is_behind(&subscription) })
+}
+
+/// A page that will be empty needs none.
+async fn memory_for(call: &Call, shards: &[ShardProgress]) -> Result<Option<Share>, Problem> {
+    match shards.iter().any(|shard| shard.is_caught_up() == Some(false)) {
+        true => call.seat.page_memory().await.map(Some),
+        false => Ok(None),
+    }
 }
 
 fn size(record: &Record) -> u64 {

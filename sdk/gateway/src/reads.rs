@@ -1,0 +1,85 @@
+//! `--read-memory`: the records that event streams and pages hold. Scope: per process.
+//! Invariants: a reader waits for memory instead of failing; it waits for the pools in the order of their fields, so
+//! readers cannot deadlock; frames that fit a reader's own buffer never wait.
+//! Not here: taking memory back from an event stream whose client is not reading (`follow`).
+
+use std::sync::{Arc, OnceLock};
+
+use felix_sdk_client::internal::{Reservation, SharedMemory, Stage, has_own_connection};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::call::Seat;
+use super::limits::{NARROW_BUFFER_BYTES, PAGE_MEMORY_BYTES, PAGE_WAIT, WIDE_BUFFER_BYTES};
+use super::pool::{Pool, Share};
+use super::problem::Problem;
+
+const FLAG: &str = "--read-memory";
+
+pub struct ReadMemory {
+    /// The buffers of the readers that have wide windows.
+    pub windows: Arc<Pool>,
+    /// Pages, from before they are read until they have been written.
+    pub pages: Arc<Pool>,
+    /// Large frames on their way from a broker.
+    pub arriving: Arc<Pool>,
+    /// Large frames that are complete, and large events that are being written.
+    pub queued: Arc<Pool>,
+}
+
+/// The memory of one subscription or watch.
+struct Reader {
+    seat: Arc<Seat>,
+    windows: OnceLock<Share>,
+}
+
+impl ReadMemory {
+    pub fn new(size: u64) -> ReadMemory {
+        let names = ["window_bytes", "page_bytes", "arriving_bytes", "queued_bytes"];
+        let [windows, pages, arriving, queued] = names.map(|name| Pool::new(name, FLAG, size / 4));
+        ReadMemory { windows, pages, arriving, queued }
+    }
+
+    /// Whether a subscription or watch is waiting for memory.
+    pub fn is_contended(&self) -> bool {
+        self.arriving.has_waiters() || self.queued.has_waiters()
+    }
+}
+
+impl Seat {
+    /// The budget for one subscription or watch.
+    pub fn reader_memory(self: &Arc<Self>) -> Arc<dyn SharedMemory> {
+        Arc::new(Reader { seat: self.clone(), windows: OnceLock::new() })
+    }
+
+    /// Waits for the memory to read and encode one page.
+    pub async fn page_memory(&self) -> Result<Share, Problem> {
+        let share = self.gateway.read_memory.pages.wait_for(&self.caller.tenant, PAGE_MEMORY_BYTES);
+        tokio::time::timeout(PAGE_WAIT, share).await.map_err(|_| {
+            Problem::overloaded(format!(
+                "other pages kept this tenant's share of the gateway's {FLAG} in use"
+            ))
+        })
+    }
+}
+
+impl SharedMemory for Reader {
+    fn buffer_bytes(&self, shards: u32) -> u32 {
+        let (pool, caller) = (&self.seat.gateway.read_memory.windows, &self.seat.caller);
+        let wide = WIDE_BUFFER_BYTES.saturating_mul(shards);
+        let share = match pool.take(&caller.tenant, wide as usize) {
+            Ok(share) => share,
+            // Narrow windows would double such callers' connections, which the brokers limit.
+            Err(_) if has_own_connection(&caller.client) => pool.charge(&caller.tenant, wide as usize),
+            Err(_) => return NARROW_BUFFER_BYTES.saturating_mul(shards),
+        };
+        drop(self.windows.set(share));
+        wide
+    }
+
+    fn reserve(&self, stage: Stage, bytes: usize) -> BoxFuture<'_, Reservation> {
+        let ReadMemory { arriving, queued, .. } = &self.seat.gateway.read_memory;
+        let pool = if stage == Stage::Arriving { arriving } else { queued };
+        pool.wait_for(&self.seat.caller.tenant, bytes).map(|share| Box::new(share) as Reservation).boxed()
+    }
+}
