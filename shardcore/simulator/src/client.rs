@@ -48,9 +48,6 @@ const OUT_BYTES_MAX: usize = 64 << 10;
 /// After a lost connection it dials again this much later.
 const REDIAL: Duration = Duration::from_millis(100);
 
-/// The code with which the broker resets the stream of a watch that does not read.
-const RESET_LAGGED: u64 = 3;
-
 /// The permissions of a client that uses caches and groups.
 const REQUEST_PERMISSIONS: [&str; 5] =
     ["stream.publish", "stream.subscribe", "stream.manage", "cache.read", "cache.write"];
@@ -472,13 +469,7 @@ impl Client {
                         self.readable.remove(&key);
                         self.finished(key, around)?;
                     }
-                    // The watch did not read, so no final frame could report its lag. Even its hello may be unread.
-                    ReadOutcome::Reset(code)
-                        if code.into_inner() == RESET_LAGGED && self.is_of_watch(key) =>
-                    {
-                        self.watch_reset(key, around);
-                    }
-                    ReadOutcome::Reset(code) => return Err(format!("{key:?} was reset with {code}")),
+                    ReadOutcome::Reset(code) => self.reset(key, code.into_inner(), around)?,
                     ReadOutcome::Gone => {
                         self.readable.remove(&key);
                         self.wires.remove(&key);

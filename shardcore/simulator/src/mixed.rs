@@ -54,10 +54,12 @@ pub enum Feature {
     Compression,
     /// The replication factor of a cluster falls and rises.
     FactorChanges,
+    /// Readers and writers wait their turn for memory, and stalled subscribers are parked.
+    LittleMemory,
 }
 
 /// The share of seeds that have each feature. Add new features at the end, so that seeds keep their others.
-pub const PERCENTAGES: [(Feature, u32); 25] = [
+pub const PERCENTAGES: [(Feature, u32); 26] = [
     (Feature::Requests, 50),
     (Feature::Deduplication, 40),
     (Feature::Queue, 35),
@@ -83,6 +85,7 @@ pub const PERCENTAGES: [(Feature, u32); 25] = [
     (Feature::Scrub, 50),
     (Feature::Compression, 40),
     (Feature::FactorChanges, 80),
+    (Feature::LittleMemory, 25),
 ];
 
 /// The features of a seed.
@@ -119,6 +122,10 @@ pub fn plan(seed: u64, features: &[Feature]) -> Plan {
     mixer.add(Feature::Damage, damage::add);
     mixer.add(Feature::Compression, |plan, _| plan.compresses = true);
     mixer.add(Feature::FactorChanges, cluster_plan::add_shrinks);
+    mixer.add(Feature::LittleMemory, |plan, rng| {
+        plan.limits.read_bytes_max = 4_000 << rng.below(7);
+        plan.limits.write_bytes_max = 64_000 << rng.below(4);
+    });
     mixer.finish()
 }
 

@@ -552,5 +552,9 @@ impl Scenario {
         report.met.extend(
             self.plan.compresses.then_some(("compressed events", self.shared.model.compressed_events)),
         );
+        let is_short = self.shared.excuses.short_of_memory;
+        report
+            .met
+            .extend(is_short.then(|| ("subscriptions parked", self.count(Counter::SubscriptionsParked))));
     }
 }

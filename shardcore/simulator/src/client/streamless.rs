@@ -1,10 +1,13 @@
-//! Watches whose event stream was reset. Scope: functions of a simulated client.
+//! Watches and subscriptions whose event stream was reset. Scope: functions of a simulated client.
 //! A stream that is reset before its hello was read does not name its watch. The client finds the watch by elimination.
 //! Not here: what a watch does then (`watcher`).
 
 use felix_runtime::quic::ConnKey;
 
 use super::{Client, REDIAL, Role, Surroundings, WireKey};
+
+/// The code with which the broker resets the stream of a reader that does not read.
+const RESET_LAGGED: u64 = 3;
 
 impl Client {
     /// The watch whose events come on a stream.
@@ -31,6 +34,32 @@ impl Client {
                 *self.resets_unread.entry(key.0).or_default() += 1;
                 self.lose_streamless(key.0, around);
             }
+        }
+    }
+
+    /// Checks and handles a stream that the broker has reset.
+    pub(super) fn reset(
+        &mut self,
+        key: WireKey,
+        code: u64,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
+        match code {
+            // The watch did not read, so no final frame could report its lag. Even its hello may be unread.
+            RESET_LAGGED if self.is_of_watch(key) => self.watch_reset(key, around),
+            RESET_LAGGED if around.excuses.short_of_memory => self.subscription_reset(key, around),
+            _ => return Err(format!("{key:?} was reset with {code}")),
+        }
+        Ok(())
+    }
+
+    /// A parked subscription could not finish its frames. The subscriber resumes after its last whole frame.
+    fn subscription_reset(&mut self, key: WireKey, around: &mut Surroundings<'_>) {
+        self.readable.remove(&key);
+        if let Some(Role::Events(Some(id))) = self.wires.remove(&key).map(|wire| wire.role)
+            && let Some(subscriber) = self.subscribers.iter_mut().find(|s| s.state.is_called(key.0, id))
+        {
+            subscriber.lost(around.now + REDIAL, around.model);
         }
     }
 

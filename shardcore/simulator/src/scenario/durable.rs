@@ -36,6 +36,8 @@ pub struct Excuses {
     pub durable: bool,
     /// Brokers may redirect, and lose their peers.
     pub cluster: bool,
+    /// Read memory is so small that stalled subscribers are parked.
+    pub short_of_memory: bool,
     /// A process has ended.
     pub restarted: bool,
     /// Disks have failed or had no space: logs may refuse writes.
@@ -95,6 +97,7 @@ impl Excuses {
         let cluster = plan.brokers > 1;
         Excuses {
             durable: true,
+            short_of_memory: plan.limits.read_bytes_max < 1 << 20,
             retention,
             cluster,
             restarted: cluster,
