@@ -22,7 +22,7 @@ use crate::shard::standby::Standby;
 use crate::store::replica_disk::{PAGE_BYTES, size};
 use crate::store::{LogAt, PageFor, PageReader, RebuildRate, Store};
 
-/// Bytes from peers that may wait for the disk, per replica, and per core and volume.
+/// Bytes from peers that may wait for the disk, per replica, and per core and volume if the core has enough memory.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 const VOLUME_QUEUED_BYTES_MAX: usize = 128 << 20;
 /// Pages that a core reads for its peers at once.
@@ -56,6 +56,7 @@ struct Ahead {
 /// What waits for one volume.
 #[derive(Default)]
 struct VolumeQueue {
+    bytes_max: usize,
     bytes: usize,
     /// Replicas that wait for `bytes` to fall.
     starved: BTreeSet<usize>,
@@ -94,7 +95,7 @@ pub(super) struct Replicas {
 
 impl VolumeQueue {
     fn pop_starved(&mut self) -> Option<usize> {
-        if self.bytes <= VOLUME_QUEUED_BYTES_MAX / 2 { self.starved.pop_first() } else { None }
+        if self.bytes <= self.bytes_max / 2 { self.starved.pop_first() } else { None }
     }
 }
 
@@ -271,7 +272,7 @@ impl Replicas {
     }
 
     /// Updates whether a replica has room for more batches.
-    pub fn update_room(&mut self, slot: usize) {
+    pub fn update_room(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
         let files = replica.files.as_ref().filter(|_| !replica.failed);
         let bytes = files.map_or(0, |files| files.disk.queued_bytes());
@@ -281,7 +282,8 @@ impl Replicas {
         self.queue(volume_before).bytes -= bytes_before;
         let queue = self.queue(volume);
         queue.bytes += bytes;
-        let starved = queue.bytes > VOLUME_QUEUED_BYTES_MAX;
+        queue.bytes_max = (2 * env.limits.write_bytes_max).clamp(QUEUED_BYTES_MAX, VOLUME_QUEUED_BYTES_MAX);
+        let starved = queue.bytes > queue.bytes_max;
         queue.starved.extend(starved.then_some(slot));
         if let Some(protocol) = &mut self.all[slot].protocol {
             protocol.set_full(starved || bytes > QUEUED_BYTES_MAX);

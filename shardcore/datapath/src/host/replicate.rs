@@ -267,7 +267,7 @@ impl Hosts {
     /// Carries out the protocol's outputs. Returns whether a machine ran, which may have given it new input.
     fn poll_protocol(&mut self, slot: usize, env: &Env) -> bool {
         let resigning = self.replicas.resigning;
-        self.replicas.update_room(slot);
+        self.replicas.update_room(slot, env);
         self.update_replica(slot, env, |replica| {
             replica.protocol.iter_mut().filter(|_| resigning).for_each(Replica::resign)
         });
