@@ -22,8 +22,8 @@ use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::recovery::Hold;
-use crate::row;
 use crate::tiers::takes_default_tier;
+use crate::{clock, row};
 
 type StreamPath = Path<(String, String, String)>;
 
