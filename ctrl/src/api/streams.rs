@@ -19,7 +19,6 @@ use super::served::Wait;
 use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
-use crate::clock;
 use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::recovery::Hold;
