@@ -317,6 +317,8 @@ def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, res
             reader = broker.spawn("sub tail --from earliest --until-end --show-offsets")
             first_warning(reader)
         check_follower(stream, reader)
+        stream.offload(100)
+        stream.check()
 
 
 @pytest.mark.slow

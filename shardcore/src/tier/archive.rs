@@ -333,8 +333,8 @@ impl Packed {
                     .into(),
             ));
         }
-        // Compaction may have merged the batch with some that were copied before.
-        let overlaps = self.continues_ms.is_some() && has_records(batch) && batch.head().base < from;
+        // Compaction may have merged the batch with some that were copied before, and a repair's gap may cover those.
+        let overlaps = self.continues_ms.is_some() && batch.head().base < from;
         let batch = &if overlaps { batch.suffix(from) } else { batch.clone() };
         self.extent.add(batch);
         self.holes.note(batch.head());

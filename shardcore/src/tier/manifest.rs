@@ -133,7 +133,16 @@ impl Manifest {
     /// The offsets that are known to have no record.
     pub fn known_holes(&self) -> Holes {
         let last = self.records_end.max(self.start)..self.end;
-        self.holes.iter().chain([&last]).map(|hole| Offset(hole.start)..Offset(hole.end)).collect()
+        let listed: Holes = self.holes.iter().map(|hole| Offset(hole.start)..Offset(hole.end)).collect();
+        // Releases up to 0.1.2 listed all of a repair's gap, although the object before its end may have those records.
+        let start_of = |hole: &Range<u64>| {
+            let has_more =
+                |own: &&Extent| own.records > listed.count_records(Offset(own.base)..Offset(own.end));
+            let first = self.extents.partition_point(|extent| extent.end <= hole.start);
+            let within = self.extents[first..].iter().take_while(|extent| extent.end < hole.end);
+            within.filter(has_more).last().map_or(hole.start, |extent| extent.end)
+        };
+        self.holes.iter().chain([&last]).map(|hole| Offset(start_of(hole))..Offset(hole.end)).collect()
     }
 
     /// Lists the holes of an object that is about to be added.
