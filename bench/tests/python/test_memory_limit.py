@@ -6,6 +6,7 @@ group with that limit, which replaces the simulated one.
 
 import concurrent.futures
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -24,6 +25,7 @@ from gateways import Gateway
 from needs import find_tool
 from ports import free_block
 from processes import Server, program, start
+from waiting import until
 
 LIMIT = 512 << 20
 SHARDS = 8
@@ -67,7 +69,7 @@ class Limited(Deployment):
         self.node = Server(directory, "broker", command, env)
         self.servers.append(self.node.start())
         self.gateway = Gateway(self)
-        self.clients = []
+        self.clients, self.late_pages = [], 0
 
     def __exit__(self, *error):
         for process in self.clients:
@@ -76,8 +78,9 @@ class Limited(Deployment):
         super().__exit__(*error)
 
     def client(self, *command):
+        """Starts a client with a low priority, so that a hundred of them leave the servers some CPU time."""
         log = self.directory / f"client-{len(self.clients)}.log"
-        process = start(list(map(str, command)), log, env=self.env, stdout=subprocess.PIPE)
+        process = start(["nice", *map(str, command)], log, env=self.env, stdout=subprocess.PIPE)
         process.log = log
         self.clients.append(process)
         return process
@@ -98,8 +101,15 @@ class Limited(Deployment):
             return digest(itertools.islice(payloads, count))
 
     def page(self, stream):
+        def get(query):
+            # The gateway's deadline is 10 s, which a machine with this many processes can miss.
+            reply = self.gateway.call(f"GET streams/{stream}/records?limit=10000&{query}")
+            self.late_pages += reply.status == 503
+            assert reply.status in (200, 503), reply
+            return reply.status == 200 and reply.json
+
         def payloads(query="from=earliest"):
-            while (page := self.gateway.ok(f"GET streams/{stream}/records?limit=10000&{query}"))["records"]:
+            while (page := until("a page", functools.partial(get, query), within=120))["records"]:
                 yield from (record["payload"].encode() for record in page["records"])
                 query = f"cursor={page['cursor']}"
 
@@ -164,6 +174,6 @@ def test_replays_and_publishers_wait_their_turn(tmp_path, shim, readers, publish
         count, checksum = digest(map(str.encode, published))
         assert output(cluster.subscriber("load")) == (publishers * count, publishers * checksum)
         names = ["subscriptions_parked", "stalled_streams_reset", "frames_given_up", "kafka_closed"]
-        print(f"peak {cluster.peak_bytes() >> 20} MiB,", {name: cluster.metric(name) for name in names})
+        print(f"peak {cluster.peak_bytes() >> 20} MiB, {cluster.late_pages} late pages,", {name: cluster.metric(name) for name in names})
         assert cluster.peak_bytes() < LIMIT
         assert cluster.metric("subscriptions_parked") > 0

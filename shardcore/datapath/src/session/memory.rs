@@ -36,8 +36,17 @@ pub(crate) const STALL_MAX: Duration = Duration::from_secs(10);
 /// How long memory stays reserved for a read. Reads of a hanging disk or store must not hold up the others.
 const RESERVED_FOR: Duration = Duration::from_millis(200);
 
-/// A connection and one of its identities.
-type ClientKey = (ConnKey, usize);
+/// Who has a share of a pool and a place in its queue: a connection, one of its identities, and what it uses the memory for.
+type ClientKey = (ConnKey, usize, Usage);
+
+/// Requests have deadlines, so they do not queue behind the subscriptions of their own client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Usage {
+    Subscriptions,
+    Requests,
+    /// On a shared connection, one identity can stand for many users.
+    SharedRequest(RequestToken),
+}
 
 /// Read memory for a result that has not arrived yet.
 #[derive(Debug)]
@@ -173,7 +182,7 @@ impl Stream {
             charge.resize(bytes);
         } else if let Some(identity) = self.identity {
             let tenant = &identities[identity].principal.tenant;
-            self.charge = Some(memory.reads.charge(tenant, (conn, identity), bytes));
+            self.charge = Some(memory.reads.charge(tenant, (conn, identity, Usage::Requests), bytes));
         }
     }
 }
@@ -196,7 +205,7 @@ impl Session {
             return true;
         }
         if matches!(std::mem::replace(&mut self.intake, Intake::Waiting), Intake::Idle) {
-            cx.memory.writes.wait(&tenant, (self.key, identity), self.key);
+            cx.memory.writes.wait(&tenant, (self.key, identity, Usage::Requests), self.key);
         }
         false
     }
@@ -284,6 +293,11 @@ impl Session {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.charge_responses(self.key, &self.identities, memory);
         }
+    }
+
+    /// The share and the queue that a request uses.
+    pub(crate) fn usage_of(&self, token: RequestToken) -> Usage {
+        if self.is_shared { Usage::SharedRequest(token) } else { Usage::Requests }
     }
 
     /// Whether large responses of a stream wait for the response to an earlier request.

@@ -55,12 +55,13 @@ impl PendingRequests {
             return drop(self.remove(token));
         };
         let (tenant, is_urgent) = (session.tenant_name(identity), session.has_blocked_responses(stream));
+        let client = (conn, identity, session.usage_of(token));
         let reads = &mut cx.clients.memory.reads;
-        if is_urgent || reads.has_spare((conn, identity), ClientMemory::read_capacity(&cx.env)) {
-            let charge = reads.charge(&tenant, (conn, identity), 0);
+        if is_urgent || reads.has_spare(client, ClientMemory::read_capacity(&cx.env)) {
+            let charge = reads.charge(&tenant, client, 0);
             self.granted(token, charge, cx);
         } else {
-            reads.wait(&tenant, (conn, identity), Waiter::Request(token));
+            reads.wait(&tenant, client, Waiter::Request(token));
         }
     }
 

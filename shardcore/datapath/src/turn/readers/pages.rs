@@ -17,7 +17,7 @@ use super::{Outlet, RESET_LAGGED, Readers};
 use crate::count::counters::Counter;
 use crate::id::SubToken;
 use crate::projection::stream::ring::Page;
-use crate::session::memory::{ClientMemory, Reservation, STALL_MAX, Waiter};
+use crate::session::memory::{ClientMemory, Reservation, STALL_MAX, Usage, Waiter};
 use crate::shard::mail::{Reader, ShardInput};
 use crate::shares::pool::{Charge, attach};
 use crate::turn::context::Context;
@@ -102,7 +102,8 @@ impl Readers {
         if pages.is_parked || !matches!(pages.next, NextPage::None) {
             return;
         }
-        let (reads, client) = (&mut cx.clients.memory.reads, (outlet.conn, outlet.identity));
+        let (reads, client) =
+            (&mut cx.clients.memory.reads, (outlet.conn, outlet.identity, Usage::Subscriptions));
         if reads.has_spare(client, ClientMemory::read_capacity(&cx.env)) {
             let charge = reads.charge(&outlet.tenant, client, 0);
             self.granted(token, charge, cx);
