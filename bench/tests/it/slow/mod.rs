@@ -1,6 +1,6 @@
 //! Suites that `make test-slow` runs.
 
-pub mod client_memory;
-mod failover;
+mod client_memory;
+pub mod failover;
 mod hostile_memory;
 mod kill_durable;
