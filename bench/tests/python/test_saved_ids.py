@@ -89,7 +89,7 @@ def grow_backlogged(cluster, name, records, shards):
     until("the growth", lambda: cluster.get(f"{STREAMS}/{name}")["growth"][-1]["state"] == "done", WAIT_S)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_added_shards_run_other_keys_whatever_the_backlog(cluster):
     def has_drained(shard):
         cluster.run("group", "poll", "backlogged", "g", f"--shard={shard}", "--ack", "--until-empty", "--wait=1s")
