@@ -123,13 +123,34 @@ pub async fn layout(
 }
 
 /// A stream's settings, and what its earlier settings may have removed.
-#[derive(serde::Serialize, schemars::JsonSchema)]
+#[derive(serde::Serialize)]
 pub struct StreamSettings {
     #[serde(flatten)]
     view: StreamView,
     /// Older tombstones may be gone, because their retention was shorter before, or compaction was on.
     #[serde(skip_serializing_if = "Option::is_none")]
     tombstones_kept_for_ms: Option<u64>,
+}
+
+/// Extends the schema of `StreamView` instead of replacing it, because generated clients name their types after it.
+impl schemars::JsonSchema for StreamSettings {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "StreamSettings".into()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        let kept_for = serde_json::json!({
+            "description": "Older tombstones may be gone, because their retention was shorter before, or compaction was on.",
+            "type": "integer",
+        });
+        let mut schema = generator.subschema_for::<StreamView>();
+        schema.insert("properties".to_owned(), serde_json::json!({ "tombstones_kept_for_ms": kept_for }));
+        schema
+    }
 }
 
 /// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
