@@ -114,7 +114,8 @@ impl Stream {
             if let Some(records) = self.step(index, if fails { 50 * MS } else { Duration::ZERO }).pop() {
                 return records;
             }
-            assert!(!self.in_flight.is_empty(), "the poll waits for nothing");
+            // A failed question is repeated after a pause.
+            assert!(fails || !self.in_flight.is_empty(), "the poll waits for nothing");
             std::mem::take(&mut self.in_flight).into_iter().for_each(|asked| self.answer(asked, fails));
         }
     }
