@@ -76,6 +76,20 @@ def test_an_unreplicated_shard_moves_with_the_ids_of_removed_records(cluster):
     cluster.until_findings()
 
 
+@pytest.mark.slow
+def test_health_reports_the_ids_that_a_restored_stream_lacks(cluster):
+    create(cluster, "original", 3, "--tier=default")
+    cluster.run("pub", "original", "--id=first", stdin="x\n")
+    cluster.run("stream", "backup", "original")
+    cluster.run("stream", "restore", "original", "--as=restored")
+    cluster.until_findings()
+    cluster.run("pub", "restored", "--id=second", stdin="x\n")
+    finding = cluster.until_findings("dedup_window_shortened")["dedup_window_shortened"]
+    assert finding["subject"] == "stream:main/default/restored"
+    cluster.run("stream", "set", "restored", "--dedup-window=1s")
+    cluster.until_findings()
+
+
 def publish_keys(cluster, name, keys):
     cluster.run("pub", name, "--key-field=key", stdin="".join(f'{{"key": "{key}"}}\n' for key in keys))
 
