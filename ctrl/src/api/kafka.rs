@@ -158,7 +158,9 @@ fn configure(
     body: &TopicRequest,
     tiering: &Tiering,
 ) -> Result<Stream, ApiError> {
-    let refusal = |error: ApiError| ApiError::invalid(error.message);
+    let refusal = |error: ApiError| {
+        ApiError::invalid(format!("remote.storage.enable=true needs a store: {}", error.message))
+    };
     let patch = topic::alteration(tx, found, body).map_err(|error| match error {
         CatalogError::Conflict(why) => ApiError::invalid(why),
         error => error.into(),
