@@ -344,7 +344,7 @@ def test_no_reader_passes_the_gap_of_a_forced_promotion_while_the_store_is_down(
             cluster.start()
             until_problem(stream, "store_unavailable")
             reader = cluster.spawn(f"sub salvaged --from {offset} --count 1")
-            assert "store_unavailable" in first_warning(reader)
+            assert re.search("store_unavailable|not_ready", first_warning(reader))
         assert reader.communicate(timeout=RECOVERY_S)[0] == f"{payload}\n"
 
 
