@@ -27,6 +27,8 @@ use crate::segment::walk::{Resync, Search};
 const WINDOW_BYTES: usize = 1 << 20;
 /// Each epoch that is tried costs a scan of the segment.
 const EPOCHS_MAX: usize = 3;
+/// The position of the base offset in a batch's header.
+const BATCH_BASE_AT: usize = 24;
 
 /// Whole blocks of a segment, as they will be once `pieces` have been replayed.
 pub(crate) struct Window {
@@ -102,7 +104,9 @@ impl<R: AsyncFn(Window) -> Option<Vec<u8>>> Rebuilder<'_, R> {
             (Some(end), _) if empty.is_none() => self.find_contents(seq, end).await?,
             // Nothing is known to be in the file, so what it holds may be from an earlier use.
             (_, Some(piece)) => self.scan(seq, piece.epoch, Offset(0)).await?,
-            (Some(_), None) if sealed.is_some() || known.clean => self.scan(seq, Epoch(0), Offset(0)).await?,
+            (Some(end), None) if sealed.is_some() || known.clean || self.stayed_empty(end).await? => {
+                self.scan(seq, Epoch(0), Offset(0)).await?
+            }
             _ => return None,
         };
         let (base, before) = match (empty, contents.first) {
@@ -114,7 +118,8 @@ impl<R: AsyncFn(Window) -> Option<Vec<u8>>> Rebuilder<'_, R> {
         };
         // A repair or compaction has replaced the segment since its end was recorded.
         let replaced = recorded.filter(|end| contents.reached.is_some() && !contents.matches(*end));
-        let marked = mark.filter(|mark| (mark.lineage_base..mark.end).contains(&base));
+        let marked =
+            mark.filter(|mark| contents.first.is_none() || (mark.lineage_base..mark.end).contains(&base));
         Some(SegmentHead {
             key: self.layout.key,
             seq,
@@ -133,6 +138,16 @@ impl<R: AsyncFn(Window) -> Option<Vec<u8>>> Rebuilder<'_, R> {
             }),
             event_times: EventTimes::default(),
         })
+    }
+
+    /// Whether nothing was appended to the last segment between the mark that shows it empty and a crash.
+    async fn stayed_empty(&self, end: SegmentEnd) -> Option<bool> {
+        let known = self.layout.known;
+        let window = Window { seq: end.segment, pieces: Vec::new(), at: BLOCK, bytes: BLOCK as usize };
+        let block = (self.read)(window).await?;
+        let base = block.get(BATCH_BASE_AT..).and_then(|bytes| Fields::new(bytes).u64());
+        let continues = block.starts_with(&BATCH_MAGIC) && base == Some(end.offset.0);
+        Some(!continues && !known.suspect && known.durable_of(known.mark?.lineage) <= end.offset)
     }
 
     /// The link of a segment that begins at `base`. The outer `None` means that it is unknown.
