@@ -145,8 +145,11 @@ impl Hosts {
             return None;
         };
         // A replica that has just started does not know yet how much of its log is committed.
-        let settled = self.store()?.log(at)?.settled_end();
-        let is_ready = |order: &Order| target.end >= order.end.min(settled) && !self.repairs.has_damage(at);
+        let end_of = |&ReplicaLog { slot, log }: &ReplicaLog| {
+            Some(self.replicas.all[slot].protocol.as_ref()?.ends()[log])
+        };
+        let end = self.replicas.by_log.get(&at).and_then(end_of).unwrap_or(target.end);
+        let is_ready = |order: &Order| target.end >= order.end.min(end) && !self.repairs.has_damage(at);
         let is_wanted = need.order.is_some_and(|order| self.is_ordered(at, order));
         let (order, checks) = (need.order.filter(is_ready), &mut self.scrub.passes[volume].checks);
         if order.is_some() || need.is_suspect {
