@@ -16,6 +16,8 @@ use crate::volumes::VolumeEvent;
 const MS: Duration = Duration::from_millis(1);
 /// Longer than health may take to notice.
 const LONG_OUTAGE: Duration = Duration::from_secs(10);
+/// Usually long enough for an election, or for the previous change of the replication factor.
+const SHRINK_EVERY: Duration = Duration::from_millis(600);
 
 /// What happens to one broker of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,9 +209,15 @@ pub(crate) fn add_shrinks(plan: &mut Plan, rng: &mut SimRng) {
         return;
     }
     let broker = victim(plan).unwrap_or(rng.below(u64::from(plan.brokers)) as u8);
-    for _ in 0..1 + rng.below(3) {
-        // Late enough for the logs to have records in their segments.
-        let at = before(rng, plan.heal_at).max(before(rng, plan.heal_at));
+    let busy = plan.heal_at.saturating_since(Tick::ZERO);
+    let start = Tick::ZERO + busy / 4 + rng.duration(busy / 4);
+    if plan.damage.is_some() {
+        // Only batches that have reached their segments can be damaged.
+        let fault = ClusterFault::Restart { how: End::Stop, down: MS };
+        plan.happenings
+            .extend((0..plan.brokers).map(|broker| (start, ScheduledEvent::Cluster { broker, fault })));
+    }
+    for at in (1..=3).map(|attempt| start + SHRINK_EVERY * attempt).filter(|at| *at < plan.heal_at) {
         plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault: Shrink }));
     }
 }

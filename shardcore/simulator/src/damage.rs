@@ -62,6 +62,8 @@ pub(crate) struct Damage {
     scrubs: bool,
     /// The broker that may lose its files, so that its copies do not count.
     victim: Option<usize>,
+    /// The same for the broker whose replicas are being dropped.
+    pub leaver: Option<usize>,
     /// By machine and shard.
     replicas: BTreeMap<(u8, ShardKey), Replica>,
     hits: Vec<Hit>,
@@ -110,6 +112,7 @@ impl Damage {
             rng: SimRng::new(plan.seed ^ 0xda3a_fe11),
             scrubs: plan.storage.as_ref()?.scrubs,
             victim: cluster_plan::victim(plan).map(usize::from),
+            leaver: None,
             replicas: BTreeMap::new(),
             hits: Vec::new(),
             met: BTreeMap::new(),
@@ -151,7 +154,7 @@ impl Damage {
     }
 
     /// Damages one batch of each log of `shards` on every broker but `leaver`, whose replicas are about to be deleted. Its
-    /// copies do not count after that.
+    /// copies do not count until it votes again.
     pub fn strike_all_but(
         &mut self,
         leaver: usize,
@@ -171,7 +174,7 @@ impl Damage {
             let damaged = (0..files.len()).filter(|index| *index != leaver).filter_map(damage).count();
             self.count("damage on every replica that stays", damaged == files.len() - 1);
         }
-        self.victim = Some(leaver);
+        self.leaver = Some(leaver);
     }
 
     fn hit(
@@ -249,7 +252,8 @@ impl Damage {
             let was_hit = |hit: &Hit| hit.broker == other && hit.log == log && overlap(&hit.head, head);
             covered == u64::from(head.count) && !self.hits.iter().any(was_hit)
         };
-        let keepers = (0..files.len()).filter(|other| *other != broker && Some(*other) != self.victim);
+        let excluded = [Some(broker), self.victim, self.leaver];
+        let keepers = (0..files.len()).filter(|other| !excluded.contains(&Some(*other)));
         let proven = files[broker].proven_durable();
         let eligible = |head: &BatchHead| {
             head.end() <= proven

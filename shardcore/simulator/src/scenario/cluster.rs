@@ -132,6 +132,9 @@ impl Scenario {
             damage.strike(&mut self.brokers, self.now, &mut self.shared.trace);
         }
         let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+        if let Some(damage) = &mut self.damage {
+            damage.leaver.take_if(|_| !shards.iter().any(|shard| control.is_shrinking(*shard)));
+        }
         control.is_healing = self.now >= self.plan.heal_at;
         shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
     }

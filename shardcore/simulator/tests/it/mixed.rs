@@ -44,9 +44,16 @@ mod slow {
     #[test]
     fn a_replica_that_is_dropped_on_trust_is_found() {
         let features = [Feature::Cluster, Feature::Damage, Feature::FactorChanges];
+        let has = |plan: &Plan, wanted: ClusterFault| {
+            plan.has(|what| matches!(*what, ScheduledEvent::Cluster { fault, .. } if fault == wanted))
+        };
+        // A broker that also loses its replicas in other ways never gets the only sound copy.
         let plans = (0..).map(|seed| mixed::plan(seed, &features)).filter(|plan| {
-            plan.has(|what| matches!(what, ScheduledEvent::Cluster { fault: ClusterFault::Shrink, .. }))
+            has(plan, ClusterFault::Shrink)
+                && ![ClusterFault::Rebuild, ClusterFault::Demote, ClusterFault::Wipe]
+                    .iter()
+                    .any(|fault| has(plan, *fault))
         });
-        find(Defect::VerifiedUnread, plans.take(SEEDS), "gave up records");
+        find(Defect::VerifiedUnread, plans.take(SEEDS), "");
     }
 }
