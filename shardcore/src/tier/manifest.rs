@@ -139,8 +139,10 @@ impl Manifest {
             let has_more =
                 |own: &&Extent| own.records > listed.count_records(Offset(own.base)..Offset(own.end));
             let first = self.extents.partition_point(|extent| extent.end <= hole.start);
-            let within = self.extents[first..].iter().take_while(|extent| extent.end < hole.end);
-            within.filter(has_more).last().map_or(hole.start, |extent| extent.end)
+            // An index does not show where its objects end, so none of the holes in it can be trusted.
+            let is_within = |own: &&Extent| own.end < hole.end || own.level > 0 && own.base < hole.end;
+            let within = self.extents[first..].iter().take_while(is_within);
+            within.filter(has_more).last().map_or(hole.start, |extent| extent.end.min(hole.end))
         };
         self.holes.iter().chain([&last]).map(|hole| Offset(start_of(hole))..Offset(hole.end)).collect()
     }

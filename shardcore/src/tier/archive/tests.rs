@@ -307,15 +307,18 @@ fn an_archive_that_ends_without_a_record_is_compared_too() {
 
 #[test]
 fn the_gap_of_a_repaired_log_hides_no_uploaded_record() {
-    run(async {
-        let world = World::new(10, |n| n).await;
-        let archive = world.uploaded().await;
-        archive.append(&async |_: Range<u64>| Ok(vec![gap(12..100)]), 100).await.unwrap();
-        let manifest = archive.manifest();
-        assert_eq!((manifest.holes.len(), manifest.holes.first()), (1, Some(&(30..100))));
-        let released = Manifest { holes: Vec::from_iter(Some(12..100)), ..(*manifest).clone() };
-        assert_eq!(released.known_holes(), manifest.known_holes());
-    });
+    // With 10 batches, the gap completes an index.
+    for batches in [5, 10] {
+        run(async {
+            let (world, end) = (World::new(batches, |n| n).await, 3 * batches);
+            let archive = world.uploaded().await;
+            archive.append(&async |_: Range<u64>| Ok(vec![gap(12..100)]), 100).await.unwrap();
+            let manifest = archive.manifest();
+            assert_eq!((manifest.holes.len(), manifest.holes.first()), (1, Some(&(end..100))));
+            let released = Manifest { holes: Vec::from_iter(Some(12..100)), ..(*manifest).clone() };
+            assert_eq!(released.known_holes().count_records(Offset(0)..Offset(100)), end);
+        });
+    }
 }
 
 #[test]
