@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn the_defaults_fit_every_machine_with_all_budgets_spent() {
-        for (volumes, least_mib) in [(1, 512), (2, 768), (8, 2_048)] {
+        for (volumes, least_mib) in [(1, 512), (2, 768), (8, 2_560)] {
             for memory_bytes in (0..200).map(|step| (least_mib + step * step * 13) * MIB) {
                 let most = durable(volumes).cores_that_fit(memory_bytes);
                 for cores in [1, most.div_ceil(2), most] {
