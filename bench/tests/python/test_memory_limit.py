@@ -1,7 +1,7 @@
 """A broker with default settings and 512 MiB serves many replays and publishers at once, and stays within that limit.
 
-`FELIX_RECORDS` names a JSON Lines file to use instead of generated records, and `FELIX_CGROUP` the `cgroup.procs` file of a
-group with that limit, which replaces the simulated one.
+`FELIX_RECORDS` names a JSON Lines file to use instead of generated records, and `FELIX_CGROUP` the `cgroup.procs`
+file of a group with that limit, which replaces the simulated one.
 """
 
 import concurrent.futures
@@ -92,8 +92,8 @@ class Limited(Deployment):
         secret = (self.files / "admin.key").read_text().strip()
         settings = ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN", "sasl.username=main/default"]
         settings += [f"sasl.password={secret}", f"ssl.ca.location={self.files / 'ca.pem'}"]
-        options = [f"-X{setting}" for setting in settings]
-        return self.client(find_tool("kcat"), "-b", self.kafka, "-C", "-t", stream, "-o", "beginning", "-e", "-q", *options)
+        options = ["-C", "-t", stream, "-o", "beginning", "-e", "-q", *(f"-X{setting}" for setting in settings)]
+        return self.client(find_tool("kcat"), "-b", self.kafka, *options)
 
     def follow(self, stream, count):
         with self.gateway.events(f"streams/{stream}/records?from=earliest&follow=true") as events:
@@ -174,6 +174,7 @@ def test_replays_and_publishers_wait_their_turn(tmp_path, shim, readers, publish
         count, checksum = digest(map(str.encode, published))
         assert output(cluster.subscriber("load")) == (publishers * count, publishers * checksum)
         names = ["subscriptions_parked", "stalled_streams_reset", "frames_given_up", "kafka_closed"]
-        print(f"peak {cluster.peak_bytes() >> 20} MiB, {cluster.late_pages} late pages,", {name: cluster.metric(name) for name in names})
+        counts = {name: cluster.metric(name) for name in names}
+        print(f"peak {cluster.peak_bytes() >> 20} MiB, {cluster.late_pages} late pages, {counts}")
         assert cluster.peak_bytes() < LIMIT
-        assert cluster.metric("subscriptions_parked") > 0
+        assert counts["subscriptions_parked"] > 0
