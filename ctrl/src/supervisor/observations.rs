@@ -44,3 +44,15 @@ impl Supervisor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_golden_row_is_read_whole() {
+        let golden = include_str!("../../tests/golden/observations.json").trim_end();
+        let observations: Observations = serde_json::from_str(golden).unwrap();
+        assert_eq!(serde_json::to_string(&observations).unwrap(), golden);
+    }
+}

@@ -449,3 +449,12 @@ fn many_readers_download_each_object_once() {
         assert!(ratio < 1.3, "{ratio}");
     });
 }
+
+#[test]
+fn the_golden_manifest_of_a_compacted_history_is_read_whole() {
+    let golden = include_str!("../../../tests/golden/compacted-manifest.json").trim_end();
+    let manifest: crate::tier::manifest::Manifest = serde_json::from_str(golden).unwrap();
+    let history = crate::projection::compact::HistoryCleaned::from(manifest.cleaned.unwrap());
+    assert_eq!((manifest.rewritten, history.overdue_end.0, history.cleaned.tombstone_end.0), (7, 6, 5));
+    assert_eq!(serde_json::to_string(&manifest).unwrap(), golden);
+}

@@ -156,6 +156,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_golden_hold_is_read_whole() {
+        let hold: Hold =
+            serde_json::from_str(r#"{"backup":"1700000000000","until_seconds":1700604800}"#).unwrap();
+        assert_eq!((hold.backup.as_str(), hold.until_seconds), ("1700000000000", 1_700_604_800));
+    }
+
+    #[test]
     fn entries_are_read_back_and_a_cut_off_one_is_malformed() {
         let value =
             Entry::Value { key: "k".into(), value: Bytes::from_static(b"\0\xff"), expires_at_millis: 7 };
