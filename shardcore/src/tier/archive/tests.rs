@@ -316,7 +316,7 @@ fn the_gap_of_a_repaired_log_hides_no_uploaded_record() {
             let manifest = archive.manifest();
             assert_eq!((manifest.holes.len(), manifest.holes.first()), (1, Some(&(end..100))));
             let released = Manifest { holes: Vec::from_iter(Some(12..100)), ..(*manifest).clone() };
-            assert_eq!(released.known_holes().count_records(Offset(0)..Offset(100)), end);
+            assert_eq!(released.known_holes().count_records(Offset(0)..Offset(end)), end);
         });
     }
 }
