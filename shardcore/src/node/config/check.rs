@@ -274,6 +274,10 @@ impl Settings {
             refuse(!(1..=60).contains(&percent), format!("{name} is {percent}; it must be 1 to 60"));
         }
         refuse(
+            self.memory.0 > 0 && self.client_memory.0 > self.memory.0,
+            format!("client_memory ({}) exceeds memory ({})", self.client_memory, self.memory),
+        );
+        refuse(
             self.tenant_metrics_max > TENANT_METRICS_MAX,
             format!("tenant_metrics_max is {}; the maximum is {TENANT_METRICS_MAX}", self.tenant_metrics_max),
         );

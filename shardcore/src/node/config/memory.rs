@@ -50,7 +50,8 @@ impl Config {
             tracing::warn!(
                 needed_bytes,
                 memory_bytes,
-                "the memory budgets together exceed the host's or cgroup's memory; use fewer cores, or lower `memory`"
+                "the memory budgets together exceed the host's or cgroup's memory; use fewer cores, or lower `memory` or \
+                 `client_memory`"
             );
         }
         settings
