@@ -77,23 +77,34 @@ class Limited(Deployment):
             process.wait()
         super().__exit__(*error)
 
-    def client(self, *command):
-        """Starts a client with a low priority, so that a hundred of them leave the servers some CPU time."""
+    def client(self, *command, **more):
+        """Starts a client with the lowest priority, so that hundreds of them leave the servers some CPU time."""
         log = self.directory / f"client-{len(self.clients)}.log"
-        process = start(["nice", *map(str, command)], log, env=self.env, stdout=subprocess.PIPE)
+        process = start(["nice", "-n19", *map(str, command)], log, env=self.env, stdout=subprocess.PIPE, **more)
         process.log = log
         self.clients.append(process)
         return process
 
+    def reader(self, *command):
+        """Returns once the first record has arrived. The reader then stalls until its output is read."""
+        process = self.client(*command)
+        assert process.stdout.peek(1), process.log.read_text()
+        return process
+
     def subscriber(self, stream):
-        return self.client(program("felix"), "sub", stream, "--from=earliest", "--until-end")
+        return self.reader(program("felix"), "sub", stream, "--from=earliest", "--until-end")
+
+    def publisher(self, stream):
+        return self.client(program("felix"), "pub", stream, "--key-field=key", stdin=subprocess.PIPE)
 
     def consumer(self, stream):
         secret = (self.files / "admin.key").read_text().strip()
         settings = ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN", "sasl.username=main/default"]
         settings += [f"sasl.password={secret}", f"ssl.ca.location={self.files / 'ca.pem'}"]
+        # Otherwise it would fetch the whole stream while it waits for the other readers.
+        settings += ["queued.min.messages=100"]
         options = ["-C", "-t", stream, "-o", "beginning", "-e", "-q", *(f"-X{setting}" for setting in settings)]
-        return self.client(find_tool("kcat"), "-b", self.kafka, *options)
+        return self.reader(find_tool("kcat"), "-b", self.kafka, *options)
 
     def follow(self, stream, count):
         with self.gateway.events(f"streams/{stream}/records?from=earliest&follow=true") as events:
@@ -131,6 +142,11 @@ def output(process):
     return result
 
 
+def publish(process, data):
+    process.communicate(data)
+    assert process.returncode == 0, process.log.read_text()
+
+
 @pytest.mark.exclusive
 @pytest.mark.parametrize(
     ("readers", "publishers", "size"),
@@ -144,7 +160,7 @@ def test_replays_and_publishers_wait_their_turn(tmp_path, shim, readers, publish
     lines = records(size)
     expected, published = digest(map(str.encode, lines)), lines[: len(lines) // 4]
     (tmp_path / "history").write_text("\n".join(lines) + "\n")
-    (tmp_path / "load").write_text("\n".join(published) + "\n")
+    load = ("\n".join(published) + "\n").encode()
     with Limited(tmp_path, shim) as cluster, contextlib.ExitStack() as stack:
         for stream, codec in [("plain", "none"), ("packed", "zstd"), ("load", "none")]:
             cluster.run("stream", "create", stream, "--durable", f"--shards={SHARDS}", f"--compression={codec}")
@@ -154,16 +170,18 @@ def test_replays_and_publishers_wait_their_turn(tmp_path, shim, readers, publish
         stack.callback(pool.shutdown, wait=False)
         # These read nothing until the others have finished, and must not hold them up.
         stalled = [cluster.subscriber(stream) for stream in ["plain", "packed"] * 4]
+        # The processes connect first, because hundreds of them cannot start at once on two CPUs. Then all run together.
+        writers = [cluster.publisher("load") for _ in range(publishers)]
         kinds = [
-            lambda stream: output(cluster.subscriber(stream)),
-            lambda stream: output(cluster.consumer(stream)),
-            lambda stream: cluster.follow(stream, len(lines)),
-            lambda stream: output(cluster.subscriber(stream)),
-            cluster.page,
+            lambda stream: (output, cluster.subscriber(stream)),
+            lambda stream: (output, cluster.consumer(stream)),
+            lambda stream: (cluster.follow, stream, len(lines)),
+            lambda stream: (output, cluster.subscriber(stream)),
+            lambda stream: (cluster.page, stream),
         ]
-        replays = [pool.submit(kinds[n % 5], ["plain", "packed"][n % 2]) for n in range(readers)]
-        command = [program("felix"), "pub", "load", tmp_path / "load", "--key-field=key"]
-        writes = [pool.submit(output, cluster.client(*command)) for _ in range(publishers)]
+        calls = [kinds[n % 5](["plain", "packed"][n % 2]) for n in range(readers)]
+        replays = [pool.submit(*call) for call in calls]
+        writes = [pool.submit(publish, writer, load) for writer in writers]
 
         concurrent.futures.wait(replays + writes)
         assert cluster.peak_bytes() < LIMIT
