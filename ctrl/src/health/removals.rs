@@ -8,7 +8,7 @@ use crate::supervisor::Supervisor;
 const VERIFYING: Kind = Kind {
     severity: INFO,
     code: "removal_pending",
-    problem: "a replica is kept until the one on {nodes} has been verified, and repaired if necessary",
+    problem: "a replica is kept until a remaining one, on {nodes}, has been verified and, if necessary, repaired",
     action: "wait; if this lasts, see the other findings about {nodes}",
 };
 const TOO_OLD: Kind = Kind {

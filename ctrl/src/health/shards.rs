@@ -117,7 +117,7 @@ const REPLICA_DAMAGED: Kind = Kind {
     action: "it is rebuilt once the others have a majority and a sound leader; check the drive of {nodes}",
 };
 const REPLICA_REPAIRING: Kind = Kind {
-    action: "they are being repaired from the other replicas; check the drive of {nodes}, and its log if this lasts",
+    action: "they are repaired as soon as another replica supplies them; check the drive of {nodes}, and its log if this lasts",
     ..REPLICA_DAMAGED
 };
 const REPAIR_BLOCKED: Kind = Kind {

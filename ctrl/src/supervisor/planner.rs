@@ -198,7 +198,7 @@ impl<'a, 'h> Planner<'a, 'h> {
             () if row.quorum.as_ref().is_some_and(|quorum| quorum.verification != 0) => {
                 "a remaining replica is being verified; see `felix cluster health`"
             }
-            () if is_moving(row) => "a move is in progress",
+            () if is_moving(row) => "a move or another change of its replicas is in progress",
             () if row.quorum.is_some() && serving.is_none() => {
                 "the shard has no serving leader; see `felix cluster health`"
             }

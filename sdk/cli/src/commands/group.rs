@@ -240,8 +240,8 @@ impl Verb {
                 show_positions(context.format, &positions)
             }
             Verb::Set { group, settings, reset, .. } => {
-                let options = group
-                    .create_with(context, async |own| settings.change(own, &group.group, reset).await)?;
+                let options =
+                    group.with(context, async |own| settings.change(own, &group.group, reset).await)?;
                 match context.format {
                     Format::Json => context.format.one(&options),
                     _ => print_line(&settings::show(options)),

@@ -120,7 +120,7 @@ impl Refusal {
 
     /// A read was refused because the responses to all clients take too much memory.
     pub(crate) fn no_read_memory() -> Refusal {
-        let refusal = Refusal::new(ErrorCode::Overloaded, "no memory for the response; retry later");
+        let refusal = Refusal::new(ErrorCode::Overloaded, "the broker has no memory for the response");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
