@@ -18,6 +18,7 @@ mod slow {
             "jobs acked",
             "records compacted",
             "failovers",
+            "replicas dropped",
             "disk too small",
             "double faults survived",
             "damaged stream log",

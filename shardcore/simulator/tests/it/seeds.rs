@@ -43,6 +43,8 @@ fn run_seeds(count: u64, kind: Kind, rare: &[u64]) {
     }
     println!("{met:?}");
     met.retain(|event, times| *times == 0 && (kind != Kind::Asks || !NOT_IN_REQUEST_PLANS.contains(event)));
+    // Only mixed plans change the replication factor, and their test requires this event.
+    met.remove("replicas dropped");
     let missing: Vec<_> = met.keys().copied().collect();
     // Finds the seeds to suggest in the message.
     let mut suggested = Vec::new();
