@@ -473,9 +473,8 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("new_store", ["directory"], indirect=True)
 def test_a_leader_that_loses_the_store_hands_over_or_health_names_the_move(cluster):
-    if not isinstance(cluster.store, Directory):
-        pytest.skip("needs a directory")
     stream = Stream.create(cluster, "cut")
     single = Stream.create(cluster, "single", "--tier archive --replication-factor 1")
 
