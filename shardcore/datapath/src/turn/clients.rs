@@ -370,7 +370,9 @@ impl Clients {
 
     /// Drops the oldest partial frames while they far exceed the core's budget, because turns took more than expected.
     fn bound_partial_frames(&mut self, hosts: &mut Hosts, env: &Env) {
-        let max = 2 * env.limits.write_bytes_max.max(env.limits.partial_frame_bytes_max);
+        // One connection alone never reaches this, or its frame would be dropped on every attempt.
+        let connection_max = env.limits.partial_frame_bytes_max.max(env.limits.frame_bytes_max as usize);
+        let max = 2 * env.limits.write_bytes_max.max(connection_max);
         let mut held: usize = self.sessions().map(Session::partial_bytes).sum();
         if held <= max {
             return;
