@@ -9,6 +9,7 @@
 //! - memory late in the run is within 1% plus 8 MiB of the first three cycles, with two extra cycles to confirm any growth;
 //! - descriptors, threads, gauges and locked memory (other than the indexes of existing segments) return to their earlier
 //!   levels;
+//! - `felix cluster health` passes after the cycles, and again after the restarts;
 //! - overload keeps 80% of goodput, and refusals arrive within 100 ms of `publish_queue_wait_ms`;
 //! - idle p99 latency returns to three times its baseline, or 20 ms, within 5 s.
 //!
@@ -97,6 +98,8 @@ pub struct Run {
     pub appended_at_broker: u64,
     /// The counts of the restart phase, which follows the cycles.
     pub restarts: Ledger,
+    /// Why the health check failed after the cycles or after the restarts.
+    pub health_problems: Vec<String>,
 }
 
 /// The outcome of a rule.
@@ -171,7 +174,7 @@ pub fn verdict(rule: &str, measured: String, bound: impl Into<String>, kept: boo
 }
 
 /// Passes, showing `measured`, if there are no `problems`.
-fn unless(rule: &str, problems: &[String], measured: String, bound: &str) -> Verdict {
+pub fn unless(rule: &str, problems: &[String], measured: String, bound: &str) -> Verdict {
     let kept = problems.is_empty();
     verdict(rule, if kept { measured } else { problems.join("; ") }, bound, kept)
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use felix_sdk::{Error, PublishError, RequestError, SubscribeError, WatchError};
 use tokio::time::Instant;
 
-use crate::cluster::{ClusterError, DevBroker};
+use crate::cluster::{ClusterError, DevBroker, noun_command};
 use crate::scrape::Page;
 use crate::scratch::Scratch;
 use crate::target::TargetError;
@@ -45,6 +45,7 @@ const OVERLOAD: f64 = 0.20;
 const REST: Duration = Duration::from_secs(60);
 /// The sampling interval while the broker comes to rest.
 const LOOK: Duration = Duration::from_millis(100);
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive samples that must agree, because memory is freed with a short delay.
 const SAME_LOOKS: u32 = 5;
 /// How far a phase may overrun.
@@ -127,11 +128,14 @@ pub fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
     let began = Instant::now();
     let outcome = runtime.block_on(cycles(plan, &site, &data));
     let outcome = check_not_restarted(&mut broker, &site).and(outcome).and_then(|mut run| {
+        // A restart would hide what the cycles left behind.
+        run.health_problems.extend(health_problem(&broker));
         if plan.restarts > 0 {
             let phase = runtime.block_on(restarts::run(&mut broker, &site, plan.restarts));
             let cycle = plan.cycles + run.more;
             run.restarts =
                 phase.map_err(|error| SoakError::Phase { cycle, phase: "restarts", error: error.into() })?;
+            run.health_problems.extend(health_problem(&broker));
         }
         Ok(run)
     });
@@ -144,6 +148,18 @@ pub fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
 fn check_not_restarted(broker: &mut DevBroker, site: &Site) -> Result<(), SoakError> {
     let (before, now) = (site.pid(), broker.reread()?.pids.broker);
     if now == before { Ok(()) } else { Err(SoakError::Restarted { before, now, log: broker.log() }) }
+}
+
+/// Waits for `felix cluster health` to pass, and returns its error if it does not.
+fn health_problem(broker: &DevBroker) -> Option<String> {
+    let deadline = Instant::now() + REST;
+    loop {
+        let error = noun_command("cluster", broker.ready_file(), &["health"]).err()?;
+        if Instant::now() >= deadline {
+            return Some(error.to_string().trim().to_owned());
+        }
+        std::thread::sleep(HEALTH_INTERVAL);
+    }
 }
 
 async fn cycles(plan: &SoakArgs, site: &Site, data: &Path) -> Result<Run, SoakError> {

@@ -4,12 +4,13 @@
 use std::process::ExitCode;
 
 use super::SoakArgs;
-use super::judge::{Cycle, OF_TIME, Outcome, Run, Verdict, judge, ledger, mib, passed, verdict};
+use super::judge::{Cycle, OF_TIME, Outcome, Run, Verdict, judge, ledger, mib, passed, unless, verdict};
 use crate::machine::{Machine, load_average};
 
 /// Judges a run and prints the result. `end_status` is the broker's exit status, or `None` if it had to be killed.
 pub fn print(plan: &SoakArgs, took_s: f64, run: &Run, end_status: Option<i32>) -> ExitCode {
     let mut verdicts = judge(run);
+    verdicts.push(unless("healthy", &run.health_problems, "health passed".to_owned(), "within 60 s"));
     let ended = end_status.map_or("killed".to_owned(), |status| format!("status {status}"));
     verdicts.push(verdict("the end in order", ended, "status 0", end_status == Some(0)));
     for verdict in &mut verdicts {
