@@ -361,13 +361,8 @@ impl Publishes {
             return Sent::Nothing;
         }
         let origin = |job: &Job| self.in_flight[job.token.0 as usize].receipt.origin;
-        let is_abandoned = |job: &Job| match origin(job) {
-            // Its sender has given up on it, and may have sent later publishes another way.
-            Origin::Peer(ticket) => !cx.inbound.has_link(ticket.conn),
-            origin => cx.interest(origin) == Interest::Withdrawn,
-        };
-        if (cx.kafka.is_some() || cx.peers.is_some())
-            && let Some(job) = lane.take_next_if(is_abandoned)
+        if cx.kafka.is_some()
+            && let Some(job) = lane.take_next_if(|job| cx.interest(origin(job)) == Interest::Withdrawn)
         {
             self.refuse(job.token, Refusal::unavailable("not_ready"), cx);
             return Sent::One;
