@@ -123,7 +123,12 @@ impl Publishes {
             lane.published(cx.env.now);
             if matches!(receipt.origin, Origin::Peer(_)) {
                 self.moved_at.insert(shard, lane.generation);
-                self.hand_back(job.token, cx);
+                // If the shard came back while later forwards were still queued, they would overtake this one.
+                let origin = |token: JobToken| self.in_flight[token.0 as usize].receipt.origin;
+                let later = lane.expire(|token| matches!(origin(token), Origin::Peer(_)));
+                for job in std::iter::once(job).chain(later) {
+                    self.hand_back(job.token, cx);
+                }
             } else {
                 self.redirect(shard, &job, cx);
             }
