@@ -15,6 +15,7 @@
 //!   56     8  use number, increasing per run and core
 //!   64     8  file length
 //!   72     8  first round, or 0 if unknown
+//!   80     8  in a reused slot, the first round that was still needed then; otherwise 0
 //! ```
 //!
 //! A core writes version 2 slots from its first replicated log or version 2 batch on, and version 3 slots from its first
@@ -58,6 +59,8 @@ pub struct SlotHead {
     pub size_bytes: u64,
     /// The slot's first round, or 0 if unknown.
     pub first_round: u64,
+    /// Earlier rounds were no longer needed when this header replaced some of them. The newest round may not say so yet.
+    pub live_from: u64,
     /// Its rounds may hold replica states or annotated batches, so 0.1.0 must refuse it instead of dropping them as torn.
     pub replicated: bool,
     /// Its rounds may also hold packed batches, which 0.1.1 would drop as torn.
@@ -97,7 +100,8 @@ impl SlotHead {
             .u64(self.number)
             .u64(self.size_bytes)
             .u64(self.first_round)
-            .zeros(48);
+            .u64(self.live_from)
+            .zeros(40);
         debug_assert_eq!(out.len(), SLOT_HEAD_BYTES);
         let crc = extend(self.epoch.seed(), &out);
         patch_u32(&mut out, CHECKSUM_AT, crc);
@@ -161,6 +165,7 @@ impl SlotHead {
             number: fields.u64()?,
             size_bytes: fields.u64()?,
             first_round: fields.u64()?,
+            live_from: fields.u64()?,
             replicated: version >= REPLICATED_SLOT_VERSION,
             packed: version == PACKED_SLOT_VERSION,
         })

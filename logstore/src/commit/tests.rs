@@ -79,6 +79,7 @@ fn slot() -> SlotHead {
         number: 12,
         size_bytes: 1 << 20,
         first_round: 40,
+        live_from: 38,
         replicated: true,
         packed: false,
     }

@@ -302,12 +302,13 @@ impl Engine {
         }
         let Some(index) = self.slots.find(SlotState::Free) else { return };
         let epoch = self.take_epoch();
-        let (disk_queue, config) = (self.disk_queue.clone(), &self.config);
+        let (disk_queue, config, live_from) = (self.disk_queue.clone(), &self.config, self.live_from().0);
         let number = self.slots.next_number;
         self.slots.next_number += 1;
         let slot = &mut self.slots.all[index];
         let Some(files) = slot.files else { return };
         assert!(!slot.failed && !slot.pinned, "a failed or pinned slot is never reused");
+        let live_from = if slot.epoch == Epoch(0) { 0 } else { live_from };
         slot.state = SlotState::Opening;
         slot.epoch = epoch;
         slot.number = number;
@@ -323,6 +324,7 @@ impl Engine {
             replicated: slot.contents.replicated,
             packed: slot.contents.packed,
             first_round: 0,
+            live_from,
         };
         self.scripts.start(async move {
             let result = disk_queue.write_bytes(files.dsync, 0, &head.encode()).await;

@@ -116,6 +116,9 @@ fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64],
     let last = rounds.last().map_or(0, At::number);
     let mut due =
         rounds.iter().map(At::number).find(|number| *number >= live_from).unwrap_or(0).min(live_from);
+    // As in recovery, a reused slot's header accounts for the rounds that it replaced.
+    let needed = group.iter().filter_map(|index| Some(slots.get(*index)?.read.head?.live_from)).max();
+    let needed = needed.filter(|needed| rounds.iter().any(|at| at.number() == *needed)).unwrap_or(0);
     let mut before: Option<At<'_>> = None;
     let mut reported = BTreeSet::new();
     for at in &rounds {
@@ -123,7 +126,7 @@ fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64],
             if let Some(count) = live.get_mut(at.slot) {
                 *count += 1;
             }
-            if at.number() > due {
+            if at.number() > due.max(needed) {
                 reported.extend(report_gap(slots, (before, *at), due, &policies, sink));
             }
             let may_be_torn = at.number() == last || !policies.is_synced(&at.read.round);

@@ -114,10 +114,14 @@ impl Evidence {
         }
         let first = live.first().map_or(0, |(_, round)| round.round.number.0);
         let due = live_from.map_or(first, |from| from.0.min(first));
-        let complete = live
-            .iter()
-            .enumerate()
-            .all(|(index, (_, round))| round.round.number.0 == due.saturating_add(index as u64));
+        let numbers: Vec<u64> = live.iter().map(|(_, round)| round.round.number.0).collect();
+        let follow = |numbers: &[u64], due: u64| {
+            numbers.iter().enumerate().all(|(index, number)| *number == due.saturating_add(index as u64))
+        };
+        // A slot can be reused before any round has said that its rounds are no longer needed.
+        let needed = group.iter().filter_map(|(_, slot)| Some(slot.head?.live_from)).max().unwrap_or(0);
+        let rest = numbers.iter().position(|number| *number == needed).and_then(|at| numbers.get(at..));
+        let complete = follow(&numbers, due) || rest.is_some_and(|rest| follow(rest, needed));
         // A crash may tear the last round, but not a round that another followed.
         let torn = live.iter().rev().skip(1).any(|(_, round)| round.torn);
         if !complete || torn || damaged {

@@ -316,6 +316,7 @@ async fn write_rounds(
         number: 0,
         size_bytes: byte.next_multiple_of(BLOCK),
         first_round: 1,
+        live_from: 0,
         replicated: marks.iter().any(|mark| mark.replica.is_some()),
         packed: false,
     };

@@ -91,6 +91,7 @@ impl<'a> Volume<'a> {
             number: 0,
             size_bytes,
             first_round: 1,
+            live_from: 0,
             replicated,
             packed: false,
         };

@@ -133,6 +133,7 @@ fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
         number: 12,
         size_bytes: 1 << 20,
         first_round: 0,
+        live_from: 0,
         replicated: replica.is_some(),
         packed: false,
     };

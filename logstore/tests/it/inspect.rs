@@ -545,6 +545,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
         number: number(rng),
         size_bytes: number(rng),
         first_round: number(rng),
+        live_from: 0,
     };
     let mut bytes = head.encode();
     bytes.resize(ROUNDS_AT as usize, 0);
