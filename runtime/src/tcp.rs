@@ -68,6 +68,8 @@ pub trait Streams {
     fn read(&mut self, key: TcpKey, out: &mut BytesMut, max: usize) -> Flow;
     /// Sends from the front of `chunks` and removes what was sent. `Open` means that everything was taken.
     fn write(&mut self, key: TcpKey, chunks: &mut VecDeque<Bytes>) -> Flow;
+    /// Acknowledges the received bytes at once, because the client may hold back the rest of its request until then.
+    fn acknowledge(&mut self, _key: TcpKey) {}
     /// The client's certificate chain, which the handshake has verified.
     fn peer_certificates(&self, key: TcpKey) -> Vec<CertificateDer<'static>>;
     fn close(&mut self, key: TcpKey);
@@ -155,6 +157,13 @@ impl Tcp {
 }
 
 impl Streams for Tcp {
+    fn acknowledge(&mut self, key: TcpKey) {
+        if let Some(socket) = self.sockets.get(&key) {
+            // Without the option, the client is only slower.
+            let _ = socket2::SockRef::from(&socket.pipe.stream).set_tcp_quickack(true);
+        }
+    }
+
     fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool {
         self.ring.iter_mut().for_each(|ring| events.append(&mut ring.events));
         let more = self.ring.as_mut().is_none_or(|ring| std::mem::take(&mut ring.is_epoll_due))

@@ -35,6 +35,8 @@ const FREE_INPUT_BYTES: usize = 16 << 10;
 const _: () = assert!(FREE_INPUT_BYTES >= kafka::FIELDS_BYTES_MAX);
 /// Input that is read while memory is plentiful, so that pipelined requests share a turn and a disk write.
 const READ_AHEAD_BYTES: usize = 128 << 10;
+/// A partial request of this size or more is still arriving in whole segments, which no client holds back.
+const SMALL_WRITE_BYTES: usize = 16 << 10;
 /// Unsent responses above which no request starts.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// Produce requests in progress, which can share a group commit.
@@ -152,6 +154,12 @@ impl Connection {
                 flow == Flow::TlsFailed,
                 "TLS failed; the client must use SASL_SSL with TLS 1.3 and trust the CA",
             );
+        }
+        // A client with Nagle's algorithm would wait 40 ms for a delayed ack in the middle of each small request.
+        let length = self.input.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
+        let is_partial = length.is_none_or(|length| self.input.len() - 4 < length);
+        if is_partial && (before + 1..SMALL_WRITE_BYTES).contains(&self.input.len()) && !self.is_readable {
+            streams.acknowledge(self.key);
         }
         if env.limits.bind_subject && self.login.certificates.is_empty() {
             self.login.certificates = streams.peer_certificates(self.key);
