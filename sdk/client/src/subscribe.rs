@@ -352,6 +352,10 @@ pub struct Subscription {
     incarnation: Option<u64>,
 }
 
+// The memory budget is a trait object, which hides these. A panic leaves it consistent, because it only holds counts.
+impl std::panic::UnwindSafe for Subscription {}
+impl std::panic::RefUnwindSafe for Subscription {}
+
 debug_fields!(Subscription { progress });
 
 impl Subscription {
