@@ -39,7 +39,9 @@ def promises(page: str) -> list[str]:
         found += re.findall(r"\w+ \{.*?\}", body) + texts(r'<span id="structfield\..*?</a>(.*?)</span>', page)
     found.append(declaration.partition(" = ")[0] if re.match(r"pub const [A-Z]", declaration) else declaration)
     found += [text for text in texts(header, traits) if text.startswith(("impl", "type"))]
-    found += [match[1] for match in map(AUTO_TRAIT.match, texts(header, auto)) if match]
+    # An explicit, unconditional implementation keeps the promise of an automatic one.
+    explicit = [text for text in texts(header, traits) if text.startswith("impl ")]
+    found += [match[1] for match in map(AUTO_TRAIT.match, texts(header, auto) + explicit) if match]
     # Parameter names are not part of a signature.
     return [re.sub(r"\b[a-z_]\w*: ", "", text) if " fn " in text else text for text in found]
 
