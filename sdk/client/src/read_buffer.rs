@@ -15,7 +15,7 @@ use crate::client::Shared;
 use crate::connection::Use;
 use crate::limits::{ARRIVING_BYTES_MAX, DEFAULT_WINDOWS_BYTES, NARROW_WINDOWS, SUBSCRIPTION_BUFFER_BYTES};
 
-/// Where a frame is on its way to the application.
+/// Whether a frame is still being received, or is queued for the application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// It is being read from its QUIC stream.
@@ -36,7 +36,7 @@ pub trait SharedMemory: Send + Sync {
     fn reserve(&self, stage: Stage, bytes: usize) -> Pin<Box<dyn Future<Output = Reservation> + Send + '_>>;
 }
 
-/// What a builder was told about memory.
+/// The memory options of a builder.
 #[derive(Clone, Default)]
 pub(crate) struct BufferOptions {
     pub(crate) bytes: Option<u32>,

@@ -21,7 +21,7 @@ pub struct ReadMemory {
     pub windows: Arc<Pool>,
     /// Pages, from before they are read until they have been written.
     pub pages: Arc<Pool>,
-    /// Large frames on their way from a broker.
+    /// Large frames that are still being received from a broker.
     pub arriving: Arc<Pool>,
     /// Large frames that are complete, and large events that are being written.
     pub queued: Arc<Pool>,

@@ -255,7 +255,7 @@ impl Offload {
         Ok(true)
     }
 
-    /// Takes a step in compacting the history. Returns false if there is none to take.
+    /// Runs the next step of history compaction. Returns false if there is nothing to do.
     async fn compact(&self, archive: &Archive, progress: &mut Progress, tier: &Tier) -> Result<bool> {
         // The core may not have heard of the last pass yet.
         let due = self.status.borrow().compaction.filter(|due| due.plan.before == self.summary().cleaned);

@@ -65,7 +65,7 @@ pub(crate) enum Waiter {
 /// The pools of one core.
 #[derive(Default)]
 pub(crate) struct ClientMemory {
-    /// Records on their way to clients, from the request to the shard until the client has acknowledged them.
+    /// Records that are read for clients. They are charged from the request until the client acknowledges them.
     pub reads: MemoryPool<ClientKey, Waiter>,
     /// Large frames that are arriving.
     pub writes: MemoryPool<ClientKey, ConnKey>,
