@@ -2,10 +2,11 @@
 //! Scope: one [`UdpIo`] per core over one [`PortSocket`]; the sockets of all cores are bound together by
 //! [`ReusePortGroup`].
 //! Owns: the socket, the receive chunks, the routes on which segmented sends fail.
-//! Invariants: a datagram handed to a sink is a slice of a receive chunk (no copy) unless the chunks held by others
+//! Invariants: a datagram handed to a sink is a slice of a receive chunk unless the chunks held by others
 //! exceed the budget; a send never waits; an error that concerns one datagram never stops the others.
 //! Not here: QUIC, waiting for readability (executor), forwarding of strays (they are only identified in `quic`).
 
+mod batch;
 mod bind;
 mod chunk;
 mod cmsg;
@@ -50,8 +51,12 @@ pub struct RecvDatagram {
 /// A core's socket counters. They only grow.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct UdpCounts {
-    /// `recvmsg` calls that returned data.
+    /// `recvmsg` and `recvmmsg` calls that returned data.
     pub recv_calls: u64,
+    /// Those that found the socket empty.
+    pub recv_empty_calls: u64,
+    /// Datagrams that the kernel has joined count as one train, and so does a lone datagram.
+    pub recv_trains: u64,
     pub recv_datagrams: u64,
     pub recv_bytes: u64,
     /// Datagrams dropped on receipt, because they were truncated or came from a port that cannot be replied to.
@@ -79,6 +84,7 @@ pub struct UdpIo {
     local: SocketAddr,
     ipv6: bool,
     chunks: Chunks,
+    batch: batch::RecvBatch,
     control: cmsg::ControlBuffer,
     trains: Trains,
     ring: ring::OnRing,
@@ -99,6 +105,7 @@ impl UdpIo {
             local,
             ipv6: local.is_ipv6(),
             chunks: Chunks::new(pinned_bytes),
+            batch: batch::RecvBatch::new(),
             control: cmsg::ControlBuffer::new(),
             trains: Trains::default(),
             ring: ring::OnRing::default(),

@@ -195,8 +195,7 @@ fn offloads(ip: IpAddr) -> io::Result<(bool, bool)> {
     }
     let (sent, got) = (from.counts(), to.counts());
     let gso = sent.trains_refused == 0 && sent.send_calls > 0 && sent.send_calls < TRAIN as u64;
-    // Calls that found nothing count too, so compare with what one call per datagram would take.
-    Ok((gso, got.recv_datagrams == TRAIN as u64 && got.recv_calls < TRAIN as u64))
+    Ok((gso, got.recv_datagrams == TRAIN as u64 && got.recv_trains < TRAIN as u64))
 }
 
 #[cfg(test)]

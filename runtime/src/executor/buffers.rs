@@ -11,7 +11,7 @@ use memmap2::{MmapMut, MmapRaw};
 use crate::udp::RECEIVE_PREFIX_BYTES;
 
 pub(super) const GROUP: u16 = 0;
-/// If more datagrams arrive at once, the rest is read with `recvmsg`.
+/// If more datagrams arrive at once, the rest is read with system calls.
 const COUNT: u16 = 16;
 /// Room for a full train. Only the pages that were written take memory.
 const BUFFER_BYTES: usize = (65_536 + RECEIVE_PREFIX_BYTES).next_multiple_of(64);

@@ -44,6 +44,8 @@ pub(super) struct Poller {
     /// Scratch space for `poll`.
     arming: Vec<WatchKey>,
     last_key: u64,
+    #[cfg(test)]
+    ppoll_calls: u64,
 }
 
 impl Poller {
@@ -56,6 +58,8 @@ impl Poller {
             unarmed: Vec::new(),
             arming: Vec::new(),
             last_key: NO_WATCH,
+            #[cfg(test)]
+            ppoll_calls: 0,
         }
     }
 
@@ -169,7 +173,16 @@ impl Poller {
         self.ring = None;
     }
 
+    #[cfg(test)]
+    pub(super) fn system_calls(&self) -> u64 {
+        self.ppoll_calls + self.ring.as_ref().map_or(0, |ring| ring.enter_calls)
+    }
+
     fn ppoll(&mut self, timeout: Option<Duration>) {
+        #[cfg(test)]
+        {
+            self.ppoll_calls += 1;
+        }
         let mut fds: smallvec::SmallVec<[_; 4]> = self.watches.values().copied().collect();
         let time = timeout.map(|time| libc::timespec {
             tv_sec: libc::time_t::try_from(time.as_secs()).unwrap_or(libc::time_t::MAX),
@@ -200,6 +213,8 @@ struct SleepRing {
     expected: u32,
     /// Those of operations other than polls.
     completions: VecDeque<cqueue::Entry>,
+    #[cfg(test)]
+    enter_calls: u64,
 }
 
 impl Drop for SleepRing {
@@ -217,7 +232,15 @@ impl SleepRing {
         // Without NO_IOWAIT an idle core is accounted as waiting for I/O. Kernels before 6.15 reject the flag.
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
-        Ok(SleepRing { ring, flags, buffers: None, expected: 0, completions: VecDeque::new() })
+        Ok(SleepRing {
+            ring,
+            flags,
+            buffers: None,
+            expected: 0,
+            completions: VecDeque::new(),
+            #[cfg(test)]
+            enter_calls: 0,
+        })
     }
 
     fn push(&mut self, entry: &squeue::Entry, fired: &mut Vec<WatchKey>) -> io::Result<()> {
@@ -231,6 +254,10 @@ impl SleepRing {
     /// Submits every queued entry and waits up to `timeout` for a completion.
     fn enter(&mut self, mut timeout: Option<Duration>, fired: &mut Vec<WatchKey>) -> io::Result<()> {
         for _ in 0..SUBMIT_TRIES {
+            #[cfg(test)]
+            {
+                self.enter_calls += 1;
+            }
             let (queued, expected) =
                 (self.ring.submission().len() as u32, std::mem::take(&mut self.expected));
             let wanted = if timeout == Some(Duration::ZERO) { 0 } else { 1 + expected };

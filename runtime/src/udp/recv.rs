@@ -1,8 +1,8 @@
-//! Receives datagrams without waiting and without copying them.
+//! Receives datagrams without waiting, and large trains without copying them.
 //! Scope: the receive half of [`UdpIo`].
 //! Invariants: at most one full buffer more than `max_bytes` is taken per call; datagrams the kernel coalesced are
 //! split again at the size it reports; a reported error of an earlier datagram does not end the call.
-//! Not here: where the memory comes from (`chunk`).
+//! Not here: where the memory comes from (`chunk`), receiving small trains together (`batch`).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -16,7 +16,7 @@ use socket2::{MaybeUninitSlice, MsgHdrMut, SockAddr};
 use super::chunk::{RECV_ROOM_BYTES, Room};
 use super::{RecvDatagram, UdpIo, cmsg};
 
-/// The minimum charged against the byte budget per `recvmsg`, so that a flood of tiny datagrams also exhausts it.
+/// The minimum charged against the byte budget per train, so that a flood of tiny datagrams also exhausts it.
 const CHARGE_MIN_BYTES: usize = 2_048;
 
 /// What one [`UdpIo::recv`] did.
@@ -45,10 +45,10 @@ impl UdpIo {
     /// Only errors that make the socket itself unusable. Datagrams already delivered stay valid.
     pub fn recv(&mut self, max_bytes: usize, mut sink: impl FnMut(RecvDatagram)) -> io::Result<RecvOutcome> {
         let mut outcome = RecvOutcome::default();
-        let mut charged = 0;
+        let (mut charged, mut is_drained) = (0, false);
         self.chunks.rewind();
         while charged < max_bytes {
-            match self.next_train() {
+            match self.next_train(&mut is_drained) {
                 Ok(Some(train)) => {
                     let bytes = train.data.len();
                     outcome.datagrams += self.deliver(train, &mut sink);
@@ -90,13 +90,30 @@ impl UdpIo {
         true
     }
 
-    /// What the ring has received, or else one `recvmsg`. Returns `None` if the data was dropped.
-    fn next_train(&mut self) -> io::Result<Option<Train>> {
+    /// The next train that was copied already, or else what one system call returns. Returns `None` if the data was
+    /// dropped. `is_drained` spares the call that would only find the socket empty.
+    fn next_train(&mut self, is_drained: &mut bool) -> io::Result<Option<Train>> {
         match self.ring.received.pop_front() {
-            None if self.ring.is_receiving => return Err(io::Error::from_raw_os_error(libc::EAGAIN)),
+            None if self.ring.is_receiving || *is_drained => {
+                return Err(io::Error::from_raw_os_error(libc::EAGAIN));
+            }
             None => {}
             train => return Ok(train),
         }
+        let train = self.receive_batch().and_then(|batch| match batch {
+            Some(has_drained) => {
+                *is_drained = has_drained;
+                Ok(self.ring.received.pop_front())
+            }
+            None => self.receive_one(),
+        });
+        let is_empty = train.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.counts.recv_empty_calls += u64::from(is_empty);
+        train
+    }
+
+    /// One `recvmsg`, straight into a chunk.
+    fn receive_one(&mut self) -> io::Result<Option<Train>> {
         let UdpIo { socket, chunks, control, counts, .. } = self;
         let Room { buffer, copy } = chunks.room();
         let mut remote = empty_address();
@@ -136,6 +153,8 @@ impl UdpIo {
                 break;
             }
         }
+        self.batch.note_train(len);
+        counts.recv_trains += 1;
         counts.recv_datagrams += datagrams as u64;
         counts.recv_bytes += len as u64;
         counts.recv_copied += if copy { datagrams as u64 } else { 0 };

@@ -1,5 +1,5 @@
 //! A socket's side of receiving and sending on the core's ring. Scope: part of [`UdpIo`].
-//! Owns: datagrams that the ring has received and the core has not taken, and sends that wait for the next submission.
+//! Owns: datagrams that were copied on receipt and the core has not taken, and sends that wait for the next submission.
 //! Invariants: the socket is read either by the ring or by `recvmsg`, never by both, so datagrams keep their order; a
 //! queued send stays in place until the kernel has taken it.
 //! Not here: the ring and its buffers (`executor`).
@@ -13,12 +13,13 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 
 use io_uring::{opcode, squeue, types};
-use socket2::SockAddr;
+use smallvec::SmallVec;
 
+use super::batch::Envelope;
 use super::chunk::Room;
-use super::cmsg::{self, CONTROL_BYTES, SendControl};
+use super::cmsg::{self, CONTROL_BYTES};
 use super::recv::{self, Train};
-use super::{Transmit, UdpIo, send};
+use super::{Transmit, UdpIo};
 
 /// A socket that receives this much at once is read with `recvmsg`, until it has received less this many times.
 const HEAVY_BYTES: usize = 48 << 10;
@@ -26,7 +27,7 @@ const LIGHT_RECEIVES: u32 = 64;
 /// The limits on a socket's queued sends.
 const QUEUED_SENDS_MAX: usize = 16;
 const QUEUED_BYTES_MAX: usize = 24 << 10;
-const ADDRESS_BYTES: usize = 32;
+pub(super) const ADDRESS_BYTES: usize = 32;
 /// What the kernel writes before the payload: a header, the address and the control messages.
 pub(crate) const RECEIVE_PREFIX_BYTES: usize = 16 + ADDRESS_BYTES + CONTROL_BYTES;
 
@@ -49,14 +50,18 @@ struct Queued {
     /// Without its contents, which are `range` of the queued bytes.
     transmit: Transmit<'static>,
     range: std::ops::Range<usize>,
-    remote: SockAddr,
-    control: SendControl,
-    buffer: libc::iovec,
+    envelope: Envelope,
     header: libc::msghdr,
 }
 
 // SAFETY: the pointers in `Queued` refer to memory of the same value, and only the kernel follows them.
 unsafe impl Send for Queued {}
+
+impl Queued {
+    fn with_contents<'a>(&self, queued_bytes: &'a [u8]) -> Transmit<'a> {
+        Transmit { contents: queued_bytes.get(self.range.clone()).unwrap_or_default(), ..self.transmit }
+    }
+}
 
 impl OnRing {
     pub fn note_received(&mut self, bytes: usize) {
@@ -112,45 +117,61 @@ impl UdpIo {
         if filled.is_empty() {
             return;
         }
-        let message = types::RecvMsgOut::parse(filled, &RECEIVE_HEADER.0).ok();
-        let message = message.filter(|message| !message.is_payload_truncated());
-        let remote = message.as_ref().and_then(|message| address(message.name_data()));
-        let Some((message, remote)) = message.zip(remote.and_then(recv::usable)) else {
+        let Ok(message) = types::RecvMsgOut::parse(filled, &RECEIVE_HEADER.0) else {
+            self.counts.recv_dropped += 1;
+            return;
+        };
+        let payload = Some(message.payload_data()).filter(|_| !message.is_payload_truncated());
+        self.copy_train(message.name_data(), message.control_data(), payload);
+    }
+
+    /// Copies a message into a chunk, for the next [`UdpIo::recv`]. `payload` is `None` if it was truncated.
+    pub(super) fn copy_train(&mut self, sender: &[u8], control: &[u8], payload: Option<&[u8]>) {
+        let Some((payload, remote)) = payload.zip(address(sender).and_then(recv::usable)) else {
             self.counts.recv_dropped += 1;
             return;
         };
         let Room { buffer, copy } = self.chunks.room();
-        buffer.extend_from_slice(message.payload_data());
-        let control = cmsg::parse(message.control_data());
+        buffer.extend_from_slice(payload);
+        let control = cmsg::parse(control);
         self.ring.received.push_back(Train { remote, control, data: buffer.split(), copy });
     }
 
-    /// Queues a transmit for the next submission. Returns false if it must be sent at once.
-    pub(super) fn queue(&mut self, transmit: &Transmit<'_>) -> bool {
+    /// Queues all of the transmits for the next submission, or none. Returns false if they must be sent at once.
+    pub(super) fn queue(&mut self, transmits: &[Transmit<'_>]) -> bool {
         let OnRing { is_attached, queued, queued_bytes, .. } = &mut self.ring;
-        let range = queued_bytes.len()..queued_bytes.len() + transmit.contents.len();
-        let fits = queued.len() < QUEUED_SENDS_MAX && range.end <= QUEUED_BYTES_MAX;
+        let bytes: usize = transmits.iter().map(|transmit| transmit.contents.len()).sum();
+        let fits = queued.len() + transmits.len() <= QUEUED_SENDS_MAX
+            && queued_bytes.len() + bytes <= QUEUED_BYTES_MAX;
         // The failpoint after a send must find it sent.
         let may_wait = *is_attached && !self.blocked && !crate::failpoint::is_armed();
-        if !(may_wait && fits && self.trains.is_one_send(transmit)) {
+        if !(may_wait && fits && transmits.iter().all(|transmit| self.trains.is_one_send(transmit))) {
             return false;
         }
-        queued_bytes.extend_from_slice(transmit.contents);
-        let size = transmit.segment_size.unwrap_or(range.len());
-        queued.push(Queued {
-            transmit: Transmit { contents: &[], ..*transmit },
-            remote: send::destination(self.ipv6, transmit.remote),
-            control: send::control(transmit, range.len(), size),
-            range,
-            buffer: libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 },
-            header: EMPTY_HEADER,
-        });
+        for transmit in transmits {
+            let start = queued_bytes.len();
+            queued_bytes.extend_from_slice(transmit.contents);
+            queued.push(Queued {
+                transmit: Transmit { contents: &[], ..*transmit },
+                range: start..queued_bytes.len(),
+                envelope: Envelope::new(self.ipv6, transmit),
+                header: EMPTY_HEADER,
+            });
+        }
         true
     }
 
     /// Sends the queued transmits with system calls, so that a later one does not overtake them.
     pub(super) fn send_queued(&mut self) {
-        (0..self.ring.queued.len()).for_each(|index| self.resend(index));
+        if self.ring.queued.is_empty() {
+            return;
+        }
+        let bytes = std::mem::take(&mut self.ring.queued_bytes);
+        let transmits: SmallVec<[_; QUEUED_SENDS_MAX]> =
+            self.ring.queued.iter().map(|queued| queued.with_contents(&bytes)).collect();
+        let sent = self.send_batch(&transmits);
+        transmits.into_iter().skip(sent).for_each(|transmit| self.send_unqueued(&transmit));
+        self.ring.queued_bytes = bytes;
         self.clear_queued();
     }
 
@@ -162,24 +183,22 @@ impl UdpIo {
             return;
         }
         for (index, send) in queued.iter_mut().enumerate() {
-            let bytes = queued_bytes.get(send.range.clone()).unwrap_or_default();
-            send.buffer = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-            let (control, header) = (send.control.as_slice(), &mut send.header);
-            (header.msg_name, header.msg_namelen) =
-                (send.remote.as_ptr().cast_mut().cast(), send.remote.len());
-            (header.msg_iov, header.msg_iovlen) = (&raw mut send.buffer, 1);
-            (header.msg_control, header.msg_controllen) =
-                (control.as_ptr().cast_mut().cast(), control.len() as _);
+            send.header = send.envelope.header(queued_bytes.get(send.range.clone()).unwrap_or_default());
             // Without waiting, a send ends during its submission. Only a failure has a completion.
-            let entry = opcode::SendMsg::new(types::Fd(self.socket.as_raw_fd()), header);
+            let entry = opcode::SendMsg::new(types::Fd(self.socket.as_raw_fd()), &raw const send.header);
             push(index, entry.flags(libc::MSG_DONTWAIT as u32).build().flags(squeue::Flags::SKIP_SUCCESS));
         }
     }
 
-    /// A queued send has failed. Repeats it on the path that handles every error.
+    /// A queued send has failed. Repeats it on the path that handles every error. If the socket is full, QUIC will treat
+    /// the datagrams as lost.
     pub(crate) fn send_failed(&mut self, index: usize) {
         self.failed.set(true);
-        self.resend(index);
+        let bytes = std::mem::take(&mut self.ring.queued_bytes);
+        if let Some(transmit) = self.ring.queued.get(index).map(|queued| queued.with_contents(&bytes)) {
+            self.send_unqueued(&transmit);
+        }
+        self.ring.queued_bytes = bytes;
     }
 
     /// Forgets the queued sends, if they were submitted.
@@ -193,20 +212,10 @@ impl UdpIo {
         self.ring.queued.clear();
         self.ring.queued_bytes.clear();
     }
-
-    /// If the socket is full, QUIC will treat the datagrams as lost.
-    fn resend(&mut self, index: usize) {
-        let bytes = std::mem::take(&mut self.ring.queued_bytes);
-        if let Some(Queued { transmit, range, .. }) = self.ring.queued.get(index) {
-            let transmit = Transmit { contents: bytes.get(range.clone()).unwrap_or_default(), ..*transmit };
-            self.send_unqueued(&transmit);
-        }
-        self.ring.queued_bytes = bytes;
-    }
 }
 
 // SAFETY: a `msghdr` of zeros is valid, and describes nothing.
-const EMPTY_HEADER: libc::msghdr = unsafe { std::mem::zeroed() };
+pub(super) const EMPTY_HEADER: libc::msghdr = unsafe { std::mem::zeroed() };
 
 /// Tells a multishot receive how much room to leave for the address and the control messages.
 static RECEIVE_HEADER: ReceiveHeader = ReceiveHeader({

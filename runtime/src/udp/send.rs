@@ -1,4 +1,4 @@
-//! Sends datagrams without waiting, many segments per system call where the kernel takes them.
+//! Sends datagrams without waiting, many segments and transmits per system call where the kernel takes them.
 //! Scope: the send half of [`UdpIo`]. Owns: the hosts for which segmented sends fail, and how far into a
 //! transmit a blocked send got.
 //! Invariants: transmits go out in order; what does not fit the socket buffer stays with the caller; an error specific
@@ -12,8 +12,10 @@ use std::collections::HashMap;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 
+use smallvec::SmallVec;
 use socket2::{MsgHdr, SockAddr, Socket};
 
+use super::batch::SEND_BATCH;
 use super::{Transmit, UdpIo, cmsg};
 use crate::quic::{SEGMENTS_MAX, TRAIN_BYTES_MAX};
 
@@ -53,6 +55,16 @@ struct Resume {
     sent: usize,
 }
 
+impl SendOutcome {
+    fn add_sent(&mut self, transmits: &[Transmit<'_>]) {
+        self.taken += transmits.len();
+        for transmit in transmits {
+            self.datagrams += transmit.datagrams().count();
+            self.bytes += transmit.contents.len();
+        }
+    }
+}
+
 /// Splits transmits into trains that the kernel accepts, and adapts when it rejects them.
 #[derive(Debug, Default)]
 pub(super) struct Trains {
@@ -63,11 +75,14 @@ pub(super) struct Trains {
 }
 
 impl Trains {
-    /// Whether the kernel takes a transmit of less than [`TRAIN_BYTES_MAX`] in one send.
+    /// Whether the kernel takes a transmit in one send.
     pub(super) fn is_one_send(&self, transmit: &Transmit<'_>) -> bool {
         let count = transmit.datagrams().count();
-        count == 1
-            || (2..=SEGMENTS_MAX).contains(&count) && !self.unsegmented.contains_key(&transmit.remote.ip())
+        let is_train =
+            || (2..=SEGMENTS_MAX).contains(&count) && !self.unsegmented.contains_key(&transmit.remote.ip());
+        transmit.remote.port() != 0
+            && transmit.contents.len() <= TRAIN_BYTES_MAX
+            && (count == 1 || is_train())
     }
 
     /// Sends all of a transmit by calling `put` with one train (and its segment size) after the other. False when the
@@ -147,21 +162,13 @@ impl UdpIo {
     /// is then continued, not repeated.
     pub fn send<'a>(&mut self, transmits: impl IntoIterator<Item = Transmit<'a>>) -> SendOutcome {
         let mut outcome = SendOutcome::default();
-        for transmit in transmits {
-            if transmit.remote.port() == 0 {
-                outcome.failed += transmit.datagrams().count().max(1);
-            } else if self.queue(&transmit) {
-                outcome.datagrams += transmit.datagrams().count();
-                outcome.bytes += transmit.contents.len();
-            } else {
-                self.send_queued();
-                if !self.send_now(&transmit, &mut outcome) {
-                    outcome.blocked = true;
-                    self.counts.send_blocked += 1;
-                    break;
-                }
-            }
-            outcome.taken += 1;
+        let mut all = SmallVec::<[Transmit<'a>; SEND_BATCH]>::new();
+        all.extend(transmits);
+        if self.queue(&all) {
+            outcome.add_sent(&all);
+        } else {
+            self.send_queued();
+            self.send_all(&all, &mut outcome);
         }
         self.blocked = outcome.blocked;
         self.counts.send_datagrams += outcome.datagrams as u64;
@@ -169,6 +176,28 @@ impl UdpIo {
         self.counts.send_failed += outcome.failed as u64;
         self.counts.trains_refused += outcome.trains_refused as u64;
         outcome
+    }
+
+    /// Sends with as few system calls as possible, until the socket buffer is full.
+    fn send_all(&mut self, mut transmits: &[Transmit<'_>], outcome: &mut SendOutcome) {
+        while let Some((first, rest)) = transmits.split_first() {
+            // Only `send_now` continues a transmit that went out in part.
+            let count = if self.trains.resume.is_some() { 0 } else { self.send_batch(transmits) };
+            if let Some((sent, unsent)) = transmits.split_at_checked(count).filter(|_| count > 0) {
+                outcome.add_sent(sent);
+                transmits = unsent;
+                continue;
+            }
+            if first.remote.port() == 0 {
+                outcome.failed += first.datagrams().count().max(1);
+            } else if !self.send_now(first, outcome) {
+                outcome.blocked = true;
+                self.counts.send_blocked += 1;
+                return;
+            }
+            outcome.taken += 1;
+            transmits = rest;
+        }
     }
 
     /// Sends a transmit that was queued, and so is counted already.

@@ -128,11 +128,45 @@ fn trains_of_1_to_64_segments_arrive_as_they_were_cut() {
         }
         assert!(from.counts().send_calls < 200, "trains go out in one call: {:?}", from.counts());
         assert!(
-            to.counts().recv_calls < to.counts().recv_datagrams / 2,
+            to.counts().recv_trains < to.counts().recv_datagrams / 2,
             "trains come in joined: {:?}",
             to.counts()
         );
     }
+}
+
+#[test]
+fn a_batch_keeps_the_addresses_and_metadata_of_each_message() {
+    for family in families() {
+        let (mut from, mut to) = (single(family), [single(family), single(family)]);
+        let contents = patterned(2_500);
+        let message = |number: usize| {
+            let (remote, size) = (to[number % 2].local_addr(), (number % 3 == 0).then_some(1_000));
+            Transmit { ecn: Some(1 + number as u8 % 3), ..transmit(remote, &contents[number..], size) }
+        };
+        let messages = Vec::from_iter((0..100).map(message));
+        assert_eq!(from.send(messages.clone()).taken, 100);
+        assert_eq!(from.counts().send_calls, 2);
+        for (first, to) in to.iter_mut().enumerate() {
+            let sent = messages.iter().skip(first).step_by(2);
+            let sent = Vec::from_iter(sent.flat_map(|one| one.datagrams().map(|data| (one.ecn, data))));
+            let got = receive(to, sent.len());
+            assert!(got.iter().map(|datagram| (datagram.ecn, &datagram.data[..])).eq(sent));
+            assert!(got.iter().all(|d| d.remote == from.local_addr() && d.local_ip == Some(family)));
+        }
+    }
+}
+
+#[test]
+fn large_trains_are_received_one_at_a_time_so_that_they_are_not_copied() {
+    let (mut from, mut to) = (single(V4), single(V4));
+    let (large, remote) = (patterned(60_000), to.local_addr());
+    let mixed = [transmit(remote, &large, Some(1_000)), transmit(remote, b"ack", None)];
+    from.send([mixed[0]]);
+    receive(&mut to, 60);
+    from.send(mixed.repeat(2));
+    receive(&mut to, 122);
+    assert_eq!(to.counts().recv_calls, to.counts().recv_trains);
 }
 
 #[test]

@@ -106,6 +106,65 @@ fn datagrams_keep_their_order_between_the_ring_and_system_calls() {
     }
 }
 
+/// Takes `requests` datagrams from `client` and sends it `responses`, in the broker's batches of 64. The client runs on the
+/// core's thread, so the counts do not depend on the scheduler.
+fn serve_turn(io: &mut CoreIo, client: &mut UdpIo, requests: usize, responses: usize) {
+    client.send(vec![to(io.udp.local_addr(), &[1; 50]); requests]);
+    let (mut received, until) = (0, io.now() + PATIENCE);
+    while received < requests {
+        wait(io);
+        received += io.udp.recv(usize::MAX, |_| {}).unwrap().datagrams;
+    }
+    for batch in vec![to(client.local_addr(), &[2; 340]); responses].chunks(64) {
+        assert_eq!(io.udp.send(batch.iter().copied()).datagrams, batch.len());
+    }
+    let mut delivered = 0;
+    // A lone response leaves with the next wait.
+    while responses > 1 && delivered < responses {
+        assert!(io.now() < until);
+        delivered += client.recv(usize::MAX, |_| {}).unwrap().datagrams;
+    }
+}
+
+/// The core's system calls for 70 turns, each with the requests that `requests` gives for its number.
+fn system_calls(has_ring: bool, requests: fn(usize) -> usize, responses: usize) -> u64 {
+    let (join, _) = start(Duration::ZERO, move |mut io| {
+        let mut group = ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).unwrap();
+        let mut client = UdpIo::new(group.sockets.remove(0), DEFAULT_PINNED_BYTES);
+        if !has_ring {
+            abandon(&mut io);
+        }
+        io.use_ring();
+        let calls = |io: &CoreIo| {
+            let udp = io.udp.counts();
+            io.wait.poller.system_calls() + udp.send_calls + udp.recv_calls + udp.recv_empty_calls
+        };
+        serve_turn(&mut io, &mut client, 1, 1);
+        let before = calls(&io);
+        (0..70).for_each(|turn| serve_turn(&mut io, &mut client, requests(turn), responses));
+        calls(&io) - before
+    });
+    join.join().unwrap()
+}
+
+#[test]
+fn a_delivery_to_one_of_100_subscribers_takes_at_most_a_twentieth_of_a_system_call() {
+    for has_ring in [true, false] {
+        // Each turn has a publish, and every seventh an ACK from each subscriber.
+        let calls = system_calls(has_ring, |turn| if turn % 7 == 0 { 101 } else { 1 }, 101);
+        assert!(calls <= 7_000 / 20, "{calls} calls for 7,000 deliveries; ring: {has_ring}");
+    }
+}
+
+#[test]
+fn a_lone_request_takes_one_system_call_on_the_ring_and_three_without_it() {
+    // A signal, or a datagram that the kernel delivers late, can add a call.
+    for (has_ring, each) in [(true, 1), (false, 3)] {
+        let calls = system_calls(has_ring, |_| 1, 1);
+        assert!(calls <= 70 * each + 10, "{calls} calls for 70 requests; ring: {has_ring}");
+    }
+}
+
 #[test]
 fn a_closed_port_ends_the_wait_and_costs_no_other_datagram() {
     let (join, _) = start(Duration::ZERO, |mut io| {
