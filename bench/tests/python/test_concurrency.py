@@ -8,11 +8,12 @@ import asyncio
 import collections
 import itertools
 import threading
+import urllib.request
 
 import felix
 import pytest
 
-from conftest import Scoped, connect
+from conftest import ALL_RIGHTS, Scoped, connect
 from faces import SyncFace
 from processes import NAMESPACE, TENANT
 from waiting import Job, until
@@ -102,6 +103,24 @@ def test_order_per_key_holds_over_four_shards_on_four_cores(client, broker, new_
     run_threads(publish)
     assert by_writer(reading.result(40)) == in_order()
     assert broker.metric("broker_cross_core_publishes_total") > before, "no publish crossed from one core to another"
+
+
+@pytest.mark.single_broker
+def test_clients_that_aim_at_no_core_are_spread_evenly(make_broker):
+    broker = make_broker(cores=8, stored=False)
+    token, clients = broker.plane.mint(ALL_RIGHTS, ttl=3600), []
+
+    def connections():
+        with urllib.request.urlopen(broker.metrics_url + "/metrics", timeout=20) as response:
+            lines = response.read().decode().splitlines()
+        return [float(line.split()[-1]) for line in lines if line.startswith("felix_connections{")]
+
+    for _ in range(10):
+        clients += [connect(SyncFace, broker, token) for _ in range(10)]
+        until("the gauges count every client", lambda: sum(connections()) >= len(clients))
+        counts = connections()
+        assert len(counts) == 8 and max(counts) < 9 / 8 * max(sum(counts), len(clients)) / 8 + 2, counts
+    assert broker.metric("quic_handshake_failures_total") == 0
 
 
 def test_each_writer_with_many_keys_keeps_the_order_of_each_key(client, new_stream):

@@ -26,7 +26,7 @@ use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 
 use super::alpn::OptionalAlpn;
-use super::cid::CidSource;
+use super::cid::{self, CidSource};
 use super::event::{CloseReason, ConnKey, FailedHandshake, PathReport, QuicEvent, RefusedCounts};
 use super::machine::{Conn, Phase, Quic};
 use super::settings::{QuicSettings, SettingsError};
@@ -179,7 +179,7 @@ impl Quic {
             }
         };
         let ids = CidSource::new(&secret, 0, settings.core, settings.cores);
-        let first_cids = CidSource::new(&secret, 1, settings.core, settings.cores);
+        let cids = (CidSource::new(&secret, 1, settings.core, settings.cores), ids.target.clone());
         let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &settings.reset_key);
         let mut config = EndpointConfig::new(Arc::new(reset_key));
         config.cid_generator(move || Box::new(ids.clone()));
@@ -190,7 +190,7 @@ impl Quic {
         let wall =
             Arc::new(Wall { unix_micros_at_zero: settings.unix_micros_at_zero, micros: AtomicU64::new(0) });
         let endpoint = Endpoint::new(Arc::new(config), None, true, None);
-        let mut quic = Quic::assemble(settings, transport, endpoint, wall, first_cids, zero);
+        let mut quic = Quic::assemble(settings, transport, endpoint, wall, cids, zero);
         if let Some(tls) = tls {
             quic.set_server_tls(&tls)?;
         }
@@ -237,6 +237,12 @@ impl Quic {
 
     /// Decides immediately whether to accept an incoming connection.
     pub(super) fn admit(&mut self, at: Instant, incoming: Incoming) {
+        let is_home = !cid::is_aimed(incoming.orig_dst_cid());
+        let may_move = is_home && incoming.may_retry() && !self.admission.refusing;
+        let homes = self.homes.as_mut().filter(|_| may_move);
+        if let Some(core) = homes.and_then(|homes| homes.redirect(incoming.orig_dst_cid())) {
+            return self.retry(incoming, core);
+        }
         let counts = &self.admission;
         let remote = incoming.remote_address();
         let ip = remote.ip();
@@ -263,14 +269,8 @@ impl Quic {
             || self.admission.held >= self.settings.max_connections / 2
             || self.settings.max_connections_per_ip.is_some_and(|max| of_ip >= max / 2);
         if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
-            match self.endpoint.retry(incoming, &mut self.scratch) {
-                Ok(meta) => {
-                    self.admission.refused.retried += 1;
-                    self.queue_answer(meta);
-                }
-                Err(error) => self.endpoint.ignore(error.into_incoming()),
-            }
-            return;
+            self.admission.refused.retried += 1;
+            return self.retry(incoming, self.settings.core);
         }
         let backlog = Arc::new(Backlog::default());
         let config = self.server.clone().map(|mut config| {
@@ -279,7 +279,13 @@ impl Quic {
         });
         match self.endpoint.accept(incoming, at, &mut self.scratch, config) {
             Ok((handle, inner)) => {
-                self.insert(handle, inner, backlog);
+                let key = self.insert(handle, inner, backlog);
+                if let (Some(homes), Some(conn)) = (&self.homes, &mut self.slots[key.slot()])
+                    && is_home
+                {
+                    conn.is_home = true;
+                    homes.add();
+                }
             }
             Err(error) => {
                 self.admission.refused.failed += 1;
@@ -291,8 +297,16 @@ impl Quic {
         }
     }
 
+    /// Makes the client start again, with proof of its address and with a connection id that leads to `core`.
+    fn retry(&mut self, incoming: Incoming, core: u16) {
+        match self.cid_target.with(core, || self.endpoint.retry(incoming, &mut self.scratch)) {
+            Ok(meta) => self.queue_answer(meta),
+            Err(error) => self.endpoint.ignore(error.into_incoming()),
+        }
+    }
+
     /// Starts a connection to `remote`, whose certificate must be valid for `server_name` (a DNS name or an IP
-    /// address). `core` selects a core of a server that shares its port between cores; `None` picks one at random.
+    /// address). `core` selects a core of a server that shares its port between cores; `None` lets the server choose.
     ///
     /// `Connected` or `Closed` follows.
     pub fn connect(

@@ -1,11 +1,14 @@
 //! Connection ids that carry the core. Scope: one generator per core.
 //! Owns: generating ids, and reading the core from a datagram.
 //! Invariants: byte 0 of every id we issue is congruent to our core modulo the number of cores, so the socket filter,
-//! the stray forwarding and the endpoint agree on who owns a datagram; ids are unpredictable without the key.
+//! the stray forwarding and the endpoint agree on who owns a datagram; only a Retry may name another core; ids are
+//! unpredictable without the key.
 //! Not here: the socket filter itself (udp).
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
@@ -13,8 +16,16 @@ use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
 
 /// Length of the ids we issue.
 pub(super) const CID_LEN: usize = 8;
-/// Length of the first destination id that our clients generate. RFC 9000 7.2 requires at least 8.
-const FIRST_CID_LEN: usize = 16;
+/// A client aims at a core with a first destination id of one of these lengths: the SDK's, or this crate's.
+const AIMED_CID_LEN_SDK: usize = 12;
+const AIMED_CID_LEN: usize = 16;
+/// The length of a first destination id that aims at no core. It is quinn's default, so the SDK uses it too.
+const UNAIMED_CID_LEN: usize = 20;
+
+/// Whether the client chose the core that its first destination id leads to.
+pub(super) fn is_aimed(first_id: &ConnectionId) -> bool {
+    matches!(first_id.len(), AIMED_CID_LEN_SDK | AIMED_CID_LEN)
+}
 
 /// The core that owns a datagram: its destination id's first byte, modulo `cores`.
 ///
@@ -35,12 +46,29 @@ pub(super) struct CidSource {
     generated: u64,
     core: u16,
     cores: u16,
+    /// The core that new ids lead to. Clones share it, because the endpoint owns its generator.
+    pub(super) target: Target,
+}
+
+/// Atomic only because the transport wants a shared object; one core reads and writes it.
+#[derive(Clone)]
+pub(super) struct Target(Arc<AtomicU16>);
+
+impl Target {
+    /// Makes the ids that are generated during `issue` lead to `core`.
+    pub(super) fn with<T>(&self, core: u16, issue: impl FnOnce() -> T) -> T {
+        let ours = self.0.swap(core, Ordering::Relaxed);
+        let issued = issue();
+        self.0.store(ours, Ordering::Relaxed);
+        issued
+    }
 }
 
 impl CidSource {
     /// `core` is below `cores`, `cores` at most 256: checked by the settings.
     pub(super) fn new(secret: &[u8; 32], purpose: u8, core: u16, cores: u16) -> CidSource {
-        CidSource { key: hmac::Key::new(hmac::HMAC_SHA256, secret), purpose, generated: 0, core, cores }
+        let (key, target) = (hmac::Key::new(hmac::HMAC_SHA256, secret), Target(Arc::new(core.into())));
+        CidSource { key, purpose, generated: 0, core, cores, target }
     }
 
     fn next_random(&mut self) -> [u8; 32] {
@@ -54,14 +82,15 @@ impl CidSource {
         out
     }
 
-    /// A first destination id for a connection we start. `core` picks the server's core by its number, `None` picks one
-    /// at random.
+    /// A first destination id for a connection we start. `core` picks the server's core by its number, `None` leaves the
+    /// choice to the server.
     pub(super) fn first_destination(&mut self, core: Option<u8>) -> ConnectionId {
         let mut bytes = self.next_random();
         if let (Some(core), Some(first)) = (core, bytes.first_mut()) {
             *first = core;
         }
-        ConnectionId::new(bytes.get(..FIRST_CID_LEN).unwrap_or(&[]))
+        let len = if core.is_some() { AIMED_CID_LEN } else { UNAIMED_CID_LEN };
+        ConnectionId::new(bytes.get(..len).unwrap_or(&[]))
     }
 }
 
@@ -69,9 +98,10 @@ impl ConnectionIdGenerator for CidSource {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = self.next_random();
         if let Some(first) = bytes.first_mut() {
+            let core = self.target.0.load(Ordering::Relaxed);
             // The number of byte values that are congruent to `core` modulo `cores`.
-            let choices = (255 - self.core) / self.cores + 1;
-            let byte = self.core + self.cores * (u16::from(*first) % choices);
+            let choices = (255 - core) / self.cores + 1;
+            let byte = core + self.cores * (u16::from(*first) % choices);
             *first = u8::try_from(byte).unwrap_or(u8::MAX);
         }
         ConnectionId::new(bytes.get(..CID_LEN).unwrap_or(&[]))
@@ -145,6 +175,8 @@ mod tests {
         assert_eq!(id[0], 5);
         assert!(id.len() >= 8, "RFC 9000 7.2");
         assert_ne!(id, source.first_destination(Some(5)));
+        assert!(is_aimed(&id) && !is_aimed(&source.first_destination(None)));
+        assert!(is_aimed(&ConnectionId::new(&[5; 12])), "released SDKs aim with 12 bytes");
     }
 
     #[test]

@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use felix_wire::quic::Backlog;
+use felix_wire::quic::{AckFrequency, Backlog, CongestionControl};
 use foldhash::fast::RandomState;
 use quinn_proto::{
-    Connection, ConnectionHandle, DatagramEvent, EcnCodepoint, Endpoint, Event, ServerConfig, StreamEvent,
-    StreamId, TransportConfig,
+    Connection, ConnectionHandle, DatagramEvent, EcnCodepoint, Endpoint, Event, ServerConfig, Side,
+    StreamEvent, StreamId, TransportConfig,
 };
 
 use super::admission::{Admission, Wall};
-use super::cid::{self, CidSource};
+use super::cid::{self, CidSource, Target};
 use super::event::{CloseReason, ConnKey, QuicEvent, RefusedCounts};
+use super::homes::Homes;
 use super::settings::QuicSettings;
 use super::timers::Timers;
 use super::transmit::{Port, Transmits, segments_for};
@@ -52,6 +53,10 @@ pub(super) struct Conn {
     /// Streams announced as readable and not read to their end since.
     pub(super) readable: Set<StreamId>,
     pub(super) backlog: Arc<Backlog>,
+    /// Present if we may ask the peer for fewer ACKs.
+    pub(super) acks: Option<AckFrequency>,
+    /// It aimed at no core, so it counts in `Homes`.
+    pub(super) is_home: bool,
 }
 
 impl Conn {
@@ -91,6 +96,9 @@ pub struct Quic {
     pub(super) zero: Instant,
     pub(super) wall: Arc<Wall>,
     pub(super) first_cids: CidSource,
+    /// The core that the endpoint's new ids lead to.
+    pub(super) cid_target: Target,
+    pub(super) homes: Option<Homes>,
     /// By slot, which is also the endpoint's handle.
     pub(super) slots: Vec<Option<Box<Conn>>>,
     pub(super) next_epoch: u32,
@@ -113,17 +121,19 @@ impl Quic {
         transport: Arc<TransportConfig>,
         endpoint: Endpoint,
         wall: Arc<Wall>,
-        first_cids: CidSource,
+        (first_cids, cid_target): (CidSource, Target),
         zero: Instant,
     ) -> Quic {
         Quic {
             endpoint,
+            homes: settings.homes.clone().map(|counts| Homes::new(counts, settings.core, settings.cores)),
             settings,
             transport,
             server: None,
             zero,
             wall,
             first_cids,
+            cid_target,
             slots: Vec::new(),
             next_epoch: 0,
             admission: Admission::default(),
@@ -210,6 +220,7 @@ impl Quic {
     pub fn handle_timeouts(&mut self, now: Tick) {
         self.review_windows(now);
         let at = self.instant(now);
+        let mut was_early = false;
         while let Some(slot) = self.timers.pop_due(now) {
             let Some(conn) = self.slots[slot as usize].as_mut() else { continue };
             match conn.inner.poll_timeout() {
@@ -220,9 +231,14 @@ impl Quic {
                 Some(later) => {
                     let later = self.tick(later);
                     self.timers.arm(slot, later);
+                    was_early = true;
                 }
                 None => {}
             }
+        }
+        if was_early {
+            // After a fan-out every connection has such an entry, and each would wake the core.
+            self.next_exact_timeout();
         }
     }
 
@@ -260,8 +276,10 @@ impl Quic {
             self.settle_if_touched(slot);
             let Some(conn) = self.slots[slot as usize].as_mut().filter(|conn| conn.dirty) else { continue };
             let train = segments_for(conn.inner.current_mtu());
+            conn.acks.iter_mut().for_each(|acks| acks.before_transmit(&conn.inner));
             match conn.inner.poll_transmit(at, train, buffer) {
                 Some(meta) => {
+                    conn.acks.iter_mut().for_each(|acks| acks.sent(meta.size));
                     batch.commit(&meta, conn.port);
                     if burst_bytes + meta.size < self.settings.burst_bytes {
                         self.burst_bytes = burst_bytes + meta.size;
@@ -348,9 +366,13 @@ impl Quic {
                 conn.inner.handle_event(reply);
             }
         }
+        conn.acks.iter_mut().for_each(|acks| acks.check_losses(&conn.inner));
         while let Some(event) = conn.inner.poll() {
             match event {
-                Event::Connected => self.admission.connected(conn, &mut self.events),
+                Event::Connected => {
+                    conn.acks = ack_frequency(conn, &self.settings);
+                    self.admission.connected(conn, &mut self.events);
+                }
                 Event::ConnectionLost { reason } => {
                     self.admission.closed(conn, CloseReason::from(reason), &mut self.events);
                 }
@@ -381,6 +403,7 @@ impl Quic {
         assert!(conn.drained, "a slot goes when the transport is done with it");
         self.timers.disarm(slot);
         self.admission.freed(conn.ip);
+        self.homes.iter().filter(|_| conn.is_home).for_each(Homes::remove);
         let reply = self
             .endpoint
             .handle_event(ConnectionHandle(slot as usize), quinn_proto::EndpointEvent::drained());
@@ -416,6 +439,8 @@ impl Quic {
             drained: false,
             readable: Set::default(),
             backlog,
+            acks: None,
+            is_home: false,
         }));
         self.touch(slot);
         key
@@ -462,6 +487,13 @@ impl Quic {
 
 fn conn_slot(handle: ConnectionHandle) -> u32 {
     u32::try_from(handle.0).expect("max_connections fits 32 bits")
+}
+
+fn ack_frequency(conn: &Conn, settings: &QuicSettings) -> Option<AckFrequency> {
+    let is_wanted = settings.ack_frequency
+        && settings.congestion_control == CongestionControl::Cubic
+        && conn.inner.side() == Side::Server;
+    is_wanted.then(|| AckFrequency::new(&conn.inner, &conn.backlog, settings.send_window))?
 }
 
 fn stream_event(conn: &mut Conn, event: StreamEvent, events: &mut VecDeque<(ConnKey, QuicEvent)>) {

@@ -9,6 +9,7 @@ mod cid;
 mod cipher;
 mod event;
 mod hello;
+mod homes;
 mod machine;
 mod settings;
 mod streams;
@@ -22,6 +23,7 @@ pub use event::{
     CloseReason, ConnKey, FailedHandshake, PathReport, QuicEvent, ReadOutcome, RefusedCounts, WriteOutcome,
     WriteState,
 };
+pub use homes::HomeCounts;
 pub use machine::Quic;
 pub use quinn_proto::{Dir, Side, StreamId, VarInt};
 pub use settings::{

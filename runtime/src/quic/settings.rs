@@ -11,6 +11,8 @@ use felix_wire::quic::{CloseAware, CongestionControl};
 use quinn_proto::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use thiserror::Error;
 
+use super::homes::HomeCounts;
+
 /// Smallest datagram QUIC may rely on (RFC 9000 14).
 pub const MTU_MIN: u16 = 1_200;
 /// The largest initial MTU, which is what Ethernet carries. A larger packet would use so much of the initial congestion
@@ -32,6 +34,8 @@ pub struct QuicSettings {
     pub core: u16,
     /// Cores that share the port, 1 to 256: ids we issue have a first byte that is `core` modulo `cores`.
     pub cores: u16,
+    /// Cores that share these counts pass new connections to each other, so that each is home to about as many.
+    pub homes: Option<HomeCounts>,
     /// The initial path MTU, in bytes of UDP payload, 1,200 to 1,452.
     pub initial_mtu: u16,
     /// The upper bound of MTU discovery, in bytes of UDP payload, `initial_mtu` to 65,507.
@@ -40,6 +44,9 @@ pub struct QuicSettings {
     /// it.
     pub max_udp_payload: u16,
     pub congestion_control: CongestionControl,
+    /// Asks clients for fewer ACKs while they are sent only small packets. Ignored with BBR, which measures the path by
+    /// the timing of ACKs.
+    pub ack_frequency: bool,
     /// Credit of one stream. 4 MiB costs nothing; above about 2 MiB a slow reader costs copies.
     pub stream_window: u64,
     /// Credit of a connection until `set_receive_window` raises it.
@@ -84,10 +91,12 @@ impl QuicSettings {
         QuicSettings {
             core: 0,
             cores: 1,
+            homes: None,
             initial_mtu: MTU_MIN,
             mtu_upper_bound: 8_900,
             max_udp_payload: 8_900,
             congestion_control: CongestionControl::default(),
+            ack_frequency: true,
             stream_window: 4 << 20,
             conn_window_before_auth: 256 << 10,
             send_window: 8 << 20,

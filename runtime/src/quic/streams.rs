@@ -6,6 +6,7 @@
 //! Not here: which stream is worth reading (the session's choice).
 
 use bytes::Bytes;
+use felix_wire::quic::AckFrequency;
 use quinn_proto::{Dir, ReadError, SendStream, Side, StreamId, VarInt, WriteError};
 
 use super::event::{ConnKey, ReadOutcome, WriteOutcome, WriteState};
@@ -168,6 +169,7 @@ impl Quic {
             }
         };
         conn.has_written |= written > 0;
+        conn.acks.iter_mut().for_each(|acks| acks.wrote(written));
         // A blocked write also sends a frame, which tells the peer which limit blocks us.
         if written > 0 || state == WriteState::Blocked {
             self.mark_dirty(key.slot);
@@ -182,6 +184,7 @@ impl Quic {
         let Some(conn) = self.open_conn_mut(key) else { return false };
         let done = conn.may_send(stream) && conn.inner.send_stream(stream).finish().is_ok();
         if done {
+            conn.acks.iter_mut().for_each(AckFrequency::finished);
             self.mark_dirty(key.slot);
         }
         done

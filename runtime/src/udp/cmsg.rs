@@ -163,9 +163,11 @@ impl SendControl {
             debug_assert!(false, "the control buffer holds one message of each kind");
             return;
         };
-        let parts = [&len.to_ne_bytes()[..], &level.to_ne_bytes()[..], &kind.to_ne_bytes()[..], data];
-        for (to, from) in slot.iter_mut().zip(parts.into_iter().flatten()) {
-            *to = *from;
+        let mut rest = slot;
+        for part in [&len.to_ne_bytes()[..], &level.to_ne_bytes()[..], &kind.to_ne_bytes()[..], data] {
+            let (to, after) = rest.split_at_mut(part.len());
+            to.copy_from_slice(part);
+            rest = after;
         }
         self.len = end;
     }

@@ -31,7 +31,8 @@ use verifier::AddressOrLocalhost;
 /// The client protocol's ALPN id.
 const ALPN: &[u8] = b"felix/1";
 
-/// The length of the initial destination connection id. Its first byte may select the core.
+/// The length of an initial destination connection id whose first byte selects the core. With quinn's default length,
+/// the broker chooses a core that has few clients.
 const FIRST_CID_LEN: usize = 12;
 
 /// The source of the trust anchors.

@@ -16,6 +16,7 @@ use felix_runtime::counters::{CounterReader, counters};
 use felix_runtime::executor::{Background, CoreJoin};
 use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
 use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume, topology};
+use felix_runtime::quic::{HomeCounts, QuicSettings};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::{CoreId, NodeId};
@@ -230,7 +231,7 @@ impl Cores<'_> {
         let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
         let (tier, tier_lanes) = TierLink::start(self.settings, node, &wakers)?;
         let (mut lanes, mut readers, mut joins) = (Vec::new(), Vec::new(), Vec::new());
-        let mut watchdog = Watchdog::default();
+        let (mut watchdog, homes) = (Watchdog::default(), HomeCounts::default());
         let (mut peers, mut kafka) = (peers.into_iter(), kafka.into_iter());
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for ((core, tier), ((socket, mailboxes), waker)) in (0..cores).zip(tier_lanes).zip(sockets) {
@@ -242,6 +243,7 @@ impl Cores<'_> {
                 watchdog.watch(reader.clone(), waker.clone());
             }
             readers.push(reader);
+            let quic = self.keys.settings(self.settings, &limits, self.clock, (core, cores));
             let started = run_core(CoreArgs {
                 core: CoreId(core),
                 cores,
@@ -249,7 +251,7 @@ impl Cores<'_> {
                 local_memory: self.machine.pin && self.machine.has_nodes,
                 spin: self.settings.spin(),
                 socket,
-                quic: self.keys.settings(self.settings, &limits, self.clock, (core, cores)),
+                quic: QuicSettings { homes: Some(homes.clone()), ..quic },
                 tls: Arc::clone(&self.tls),
                 limits: Arc::clone(&limits),
                 clock: self.clock,

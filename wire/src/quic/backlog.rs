@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 
+use super::acks::AckRequest;
 use super::loss::LossWindow;
+use super::split::GROWTH;
 
 /// Packets that pass unchanged after all streams were last read dry. Each can leave two chunks, its own and the run of
 /// small frames before it. The rest of quinn's 1,024 is for merged chunks, which stay below 1,024 / e.
@@ -24,7 +26,10 @@ pub struct Backlog {
     whole_packets: AtomicU32,
     busy_readers: AtomicU32,
     protects_peer: AtomicBool,
+    /// Cached, because quinn asks several times for each packet.
+    spare_bytes: AtomicUsize,
     pub(super) loss: LossWindow,
+    pub(super) ack_request: AckRequest,
 }
 
 impl Backlog {
@@ -52,6 +57,17 @@ impl Backlog {
     /// Must not run concurrently with the connection's `poll_transmit`.
     pub fn protect_peer(&self) {
         self.protects_peer.store(true, Relaxed);
+        self.update_spare_bytes();
+    }
+
+    /// The bytes that each outgoing packet leaves free, to split a frame or to add one.
+    pub(super) fn spare_bytes(&self) -> usize {
+        self.spare_bytes.load(Relaxed)
+    }
+
+    pub(super) fn update_spare_bytes(&self) {
+        let split_room = if self.protects_peer() { GROWTH } else { 0 };
+        self.spare_bytes.store(split_room + self.ack_request.room(), Relaxed);
     }
 
     pub(super) fn protects_peer(&self) -> bool {

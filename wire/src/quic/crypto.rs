@@ -37,6 +37,25 @@ impl Backlog {
         let wrap = |key: Box<dyn PacketKey>| Box::new(self.wrap(Key { tag_len: key.tag_len(), key }));
         KeyPair { local: wrap(keys.local), remote: wrap(keys.remote) }
     }
+
+    /// Rewrites the frames of an outgoing packet so that they take up the spare bytes at its end.
+    #[inline(never)]
+    fn fill_spare_bytes(&self, packet: &mut [u8]) {
+        let end = packet.len() - self.ack_request.room();
+        if self.protects_peer() {
+            let (packet, used) = (&mut packet[..end], end - GROWTH);
+            if let Some(frame) = StreamFrame::filling(&packet[..used]) {
+                frame.split(packet);
+            } else {
+                // The padding goes first, since a final frame without a length would absorb it.
+                packet.copy_within(..used, GROWTH);
+                packet[..GROWTH].fill(PADDING);
+            }
+        }
+        if end < packet.len() {
+            self.ack_request.add_to(packet);
+        }
+    }
 }
 
 struct Wrapped<T> {
@@ -52,17 +71,9 @@ struct Key {
 
 impl PacketKey for Wrapped<Key> {
     fn encrypt(&self, number: u64, buf: &mut [u8], header_len: usize) {
-        if self.backlog.protects_peer() {
+        if self.backlog.spare_bytes() > 0 {
             let end = buf.len() - self.inner.tag_len;
-            let packet = &mut buf[header_len..end];
-            let used = packet.len() - GROWTH;
-            if let Some(frame) = StreamFrame::filling(&packet[..used]) {
-                frame.split(packet);
-            } else {
-                // The padding goes first, since a final frame without a length would absorb it.
-                packet.copy_within(..used, GROWTH);
-                packet[..GROWTH].fill(PADDING);
-            }
+            self.backlog.fill_spare_bytes(&mut buf[header_len..end]);
         }
         self.inner.key.encrypt(number, buf, header_len);
     }
@@ -82,9 +93,9 @@ impl PacketKey for Wrapped<Key> {
         Ok(())
     }
 
-    /// quinn leaves this many bytes free at the end of each packet, which gives `encrypt` room to split a frame.
+    /// quinn leaves this many bytes free at the end of each packet, which gives `encrypt` room to split or add a frame.
     fn tag_len(&self) -> usize {
-        self.inner.tag_len + if self.backlog.protects_peer() { GROWTH } else { 0 }
+        self.inner.tag_len + self.backlog.spare_bytes()
     }
 
     fn confidentiality_limit(&self) -> u64 {

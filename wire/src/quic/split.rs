@@ -86,7 +86,7 @@ pub(super) fn stream_bytes(packet: &[u8]) -> u64 {
 }
 
 /// Encodes `value` in exactly the 1, 2, 4 or 8 bytes of `field`.
-fn put_varint(field: &mut [u8], value: u64) {
+pub(super) fn put_varint(field: &mut [u8], value: u64) {
     let width = field.len();
     field.copy_from_slice(&value.to_be_bytes()[8 - width..]);
     field[0] |= (width.ilog2() as u8) << 6;

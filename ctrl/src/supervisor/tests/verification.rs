@@ -42,7 +42,11 @@ fn a_lower_factor_deletes_each_replica_only_after_a_remaining_one_is_verified() 
     let mut world = World::unverified(3);
     world.lower_factor();
     assert_eq!(world.members_after(400), "012");
-    assert!(world.reasons().contains("until a remaining one, on 0, 1, has been verified"), "{}", world.reasons());
+    assert!(
+        world.reasons().contains("until a remaining one, on 0, 1, has been verified"),
+        "{}",
+        world.reasons()
+    );
     assert_eq!(world.supervisor.moves(world.now)[0].step, "verifying");
     world.restart_ctrl();
     world.brokers[2].verifies = Some(true);

@@ -1,8 +1,10 @@
 //! Two machines joined by the simulated network, in virtual time.
 
+mod acks;
 mod backlog;
 mod chaos;
 mod handshake;
+mod homes;
 mod hostile;
 mod lifecycle;
 mod mtu;

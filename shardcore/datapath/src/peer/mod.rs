@@ -62,6 +62,9 @@ pub fn quic_settings(clients: QuicSettings) -> QuicSettings {
         send_window_budget: SEND_WINDOW_BUDGET,
         // A follower can do nothing with part of a batch, so it gets whole ones before the next follower does.
         burst_bytes: BURST_BYTES,
+        // Links aim at their cores, and their messages carry the ACKs.
+        homes: None,
+        ack_frequency: false,
         max_bidi_streams: 2,
         max_uni_streams: 0,
         initial_rtt: Duration::from_millis(30),
