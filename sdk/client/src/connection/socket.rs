@@ -4,23 +4,33 @@
 //! spread over all sockets, because NICs choose a queue by address and port; a socket closes after its last connection;
 //! however many handshakes go unanswered, they add at most two sockets a second.
 
-use std::io::{self, IoSliceMut};
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(not(target_os = "linux"))]
+mod portable;
+#[cfg(target_os = "linux")]
+mod train;
+
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, Weak};
-use std::task::{Context, Poll};
 use std::time::Instant;
 
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{
-    AsyncUdpSocket, ClientConfig, ConnectError, Connecting, Endpoint, Runtime, TokioRuntime, UdpPoller,
-};
+use quinn::{ClientConfig, ConnectError, Connecting, Endpoint};
 use socket2::SockRef;
 use tokio::runtime::{Handle, Id};
 
 use super::lock;
 use crate::limits::{DIAL_AGAIN, MTU_UPPER_BOUND, SOCKETS_MAX, SOCKETS_MIN, UDP_BUFFER_BYTES};
+#[cfg(target_os = "linux")]
+use linux::endpoint;
+#[cfg(not(target_os = "linux"))]
+use portable::endpoint;
+
+/// Makes quinn allocate only as much as a read can return. It reserves 32 times the largest datagram times
+/// `max_receive_segments`, which is 13 MB, although the kernel coalesces at most 64 KiB.
+const RECEIVE_SEGMENTS_MAX: usize = u16::MAX.div_ceil(MTU_UPPER_BOUND) as usize;
 
 static SOCKETS: Mutex<Vec<Weak<Socket>>> = Mutex::new(Vec::new());
 /// One task reads each socket, so every CPU can have one.
@@ -121,48 +131,7 @@ fn bind(is_ipv6: bool) -> io::Result<Endpoint> {
     // The default would limit what the broker sends to 1,472 bytes, whatever the path allows.
     let mut config = quinn::EndpointConfig::default();
     config.max_udp_payload_size(MTU_UPPER_BOUND).map_err(io::Error::other)?;
-    let socket = Arc::new(Fitted(TokioRuntime.wrap_udp_socket(socket)?));
-    Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))
-}
-
-/// Makes quinn allocate only as much as a read can return. It reserves 32 times the largest datagram times
-/// `max_receive_segments`, which is 13 MB, although the kernel coalesces at most 64 KiB.
-#[derive(Debug)]
-struct Fitted(Arc<dyn AsyncUdpSocket>);
-
-impl AsyncUdpSocket for Fitted {
-    fn max_receive_segments(&self) -> usize {
-        self.0.max_receive_segments().min(u16::MAX.div_ceil(MTU_UPPER_BOUND).into())
-    }
-
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.0.clone().create_io_poller()
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.0.try_send(transmit)
-    }
-
-    fn poll_recv(
-        &self,
-        cx: &mut Context<'_>,
-        buffers: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        self.0.poll_recv(cx, buffers, meta)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
-    }
-
-    fn max_transmit_segments(&self) -> usize {
-        self.0.max_transmit_segments()
-    }
-
-    fn may_fragment(&self) -> bool {
-        self.0.may_fragment()
-    }
+    endpoint(config, socket)
 }
 
 #[cfg(test)]
