@@ -99,6 +99,9 @@ pub const SEND_WINDOW_BYTES: u64 = 8 << 20;
 pub const EVENT_STREAMS_PER_CONNECTION: u32 = 1_024;
 /// Event streams that the broker may open per connection, with headroom for streams that have just ended.
 pub const EVENT_STREAMS_MAX: u32 = 2 * EVENT_STREAMS_PER_CONNECTION;
+/// What a new connection allows, because quinn reserves 50 bytes for each. The limit rises to the maximum once a quarter
+/// of these have been requested, well before the broker needs it.
+pub(crate) const EVENT_STREAMS_AT_FIRST: u32 = 256;
 /// Publish streams per connection. Brokers allow 1,024 streams, and requests need some of them.
 pub const LANES_PER_CONNECTION: u32 = 768;
 /// Connections to one core of a broker. Only thousands of publish streams or subscriptions need more than one.

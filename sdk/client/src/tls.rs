@@ -174,7 +174,7 @@ fn transport_settings(congestion: CongestionControl, stream_window: u32) -> Resu
         .receive_window(VarInt::from_u32(limits::CONNECTION_WINDOW_BYTES))
         .send_window(limits::SEND_WINDOW_BYTES)
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .max_concurrent_uni_streams(VarInt::from_u32(limits::EVENT_STREAMS_MAX));
+        .max_concurrent_uni_streams(VarInt::from_u32(limits::EVENT_STREAMS_AT_FIRST));
     Ok(transport)
 }
 

@@ -23,8 +23,9 @@ use super::socket::Flow;
 use super::{AuthedStream, Identity, Target, Use, decode, lock};
 use crate::error::Error;
 use crate::limits::{
-    CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_PER_CONNECTION, IDENTITIES_PER_CONNECTION,
-    LANES_PER_CONNECTION, SHARED_LANES, SHARED_SPARE_STREAMS, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_AT_FIRST, EVENT_STREAMS_MAX,
+    EVENT_STREAMS_PER_CONNECTION, IDENTITIES_PER_CONNECTION, LANES_PER_CONNECTION, SHARED_LANES,
+    SHARED_SPARE_STREAMS, STREAM_WINDOW_BYTES,
 };
 use crate::tls::Transport;
 
@@ -39,6 +40,8 @@ pub(super) struct Conn {
     identities: AtomicU32,
     last_number: AtomicU64,
     subscriptions: AtomicU32,
+    /// Includes those that ended, because the stream of a cancelled subscription may stay open for a while.
+    subscriptions_ever: AtomicU32,
     lanes: AtomicU32,
     /// Falls when the broker turns out to allow fewer streams.
     lanes_max: AtomicU32,
@@ -77,10 +80,11 @@ impl Conn {
             router,
             spare: Arc::new(Semaphore::new(SHARED_SPARE_STREAMS)),
             narrow_window: target.narrow_window,
-            pulse: Pulse::start(),
+            pulse: Pulse::current(),
             identities: AtomicU32::new(1),
             last_number: AtomicU64::new(0),
             subscriptions: AtomicU32::new(0),
+            subscriptions_ever: AtomicU32::new(0),
             lanes: AtomicU32::new(0),
             lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
             opening: Arc::default(),
@@ -140,6 +144,9 @@ impl Conn {
         let before = self.held(what).fetch_update(Relaxed, Relaxed, |n| (n < most).then_some(n + 1)).ok()?;
         if what.is_events() {
             self.apply_window(before + 1);
+            if self.subscriptions_ever.fetch_add(1, Relaxed) == EVENT_STREAMS_AT_FIRST / 4 {
+                self.quic.set_max_concurrent_uni_streams(VarInt::from_u32(EVENT_STREAMS_MAX));
+            }
         }
         Some(Seat { of: Some((what, self.clone())), counted: None })
     }
