@@ -197,13 +197,22 @@ impl Record {
         }
         let size =
             |(name, value): &(Bytes, Option<Bytes>)| 8 + name.len() + value.as_ref().map_or(0, Bytes::len);
-        let mut headers = Vec::with_capacity(self.headers.iter().map(size).sum());
-        self.headers.iter().for_each(|(name, value)| Headers::push(&mut headers, name, value.as_deref()));
+        // An id and a trace context fit on the stack, which leaves the entry as the only allocation.
+        let length: usize = self.headers.iter().map(size).sum();
+        let (mut short, mut long) = ([0; 192], Vec::new());
+        let headers = if length <= short.len() {
+            &mut short[..length]
+        } else {
+            long.resize(length, 0);
+            &mut long[..]
+        };
+        let mut free = &mut *headers;
+        self.headers.iter().for_each(|(name, value)| Headers::push(&mut free, name, value.as_deref()));
         let since_1970 = self.event_time.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
         let entry = Entry {
             event_time_ms: since_1970.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             key: self.key.as_deref(),
-            headers: Headers::decode(&headers).unwrap_or_default(),
+            headers: Headers::decode(headers).unwrap_or_default(),
             publisher: None,
             value: self.value.as_deref(),
         };
@@ -230,7 +239,7 @@ mod tests {
         let at = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
         let mut full = Record::new("v").key("").header("a", "1").header("a", "").event_time(at);
         full.headers.push(("null".into(), None));
-        for record in [full, Record::null(), Record::new("")] {
+        for record in [full.clone().header("long", vec![7; 200]), full, Record::null(), Record::new("")] {
             let sent = Record { publisher: Some("me".into()), ..record.clone() };
             assert_eq!(Record::received(&Bytes::new(), Some(&sent.encode(true))), record);
         }
