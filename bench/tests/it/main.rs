@@ -28,5 +28,6 @@ mod repair;
 mod shared_connections;
 mod slow;
 mod support;
+mod system_calls;
 mod tool;
 mod workloads;

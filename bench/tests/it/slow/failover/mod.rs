@@ -10,7 +10,7 @@ pub mod health;
 mod jobs;
 mod keys;
 mod load;
-mod network;
+pub mod network;
 mod pairs;
 mod streams;
 mod volumes;
